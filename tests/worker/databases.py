@@ -19,13 +19,11 @@ from django.db import connections
 from tests.database_servers import program, start_mysql, start_pgbouncer, start_postgresql
 
 TABLE = "CREATE TABLE notes (n INTEGER)"
-VARIABLE = "GROUPQUEUE_TEST_POSTGRESQL"
-"""Where the tests' PostgreSQL server is: a URL of a user who may make schemas there."""
-URL = os.environ.get(VARIABLE, "postgresql://postgres@127.0.0.1:5432/test")
+URL = os.environ.get("GROUPQUEUE_TEST_POSTGRESQL")
+"""A PostgreSQL server to use instead of starting one. Its user must be able to create schemas."""
 MARIADB = {"HOST": "127.0.0.1", "USER": "root"}
-MARIADB_PORT = 3306
 MYSQLD = os.environ.get("GROUPQUEUE_TEST_MYSQLD")
-"""A program of MySQL or MariaDB to start, in place of the machine's server."""
+"""A MySQL or MariaDB binary to start instead of the installed mariadbd."""
 
 
 class Database(ABC):
@@ -65,7 +63,7 @@ class SQLite(Database):
 
 
 class PostgreSQL(Database):
-    """A schema of the test's own on the machine's server."""
+    """A private schema on the suite's server."""
 
     def __init__(self) -> None:
         import psycopg
@@ -116,8 +114,7 @@ class PgBouncer(PostgreSQL):
 
 
 class MariaDB(Database):
-    """A database of the test's own on the machine's server, with the strictest isolation that
-    people use there."""
+    """A private database on the suite's server, with repeatable read isolation."""
 
     def __init__(self) -> None:
         self._name = f"groupqueue_{uuid.uuid4().hex[:12]}"
@@ -145,13 +142,11 @@ class MariaDB(Database):
 
 @functools.cache
 def _postgresql_url() -> str:
-    return URL if has_postgresql() else start_postgresql()
+    return URL or start_postgresql()
 
 
 @functools.cache
 def _mariadb_port() -> int:
-    if has_mariadb() and not MYSQLD:
-        return MARIADB_PORT
     return start_mysql(MYSQLD or str(program("mariadbd")))
 
 
@@ -160,7 +155,7 @@ def _mariadb(port: int) -> Any:
 
     pymysql.install_as_MySQLdb()  # for Django
     return pymysql.connect(
-        host=MARIADB["HOST"], port=port, user=MARIADB["USER"], autocommit=True, connect_timeout=2
+        host=MARIADB["HOST"], port=port, user=MARIADB["USER"], autocommit=True, connect_timeout=60
     )
 
 
@@ -180,37 +175,13 @@ def as_default(database: Database) -> Iterator[None]:
         connections.settings["default"] = kept
 
 
-@functools.cache
-def has_postgresql() -> bool:
-    """Say whether a PostgreSQL server lets us in; one that was asked for has to."""
-    try:
-        import psycopg
-
-        psycopg.connect(URL, connect_timeout=2).close()
-    except (ImportError, psycopg.OperationalError):
-        if VARIABLE in os.environ:
-            raise
-        return False
-    return True
-
-
-@functools.cache
-def has_mariadb() -> bool:
-    """Say whether a MariaDB server lets us in."""
-    try:
-        _mariadb(MARIADB_PORT).close()
-    except Exception:  # without the driver there are not even its errors
-        return False
-    return True
-
-
 on_postgresql = pytest.mark.skipif(
-    not (has_postgresql() or program("initdb")),
-    reason=f"PostgreSQL is not installed, and none answers at {URL}; {VARIABLE} names another",
+    not (URL or program("initdb")),
+    reason="PostgreSQL is not installed and GROUPQUEUE_TEST_POSTGRESQL is not set",
 )
 on_mariadb = pytest.mark.skipif(
-    not (find_spec("pymysql") and (MYSQLD or has_mariadb() or program("mariadbd"))),
-    reason="MariaDB is not installed and none answers at 127.0.0.1, or PyMySQL is missing",
+    not (find_spec("pymysql") and (MYSQLD or program("mariadbd"))),
+    reason="MariaDB or PyMySQL is not installed",
 )
 EACH = ("sqlite", pytest.param("postgresql", marks=on_postgresql))
 """The parameters of a test for each kind of database."""
