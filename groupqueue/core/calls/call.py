@@ -36,6 +36,8 @@ class Call(Generic[T]):
     """Whether it waits for the end of a failover and outlasts a timeout, if the transport does."""
     confirmed: bool = True
     """Whether it waits for replicas, where the transport has its script do that."""
+    replicas: int = 0
+    """If positive, how many replicas must acknowledge it, whatever its script and CONFIRM."""
 
     @property
     def keys(self) -> tuple[str | bytes, ...]:
