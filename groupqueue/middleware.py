@@ -7,9 +7,16 @@ The key MIDDLEWARE of a queue lists objects with one or both of these methods:
     def publishing(self, message: Outgoing, queue: str) -> Mapping[str, str] | None: ...
 
 `handling` surrounds a call of a handler, sync or async; after its `yield` the call tells how it
-ended. `publishing` returns headers to add to a message. An error in either is logged and changes
-nothing else. The first in the list is the outermost: it is entered first, left last, and its
-headers win.
+ended. `publishing` returns headers to add to a message. The first in the list is the outermost:
+it is entered first, left last, and its headers win.
+
+Optional attributes:
+
+    required: An error on entering `handling` fails the attempt, and an error in `publishing`
+        fails the publish. By default errors are logged and ignored.
+    uses_database: For async handlers and `apublish`, call both methods in the thread that runs
+        the coroutine's queries instead of on the event loop.
+    partition_headers: Names of headers whose values a batch must not mix.
 """
 
 from __future__ import annotations
@@ -17,9 +24,12 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import Context, copy_context
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+
+from asgiref.sync import sync_to_async
 
 from groupqueue import integrations
 
@@ -31,6 +41,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("groupqueue")
 
+T = TypeVar("T")
 Ending = Literal["handled", "retried", "snoozed", "exhausted"]
 
 
@@ -46,7 +57,7 @@ class Call:
     done: int = 0
     """How many of the deliveries are finished: with success all, else those acknowledged."""
     error: BaseException | None = None
-    """What the handler raised, if anything; Retry, Reject and Snooze as well."""
+    """What the handler or a required middleware raised; Retry, Reject and Snooze as well."""
     retry_seconds: float | None = None
     """The wait before the message comes again, if it was retried or snoozed."""
     reason: str = ""
@@ -64,29 +75,75 @@ def installed(config: QueueConfig) -> Sequence[Any]:
     return (automatic, *config.middleware) if automatic else config.middleware
 
 
+def partition_key(middleware: Sequence[Any], headers: Mapping[str, Any]) -> tuple[str | None, ...]:
+    """Return a hashable key that is equal for messages that may share a handler call."""
+    # repr() because values may be unhashable, and because 1 == True.
+    return tuple(
+        repr(headers[name]) if name in headers else None
+        for instance in middleware
+        for name in getattr(instance, "partition_headers", ())
+    )
+
+
+class MiddlewareStack:
+    """Enters and exits the `handling` of each middleware, with `with` or `async with`.
+
+    Entering returns None, or the error of a required middleware, in which case the handler must
+    not run. The error is not raised, so that the outer middleware can see the failed attempt.
+    """
+
+    def __init__(self, middleware: Sequence[Any], call: Call) -> None:
+        self._layers = [
+            _Layer(instance, call) for instance in middleware if getattr(instance, "handling", None)
+        ]
+
+    def __enter__(self) -> BaseException | None:
+        try:
+            for layer in self._layers:
+                layer.enter()
+        except BaseException as error:
+            return error
+        return None
+
+    def __exit__(self, *_: object) -> None:
+        for layer in reversed(self._layers):
+            layer.exit()
+
+    async def __aenter__(self) -> BaseException | None:
+        try:
+            for layer in self._layers:
+                await layer.arun(layer.enter)
+        except BaseException as error:
+            return error
+        return None
+
+    async def __aexit__(self, *_: object) -> None:
+        for layer in reversed(self._layers):
+            await layer.arun(layer.exit)
+
+
 @contextlib.contextmanager
 def around(middleware: Sequence[Any], call: Call) -> Iterator[None]:
-    """Have a block surrounded by what each middleware does around a call."""
-    entered = []
-    for each in middleware:
-        if handling := getattr(each, "handling", None):
-            with _errors_logged(each):
-                context = handling(call)
-                context.__enter__()
-                entered.append((each, context))
-    try:
+    """Run a block inside middleware, or raise the error of a required one that fails to enter."""
+    with MiddlewareStack(middleware, call) as error:
+        if error is not None:
+            raise error
         yield
-    finally:
-        for each, context in reversed(entered):
-            with _errors_logged(each):
-                context.__exit__(None, None, None)
+
+
+async def aprepare(prepare: Callable[[QueueConfig, Any], T], config: QueueConfig, what: Any) -> T:
+    """Call `prepare(config, what)`, in the caller's database thread if a `publishing` needs it."""
+    for instance in config.middleware:
+        if getattr(instance, "uses_database", False) and getattr(instance, "publishing", None):
+            return await sync_to_async(prepare)(config, what)
+    return prepare(config, what)
 
 
 def with_headers(middleware: Sequence[Any], message: Outgoing, queue: str) -> Outgoing:
     """Return a message with the headers that middleware adds to its own."""
     for each in reversed(middleware):
         if publishing := getattr(each, "publishing", None):
-            with _errors_logged(each):
+            with _error_policy(each):
                 added = publishing(message, queue) or {}
                 if not all(isinstance(part, str) for header in added.items() for part in header):
                     raise TypeError("the headers that a middleware adds must be a dict of str")
@@ -95,17 +152,62 @@ def with_headers(middleware: Sequence[Any], message: Outgoing, queue: str) -> Ou
     return message
 
 
+class _Layer:
+    """One middleware's `handling` of one call."""
+
+    def __init__(self, middleware: Any, call: Call) -> None:
+        self._middleware = middleware
+        self._call = call
+        self._entered: contextlib.AbstractContextManager[object] | None = None
+        self._context = Context()
+
+    def enter(self) -> None:
+        with _error_policy(self._middleware):
+            manager = self._middleware.handling(self._call)
+            manager.__enter__()
+            self._entered = manager
+
+    def exit(self) -> None:
+        if self._entered is not None:
+            with _error_policy(self._middleware, is_exiting=True):
+                self._entered.__exit__(None, None, None)
+
+    async def arun(self, step: Callable[[], None]) -> None:
+        if getattr(self._middleware, "uses_database", False):
+            await sync_to_async(self._run_in_context)(step)
+        else:
+            step()
+
+    def _run_in_context(self, step: Callable[[], None]) -> None:
+        # sync_to_async() copies the context for each call, but ContextVar.reset() only works in
+        # the context that created the token.
+        self._context.run(_set_variables, copy_context())
+        self._context.run(step)
+        _set_variables(self._context)
+
+
+def _set_variables(source: Context) -> None:
+    for variable, value in source.items():
+        variable.set(value)
+
+
 @contextlib.contextmanager
-def _errors_logged(middleware: object) -> Iterator[None]:
+def _error_policy(middleware: object, *, is_exiting: bool = False) -> Iterator[None]:
+    """Log a middleware's error, or propagate it if it should fail the attempt or publish."""
     try:
         yield
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # SystemExit, say, must not look as if the handler had raised it
+        if getattr(middleware, "required", False) and not is_exiting:
+            raise
         # The traceback alone may not name it, such as where its method returns no context.
         name = type(middleware).__qualname__
         log.error(
-            "middleware %s raised an error; it changes nothing",
+            "middleware %s raised an error after the call; the outcome is unchanged"
+            if is_exiting
+            else "middleware %s raised an error and was skipped; set required = True on it to"
+            " fail the attempt or publish instead",
             name,
             exc_info=error,
             extra={"action": "middleware_failed", "middleware": name},

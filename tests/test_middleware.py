@@ -214,8 +214,9 @@ def test_middleware_that_raises_changes_nothing_and_is_logged(
         ("succeed", "handled"),
         ("fail", "retried"),
     ]
-    told = "middleware Broken raised an error; it changes nothing"
-    assert caplog.messages == [told] * (2 * 2 + 2 * 3)
+    assert [vars(record)["middleware"] for record in caplog.records] == ["Broken"] * 10
+    # The option is suggested only where it would have made a difference.
+    assert sum("required = True" in message for message in caplog.messages) == 6
 
 
 def test_the_example_of_the_page_takes_a_tenant_to_the_handler(

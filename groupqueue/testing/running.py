@@ -311,8 +311,18 @@ def _failure(
 
 
 def _handle(in_flight: InFlight) -> None:
-    with surroundings(in_flight), transactions.hooks_run():
-        if in_flight.handler is not None and in_flight.handler.is_async:
-            async_to_sync(call_async)(in_flight)
-        else:
-            call(in_flight)
+    if in_flight.handler is not None and in_flight.handler.is_async:
+        async_to_sync(_handle_async)(in_flight)
+        return
+    with surroundings(in_flight) or contextlib.nullcontext() as error, transactions.hooks_run():
+        call(in_flight, error)
+
+
+async def _handle_async(in_flight: InFlight) -> None:
+    # Enter middleware from the event loop, as a worker does. Otherwise tests would pass with a
+    # middleware that lacks `uses_database` and prepares the wrong connection in production.
+    async with surroundings(in_flight) or contextlib.nullcontext() as error:
+        hooks = transactions.hooks_run()
+        await sync_to_async(hooks.__enter__)()
+        await call_async(in_flight, error)
+        await sync_to_async(hooks.__exit__)(None, None, None)

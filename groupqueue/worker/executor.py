@@ -19,6 +19,7 @@ from groupqueue.core.delivery import Delivery
 from groupqueue.core.error_texts import text_of
 from groupqueue.exceptions import CorruptMessage
 from groupqueue.handlers import Handler, get_handler
+from groupqueue.middleware import partition_key
 from groupqueue.worker import unhandled
 from groupqueue.worker.contexts import fresh_context
 from groupqueue.worker.databases import (
@@ -30,7 +31,7 @@ from groupqueue.worker.databases import (
 from groupqueue.worker.failures import exhausted, note_failure
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.os_signals import restore_reactions
-from groupqueue.worker.surroundings import NOTHING, surroundings
+from groupqueue.worker.surroundings import surroundings
 from groupqueue.worker.typed_payloads import misfit
 
 log = logging.getLogger("groupqueue.worker")
@@ -117,10 +118,14 @@ def advance(in_flight: InFlight) -> bool:
 
 
 def _fill_batch(in_flight: InFlight, handler: Handler[Any], most: int) -> None:
-    """Let a batch handler take the messages of its topic that follow."""
+    """Let a batch handler take the messages of its topic and partition that follow."""
+    middleware = in_flight.queue.middleware
+    partition = partition_key(middleware, in_flight.deliveries[-1].headers)
     while len(in_flight.deliveries) - in_flight.done < most:
         following = _following(in_flight)
         if following is None or following.topic != handler.topic:
+            return
+        if partition and partition_key(middleware, following.headers) != partition:
             return
         if handler.read_payload and misfit(handler, following):
             return
@@ -159,16 +164,16 @@ def handle(in_flight: InFlight) -> None:
 
 
 def _handle_next(in_flight: InFlight) -> None:
-    if (context := surroundings(in_flight)) is NOTHING:  # entering it takes as long as a quick call
-        _call_next(in_flight)
+    if (stack := surroundings(in_flight)) is None:  # a null context costs as much as a quick call
+        _call_next(in_flight, None)
     else:
-        with context:
-            _call_next(in_flight)
+        with stack as middleware_error:
+            _call_next(in_flight, middleware_error)
 
 
-def _call_next(in_flight: InFlight) -> None:
+def _call_next(in_flight: InFlight, middleware_error: BaseException | None) -> None:
     try:
-        call(in_flight, check=refuse_open_transactions)
+        call(in_flight, middleware_error, check=refuse_open_transactions)
     except BaseException as error:
         _tell_failed(in_flight, error, refuse_open_transactions)
 
@@ -180,9 +185,9 @@ async def handle_async(in_flight: InFlight) -> bool:
     """
     if in_flight.run_until is None:  # else they were cleaned after the call before this one
         await aclean_connections()
-    with surroundings(in_flight):
+    async with surroundings(in_flight) or contextlib.nullcontext() as middleware_error:
         try:
-            await call_async(in_flight, check=arefuse_open_transactions)
+            await call_async(in_flight, middleware_error, check=arefuse_open_transactions)
         except BaseException as error:
             await _atell_failed(in_flight, error, arefuse_open_transactions)
     await aclean_connections()
@@ -201,21 +206,29 @@ async def _nothing_async() -> None:
 # ends a program, such as KeyboardInterrupt. It wants `surroundings` around it.
 
 
-def call(in_flight: InFlight, *, check: Callable[[], None] = _nothing) -> None:
+def call(
+    in_flight: InFlight,
+    middleware_error: BaseException | None = None,
+    *,
+    check: Callable[[], None] = _nothing,
+) -> None:
     """Call a sync handler and note how the delivery ended.
 
+    With a `middleware_error`, the attempt fails with that error and the handler is not called.
     `check` may raise once the handler is over: then it has failed, and has acknowledged nothing.
     """
     handler, argument = _begun(in_flight)
-    generation = _Fork.generation
+    pid = os.getpid()
     try:
+        if middleware_error is not None:
+            raise middleware_error
         if signals.message_started.receivers:
             for delivery in in_flight.at_hand:
                 signals.send(signals.message_started, handler, delivery=delivery)
         try:
             _caller(in_flight, handler)(argument)
         finally:
-            if _Fork.generation != generation:
+            if os.getpid() != pid:
                 leave_fork(sys.exception())
         check()
     except (Exception, SystemExit) as error:
@@ -226,19 +239,24 @@ def call(in_flight: InFlight, *, check: Callable[[], None] = _nothing) -> None:
 
 
 async def call_async(
-    in_flight: InFlight, *, check: Callable[[], Awaitable[None]] = _nothing_async
+    in_flight: InFlight,
+    middleware_error: BaseException | None = None,
+    *,
+    check: Callable[[], Awaitable[None]] = _nothing_async,
 ) -> None:
     """Await an async handler and note how the delivery ended; see `call`."""
     handler, argument = _begun(in_flight)
-    generation = _Fork.generation
+    pid = os.getpid()
     try:
+        if middleware_error is not None:
+            raise middleware_error
         if signals.message_started.receivers:
             for delivery in in_flight.at_hand:
                 await signals.asend(signals.message_started, handler, delivery=delivery)
         try:
             await _caller(in_flight, handler)(argument)
         finally:
-            if _Fork.generation != generation:
+            if os.getpid() != pid:
                 leave_fork(sys.exception())
         await check()
     except (Exception, SystemExit, asyncio.CancelledError) as error:
@@ -262,23 +280,11 @@ def _caller(in_flight: InFlight, handler: Handler[Any]) -> Callable[[Any], Any]:
     )
 
 
-class _Fork:
-    """Tells a process that a handler has forked and lets come back from the worker: it would
-    settle and claim under the worker's name."""
-
-    generation = 0
-
-
-def _note_fork() -> None:
-    _Fork.generation += 1
-
-
-if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=_note_fork)
-
-
 def leave_fork(error: BaseException | None) -> NoReturn:
-    """End a forked process as the interpreter would, but for what belongs to its parent."""
+    """End a forked process as the interpreter would, but for what belongs to its parent.
+
+    A fork that returned from the handler would settle and claim under the worker's name.
+    """
     code: object = 0
     if isinstance(error, SystemExit):
         code = 0 if error.code is None else error.code

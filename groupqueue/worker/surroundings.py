@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+import time
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from groupqueue.core.calls import Outcome
-from groupqueue.middleware import Call, Ending, around, installed
+from groupqueue.middleware import Call, Ending, MiddlewareStack, installed
 from groupqueue.worker.in_flight import InFlight
 
-NOTHING = contextlib.nullcontext()
-"""The surroundings where there is no middleware."""
 _ENDINGS: Mapping[Outcome, Ending] = {
     "ack": "handled",
     "retry": "retried",
@@ -23,27 +20,36 @@ _ENDINGS: Mapping[Outcome, Ending] = {
 }
 
 
-def surroundings(in_flight: InFlight) -> AbstractContextManager[None]:
-    """Return the context in which a handler is called: what its queue's middleware does."""
+def surroundings(in_flight: InFlight) -> MiddlewareStack | None:
+    """Return the middleware to enter around the next handler call, or None if there is none."""
     middleware = installed(in_flight.queue)
     if not middleware or in_flight.handler is None:
-        return NOTHING
+        return None
+    in_flight.started_at = time.monotonic()  # The handler's timeout also covers stuck middleware.
     call = Call(handler=in_flight.handler, deliveries=tuple(in_flight.at_hand))
-    return _surrounded(in_flight, middleware, call)
+    return _ReportingStack(middleware, call, in_flight)
 
 
-@contextlib.contextmanager
-def _surrounded(in_flight: InFlight, middleware: Sequence[Any], call: Call) -> Iterator[None]:
-    done_before = in_flight.done
-    with around(middleware, call):
-        try:
-            yield
-        finally:
-            call.done = in_flight.done - done_before
-            _note_end(call, in_flight)
+class _ReportingStack(MiddlewareStack):
+    """Records the outcome on the call before the middleware exits."""
+
+    def __init__(self, middleware: Sequence[Any], call: Call, in_flight: InFlight) -> None:
+        super().__init__(middleware, call)
+        self._call = call
+        self._in_flight = in_flight
+        self._done_before = in_flight.done
+
+    def __exit__(self, *_: object) -> None:
+        _note_end(self._call, self._in_flight, self._done_before)
+        super().__exit__()
+
+    async def __aexit__(self, *_: object) -> None:
+        _note_end(self._call, self._in_flight, self._done_before)
+        await super().__aexit__()
 
 
-def _note_end(call: Call, in_flight: InFlight) -> None:
+def _note_end(call: Call, in_flight: InFlight, done_before: int) -> None:
+    call.done = in_flight.done - done_before
     settlement = in_flight.settlement
     if settlement is None:  # the program is being ended, as by KeyboardInterrupt in a test
         return
