@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
+from functools import partial
 from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
+from groupqueue.core.aliases import accept_field_alias
 from groupqueue.exceptions import InvalidMessage
 
 LOWEST_TIER, HIGHEST_TIER = 0, 4
@@ -88,6 +90,11 @@ class Outgoing:
         return {
             name: value for name, value in given if value or (value is not None and name != "hold")
         }
+
+    @property
+    def has_options(self) -> bool:
+        """Whether `options` is not empty."""
+        return bool(self.options)
 
 
 @dataclass(slots=True)
@@ -189,6 +196,11 @@ class Lease(NamedTuple):
     """When the first of these was reported, on the server's clock; 0 for never."""
 
     @property
+    def place(self) -> str:
+        """Alias of `lane`."""
+        return self.lane
+
+    @property
     def key(self) -> bytes:
         """The name that is leased: of the group, or of a wide group's started message."""
         group = self.group.encode(errors="surrogateescape")
@@ -203,17 +215,14 @@ class Lease(NamedTuple):
     def of(self, leased: Leased) -> Lease:
         """Return the lease as if one message behind the head were leased alone, the first time."""
         identifier, published_ms, expires_ms, body = split_element(leased)
-        return Lease(
-            self.group,
-            self.token,
-            identifier,
-            body,
-            self.priority,
-            deliveries=1,
-            failures=0,
-            published_ms=published_ms,
-            expires_ms=expires_ms,
+        return new_lease(
+            self.group, self.token, identifier, body, self.priority, 1, 0, published_ms, expires_ms
         )
+
+
+new_lease: Callable[..., Lease] = partial(Lease.__new__, Lease)
+"""The constructor without alias handling, for code that runs once per message."""
+accept_field_alias(Lease, "place", "lane")
 
 
 def split_element(element: bytes) -> tuple[str, int, int, bytes]:

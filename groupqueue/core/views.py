@@ -182,8 +182,14 @@ class LetterFilter:
             upto=self.upto and upto_by_shard(self.upto).get(shard, NO_ENTRY),
         )
 
-    def lets_through(self, dead_letter: DeadLetter) -> bool:
-        """Say whether a dead letter is selected."""
+    def lets_through(
+        self, dead_letter: DeadLetter | None = None, *, letter: DeadLetter | None = None
+    ) -> bool:
+        """Return whether a dead letter matches. `letter` is an alias of `dead_letter`."""
+        if dead_letter is None:
+            dead_letter, letter = letter, None
+        if dead_letter is None or letter is not None:
+            raise TypeError("lets_through() takes exactly one dead letter")
         return (
             (not self.entries or dead_letter.entry in self.entries)
             and self.group in (None, dead_letter.group)

@@ -11,9 +11,10 @@ import redis
 import redis.asyncio
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Settlement, Turned
+from groupqueue.core.calls import Call, Preference, Settlement, Turned
 from groupqueue.core.calls.call import arun_flow
 from groupqueue.core.messages import Envelope, Lease
+from groupqueue.core.rates import NO_RATES, Rates
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport import arguments
 from groupqueue.transport.base import Transport, operands, raw_envelope
@@ -107,15 +108,29 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         want: int,
         *,
         visibility: float,
-        **options: Any,
+        free_threads: int | None = None,
+        preference: Preference = Preference(),  # noqa: B008 - an immutable tuple
+        batch: int = 1,
+        number: int = 0,
+        rates: Rates = NO_RATES,
+        decode_leases: bool = True,
+        hands: int | None = None,
     ) -> Turned:
         """See RedisTransport.turn."""
-        call = self._turn_call(worker_id, settlements, want, visibility, options)
-        turned = await self.perform(call)
-        while turned.is_joining:
-            call = self._turn_call(worker_id, [], want, visibility, options)
-            turned = (await self.perform(call))._replace(settled=turned.settled)
-        return turned
+        flow = self._turn_flow(
+            worker_id,
+            settlements,
+            want,
+            visibility=visibility,
+            free_threads=free_threads,
+            preference=preference,
+            batch=batch,
+            number=number,
+            rates=rates,
+            decode_leases=decode_leases,
+            hands=hands,
+        )
+        return await arun_flow(flow, self.perform, asyncio.sleep)
 
     async def renew(
         self, leases: Sequence[Lease], visibility: float, *, prefix: str = ""
@@ -154,8 +169,13 @@ class AsyncRedisTransport(Transport[AsyncNode]):
             if cursor == "0":
                 return released
 
-    async def wait_for_hint(self, timeout_seconds: float, *, prefix: str = "") -> bool:
+    async def wait_for_hint(
+        self, timeout_seconds: float, *, min_priority: int = 0, prefix: str = ""
+    ) -> bool:
         """See RedisTransport.wait_for_hint."""
+        if calls.checked_min_tier(min_priority):
+            flow = self._poll_flow(timeout_seconds, min_priority, prefix)
+            return await arun_flow(flow, self._attempt, asyncio.sleep)
         try:
             command = self._wait_command(timeout_seconds, prefix)
             return await self._execute(prefix or self.prefix, command) is not None

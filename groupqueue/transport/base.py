@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+import time
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 from groupqueue.core import calls
@@ -13,7 +14,7 @@ from groupqueue.core.calls import Call, Flow, Settlement, Turned
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, Lease, checked_group, checked_tier
 from groupqueue.core.retries import FAILOVER_SECONDS
-from groupqueue.exceptions import InvalidMessage, ServerUnavailable
+from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
 from groupqueue.transport import arguments, confirming, scripts
 from groupqueue.transport.call_numbers import CallNumbers
 from groupqueue.transport.clients import LONGEST_WAIT_SECONDS, has_sentinels, is_fake
@@ -31,6 +32,7 @@ N = TypeVar("N", bound=Node | AsyncNode)
 REPEAT_PAUSES_SECONDS = (0.0, 0.05, 0.2, 0.5)
 # A server that only falls silent is not asked again after this time.
 REPEAT_WITHIN_SECONDS = 3.0
+POLL_SECONDS = 0.05
 
 # Every transport of this process.
 _transports: weakref.WeakSet[Transport[Any]] = weakref.WeakSet()
@@ -180,21 +182,49 @@ class Transport(ABC, Generic[N]):
         arguments.check_settlement(settlement)
         return calls.settle(self.prefix, settlement)
 
-    def _turn_call(
+    def _turn_flow(
         self,
         worker_id: str,
         settlements: Sequence[Settlement],
         want: int,
+        *,
         visibility: float,
-        options: dict[str, Any],
-    ) -> Call[Turned]:
+        hands: int | None,
+        **options: Any,
+    ) -> Flow[Turned]:
         arguments.check_worker_id(worker_id)
         arguments.check_list(settlements, Settlement, "settlements")
         arguments.check_number(want, "want")
-        visibility_ms = calls.milliseconds(visibility, "visibility", positive=True)
-        return calls.turn(
-            self.prefix, worker_id, settlements, want, visibility_ms=visibility_ms, **options
+        if hands is not None:
+            if options["free_threads"] is not None:
+                raise InvalidArgument("pass either free_threads or its alias hands, not both")
+            options["free_threads"] = hands
+        options["visibility_ms"] = calls.milliseconds(visibility, "visibility", positive=True)
+        turned: Turned = yield calls.turn(self.prefix, worker_id, settlements, want, **options)
+        while turned.is_joining:
+            later = yield calls.turn(self.prefix, worker_id, [], want, **options)
+            turned = later._replace(settled=turned.settled)
+        return turned
+
+    def _poll_flow(
+        self,
+        timeout_seconds: float,
+        min_tier: int,
+        prefix: str,
+        should_continue: Callable[[], bool] | None = None,
+    ) -> Flow[bool]:
+        """Poll for a due group from `min_tier` up, without consuming other workers' hints."""
+        arguments.check_timeout(timeout_seconds)
+        deadline = time.monotonic() + min(timeout_seconds, LONGEST_WAIT_SECONDS)
+        poll = calls.turn(
+            prefix or self.prefix, "", [], 0, visibility_ms=1, preference=calls.Preference(min_tier)
         )
+        while (yield poll).wait_ms != 0:
+            remaining = deadline - time.monotonic()
+            if remaining <= 0 or (should_continue and not should_continue()):
+                return False
+            yield min(remaining, POLL_SECONDS)
+        return True
 
 
 def raw_envelope(group: str, payload: bytes, priority: int) -> Envelope:

@@ -11,9 +11,10 @@ import redis
 import redis.asyncio
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Settlement, Turned
+from groupqueue.core.calls import Call, Preference, Settlement, Turned
 from groupqueue.core.calls.call import run_flow
 from groupqueue.core.messages import Envelope, Lease
+from groupqueue.core.rates import NO_RATES, Rates
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport import arguments
 from groupqueue.transport.base import Transport, operands, raw_envelope
@@ -118,22 +119,37 @@ class RedisTransport(Transport[Node]):
         want: int,
         *,
         visibility: float,
-        **options: Any,
+        free_threads: int | None = None,
+        preference: Preference = Preference(),  # noqa: B008 - an immutable tuple
+        batch: int = 1,
+        number: int = 0,
+        rates: Rates = NO_RATES,
+        decode_leases: bool = True,
+        hands: int | None = None,
     ) -> Turned:
         """Settle what is finished and claim up to `want` groups, in one round trip.
 
         It takes more when over a thousand scheduled messages are due: they join their groups first.
 
         After ServerUnavailable the turn may have happened, or may still: `recover` hands back
-        what it claimed, and given the turn's `number` keeps it from claiming later. `options` as
-        for core.calls.turn.
+        what it claimed, and given the turn's `number` keeps it from claiming later.
+
+        See core.calls.turn for the options. `hands` is an alias of `free_threads`.
         """
-        call = self._turn_call(worker_id, settlements, want, visibility, options)
-        turned = self.perform(call)
-        while turned.is_joining:
-            call = self._turn_call(worker_id, [], want, visibility, options)
-            turned = (self.perform(call))._replace(settled=turned.settled)
-        return turned
+        flow = self._turn_flow(
+            worker_id,
+            settlements,
+            want,
+            visibility=visibility,
+            free_threads=free_threads,
+            preference=preference,
+            batch=batch,
+            number=number,
+            rates=rates,
+            decode_leases=decode_leases,
+            hands=hands,
+        )
+        return run_flow(flow, self.perform, time.sleep)
 
     def renew(self, leases: Sequence[Lease], visibility: float, *, prefix: str = "") -> list[Lease]:
         """Let leases last `visibility` seconds from now; return those that are lost."""
@@ -175,13 +191,21 @@ class RedisTransport(Transport[Node]):
                 return released
 
     def wait_for_hint(
-        self, timeout_seconds: float, *, goes_on: Callable[[], bool] | None = None, prefix: str = ""
+        self,
+        timeout_seconds: float,
+        *,
+        min_priority: int = 0,
+        goes_on: Callable[[], bool] | None = None,
+        prefix: str = "",
     ) -> bool:
         """Wait until a publish or another worker hints at work; False after the timeout.
 
-        A hint may be for any tier: a worker that leaves some alone looks by itself, and leaves
-        hints to others. Where `breaks_off`, the wait also ends soon after `goes_on` says no.
+        Hints carry no tier, so with `min_priority` this polls for a due group of that tier or above
+        instead. Where `breaks_off`, the wait also ends soon after `goes_on` returns False.
         """
+        if calls.checked_min_tier(min_priority):
+            flow = self._poll_flow(timeout_seconds, min_priority, prefix, goes_on)
+            return run_flow(flow, self._attempt, time.sleep)
         command = self._wait_command(timeout_seconds, prefix)
         longest = float(command[-1]) + SOCKET_TIMEOUT_SECONDS
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
+from groupqueue.core.aliases import accept_field_alias
 from groupqueue.core.calls.call import (
     Argument,
     Call,
@@ -15,7 +16,14 @@ from groupqueue.core.calls.call import (
     shortened,
 )
 from groupqueue.core.calls.settlements import Settled, Settlement
-from groupqueue.core.messages import HIGHEST_TIER, Lease, Leased, split_element, split_lane
+from groupqueue.core.messages import (
+    HIGHEST_TIER,
+    Lease,
+    Leased,
+    new_lease,
+    split_element,
+    split_lane,
+)
 from groupqueue.core.rates import MAX_DIGITS, NO_RATES, Rates
 from groupqueue.core.work import Figures, figures_text
 from groupqueue.exceptions import InvalidArgument, StaleLease
@@ -60,6 +68,14 @@ class Turned(NamedTuple):
     is_joining: bool = False
     """Whether nothing was claimed because scheduled messages that are due are still joining their
     groups; the next turn goes on with it."""
+
+    @property
+    def buried(self) -> Sequence[RemovedMessage]:
+        """Alias of `dead_lettered`."""
+        return self.dead_lettered
+
+
+accept_field_alias(Turned, "buried", "dead_lettered")
 
 
 class Preference(NamedTuple):
@@ -339,7 +355,7 @@ def lease_of(row: Row) -> Lease:
     group, token, deliveries, failures, tier, element = row[:6]
     identifier, published_ms, expires_ms, body = split_element(element)
     group, lane = split_lane(group)
-    lease = Lease(
+    lease = new_lease(
         group.decode("utf-8", "surrogateescape"),
         int(token),
         identifier,
@@ -387,7 +403,7 @@ def _decode_rows(reply: Reply) -> Turned:
     is_joining = wait_ms == STILL_JOINING
     if is_joining:
         wait_ms = 0
-    return Turned(settled, [], wait_ms, expired, dead_lettered, rows, is_joining)
+    return Turned._make((settled, [], wait_ms, expired, dead_lettered, rows, is_joining))
 
 
 def _removed(pairs: list[bytes]) -> list[RemovedMessage]:

@@ -1,0 +1,66 @@
+"""Former names of arguments and fields still work."""
+
+from __future__ import annotations
+
+import pickle
+from unittest.mock import Mock
+
+import pytest
+
+from groupqueue import Outgoing
+from groupqueue.core.calls import RemovedMessage, Turned
+from groupqueue.core.messages import Lease
+from groupqueue.core.views import LetterFilter
+from groupqueue.exceptions import InvalidArgument
+from tests.transport.shards import Shard
+
+
+async def test_hands_limits_a_turn_like_free_threads(proxied_shard: Shard):
+    shard = proxied_shard
+    await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(6)])
+    shard.redis.delete(shard.named("wake"))
+
+    turned = await shard.transport.turn("worker", [], 10, visibility=30, hands=0)
+
+    assert len(turned.leases) == 3
+    with pytest.raises(InvalidArgument, match="not both"):
+        await shard.transport.turn("worker", [], 1, visibility=30, hands=0, free_threads=0)
+
+
+async def test_min_priority_ignores_lower_tiers_and_leaves_their_hints(proxied_shard: Shard):
+    wait = proxied_shard.transport.wait_for_hint
+    await proxied_shard.publish("low", priority=1)
+    assert await wait(0.01, min_priority=2) is False
+    assert await wait(0.01) is True
+
+    await proxied_shard.publish("high", priority=2)
+    assert await wait(0.01, min_priority=2) is True
+    assert len(await proxied_shard.claim_all()) == 2
+    with pytest.raises(InvalidArgument):
+        await wait(0.01, min_priority=5)
+
+
+def test_renamed_fields_can_be_read_passed_and_replaced():
+    lease = Lease("group", 1, "id", b"", 0, 1, 0, 0, 0, place="a")
+    assert lease.place == lease.lane == "a"
+    assert lease._replace(place="b").lane == "b"
+    assert pickle.loads(pickle.dumps(lease)) == lease
+    with pytest.raises(TypeError, match="not both"):
+        lease._replace(place="b", lane="c")
+
+    removed = [RemovedMessage("group", "id")]
+    turned = Turned([], [], 0, buried=removed)
+    assert turned.buried == turned.dead_lettered == removed
+
+
+def test_has_options():
+    assert Outgoing("topic", 1, group="group", delay=0).has_options
+    assert not Outgoing("topic", 1, group="group", priority=2).has_options
+
+
+def test_lets_through_accepts_letter():
+    letter = Mock(group="group", error="")
+    assert LetterFilter(group="group").lets_through(letter=letter)
+    assert not LetterFilter(group="other").lets_through(letter=letter)
+    with pytest.raises(TypeError):
+        LetterFilter().lets_through(letter, letter=letter)
