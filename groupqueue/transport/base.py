@@ -108,6 +108,8 @@ class Transport(ABC, Generic[N]):
         return scripts.load(call.script, shebang=self._shebang)
 
     def _confirmation(self, call: Call[Any]) -> Confirmation | None:
+        if call.replicas:
+            return Confirmation(call, call.replicas, patient=True)
         if self.confirm and call.confirmed and call.script in confirming.SCRIPTS:
             return Confirmation(call, self.confirm, patient=self._patient and call.patient)
         return None
