@@ -63,6 +63,7 @@ class QueueConfig:
     show_payloads: bool | Callable[[str, Any], Any] = True
     outbox: tuple[str, ...] = ()
     """The databases that keep what is published in their transactions until the queue has it."""
+    inbox_retention: float = 86400
 
 
 class TaskOptions(NamedTuple):
@@ -346,6 +347,7 @@ def _config(name: str, given: Mapping[str, Any], said: Collection[str]) -> Queue
         middleware=given["MIDDLEWARE"],
         show_payloads=given["SHOW_PAYLOADS"],
         outbox=given["OUTBOX"],
+        inbox_retention=given["INBOX_RETENTION"],
     )
 
 

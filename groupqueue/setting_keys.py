@@ -341,6 +341,11 @@ KEYS: Mapping[str, Key] = {
         "whether what is published in a transaction is kept in its database until Redis has it:"
         " True for the database 'default', or a list of databases; needs the app groupqueue.outbox",
     ),
+    "INBOX_RETENTION": Key(
+        86400,
+        values.long_seconds,
+        "minimum number of seconds to keep the record of a message that was handled with once",
+    ),
     "FAILOVER_PATIENCE": Key(
         FAILOVER_SECONDS,
         values.number(

@@ -131,6 +131,7 @@ def test_every_key_arrives_in_its_field(
         SHARDS=16,
         FAILOVER_PATIENCE=0,
         CONFIRM=2,
+        INBOX_RETENTION=600,
         TEST={"PREFIX": "shop-tests"},
     )
 
@@ -158,6 +159,7 @@ def test_every_key_arrives_in_its_field(
     assert config.outbox == ("default",)
     assert len(config.shards.prefixes) == 16
     assert (config.failover_patience, config.confirm) == (0, 2)
+    assert config.inbox_retention == 600
     assert config.max_group_depth == 1000
     assert config.dedup_window == 60
     assert config.dedup_by == "key"
@@ -200,6 +202,7 @@ def test_the_test_of_every_key_knows_every_key() -> None:
         "SHARDS",
         "SHOW_PAYLOADS",
         "OUTBOX",
+        "INBOX_RETENTION",
         "TEST",
     }
 

@@ -54,41 +54,13 @@ assert page.status_code == 200
 print("acknowledged" in page.content.decode().lower())
 """
 
-DEPOSIT_TWICE_AND_LATE = """
-from types import SimpleNamespace
-
-import django
-from django.conf import settings
-from django.core.management import call_command
-
-settings.configure(
-    INSTALLED_APPS=["groupqueue", "shop"],
-    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
-    GROUPQUEUE={"default": {"CONNECTION": "groupqueue.testing.fake_redis"}},
-)
-django.setup()
-call_command("migrate", run_syncdb=True, verbosity=0)
-
-from groupqueue.testing import run_until_empty
+DEPOSIT_TEN_TIMES = """
 from shop.handlers import deposit
 from shop.models import Account
 
-
-def deliver(identifier, fencing_token):
-    payload = {"account": "7", "amount": 1000}
-    deposit(SimpleNamespace(id=identifier, fencing_token=fencing_token, payload=payload))
-
-
 Account.objects.create(number="7")
-for amount in (10, 5):
-    deposit.publish({"account": "7", "amount": amount}, group="account-7")
-run_until_empty()
-account = Account.objects.get()
-print("balance", account.balance)
-deliver(account.last_message, account.fence + 1)
-deliver("of a stale worker", account.fence - 1)
-deliver("of a stale worker", account.fence)
-print("balance", Account.objects.get().balance)
+for _ in range(10):
+    deposit.publish({"account": "7", "amount": 1}, group="account-7")
 """
 
 
@@ -166,15 +138,31 @@ def test_five_minutes_with_the_readme(project: Project):
     assert project.shell(LOOK_AT_THE_ADMIN).strip() == "True"
 
 
-def test_fenced_writes_take_effect_once(tmp_path: Path):
+@pytest.mark.long
+def test_idempotency_recipe_survives_batch_leases_and_an_old_snapshot(
+    tmp_path: Path, own_server: Server
+):
     project = Project(tmp_path)
+    project.run("django-admin startproject mysite .")
     (tmp_path / "shop").mkdir()
+    with (tmp_path / "mysite" / "settings.py").open("a") as file:
+        file.write('INSTALLED_APPS += ["groupqueue", "shop"]\n')
+        file.write(f"GROUPQUEUE = { {'default': {'CONNECTION': own_server.url}} }\n")
     for block in blocks(section(HANDLERS, "Fencing your own writes"), "python"):
         project.write(block)
+    project.run("python manage.py migrate --run-syncdb")
+    project.shell(DEPOSIT_TEN_TIMES)
 
-    said = project.run("python -c", DEPOSIT_TWICE_AND_LATE)
-
-    assert said.splitlines() == ["balance 15", "balance 15"]
+    with redis.Redis.from_url(own_server.url) as client:
+        client.save()
+    for batch in (32, 1):
+        with redis.Redis.from_url(own_server.url) as client:
+            assert client.llen("gq:{default:0}:q:account-7") == 10
+            project.run(f"python manage.py run_group_workers --burst --batch {batch}")
+            assert client.llen("gq:{default:0}:q:account-7") == 0
+        assert project.shell("print(Account.objects.get().balance)").strip() == "10"
+        own_server.kill()
+        own_server.start()
 
 
 def test_the_examples_of_the_transports_print_what_they_say_without_django(
@@ -415,6 +403,7 @@ def _operate(transport: RedisTransport) -> None:
     transport.perform(calls.peek(prefix, "d", 0, 9, list))
     assert transport.claim("worker", 30, 3) is not None
     transport.perform(calls.explain(prefix, "d", list))
+    transport.perform(calls.scan_ids(prefix, "groups", [("d", "")]))
     transport.perform(calls.follow(prefix, [("d", "0" * 32)], list))
     assert transport.perform(calls.release(prefix, "d"))
     assert transport.perform(calls.purge(prefix, ["d"])).messages == 1

@@ -25,10 +25,9 @@ class Delivery(Generic[P_co]):
 
     `Delivery[OrderPaid]` in a handler's annotation has each payload checked and made an OrderPaid.
 
-    `fencing_token` only grows: write it beside what the handler changes, with
-    `WHERE fence < token`, and a worker that lost its lease cannot overwrite the
-    work of the next one. A long handler should check `lease_lost` now and then and
-    stop when it is true: another worker may be handling the message already.
+    A message can be delivered more than once: detect that by its `id`, or use `once=True`.
+    A long handler should check `lease_lost` periodically and return when it is true, because
+    another worker may already be handling the message.
     """
 
     __slots__ = (

@@ -31,8 +31,32 @@ class OutgoingMessage(models.Model):
         return self.message_id
 
 
+class InboxRecord(models.Model):
+    """A message whose handler with `once` has committed."""
+
+    message_id = models.CharField(max_length=32)
+    queue_key = models.CharField(max_length=32)
+    """A digest of the queue's name, because some collations ignore case."""
+    group_name = models.BinaryField()
+    seen_ms = models.BigIntegerField()
+    """When the message was last known to be in Redis, in epoch milliseconds."""
+
+    class Meta:
+        constraints = (
+            models.UniqueConstraint(fields=("message_id", "queue_key"), name="gq_inbox_message"),
+        )
+        # Without the queue, so that the planner never picks this index to look up a message.
+        indexes = (models.Index(fields=("seen_ms",), name="gq_inbox_seen"),)
+
+    def __str__(self) -> str:
+        return self.message_id
+
+
 class HandledMessages(models.Model):
-    """Which messages of a group a handler with `once` has handled that may come again."""
+    """A group's fence row: the last lease under which a handler with `once` has committed.
+
+    Workers of releases without `InboxRecord` detect redeliveries by this row alone.
+    """
 
     queue = models.CharField(max_length=64)
     place = models.BinaryField()
@@ -41,6 +65,8 @@ class HandledMessages(models.Model):
     """A digest of it: databases compare texts in ways of their own."""
     token = models.BigIntegerField()
     """The fencing token of the last delivery."""
+    recorded_token = models.BigIntegerField(null=True)
+    """Equal to `token` unless an older worker wrote the row, without inbox records."""
     message_ids = models.TextField()
     """The ids, with a space between them."""
     handled_ms = models.BigIntegerField(db_index=True)

@@ -1,54 +1,34 @@
-"""How does a message have its effect on the database once, however often it is delivered?
+"""Call a handler so that each message affects the database exactly once.
 
-The handler runs in a transaction whose last write notes what it has handled, with the fencing
-token. A repeated delivery finds the note; a worker whose lease has ended finds another one's, or
-knows by its clock that it is too late, and its transaction is rolled back.
+Message ids are looked up in the inbox before the handler runs, and inserted as the last write of
+its transaction. The inbox holds no lock in between, so a stuck worker does not block a redelivery.
+If two workers handle a message at the same time, the second to finish is rolled back.
 """
 
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
 
 from asgiref.sync import sync_to_async
-from django.db import IntegrityError, OperationalError, connections, transaction
+from django.db import IntegrityError
 
+from groupqueue import conf
+from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.views import explanation
 from groupqueue.exceptions import StaleLease
 from groupqueue.handlers import once_database
-from groupqueue.outbox import rows
-from groupqueue.outbox.models import HandledMessages
+from groupqueue.outbox import inbox
+from groupqueue.outbox.inbox_transaction import autocommit, handler_transaction
+from groupqueue.queues import get_queue
 
-TRIES = 3
-LONGEST_LOCK_WAIT_SECONDS = 60.0
-
-# Plain SQL for what each delivery does, as in rows.
-_READ = (
-    "SELECT token, message_ids FROM groupqueue_outbox_handledmessages"
-    " WHERE queue = %s AND group_key = %s"
-)
-_REPLACE = (
-    "UPDATE groupqueue_outbox_handledmessages SET token = %s, message_ids = %s, handled_ms = %s"
-    " WHERE queue = %s AND group_key = %s AND token = %s AND message_ids = %s"
-)
-_WRITE_NOTHING = "UPDATE groupqueue_outbox_handledmessages SET token = token WHERE 0"
+MAX_TRIES = 3
 
 
-class _Changed(Exception):
-    """The notes are others than before the handler was called."""
-
-
-class _Notes(NamedTuple):
-    """What is noted of a group."""
-
-    token: int
-    text: str
-
-    @property
-    def message_ids(self) -> Sequence[str]:
-        return self.text.split()
+class _Conflict(Exception):
+    """Another worker changed the inbox during the call, which was rolled back."""
 
 
 def call_once(
@@ -58,17 +38,23 @@ def call_once(
     *,
     is_held: Callable[[], bool],
 ) -> None:
-    """Call a handler with what has not had its effect yet; see the module.
+    """Call a handler with those of its messages that have not been handled yet.
 
-    `is_held` says whether the lease lasts. Raises StaleLease when it does not, or when a later
-    delivery has begun.
+    Args:
+        handler: The function to call.
+        argument: A delivery, or the list of deliveries for a batch handler.
+        using: Alias of the database.
+        is_held: Returns whether the lease is still valid by the worker's clock.
+
+    Raises:
+        StaleLease: If the lease has ended. Nothing is committed.
     """
-    for _ in range(TRIES):
-        with contextlib.suppress(_Changed), _noting(argument, using, is_held) as new:
+    for _ in range(MAX_TRIES):
+        with contextlib.suppress(_Conflict), _attempt(argument, using, is_held) as new:
             if new:
                 handler(new)
             return
-    raise StaleLease(_listed(argument)[0].lease)
+    raise StaleLease(_as_list(argument)[0].lease)
 
 
 async def acall_once(
@@ -78,15 +64,12 @@ async def acall_once(
     *,
     is_held: Callable[[], bool],
 ) -> None:
-    """Await an async handler; the async twin of `call_once`.
-
-    The transaction is that of the thread in which all of the handler's queries run.
-    """
-    for _ in range(TRIES):
-        noting = _noting(argument, using, is_held)
-        new = await sync_to_async(noting.__enter__)()
-        end = sync_to_async(noting.__exit__)
-        with contextlib.suppress(_Changed):
+    """Async version of `call_once`. The transaction is in the thread that runs the queries."""
+    for _ in range(MAX_TRIES):
+        attempt = _attempt(argument, using, is_held)
+        new = await sync_to_async(attempt.__enter__)()
+        end = sync_to_async(attempt.__exit__)
+        with contextlib.suppress(_Conflict):
             try:
                 if new:
                     await handler(new)
@@ -95,88 +78,67 @@ async def acall_once(
                 raise
             await end(None, None, None)
             return
-    raise StaleLease(_listed(argument)[0].lease)
+    raise StaleLease(_as_list(argument)[0].lease)
 
 
 @contextlib.contextmanager
-def _noting(
+def _attempt(
     argument: Delivery | list[Delivery], using: str, is_held: Callable[[], bool]
 ) -> Iterator[Delivery | list[Delivery] | None]:
-    """Open a transaction for a call, and note in it what is handled; give what is new, if any.
-
-    All or none of its messages have their effect. Raises _Changed for a call to be made again.
-    """
-    given = _listed(argument)
-    notes = _read(given[0], using)
-    if notes and notes.token > given[0].fencing_token:
-        raise StaleLease(given[0].lease)
-    new = [each for each in given if not notes or each.id not in notes.message_ids]
-    if not new:
-        yield None
-        return
-    once_database.set(using)
-    try:
-        with transaction.atomic(using=using):
-            if connections[using].vendor == "sqlite":
-                _take_write_lock(using, is_held)
-            yield new if isinstance(argument, list) else new[0]
-            if not is_held():
-                raise StaleLease(given[0].lease)
-            _note(new, notes, using)
-    except BaseException:
-        for delivery in new:
-            delivery.take_back()
-        raise
-    finally:
-        once_database.set("")
-
-
-def _take_write_lock(using: str, is_held: Callable[[], bool]) -> None:
-    """Become SQLite's one writer: a transaction that has read cannot wait for that any more."""
-    # The handlers before this one may together take longer than the connection's own timeout.
-    until = time.monotonic() + LONGEST_LOCK_WAIT_SECONDS
-    while True:
-        try:
-            with connections[using].cursor() as cursor:
-                cursor.execute(_WRITE_NOTHING)
-        except OperationalError as error:
-            if "database is locked" not in str(error) or not is_held() or time.monotonic() > until:
-                raise
-            time.sleep(0.01)  # That timeout may be 0.
-        else:
-            return
-
-
-def _listed(argument: Delivery | list[Delivery]) -> list[Delivery]:
-    return argument if isinstance(argument, list) else [argument]
-
-
-def _read(delivery: Delivery, using: str) -> _Notes | None:
-    found = rows.select(using, _READ, _group_of(delivery))
-    return _Notes(*found[0]) if found else None
-
-
-def _note(deliveries: Sequence[Delivery], notes: _Notes | None, using: str) -> None:
-    """Note messages as handled, and forget those before their lease, which are gone for good."""
+    """Yield the unhandled messages, if any, inside a transaction that records them."""
+    deliveries = _as_list(argument)
     first = deliveries[0]
-    known = [each for each in notes.message_ids if each in first.leased_ids] if notes else []
-    written = {
-        "token": first.fencing_token,
-        "message_ids": " ".join([*known, *(delivery.id for delivery in deliveries)]),
-        "handled_ms": time.time_ns() // 1_000_000,
-    }
-    if notes:
-        if not rows.change(using, _REPLACE, [*written.values(), *_group_of(first), *notes]):
-            raise _Changed
-        return
-    place = first.place
-    try:
-        HandledMessages.objects.using(using).create(
-            queue=first.queue, place=place, group_key=rows.digest_of(place), **written
-        )
-    except IntegrityError as error:
-        raise _Changed from error
+
+    def check_lease() -> None:
+        # A handler that has seen `lease_lost` may have returned with half of its work done.
+        if first.lease_lost or not is_held():
+            raise StaleLease(first.lease)
+
+    with autocommit(using):
+        state = inbox.read(using, deliveries)
+        # A larger token usually means a later lease, but tokens also restart from the clock when
+        # Redis loses its data. Only Redis can tell the two cases apart.
+        if state.fence and state.fence.token > first.fencing_token and not _owns_lock(first):
+            raise StaleLease(first.lease)
+        # A batch can contain an id twice if a publisher sent it again.
+        by_id = {delivery.id: delivery for delivery in deliveries}
+        new = [delivery for delivery in by_id.values() if delivery.id not in state.handled_ids]
+        if repeated := state.handled_ids.intersection(by_id):
+            with handler_transaction(using, is_held):
+                inbox.refresh(using, first.queue, repeated)
+        if not new:
+            yield None
+            return
+        once_database.set(using)
+        is_recorded = False
+        try:
+            with handler_transaction(using, is_held):
+                # A copy, because a batch handler may consume its list.
+                yield list(new) if isinstance(argument, list) else new[0]
+                check_lease()
+                inbox.record(using, new, state.fence)
+                is_recorded = True
+                check_lease()  # The insert may have waited for another transaction.
+        except BaseException as error:
+            for delivery in new:
+                delivery.take_back()
+            # The handler's own constraints may notice the other worker before ours do.
+            may_conflict = isinstance(error, IntegrityError) and not is_recorded
+            if may_conflict and inbox.read(using, deliveries) != state:
+                raise _Conflict from error
+            raise
+        finally:
+            once_database.set("")
 
 
-def _group_of(delivery: Delivery) -> tuple[str, str]:
-    return delivery.queue, rows.digest_of(delivery.place)
+def _owns_lock(delivery: Delivery) -> bool:
+    """Ask Redis whether a delivery's lease is the current one."""
+    name = delivery.place.decode(errors="surrogateescape")
+    flow = conf.get_config(delivery.queue).shards.of_group(
+        name, lambda prefix: calls.explain(prefix, name, explanation)
+    )
+    return get_queue(delivery.queue).run(flow).group.token == delivery.fencing_token
+
+
+def _as_list(argument: Delivery | list[Delivery]) -> list[Delivery]:
+    return argument if isinstance(argument, list) else [argument]

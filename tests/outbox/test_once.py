@@ -17,7 +17,7 @@ from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.conf import get_config
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import HandlerError
-from groupqueue.outbox import once
+from groupqueue.outbox import inbox, once
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
@@ -111,16 +111,16 @@ def test_a_failed_call_leaves_nothing_and_is_tried_again() -> None:
 def test_a_worker_that_is_late_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     declare()
     publish("add", "a", group="group")
-    late, read = claim(), once._read
+    late, read = claim(), inbox.read
 
-    def read_before_another_worker(delivery: Delivery, using: str) -> object:
-        monkeypatch.setattr(once, "_read", read)
-        notes = read(delivery, using)
+    def read_before_another_worker(using: str, deliveries: list[Delivery]) -> object:
+        monkeypatch.setattr(inbox, "read", read)
+        notes = read(using, deliveries)
         hand_back(late)
         assert work(claim()) == "ack"
         return notes
 
-    monkeypatch.setattr(once, "_read", read_before_another_worker)
+    monkeypatch.setattr(inbox, "read", read_before_another_worker)
     work(late)
 
     assert names() == ["a0"]

@@ -219,6 +219,7 @@ OPERATIONS: dict[str, Prepare] = {
     "redrive": _redrive,
     "drop": _drop,
     "relay": _relay,
+    "scan_ids": _performing(lambda prefix: calls.scan_ids(prefix, "groups", [("group", "")])),
     "follow": _performing(lambda prefix: calls.follow(prefix, [("group", "0" * 32)], len)),
     "submit": _performing(lambda prefix: calls.submit(prefix, "id", "to do")),
     "jobs": _performing(lambda prefix: calls.jobs(prefix, "", "0", len)),

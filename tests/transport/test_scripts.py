@@ -277,6 +277,11 @@ BUILT: dict[str, tuple[Call[object], dict[str, object], Sequence[dict[str, objec
         {"count": 2},
         [{"group": "group-1", "id": "an id"}, {"group": "group-2", "id": "another"}],
     ),
+    "scan_ids": (
+        calls.scan_ids("prefix", "groups", [("group-1", "64"), ("group-2", "")]),
+        {"source": "groups", "count": 2},
+        [{"group": "group-1", "cursor": "64"}, {"group": "group-2", "cursor": ""}],
+    ),
     "submit": (
         calls.submit("prefix", "a job", "to do"),
         {"job": "a job", "asked": "to do", "upto": ""},
@@ -464,6 +469,7 @@ def test_only_what_brings_messages_in_is_refused_when_memory_is_out():
             "lagging",
             "letters",
             "locate",
+            "scan_ids",
             "peek",
             "rank",
             "result",
@@ -507,6 +513,7 @@ def test_only_bounded_commands_are_sent():
         "cancel",
         "pack",
         "peek",
+        "scan_ids",
         "includes/lease_more",
         "includes/recorded",
         "includes/window_of",

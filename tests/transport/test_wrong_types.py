@@ -256,6 +256,12 @@ async def _follow(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _scan_ids(shard: Shard) -> Operation:
+    await _two_leases(shard)
+    call = calls.scan_ids(shard.prefix, "groups", [("second", "")])
+    return lambda: shard.transport.perform(call)
+
+
 async def _submit(shard: Shard) -> Operation:
     call = calls.submit(shard.prefix, "id", "to do")
     return lambda: shard.transport.perform(call)
@@ -416,6 +422,7 @@ CASES = {
     "redrive to the front": Case("redrive", _redrive_to_the_front, ("q:second", "lock:second")),
     "redrive to the tail": Case("redrive", _redrive_to_the_tail, ("q:second", "lock:second")),
     "drop": Case("drop", _drop),
+    "scan_ids": Case("scan_ids", _scan_ids),
     "follow": Case("follow", _follow),
     "submit": Case("submit", _submit, ("job:id",)),
     "jobs": Case("jobs", _jobs, ("job:id", "followed:id")),

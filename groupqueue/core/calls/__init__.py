@@ -11,6 +11,7 @@ from groupqueue.core.calls.moves import *
 from groupqueue.core.calls.operators import *
 from groupqueue.core.calls.publishers import *
 from groupqueue.core.calls.records import *
+from groupqueue.core.calls.scans import *
 from groupqueue.core.calls.schedules import *
 from groupqueue.core.calls.settlements import *
 from groupqueue.core.calls.workers import *

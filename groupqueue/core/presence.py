@@ -1,0 +1,50 @@
+"""Determine exactly which messages a shard still stores, however long their groups are.
+
+A scan takes many calls, and messages move in between. They normally move in one direction: from
+the schedule to the tail of their group, towards its head, into a slot if the group is wide, and to
+the dead letters. The scan visits these places in the same order, so no message can slip behind it.
+Only redriving and resharding move messages differently, and both invalidate the scan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from groupqueue.core import calls
+from groupqueue.core.calls import Flow, ScanSource
+
+
+def find_stored(
+    prefix: str, messages: Sequence[tuple[str, str]], *, include_dead: bool
+) -> Flow[set[str] | None]:
+    """Look for messages in a shard.
+
+    Args:
+        prefix: Key prefix of the shard.
+        messages: The group and id of each message.
+        include_dead: Whether dead letters count as stored.
+
+    Returns:
+        The ids that were found; all others are certainly gone. None if the scan was invalidated.
+    """
+    wanted = {message_id for _, message_id in messages}
+    steps: list[tuple[ScanSource, list[tuple[str, str]]]] = [
+        ("messages", list(messages)),
+        ("groups", list(dict.fromkeys((group, "") for group, _ in messages))),
+        ("messages", list(messages)),
+    ]
+    if include_dead:
+        steps.append(("dead", [("", "")]))
+    found: set[str] = set()
+    version = None
+    for source, items in steps:
+        while items and len(found) < len(wanted):
+            page = yield calls.scan_ids(prefix, source, items[: calls.MAX_LISTED_PER_CALL])
+            if version not in (None, page.version):
+                return None
+            version = page.version
+            found |= wanted.intersection(page.ids)
+            del items[: page.finished]
+            if page.cursor:
+                items[0] = (items[0][0], page.cursor)
+    return found

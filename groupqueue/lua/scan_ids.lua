@@ -1,0 +1,68 @@
+-- scan_ids: read the ids of stored messages, one page per call; see core/presence.py.
+-- FLAGS no-writes
+-- KEYS[1] prefix  routing key of the shard
+-- ARGV[1] source  messages | groups | dead
+-- ARGV[2] count   integer  items, 1..500
+-- then per item: group, cursor
+-- Reply {version, {id, …}, items finished, cursor of the next item or ""}; the version changes with every redrive
+--   and every step of resharding. The cursor depends on the source:
+--   messages: an id, which is returned if the message is scheduled or was started in a wide group
+--   groups: how many messages at the front of the list are unread, or "" for all; lists are read backwards
+--   dead: the last entry that was read, or "" for none; the group is ignored
+-- Keeps: nothing is written. A call stops after about 2,000 messages or 4 MB.
+--@include open_shard
+--@include allow_reading
+--@include digits
+--@include read
+--@include leased_name
+local PAGE_SIZE = 32
+
+local shard = open_shard(KEYS[1], { "paused", "dead", "scheduled:data" })
+local prefix, ids = shard.prefix, {}
+allow_reading(shard)
+
+local function collect(element)
+  ids[#ids + 1] = string.sub(element, 1, 32)
+  shard.may_read = shard.may_read - 1
+  shard.may_read_bytes = shard.may_read_bytes - #element
+end
+
+-- Each reader returns the next cursor, or nil when its item is finished.
+local readers = {}
+
+function readers.messages(group, id)
+  if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 or leased_name(shard, group, id) ~= group then
+    collect(id)
+  end
+end
+
+function readers.groups(group, cursor)
+  local list = prefix .. ":q:" .. group
+  local unread = tonumber(cursor) or read("LLEN", list)
+  if unread == 0 then return nil end
+  local first = math.max(0, unread - PAGE_SIZE)
+  local elements = redis.call("LRANGE", list, digits(first), digits(unread - 1))
+  for _, element in ipairs(elements) do collect(element) end
+  if #elements == 0 then return "" end -- The list has shrunk: continue at its new end.
+  return first > 0 and digits(first) or nil
+end
+
+function readers.dead(_, cursor)
+  local start = cursor == "" and "-" or "(" .. cursor
+  local entries = redis.call("XRANGE", prefix .. ":dead", start, "+", "COUNT", PAGE_SIZE)
+  for _, entry in ipairs(entries) do
+    for index = 1, #entry[2], 2 do
+      if entry[2][index] == "element" then collect(entry[2][index + 1]) end
+    end
+  end
+  return #entries == PAGE_SIZE and entries[#entries][1] or nil
+end
+
+local reader, count = readers[ARGV[1]], tonumber(ARGV[2])
+local finished, cursor = 0, nil
+while finished < count and shard.may_read > 0 and shard.may_read_bytes > 0 do
+  cursor = reader(ARGV[3 + 2 * finished], cursor or ARGV[4 + 2 * finished])
+  if not cursor then finished = finished + 1 end
+end
+local version = (read("HGET", prefix .. ":stats", "redriven") or "0") .. " " .. (read("GET", prefix .. ":layout") or "")
+return { version, ids, finished, cursor or "" }

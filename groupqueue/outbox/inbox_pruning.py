@@ -1,0 +1,135 @@
+"""Delete inbox rows that have expired and whose messages can no longer be delivered."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from django.db.models import Q, QuerySet
+
+from groupqueue import conf
+from groupqueue.core import calls
+from groupqueue.core.calls import Call, Flow
+from groupqueue.core.messages import split_lane
+from groupqueue.core.presence import find_stored
+from groupqueue.exceptions import GroupQueueError, ServerUnavailable
+from groupqueue.outbox import inbox, rows
+from groupqueue.outbox.backlog import databases_of
+from groupqueue.outbox.models import HandledMessages, InboxRecord
+from groupqueue.transport.redis import RedisTransport
+
+INTERVAL_SECONDS = 300.0
+# The same thread relays the outbox, which must not wait for a long pass.
+MAX_SLICE_SECONDS = 0.5
+# Every scan reads all dead letters, so it pays to check many messages at once.
+MESSAGES_PER_SCAN = 20_000
+ROWS_PER_QUERY = 500
+
+
+class _Row(NamedTuple):
+    pk: int
+    group: str
+    message_ids: list[str]
+
+
+class InboxPruner:
+    """Prunes one queue's inbox in one database, a time slice per call."""
+
+    def __init__(self, queue: str, using: str) -> None:
+        self._config = conf.get_config(queue)
+        self._using = using
+        # A worker whose lease is still valid by its own clock relies on the records.
+        self._retention_seconds = max(self._config.inbox_retention, self._config.visibility_timeout)
+        self._next_pass_at = 0.0
+        self._suspended: tuple[Flow[None], Call[Any] | float] | None = None
+
+    def prune(self, transport: RedisTransport, until: float) -> None:
+        """Continue the current pass, or start one if it is due. `until` is a monotonic deadline."""
+        now = time.monotonic()
+        if self._suspended is None and now < self._next_pass_at:
+            return
+        self._next_pass_at = now + min(INTERVAL_SECONDS, self._retention_seconds / 2)
+        until = min(until, now + MAX_SLICE_SECONDS)
+        flow, step = self._suspended or (self.full_pass(), 0.0)
+        self._suspended = None
+        try:
+            while self._suspended is None:
+                try:
+                    reply = transport.perform(step) if isinstance(step, Call) else None
+                except GroupQueueError as error:
+                    step = flow.throw(error)
+                else:
+                    step = flow.send(reply)
+                if time.monotonic() >= until:
+                    self._suspended = flow, step
+        except StopIteration:
+            return
+
+    def full_pass(self) -> Flow[None]:
+        """Check every expired row. A pause in this flow only marks where it can be suspended."""
+        queue = self._config.name
+        records = InboxRecord.objects.filter(queue_key=inbox.queue_key(queue))
+        yield from self._prune_table(records, "seen_ms", "group_name", "message_id")
+        fences = HandledMessages.objects.filter(queue=queue)
+        yield from self._prune_table(fences, "handled_ms", "place", "message_ids")
+
+    def _prune_table(
+        self, table: QuerySet[Any], time_field: str, group_field: str, ids_field: str
+    ) -> Flow[None]:
+        cutoff_ms = inbox.now_ms() - round(self._retention_seconds * 1000)
+        expired = table.using(self._using).filter(**{f"{time_field}__lt": cutoff_ms})
+        ordered = expired.order_by(time_field, "pk")
+        columns = ordered.values_list(time_field, "pk", group_field, ids_field)
+        unread, has_more = Q(), True
+        while has_more:
+            batch: list[_Row] = []
+            while has_more and sum(len(row.message_ids) for row in batch) < MESSAGES_PER_SCAN:
+                page = list(columns.filter(unread)[:ROWS_PER_QUERY])
+                batch += [_Row(pk, _group_of(name), ids.split()) for _, pk, name, ids in page]
+                if has_more := len(page) == ROWS_PER_QUERY:
+                    last_ms, last_pk, *_ = page[-1]
+                    unread = Q((f"{time_field}__gte", last_ms))
+                    unread &= ~Q((time_field, last_ms), pk__lte=last_pk)
+                yield 0.0
+            if not batch or (yield from self._config.shards.learn()).is_changing:
+                return
+            is_stored = yield from self._check(batch)
+            for chunk in calls.in_chunks(batch, ROWS_PER_QUERY):
+                # Filtering `expired` spares rows that a worker has written in the meantime.
+                gone = [row.pk for row in chunk if is_stored[row.pk] is False]
+                expired.filter(pk__in=gone)._raw_delete(self._using)
+                kept = [row.pk for row in chunk if is_stored[row.pk]]
+                expired.filter(pk__in=kept).update(**{time_field: inbox.now_ms()})
+                yield 0.0
+
+    def _check(self, batch: Sequence[_Row]) -> Flow[dict[int, bool | None]]:
+        """Return for each primary key whether a message of that row is stored; None if unknown."""
+        shards = self._config.shards
+        # A row that is still in an outbox is sent again if Redis loses its data.
+        in_outbox: set[str] = set()
+        ids = [message_id for row in batch for message_id in row.message_ids]
+        for using in databases_of(self._config.name):
+            for chunk in calls.in_chunks(ids, ROWS_PER_QUERY):
+                in_outbox |= rows.existing(using, chunk)
+                yield 0.0
+
+        def check_shard(prefix: str, indexes: list[int]) -> Flow[Sequence[bool | None]]:
+            local = [batch[index] for index in indexes]
+            messages = [(row.group, message_id) for row in local for message_id in row.message_ids]
+            try:
+                shards.refuse_while_changing("pruning the inbox")
+                found = yield from find_stored(prefix, messages, include_dead=True)
+            except ServerUnavailable:
+                found = None
+            if found is None:
+                return [None] * len(local)
+            found |= in_outbox
+            return [not found.isdisjoint(row.message_ids) for row in local]
+
+        results = yield from shards.of_groups([row.group for row in batch], check_shard)
+        return {row.pk: result for row, result in zip(batch, results, strict=True)}
+
+
+def _group_of(name: bytes | memoryview) -> str:
+    return split_lane(bytes(name))[0].decode(errors="surrogateescape")

@@ -1,0 +1,76 @@
+"""The database transaction around a handler with `once`."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+
+from django.db import OperationalError, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.transaction import TransactionManagementError
+
+MAX_LOCK_WAIT_SECONDS = 60.0
+
+_EMPTY_WRITE = "UPDATE groupqueue_outbox_handledmessages SET token = token WHERE 0"
+
+
+@contextlib.contextmanager
+def autocommit(using: str) -> Iterator[None]:
+    """Turn autocommit on for a block. Without it, `atomic()` only creates a savepoint."""
+    connection = connections[using]
+    if connection.in_atomic_block or connection.get_autocommit():
+        yield
+        return
+    connection.commit()
+    connection.set_autocommit(True)
+    try:
+        yield
+    finally:
+        if connection.connection is not None and not connection.in_atomic_block:
+            connection.set_autocommit(False)
+
+
+@contextlib.contextmanager
+def handler_transaction(using: str, is_held: Callable[[], bool]) -> Iterator[None]:
+    """Run a block atomically. `is_held` returns whether it is still worth waiting for a lock."""
+    connection = connections[using]
+    with transaction.atomic(using=using), _kept_open(connection):
+        if connection.vendor == "sqlite":
+            _take_write_lock(connection, is_held)
+        yield
+
+
+@contextlib.contextmanager
+def _kept_open(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    # close_old_connections() closes any connection that is in a transaction. Handlers call it out
+    # of habit, and so do libraries such as Channels.
+    vars(connection)["close_if_unusable_or_obsolete"] = lambda: None
+    try:
+        yield
+    except Exception:
+        if not connection.closed_in_transaction:
+            raise
+        # The driver's error would be mistaken for a database outage.
+        raise TransactionManagementError(
+            f"a handler with once must not close its connection to database {connection.alias!r};"
+            " its transaction was rolled back"
+        ) from None
+    finally:
+        vars(connection).pop("close_if_unusable_or_obsolete", None)
+
+
+def _take_write_lock(connection: BaseDatabaseWrapper, is_held: Callable[[], bool]) -> None:
+    """Take SQLite's write lock up front: a transaction that has read can no longer wait for it."""
+    # The handlers ahead of this one may together take longer than the connection's own timeout.
+    until = time.monotonic() + MAX_LOCK_WAIT_SECONDS
+    while True:
+        try:
+            with connection.cursor() as cursor:
+                cursor.execute(_EMPTY_WRITE)
+        except OperationalError as error:
+            if "database is locked" not in str(error) or not is_held() or time.monotonic() > until:
+                raise
+            time.sleep(0.01)  # That timeout may be 0.
+        else:
+            return
