@@ -162,6 +162,12 @@ def _one_middleware(path: str, value: object) -> object:
             f"{path}: write its methods with def, for async handlers as well, and"
             " @contextlib.contextmanager above handling"
         )
+    for name in ("required", "uses_database"):
+        values.boolean(f"{path}.{name}", getattr(made, name, False))
+    headers = getattr(made, "partition_headers", ())
+    is_collection = isinstance(headers, list | tuple | set | frozenset)
+    if not is_collection or not all(isinstance(header, str) for header in headers):
+        raise values.refusal(f"{path}.partition_headers", "a list of header names", headers)
     return made
 
 
