@@ -17,7 +17,16 @@ import pytest
 import redis
 import redis.asyncio
 
-from tests.servers import ALL, Kind, Server, available_kinds, guardian, start_server
+from groupqueue import conf
+from tests.servers import (
+    ALL,
+    DEADLINE_SECONDS,
+    Kind,
+    Server,
+    available_kinds,
+    guardian,
+    start_server,
+)
 
 
 class Servers:
@@ -36,6 +45,12 @@ class Servers:
             port = urlsplit(self._default_url).port if kind == self.default_kind else None
             self._started[kind] = start_server(kind, self._directory / kind, port=port)
         return self._started[kind]
+
+    def flush(self) -> None:
+        """Delete all data from the running servers."""
+        for server in self._started.values():
+            with redis.Redis.from_url(server.url, socket_timeout=DEADLINE_SECONDS) as client:
+                client.flushall()
 
     def stop(self) -> None:
         """End them all."""
@@ -85,6 +100,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def servers(pytestconfig: pytest.Config) -> Servers:
     """The shared servers, by kind."""
     return pytestconfig.stash[_servers]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _isolate_module(servers: Servers) -> None:
+    """Start each module without the data or cached queue state of earlier ones."""
+    servers.flush()
+    conf.forget()
 
 
 @pytest.fixture(params=available_kinds())
@@ -139,9 +161,10 @@ def queue_prefix() -> str:
 
 
 def _client(server: Server) -> Iterator[redis.Redis]:
-    client = redis.Redis.from_url(server.url, retry=None)
+    client = redis.Redis.from_url(server.url, retry=None, socket_timeout=DEADLINE_SECONDS)
     try:
         client.flushdb()
         yield client
+        client.flushdb()  # The test may have corrupted keys on purpose.
     finally:
         client.close()

@@ -45,8 +45,8 @@ def sentinel(server: Server, directory: Path) -> Iterator[int]:
 
 def _knows_primary(port: int) -> bool:
     try:
-        with redis.Redis(port=port, retry=None) as client:
+        with redis.Redis("127.0.0.1", port, retry=None) as client:
             [found] = client.sentinel_masters().values()
             return bool(found["is_master"]) and not found["is_sdown"]
-    except redis.ConnectionError:
+    except (redis.ConnectionError, redis.TimeoutError):
         return False

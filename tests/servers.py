@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import IO, Literal, get_args
+from typing import IO, Any, Literal, get_args
 
 from groupqueue.transport.embedded import server_binary as valkey_binary
 
@@ -32,6 +32,7 @@ DEADLINE_SECONDS = 60.0
 # Below the ports that systems hand out by themselves, so that none is taken
 # between being found free and being listened on.
 PORTS = range(20_000, 30_000)
+PORTS_PER_BLOCK = 20
 
 
 def available_kinds() -> list[Kind]:
@@ -62,12 +63,36 @@ def is_available(kind: Kind) -> bool:
 
 
 def free_port() -> int:
-    """Return a loopback port that no program listens on."""
+    """Return an unused loopback port that no other test gets while this process lives.
+
+    Probing alone is not enough: a port also looks free before its server has started, while
+    that server is being restarted, and when a test relies on nothing listening there.
+    """
+    reserved = _reserved_ports.setdefault(os.getpid(), [])
     while True:
-        port = random.SystemRandom().choice(PORTS)
+        try:
+            port = reserved.pop()
+        except IndexError:
+            reserved.extend(_reserve_ports())
+            continue
         with socket.socket() as listener, contextlib.suppress(OSError):
             listener.bind(("127.0.0.1", port))
             return port
+
+
+# Keyed by pid, so that a forked child does not hand out its parent's ports.
+_reserved_ports: dict[int, list[int]] = {}
+
+
+def _reserve_ports() -> range:
+    """Reserve a block of TCP ports, using the UDP port of its first number as a lock."""
+    starts = PORTS[::PORTS_PER_BLOCK]
+    for start in random.SystemRandom().sample(starts, len(starts)):
+        with socket.socket(type=socket.SOCK_DGRAM) as lock, contextlib.suppress(OSError):
+            lock.bind(("127.0.0.1", start))
+            lock.detach()  # Stays bound until the process exits.
+            return range(start, start + PORTS_PER_BLOCK)
+    raise OSError(f"all ports in {PORTS} are reserved")
 
 
 def wait_until(
@@ -79,6 +104,12 @@ def wait_until(
         if time.monotonic() > deadline:
             raise TimeoutError(f"still waiting after {seconds:.0f} s: {what}")
         time.sleep(0.01)
+
+
+def wait_for_next_ms(client: Any) -> None:
+    """Wait until the server's timestamps, truncated to ms, are later than anything so far."""
+    before = client.time()
+    wait_until(lambda: client.time() >= (before[0], before[1] + 1000), "the server's clock")
 
 
 def start_server(

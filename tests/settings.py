@@ -17,9 +17,9 @@ from tests.servers import free_port
 
 # Each process of pytest-xdist has a server and a folder of its own.
 PART = os.environ.get("PYTEST_XDIST_WORKER", "").upper()
-SERVER_URL = os.environ.setdefault(
-    f"GROUPQUEUE_TEST_URL{PART}", f"redis://127.0.0.1:{free_port()}/0"
-)
+if f"GROUPQUEUE_TEST_URL{PART}" not in os.environ:
+    os.environ[f"GROUPQUEUE_TEST_URL{PART}"] = f"redis://127.0.0.1:{free_port()}/0"
+SERVER_URL = os.environ[f"GROUPQUEUE_TEST_URL{PART}"]
 DIRECTORY = Path(
     os.environ.setdefault(
         f"GROUPQUEUE_TEST_DIRECTORY{PART}",

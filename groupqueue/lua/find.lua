@@ -6,7 +6,7 @@
 -- ARGV[3] names    integer  about how many names to look at; a small hash is read as a whole
 -- ARGV[4] pattern  string   which names are found, as HSCAN takes it
 -- ARGV[5] text     string   groups whose names begin with it come first; a group of this name is found anyhow
--- ARGV[6] limit    integer  1..200; how many groups to return
+-- ARGV[6] limit    integer  1..200; how many groups to return besides exact matches
 -- Reply {now_ms, names in all, cursor, groups found on this page but not returned, {group, …}}; the first may
 --   be no group at all
 --   group  {name, value, …}, see includes/group_row.lua
@@ -27,6 +27,7 @@ if source == "prio" and ARGV[2] == "0" then
   add(text)
   if lowered ~= text then add(lowered) end
 end
+local max_rows = #rows + limit -- the exact names may not exist, so they do not count
 for index = 1, #page[2], 2 do
   local group = page[2][index]
   if group ~= "" and group ~= text and group ~= lowered and not wide_of(group) then
@@ -36,7 +37,7 @@ for index = 1, #page[2], 2 do
 end
 for _, among in ipairs({ beginning, others }) do
   for _, group in ipairs(among) do
-    if #rows < limit then add(group) else left_out = left_out + 1 end
+    if #rows < max_rows then add(group) else left_out = left_out + 1 end
   end
 end
 return { shard.now_ms, shard.size[source], page[1], left_out, rows }

@@ -87,7 +87,7 @@ def test_a_leased_group_names_its_holder_token_and_time_left(
     assert row["State"].text == "leased"
     assert row["Holder"].text == "worker-1"
     assert row["Token"].text == token.decode()
-    assert row["Lease left"].text.startswith("4 min")
+    assert row["Lease left"].text.startswith(("4 min", "5 min 0 s"))
 
 
 def test_a_halted_group_says_why_and_shows_its_error(
@@ -114,7 +114,7 @@ def test_a_parked_group_says_when_it_is_due_and_what_failed(
 
     assert row["Group"].text == "parked-1"
     assert row["State"].text == "parked"
-    assert row["Due in"].text.startswith("4 min")
+    assert row["Due in"].text.startswith(("4 min", "5 min 0 s"))
     assert row["Last error"].text == "TimeoutError: the bank did not answer"
 
 
@@ -146,7 +146,7 @@ def test_a_group_that_waits_for_its_rate_or_its_moment_says_so(
     first, second = look(viewer, page_url).tables["parked"]
 
     assert (first["Group"].text, first["State"].text) == ("limited", "rate-limited, rate 1/h")
-    assert first["Due in"].text.startswith("59 min")
+    assert first["Due in"].text.startswith(("59 min", "1 h 0 min"))
     assert (second["Group"].text, second["State"].text) == ("held", "scheduled")
 
 

@@ -12,6 +12,7 @@ from groupqueue.core.halts import HaltFilter
 from groupqueue.core.ranking import Order, RankedGroups
 from groupqueue.exceptions import InvalidArgument
 from tests.operating.conftest import Bench, operate
+from tests.servers import wait_for_next_ms
 from tests.tables import row
 
 IDS = (
@@ -42,6 +43,7 @@ def fail(bench: Bench, group: str, error: str, *, topic: str = "pay", halt: bool
 def test_errors_that_differ_in_numbers_and_ids_are_one_kind(bench: Bench) -> None:
     for number, one in enumerate(IDS):
         fail(bench, f"halted-{number}", f"DataError: order {one} is gone\nDETAIL: {one}")
+    wait_for_next_ms(bench.client)
     fail(bench, "retried", "DataError: order 4 is gone", halt=False)
     fail(bench, "other topic", "DataError: order 4 is gone", topic="ship")
     fail(bench, "other error", "DataError: order 4 is paid")
@@ -139,9 +141,21 @@ def test_the_best_of_very_many_groups_are_found_and_the_rest_is_not_denied(bench
 
     for text, expected in (("a-", ["a-1", "a-b"]), ("b-", []), ("B-a", ["b-a"])):
         with row(text):
-            found = bench.queue.find(text, limit=2)
+            # The scan order is random, and a search may stop as soon as it reaches its limit.
+            found = bench.queue.find(text, limit=3)
             assert names(found)[: len(expected)] == expected
             assert found.is_complete == (text != "b-")
+
+
+@pytest.mark.parametrize("text", ["order-", "ORDER-"])
+def test_search_returns_as_many_groups_as_its_limit_allows(bench: Bench, text: str) -> None:
+    for group in ("order-1", "order-2"):
+        bench.publish(group)
+
+    one, both = (bench.queue.find(text, limit=limit) for limit in (1, 2))
+
+    assert (len(one.groups), one.is_complete) == (1, False)
+    assert (names(both), both.is_complete) == (["order-1", "order-2"], True)
 
 
 def test_a_message_is_found_by_its_id_wherever_it_is(bench: Bench) -> None:

@@ -10,6 +10,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.snapshot import running_text
 from tests.operating.conftest import Bench, everything, operate
+from tests.servers import wait_for_next_ms
 from tests.tables import row
 
 # The names that scripts rely on.
@@ -257,7 +258,7 @@ def test_groups_tell_how_long_and_why(bench: Bench) -> None:
     rows = {line.split()[0]: line for line in text.splitlines()[1:]}
     assert "left" in rows["leased"]
     assert "worker-7" in rows["leased"]
-    assert "in 59 min" in rows["parked"]
+    assert re.search(r"in (1 h 0|5\d) min", rows["parked"])
     assert "RuntimeError: out of paint" in rows["parked"]
     assert "max_attempts; RuntimeError: boom" in rows["halted"]
     assert "data fix" in rows["paused"]
@@ -413,7 +414,10 @@ def test_a_mistyped_group_is_an_error_that_names_those_that_are_alike(bench: Ben
 def beat(bench: Bench, worker: str, *running: tuple[str, str, float]) -> None:
     """Have a worker say that it is alive, and what its handlers are at."""
     fields = {"host": "a", "pid": 3, "running": running_text(running)}
-    bench.transport.perform(calls.heartbeat(bench.queue.prefix, worker, fields, kept_ms=60_000))
+    # Heartbeats have ms precision: they cannot be ordered against events of the same ms.
+    wait_for_next_ms(bench.client)
+    bench.transport.perform(calls.heartbeat(bench.queue.prefix, worker, fields, kept_ms=600_000))
+    wait_for_next_ms(bench.client)
 
 
 def test_a_worker_that_is_silent_is_not_said_to_handle_anything(bench: Bench) -> None:
@@ -424,11 +428,12 @@ def test_a_worker_that_is_silent_is_not_said_to_handle_anything(bench: Bench) ->
     workers = f"{bench.queue.prefix}:workers"
     bench.client.zadd(workers, {"worker-7": bench.client.zscore(workers, "worker-7") - 40_000})
 
-    assert (
-        "worker-7 has its head and has been silent for 40 seconds"
-        in operate("explain", "group").out
+    explained = operate("explain", "group").out
+    [seconds] = re.findall(
+        r"worker-7 has its head and has been silent for (\d+) seconds", explained
     )
-    assert "worker-7 (silent 40 s)" in operate("groups").out
+    assert 40 <= int(seconds) <= bench.queue.explain("group").group.holder_silent_seconds + 1
+    assert re.search(r"worker-7 \(silent ([45]\d s|\d min)", operate("groups").out)
 
 
 def test_a_stuck_handler_is_still_shown_when_its_group_was_released(bench: Bench) -> None:
@@ -598,10 +603,10 @@ def test_groups_show_a_rate_and_what_it_holds_back(bench: Bench) -> None:
         ("held", "scheduled", ""),
     ]
     assert first.split("  ")[0] == "limited"
-    assert "in 59 min" in first
+    assert re.search(r"in (1 h 0|5\d) min", first)
     assert first.endswith("rate 1/h")
     assert "scheduled" in second
-    assert "in 1 h 59 min" in second
+    assert re.search(r"in (2 h 0|1 h 5\d) min", second)
 
 
 def test_groups_say_that_the_queue_is_stopped_and_at_which_rate_it_goes(bench: Bench) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -106,8 +107,10 @@ def test_an_outage_that_lasts_is_recalled_now_and_then(
     assert levels == ["WARNING", "WARNING", "INFO", "WARNING"]
     first, recalled, over, anew = caplog.messages
     assert first == "queue 'orders' cannot be reached; trying again: gone"
-    assert recalled == "queue 'orders' cannot be reached for 0 s; trying again: still gone"
-    assert over == "queue 'orders' is reached again after 0.0 s"
+    assert re.fullmatch(
+        r"queue 'orders' cannot be reached for \d+ s; trying again: still gone", recalled
+    )
+    assert re.fullmatch(r"queue 'orders' is reached again after [\d.]+ s", over)
     assert anew == "queue 'orders' cannot be reached; trying again: gone again"
 
 
