@@ -3,6 +3,8 @@
 
 PYTHON ?= python3
 SECONDS ?= 60
+# The test order is random unless a seed is given.
+ORDER := $(if $(SEED),--randomly-seed=$(SEED))
 SEED ?= 1
 COUNT ?= 40
 SERVER ?= valkey
@@ -24,7 +26,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-admin test test-all test-long test-browser test-again model mutants fuzz soak commits cluster matrix matrix-corners lint format bench scale bench-peers bench-work guard fleet fairness build clean
+.PHONY: help demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits cluster matrix matrix-corners lint format bench scale bench-peers bench-work guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## list what can be made
@@ -36,9 +38,9 @@ demo: $(SMALL) ## a month of real flights through the queue, checked; ends with 
 demo-admin: $(SMALL) ## the same data on a running site with its admin, to look at
 	@$(RUN) manage.py demo_admin
 
-PYTEST := $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadscope-reorder
+PYTEST := $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadscope-reorder $(ORDER)
 
-test: $(DEV) ## each behaviour once, against a real server; a few minutes
+test: $(DEV) ## each behaviour once, against a real server; make test SEED=7 fixes the order
 	$(PYTEST)
 
 test-all: $(DEV) ## the same on each server and executor, and all that takes long
@@ -54,9 +56,6 @@ test-long: $(DEV) ## what takes many seconds: soak, killed processes, benchmarks
 test-browser: $(DEV) ## an operator's night in the admin, in Chromium; GROUPQUEUE_TEST_ALL=1 for a large site
 	sh scripts/chromium
 	$(RUN) -m pytest -m browser tests/browser
-
-test-again: $(DEV) ## the tests that failed, one at a time and with nothing beside them
-	$(RUN) -m pytest --last-failed --last-failed-no-failures=none -m 'long or not long'
 
 model: $(DEV) ## random lives of a queue against a model of it; make EXAMPLES=5000 model
 	MODEL_EXAMPLES=$(EXAMPLES) $(RUN) -m pytest tests/model -p no:randomly --no-header -q

@@ -16,7 +16,8 @@ from tests.servers import free_port, guardian, wait_until
 def program(name: str) -> str | None:
     """Return where a server's program is, also outside the PATH of an ordinary user."""
     places = [*os.get_exec_path(), "/usr/sbin", *Path("/usr/lib/postgresql").glob("*/bin")]
-    return shutil.which(name, path=os.pathsep.join(map(str, places)))
+    default = os.pathsep.join(map(str, places))
+    return shutil.which(name, path=os.environ.get("GROUPQUEUE_TEST_DATABASE_PATH", default))
 
 
 def start_postgresql() -> str:
