@@ -39,7 +39,7 @@ from groupqueue.exceptions import (
     PayloadTooLarge,
     WrongShards,
 )
-from groupqueue.middleware import installed, with_headers
+from groupqueue.middleware import aprepare, installed, with_headers
 
 if TYPE_CHECKING:  # They load the driver, see groupqueue.transport.
     from groupqueue.transport.async_redis import AsyncRedisTransport
@@ -90,7 +90,7 @@ async def apublish(topic: str, payload: Any, **options: Any) -> str:
     """Publish one message and return its id; the async twin of `publish`."""
     message = Publication(topic, payload, **options)
     queue, on_commit, using = message.queue, message.on_commit, message.using
-    envelopes = [_prepared(get_config(queue), message)]
+    envelopes = [await aprepare(_prepared, get_config(queue), message)]
     return _ids(envelopes, await _adispatch(queue, envelopes, on_commit=on_commit, using=using))[0]
 
 
@@ -119,7 +119,7 @@ async def apublish_many(
     using: str | None = None,
 ) -> list[str]:
     """Publish messages in order and return their ids; the async twin of `publish_many`."""
-    envelopes = _all_prepared(get_config(queue), messages)
+    envelopes = await aprepare(_all_prepared, get_config(queue), messages)
     return _ids(envelopes, await _adispatch(queue, envelopes, on_commit=on_commit, using=using))
 
 
