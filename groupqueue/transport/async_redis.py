@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import redis
@@ -190,6 +191,19 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         except ServerUnavailable as error:
             return await arun_flow(self._repeated(call, error, began), self._attempt, asyncio.sleep)
 
+    async def perform_within(self, call: Call[T], seconds: float) -> T:
+        """Perform a call without failover patience; raise ServerUnavailable after `seconds`."""
+        began = time.monotonic()
+        try:
+            async with asyncio.timeout(seconds):
+                return await self.perform(replace(call, patient=False))
+        except TimeoutError as error:
+            address = self.node_of(call.prefix)
+            if self.cluster and address:
+                self.cluster.note_failure(address, error)
+            self._record_error(address, call.prefix, error, began)
+            raise ServerUnavailable(f"Redis did not answer within {seconds:g} seconds") from error
+
     async def close(self) -> None:
         """See RedisTransport.close."""
         closing, self._closing = self._closing, None
@@ -227,15 +241,25 @@ class AsyncRedisTransport(Transport[AsyncNode]):
 
     async def _evaluate(self, call: Call[Any]) -> Any:
         script, rest, confirmation = self._script(call), operands(call), self._confirmation(call)
+        if self._health.outages:
+            self._reject_frozen_server(call)
+        began = time.monotonic()
         try:
             try:
                 command = ("EVALSHA", script.sha, *rest)
-                return await self._execute(call.prefix, command, confirmation)
+                result = await self._execute(call.prefix, command, confirmation)
             except NO_SCRIPT:
                 command = ("EVAL", script.source, *rest)
-                return await self._execute(call.prefix, command, confirmation)
+                result = await self._execute(call.prefix, command, confirmation)
+        except Unconfirmed:
+            self._health.record_success(self.node_of(call.prefix))
+            raise
         except ANY as error:
+            self._record_error(None, call.prefix, error, began)
             raise translated(error) from error
+        if self._health.outages:
+            self._health.record_success(None)
+        return result
 
     async def _execute(
         self, prefix: str, command: Command, confirmation: Confirmation | None = None
@@ -248,8 +272,8 @@ class AsyncRedisTransport(Transport[AsyncNode]):
             address = await self._primary(cluster, prefix)
             node = self._node(cluster, address)
             async with node.free_connection:
-                cluster.refuse_silent(address)
-                with cluster.visiting(address, prefix):
+                self._reject_frozen_node(address)
+                with self._visiting(cluster, address, prefix):
                     return await node.ask(command, confirmation)
         raise NotReached(NO_AGREEMENT)
 
@@ -257,10 +281,10 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         """Return where a shard is; ask the cluster if that is in doubt."""
         if address := cluster.trusted_primary(prefix, anew=anew):
             return address
-        search = Search(cluster, prefix)
-        for address in search:
-            node = self._node(cluster, address)
-            with search.asking(address):
+        search = Search(cluster, prefix, self._health.is_frozen)
+        for address, quick in search:
+            node = self._node(cluster, address, quick=quick)
+            with self._asking(search, address, quick=quick):
                 async with node.free_connection:
                     cluster.learn(address, await node.ask(SLOTS))
         for node in self._departed(cluster):

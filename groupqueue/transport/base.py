@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
 from groupqueue.core import calls
@@ -18,9 +20,10 @@ from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavail
 from groupqueue.transport import arguments, confirming, scripts
 from groupqueue.transport.call_numbers import CallNumbers
 from groupqueue.transport.clients import LONGEST_WAIT_SECONDS, has_sentinels, is_fake
-from groupqueue.transport.clusters import Address, Cluster, cluster_of
+from groupqueue.transport.clusters import Address, Cluster, Search, cluster_of, shown
 from groupqueue.transport.confirming import Confirmation
-from groupqueue.transport.errors import is_silence
+from groupqueue.transport.errors import ANY, ASK, NotReached, is_silence
+from groupqueue.transport.health import Health
 from groupqueue.transport.nodes import AsyncNode, Node
 from groupqueue.transport.repeating import pauses_until, pauses_within, repeated
 from groupqueue.transport.resynchronising import without_numbers
@@ -32,7 +35,14 @@ N = TypeVar("N", bound=Node | AsyncNode)
 REPEAT_PAUSES_SECONDS = (0.0, 0.05, 0.2, 0.5)
 # A server that only falls silent is not asked again after this time.
 REPEAT_WITHIN_SECONDS = 3.0
+# Once calls have waited this long for a node, impatient ones are retried without pauses.
+BRIEF_OUTAGE_SECONDS = 0.7
+# How long the search for a primary waits for one node before it tries the next.
+DISCOVERY_TIMEOUT_SECONDS = 0.25
 POLL_SECONDS = 0.05
+
+# Workers send these from one thread per shard, and skipping one could cost a lease.
+_LEASE_SCRIPTS = frozenset({"renew", "turn", "recover"})
 
 # Every transport of this process.
 _transports: weakref.WeakSet[Transport[Any]] = weakref.WeakSet()
@@ -51,6 +61,7 @@ class Transport(ABC, Generic[N]):
         patient: bool = True,
         failover_patience: float = FAILOVER_SECONDS,
         confirm: int = 0,
+        health: Health | None = None,
     ) -> None:
         """`client` says where the server or the cluster is; nothing is connected to yet.
 
@@ -60,11 +71,14 @@ class Transport(ABC, Generic[N]):
         In a cluster and with Sentinel, calls wait `failover_patience` seconds for a primary.
         `patient=False` gives up within two seconds when the server does not answer.
 
-        A publish raises NotConfirmed unless `confirm` replicas have it.
+        A publish raises NotConfirmed unless `confirm` replicas have it. Transports with the same
+        `health` share what they learn about unavailable nodes.
         """
         self._patient = patient
+        self._given_client = client
         self.cluster = cluster_of(client)
-        self._nodes: dict[Address, N] = {}
+        self._health = health or Health()
+        self._nodes: dict[tuple[Address, bool], N] = {}
         self._first = self._new_node(
             self.cluster.client_at(self.cluster.seeds[0]) if self.cluster else client
         )
@@ -87,6 +101,10 @@ class Transport(ABC, Generic[N]):
         options: Mapping[str, Any] = self._first.client.connection_pool.connection_kwargs
         return options
 
+    def node_of(self, prefix: str) -> Address | None:
+        """Return the last known primary of a shard, without I/O; None outside a cluster."""
+        return self.cluster.primary(prefix) if self.cluster else None
+
     def begin_anew_after_fork(self) -> None:
         """Leave the parent's connections to it, and a lock that one of its threads held."""
         self._first, self._nodes = self._new_node(self._first.client), {}
@@ -95,35 +113,124 @@ class Transport(ABC, Generic[N]):
     def _new_node(self, client: Any) -> N:
         """Return connections of our own to where a client leads."""
 
-    def _node(self, cluster: Cluster, address: Address) -> N:
-        return self._nodes.get(address) or self._nodes.setdefault(
-            address, self._new_node(cluster.client_at(address))
-        )
+    def _node(self, cluster: Cluster, address: Address, *, quick: bool = False) -> N:
+        """Return the connections to a node; `quick` ones have the short discovery timeout."""
+        if node := self._nodes.get((address, quick)):
+            return node
+        node = self._new_node(cluster.client_at(address))
+        if quick:
+            node.client.connection_pool.connection_kwargs.update(
+                socket_timeout=DISCOVERY_TIMEOUT_SECONDS,
+                socket_connect_timeout=DISCOVERY_TIMEOUT_SECONDS,
+            )
+        return self._nodes.setdefault((address, quick), node)
 
     def _departed(self, cluster: Cluster) -> list[N]:
         """Return the nodes that are part of the cluster no more."""
-        return [self._nodes[address] for address in set(self._nodes) - cluster.addresses]
+        nodes = self._nodes.copy()
+        return [node for (address, _), node in nodes.items() if address not in cluster.addresses]
+
+    @contextmanager
+    def _visiting(self, cluster: Cluster, address: Address, prefix: str) -> Iterator[None]:
+        """Like Cluster.visiting, and record the node's health."""
+        began = time.monotonic()
+        with cluster.visiting(address, prefix):
+            try:
+                yield
+            except ASK:  # Only this slot is unavailable, not the node.
+                self._health.record_success(address)
+                raise
+            except ANY as error:
+                self._record_error(address, prefix, error, began)
+                raise
+            self._health.record_success(address)
+
+    @contextmanager
+    def _asking(self, search: Search, address: Address, *, quick: bool) -> Iterator[None]:
+        """Like Search.asking, and record a full timeout."""
+        began = time.monotonic()
+        with search.asking(address):
+            try:
+                yield
+            except ANY as error:
+                if not quick:
+                    self._record_error(address, self.prefix, error, began)
+                raise
+
+    def _record_error(
+        self, address: Address | None, prefix: str, error: Exception, began: float
+    ) -> None:
+        if not is_silence(error):
+            return
+        if self.cluster is None:
+            outage = self._health.record_timeout(None, began, self._given_client, prefix)
+            outage.trial_shards.setdefault(self.prefix, prefix)
+        elif address:
+            self._health.record_timeout(address, began, self.cluster.client_at(address), prefix)
+
+    def _reject_frozen_node(self, address: Address) -> None:
+        if self._health.outages and self._health.is_frozen(address):
+            raise NotReached(
+                f"Redis is not available: node {shown(address)} does not answer"
+            ) from TimeoutError()
+
+    def _reject_frozen_server(self, call: Call[Any]) -> None:
+        """Outside a cluster, raise NotReached if the call shouldn't wait for another timeout."""
+        outage = self._health.outage(None)
+        if outage is None or not outage.is_frozen or call.script in _LEASE_SCRIPTS:
+            return
+        if not self._patient:  # Pages and metrics try one shard, so they are never out of date.
+            should_reject = outage.trial_shards.setdefault(self.prefix, call.prefix) != call.prefix
+        else:
+            should_reject = not call.patient or 0 < self._patience_seconds <= outage.waited_seconds
+        if should_reject:
+            raise NotReached(
+                "Redis is not available: the server does not answer"
+            ) from TimeoutError()
 
     def _script(self, call: Call[Any]) -> scripts.Script:
         return scripts.load(call.script, shebang=self._shebang)
 
     def _confirmation(self, call: Call[Any]) -> Confirmation | None:
         if call.replicas:
-            return Confirmation(call, call.replicas, patient=True)
-        if self.confirm and call.confirmed and call.script in confirming.SCRIPTS:
-            return Confirmation(call, self.confirm, patient=self._patient and call.patient)
-        return None
+            replicas, patient = call.replicas, True
+        elif self.confirm and call.confirmed and call.script in confirming.SCRIPTS:
+            replicas, patient = self.confirm, self._patient and call.patient
+        else:
+            return None
+        return Confirmation(
+            call,
+            replicas,
+            lambda: (self._health, self.node_of(call.prefix), replicas),
+            patient=patient,
+        )
 
     def _repeated(self, call: Call[T], error: ServerUnavailable, began: float) -> Flow[T]:
         """Return what follows a call's first attempt, which began then and has failed."""
+        outage = self._health.record_wait(self.node_of(call.prefix), began)
         pauses: Iterable[float] = ()
+        limit_seconds = math.inf
         if self._patient and call.patient and self._patience_seconds:
-            pauses = pauses_until(began + self._patience_seconds)
+            limit_seconds = self._patience_seconds
+            pauses = pauses_until(began + limit_seconds)
         elif (
             self._patient and call.repeatable and (call.patient or not is_silence(error.__cause__))
         ):
             pauses = pauses_within(REPEAT_PAUSES_SECONDS, REPEAT_WITHIN_SECONDS)
-        return repeated(call, error, pauses)
+            if not call.patient and outage.waited_seconds >= BRIEF_OUTAGE_SECONDS:
+                pauses = (0.0,)
+        return repeated(call, error, self._limit_pauses(call.prefix, pauses, limit_seconds))
+
+    def _limit_pauses(
+        self, prefix: str, pauses: Iterable[float], limit_seconds: float
+    ) -> Iterator[float]:
+        """Yield pauses until all calls together have waited that long for the shard's node."""
+        for pause_seconds in pauses:
+            began = time.monotonic()
+            yield pause_seconds
+            outage = self._health.record_wait(self.node_of(prefix), began)
+            if outage.waited_seconds >= limit_seconds:
+                return
 
     def _renew_calls(
         self, leases: Sequence[Lease], visibility: float, prefix: str = ""

@@ -39,8 +39,6 @@ NO_AGREEMENT = "Redis is not available: the nodes of the cluster disagree on whi
 LOOK_EVERY_SECONDS = 0.1
 # After so long, the nodes that have not been asked are left to the next search.
 SEARCH_SECONDS = 1.0
-# After a timeout a node gets no calls for so long, or each of its shards would cost another.
-SILENT_SECONDS = 1.0
 
 
 class Cluster:
@@ -65,11 +63,10 @@ class Cluster:
         self.addresses = frozenset(seeds)
         """All nodes that can be asked, replicas too."""
         self._remap = remap
-        self._ranges: list[tuple[range, Address]] = []
-        self._primaries: dict[str, Address] = {}
+        self._ranges: list[tuple[range, Address | None]] = []
+        self._primaries: dict[str, Address | None] = {}
         self._failed_at: dict[Address, float] = {}
         """The nodes that have not answered since they failed."""
-        self._silent_until: dict[Address, float] = {}
         self._looked_at = -math.inf
 
     def client_at(self, address: Address) -> redis.Redis:
@@ -99,7 +96,11 @@ class Cluster:
 
     def primaries(self) -> set[Address]:
         """Return the nodes that were last said to have slots."""
-        return {address for _, address in self._ranges}
+        return {address for _, address in self._ranges if address}
+
+    def has_unknown_endpoint(self, prefix: str) -> bool:
+        """Return whether the shard's primary was announced without an address."""
+        return self.primary(prefix) is None and prefix in self._primaries
 
     def informants(self) -> list[Address]:
         """Return all nodes in the order to ask them: by chance, but the latest to fail last."""
@@ -112,7 +113,7 @@ class Cluster:
         for first, last, *nodes in reply:
             found = [self._announced(asked, (host or b"").decode(), at) for host, at, *_ in nodes]
             ranges.append((range(first, last + 1), found[0]))
-            addresses.update(found)
+            addresses.update(filter(None, found))
         if ranges:
             self._ranges, self._primaries, self.addresses = ranges, {}, frozenset(addresses)
 
@@ -120,13 +121,6 @@ class Cluster:
         """Have others asked about the shards of a node that is away, until it answers again."""
         if isinstance(translated(error), ServerUnavailable):
             self._failed_at[address] = time.monotonic()
-        if is_silence(error):
-            self._silent_until[address] = time.monotonic() + SILENT_SECONDS
-
-    def refuse_silent(self, address: Address) -> None:
-        """Raise NotReached for a node that has just let a call wait in vain."""
-        if address in self._failed_at and time.monotonic() < self._silent_until.get(address, 0):
-            raise NotReached(f"Redis is not available: node {shown(address)} does not answer")
 
     @contextmanager
     def visiting(self, address: Address, prefix: str) -> Iterator[None]:
@@ -135,7 +129,7 @@ class Cluster:
             yield
         except MOVED as moved:  # First: to the driver it is a kind of ASK.
             primary = self._primaries[prefix] = self._announced(address, moved.host, moved.port)
-            if primary not in self.addresses:
+            if primary and primary not in self.addresses:
                 self._failed_at[primary] = -math.inf  # A search is to find its replicas, too.
         except ASK as error:
             # Neither node has the whole shard. This one says MOVED when the other has.
@@ -147,9 +141,11 @@ class Cluster:
         else:
             self._failed_at.pop(address, None)
 
-    def _announced(self, by: Address, host: str, port: int) -> Address:
-        # A node that knows no name for a host means the one that it was reached at.
-        address = (by[0] if host in ("", "?") else host.strip("[]"), port)
+    def _announced(self, by: Address, host: str, port: int) -> Address | None:
+        # "?" is an unknown node. Only an empty endpoint means the host that was asked.
+        if host == "?":
+            return None
+        address = (host.strip("[]") or by[0], port)
         host, port = self._remap(address) if self._remap else address
         return host, int(port)
 
@@ -157,23 +153,34 @@ class Cluster:
 class Search:
     """One search for a shard's primary: iterating gives the nodes to ask, until one has told."""
 
-    def __init__(self, cluster: Cluster, prefix: str) -> None:
+    def __init__(self, cluster: Cluster, prefix: str, is_frozen: Callable[[Address], bool]) -> None:
         self._cluster = cluster
         self._prefix = prefix
+        self._is_frozen = is_frozen
         self._error: Exception | None = None
 
-    def __iter__(self) -> Iterator[Address]:
-        until = time.monotonic() + SEARCH_SECONDS
-        for address in self._cluster.informants():
-            self._error = None
-            yield address
-            is_told = self._error is None and self._cluster.primary(self._prefix)
-            if is_told or time.monotonic() >= until:
+    def __iter__(self) -> Iterator[tuple[Address, bool]]:
+        """Yield each node to ask, and whether to use the short discovery timeout."""
+        nodes = [node for node in self._cluster.informants() if not self._is_frozen(node)]
+        if not nodes:
+            self._error = redis.TimeoutError("no node of the cluster responds")
+        deadline, is_quick = time.monotonic() + SEARCH_SECONDS, len(nodes) > 1
+        slow_node = None
+        for address in nodes:
+            yield address, is_quick
+            if self._error is None and self._cluster.primary(self._prefix):
                 return
+            if is_quick and is_silence(self._error):
+                slow_node = slow_node or address
+            if time.monotonic() >= deadline:
+                break
+        if slow_node:  # The short timeout may be too short for this network.
+            yield slow_node, False
 
     @contextmanager
     def asking(self, address: Address) -> Iterator[None]:
         """Let the search go on if a node does not tell."""
+        self._error = None
         try:
             with self._cluster.visiting(address, self._prefix):
                 yield
@@ -187,6 +194,12 @@ class Search:
         raise self._failure() from self._error
 
     def _failure(self) -> GroupQueueError:
+        if self._cluster.has_unknown_endpoint(self._prefix):
+            return NotReached(
+                f"Redis is not available: the primary of {self._prefix} has the unknown endpoint"
+                " '?'. Set cluster-announce-hostname on every node, or change"
+                " cluster-preferred-endpoint-type"
+            )
         if self._error is None:
             return NotReached(f"Redis is not available: no node has the slot of {self._prefix}")
         if "cluster support disabled" in str(self._error):

@@ -22,6 +22,7 @@ from groupqueue.transport.counterparts import async_twin, is_async, kind_of, syn
 from groupqueue.transport.embedded import parse_embedded_url
 from groupqueue.transport.embedded_connections import embedded_client
 from groupqueue.transport.errors import ANY, of_searching
+from groupqueue.transport.health import Health
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.transport.urls import (
     CLUSTER_SCHEMES,
@@ -43,6 +44,8 @@ _former: list[tuple[asyncio.AbstractEventLoop, AsyncRedisTransport]] = []
 _closing: set[asyncio.Task[None]] = set()
 # All transports of a queue share what is known of its cluster.
 _clusters: dict[str, Cluster] = {}
+# Queues with the same CONNECTION share what is known of its outages.
+_health: dict[str | int, Health] = {}
 used_in_tests: dict[tuple[str, str], redis.Redis | Cluster] = {}
 """A client of each server that tests have used in this process, by its place and the PREFIX."""
 
@@ -128,7 +131,9 @@ def check_url(url: str, path: str) -> None:
 
 
 def _options(config: conf.QueueConfig) -> dict[str, Any]:
+    key = config.connection if isinstance(config.connection, str) else id(config.connection)
     return {
+        "health": _health.setdefault(key, Health()),
         "arrival": config.arrival,
         "max_group_depth": config.max_group_depth or 0,
         "failover_patience": config.failover_patience,
@@ -150,6 +155,8 @@ def forget_transports() -> None:
         dropped = list(_transports.values())
         _transports.clear()
         _clusters.clear()
+        while _health:
+            _health.popitem()[1].outages.clear()  # Stops the probes.
         _former.extend(
             (loop, transport)
             for loop, of_loop in _async_transports.items()

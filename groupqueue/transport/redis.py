@@ -259,17 +259,28 @@ class RedisTransport(Transport[Node]):
     def _evaluate(self, call: Call[Any], reply: Callable[[], Any] | None = None) -> Any:
         """Return the server's reply to a script; `reply` gives that to what was sent before."""
         script, confirmation = self._script(call), self._confirmation(call)
+        if self._health.outages and not reply:
+            self._reject_frozen_server(call)
+        began = time.monotonic()
         try:
             try:
                 if reply:
-                    return reply()
-                command = ("EVALSHA", script.sha, *operands(call))
-                return self._execute(call.prefix, Node.ask, command, confirmation)
+                    result = reply()
+                else:
+                    command = ("EVALSHA", script.sha, *operands(call))
+                    result = self._execute(call.prefix, Node.ask, command, confirmation)
             except NO_SCRIPT:
                 command = ("EVAL", script.source, *operands(call))
-                return self._execute(call.prefix, Node.ask, command, confirmation)
+                result = self._execute(call.prefix, Node.ask, command, confirmation)
+        except Unconfirmed:
+            self._health.record_success(self.node_of(call.prefix))
+            raise
         except ANY as error:
+            self._record_error(None, call.prefix, error, began)
             raise translated(error) from error
+        if self._health.outages:
+            self._health.record_success(None)
+        return result
 
     def _execute(self, prefix: str, method: Callable[..., Any], *given: Any) -> Any:
         """Call a method of the node that has a shard."""
@@ -277,8 +288,8 @@ class RedisTransport(Transport[Node]):
             return method(self._first, *given)
         for _ in range(MOST_REDIRECTIONS):
             address = self._primary(cluster, prefix)
-            cluster.refuse_silent(address)
-            with cluster.visiting(address, prefix):
+            self._reject_frozen_node(address)
+            with self._visiting(cluster, address, prefix):
                 return method(self._node(cluster, address), *given)
         raise NotReached(NO_AGREEMENT)
 
@@ -287,15 +298,17 @@ class RedisTransport(Transport[Node]):
         if (cluster := self.cluster) is None:
             return self._first.begin(command)
         address = self._primary(cluster, prefix)
-        cluster.refuse_silent(address)
+        self._reject_frozen_node(address)
+        began = time.monotonic()
         try:
             reply = self._node(cluster, address).begin(command)
         except ANY as error:
             cluster.note_failure(address, error)
+            self._record_error(address, prefix, error, began)
             raise
 
         def finish() -> Any:
-            with cluster.visiting(address, prefix):
+            with self._visiting(cluster, address, prefix):
                 return reply()
             return self._execute(prefix, Node.ask, command)
 
@@ -305,10 +318,10 @@ class RedisTransport(Transport[Node]):
         """Return where a shard is; ask the cluster if that is in doubt."""
         if address := cluster.trusted_primary(prefix, anew=anew):
             return address
-        search = Search(cluster, prefix)
-        for address in search:
-            with search.asking(address):
-                cluster.learn(address, self._node(cluster, address).ask(SLOTS))
+        search = Search(cluster, prefix, self._health.is_frozen)
+        for address, quick in search:
+            with self._asking(search, address, quick=quick):
+                cluster.learn(address, self._node(cluster, address, quick=quick).ask(SLOTS))
         for node in self._departed(cluster):
             node.close_idle()
         return search.result()

@@ -217,14 +217,19 @@ def _persistence(info: Info) -> Finding | None:
 
 
 def _replicas(info: Info, confirm: int) -> Finding | None:
-    connected = int(str(info.get("connected_slaves", confirm)))
-    if connected >= confirm:
+    # A replica that is still syncing is connected, but doesn't count for WAIT.
+    syncing = sum(
+        name.startswith("slave") and isinstance(value, dict) and value.get("state") != "online"
+        for name, value in info.items()
+    )
+    online = int(str(info.get("connected_slaves", confirm))) - syncing
+    if online >= confirm:
         return None
     return Finding(
         "few-replicas",
         "warning",
-        f"CONFIRM is {confirm}, and {connected} replicas are connected: each publish waits, and"
-        " raises NotConfirmed",
+        f"CONFIRM is {confirm}, and {online} replicas are online ({syncing} still syncing): each"
+        " publish waits, and raises NotConfirmed",
         "Add replicas, at best one more than CONFIRM, or lower CONFIRM.",
     )
 

@@ -300,9 +300,7 @@ async def test_calls_leave_a_primary_that_hangs_for_the_replica_that_takes_over(
 
         with cluster.without(cluster.primary_of(queue_prefix), hangs=True):
             sent = asyncio.gather(*(done(each.publish, "group", b"1") for each in publishers))
-            monkeypatch.setattr("groupqueue.transport.clusters.SILENT_SECONDS", AN_HOUR)
             assert not gets_through()
-            monkeypatch.setattr("groupqueue.transport.clusters.SILENT_SECONDS", 0)
             with pytest.raises(ServerUnavailable, match="does not answer"):
                 worker.wait_for_hint(1)
             cluster.fail_over(queue_prefix, "TAKEOVER")
