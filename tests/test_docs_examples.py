@@ -8,7 +8,7 @@ import re
 import subprocess
 import sys
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.transport import checkup, servers
 from tests.documents import DOCS, README, ROOT, Block, blocks, coded, rows, section
-from tests.servers import Server
+from tests.servers import Server, start_server
 
 # Only a test that hangs takes so long, also on a busy machine.
 pytestmark = pytest.mark.timeout(600)
@@ -138,31 +138,41 @@ def test_five_minutes_with_the_readme(project: Project):
     assert project.shell(LOOK_AT_THE_ADMIN).strip() == "True"
 
 
+@pytest.fixture
+def snapshot_server(default_server: Server, tmp_path: Path) -> Iterator[Server]:
+    """A server that restarts from its last SAVE."""
+    server = start_server(
+        default_server.kind, tmp_path / "server", extra_args=["--appendonly", "no"]
+    )
+    yield server
+    server.stop()
+
+
 @pytest.mark.long
 def test_idempotency_recipe_survives_batch_leases_and_an_old_snapshot(
-    tmp_path: Path, own_server: Server
+    tmp_path: Path, snapshot_server: Server
 ):
     project = Project(tmp_path)
     project.run("django-admin startproject mysite .")
     (tmp_path / "shop").mkdir()
     with (tmp_path / "mysite" / "settings.py").open("a") as file:
         file.write('INSTALLED_APPS += ["groupqueue", "shop"]\n')
-        file.write(f"GROUPQUEUE = { {'default': {'CONNECTION': own_server.url}} }\n")
+        file.write(f"GROUPQUEUE = { {'default': {'CONNECTION': snapshot_server.url}} }\n")
     for block in blocks(section(HANDLERS, "Fencing your own writes"), "python"):
         project.write(block)
     project.run("python manage.py migrate --run-syncdb")
     project.shell(DEPOSIT_TEN_TIMES)
 
-    with redis.Redis.from_url(own_server.url) as client:
+    with redis.Redis.from_url(snapshot_server.url) as client:
         client.save()
     for batch in (32, 1):
-        with redis.Redis.from_url(own_server.url) as client:
+        with redis.Redis.from_url(snapshot_server.url) as client:
             assert client.llen("gq:{default:0}:q:account-7") == 10
             project.run(f"python manage.py run_group_workers --burst --batch {batch}")
             assert client.llen("gq:{default:0}:q:account-7") == 0
         assert project.shell("print(Account.objects.get().balance)").strip() == "10"
-        own_server.kill()
-        own_server.start()
+        snapshot_server.kill()
+        snapshot_server.start()
 
 
 def test_the_examples_of_the_transports_print_what_they_say_without_django(

@@ -1,0 +1,261 @@
+"""`once` together with failovers, operator actions and database settings, on each database."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from asgiref.sync import sync_to_async
+from django.core.management import call_command
+from django.db import close_old_connections, connection, connections
+from django.db.models import F
+from django.db.models.signals import post_delete, post_save
+from django.db.transaction import TransactionManagementError
+
+from groupqueue import Delivery, get_queue, handler, handlers, publish
+from groupqueue.exceptions import StaleLease
+from groupqueue.outbox import rows
+from groupqueue.outbox.models import HandledMessages, InboxRecord
+from groupqueue.testing import run_until_empty
+from groupqueue.worker.in_flight import InFlight
+from groupqueue.worker.leases import mark_lost
+from tests.outbox.test_inbox_pruning import expire, prune
+from tests.outbox.test_once import claim, hand_back, work
+from tests.worker.databases import (
+    Database,
+    MariaDB,
+    PostgreSQL,
+    SQLite,
+    as_default,
+    on_mariadb,
+    on_postgresql,
+)
+
+SERVERS = [
+    pytest.param(PostgreSQL, marks=on_postgresql),
+    pytest.param(MariaDB, marks=[on_mariadb, pytest.mark.long]),
+]
+pytestmark = pytest.mark.usefixtures("default_client", "database", "django_db_setup")
+
+
+@pytest.fixture(params=[SQLite, *SERVERS])
+def database(
+    request: pytest.FixtureRequest,
+    django_db_blocker: Any,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> Iterator[Database]:
+    database: Database = SQLite(tmp_path) if request.param is SQLite else request.param()
+    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(rows, "_names", {})
+    try:
+        with django_db_blocker.unblock(), as_default(database):
+            call_command("migrate", "groupqueue_outbox", verbosity=0)
+            yield database
+    finally:
+        database.drop()
+
+
+def declare(*hooks: Callable[[], object], is_async: bool = False, batch: int | None = None) -> None:
+    """Declare a handler that inserts its payloads. Each call then runs the next hook."""
+    pending = list(hooks)
+
+    def insert(argument: Any) -> None:
+        deliveries: list[Delivery] = argument if batch else [argument]
+        while deliveries:
+            rows.change("default", "INSERT INTO notes VALUES (%s)", [deliveries.pop(0).payload])
+        if pending:
+            pending.pop(0)()
+
+    handler("add", once=True, batch=batch)(sync_to_async(insert) if is_async else insert)
+
+
+def effects() -> list[int]:
+    return sorted(number for (number,) in rows.select("default", "SELECT n FROM notes", []))
+
+
+def commit_without_ack(*, legacy: bool = False) -> None:
+    in_flight = claim()
+    assert work(in_flight) == "ack"
+    hand_back(in_flight)
+    if legacy:  # Leave only what a worker without inbox records writes.
+        InboxRecord.objects.all().delete()
+        HandledMessages.objects.update(recorded_token=None)
+
+
+def work_in_another_thread() -> str:
+    def run() -> str:
+        with contextlib.closing(connections["default"]):
+            return work(claim())
+
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(run).result()
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 2}, {"is_async": True}], ids=str)
+def test_failover_that_loses_claims_and_acks(default_client: redis.Redis, options: Any) -> None:
+    declare(**options)
+    for number in range(5):
+        publish("add", number, group="group")
+    snapshot = {key: default_client.dump(key) for key in default_client.scan_iter()}
+    run_until_empty()
+    default_client.flushdb()
+    for key, value in snapshot.items():
+        default_client.restore(key, 0, value)
+    publish("add", 5, group="group")
+
+    assert run_until_empty().processed == 6
+    assert effects() == [0, 1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("legacy", [False, True])
+def test_unacked_message_is_skipped_and_redriven(*, legacy: bool) -> None:
+    declare()
+    first, _ = (publish("add", number, group="group") for number in (1, 2))
+    commit_without_ack(legacy=legacy)
+    get_queue().skip("group", first)
+    run_until_empty()
+    expire()
+    prune()
+
+    assert get_queue().redrive() == run_until_empty().processed == 1
+    assert effects() == [1, 2]
+
+
+def test_older_message_is_redriven_ahead_of_an_unacked_one() -> None:
+    declare()
+    first, _ = (publish("add", number, group="group") for number in (1, 2))
+    get_queue().skip("group", first)
+    commit_without_ack()
+    get_queue().redrive()
+
+    assert run_until_empty().processed == 2
+    assert effects() == [1, 2]
+
+
+@pytest.mark.parametrize("legacy", [False, True])
+def test_group_becomes_wide_with_an_unacked_head(*, legacy: bool) -> None:
+    declare()
+    publish("add", 1, group="group")
+    commit_without_ack(legacy=legacy)
+    publish("add", 2, group="group", width=4)
+
+    assert run_until_empty().processed == 2
+    assert effects() == [1, 2]
+
+
+def test_returning_after_lease_lost_rolls_back() -> None:
+    declare(lambda: mark_lost([in_flight]))
+    publish("add", 1, group="group")
+    in_flight: InFlight = claim()
+
+    assert work(in_flight) != "ack"
+    assert effects() == []
+    hand_back(in_flight)
+    run_until_empty()
+    assert effects() == [1]
+
+
+@pytest.mark.parametrize("width", [None, 2])
+def test_tokens_restart_below_the_stored_one(width: int | None) -> None:
+    declare()
+    publish("add", 1, group="group", width=width)
+    commit_without_ack()
+    HandledMessages.objects.update(token=F("token") + 3_600_000_000)
+    publish("add", 2, group="group", width=width)
+
+    assert run_until_empty().processed == 2
+    assert effects() == [1, 2]
+
+
+def test_stale_worker_cannot_commit_after_a_later_message() -> None:
+    declare()
+    first, _ = (publish("add", number, group="group") for number in (1, 2))
+    stale = claim()
+    get_queue().release("group")
+    get_queue().skip("group", first)
+    assert work(claim()) == "ack"
+
+    work(stale)
+
+    assert isinstance(stale.error, StaleLease)
+    assert effects() == [2]
+
+
+@pytest.mark.parametrize("database", SERVERS, indirect=True)
+@pytest.mark.parametrize("width", [None, 2])
+def test_stuck_handler_does_not_block_the_redelivery(width: int | None) -> None:
+    outcomes = []
+
+    def redeliver() -> None:
+        get_queue().release("group")
+        publish("other", None, group="group", width=width, on_commit=False)
+        outcomes.append(work_in_another_thread())
+
+    declare(lambda: None, redeliver)
+    publish("add", 1, group="group")
+    run_until_empty()
+    publish("add", 2, group="group")
+
+    work(claim())
+
+    assert outcomes == ["ack"]
+    assert effects() == [1, 2]
+
+
+def test_autocommit_off(database: Database) -> None:
+    declare(lambda: publish("other", None, group="next"))
+    publish("add", 1, group="group")
+    connection.close()
+    connection.settings_dict["AUTOCOMMIT"] = False
+
+    commit_without_ack()
+
+    assert database.count_notes() == 1
+    assert len(get_queue().peek("next").messages) == 1
+    assert not connection.get_autocommit()
+
+
+def test_inbox_sends_no_model_signals() -> None:
+    senders = []
+
+    def receiver(sender: object, **_: object) -> None:
+        senders.append(sender)
+
+    declare()
+    publish("add", 1, group="group")
+    with contextlib.ExitStack() as stack:
+        for signal in (post_save, post_delete):
+            signal.connect(receiver)
+            stack.callback(signal.disconnect, receiver)
+        run_until_empty()
+        expire()
+        prune()
+
+    assert (effects(), senders) == ([1], [])
+    assert InboxRecord.objects.count() == HandledMessages.objects.count() == 0
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_close_old_connections_keeps_the_transaction(*, is_async: bool) -> None:
+    declare(close_old_connections, is_async=is_async)
+    publish("add", 1, group="group")
+
+    assert run_until_empty().processed == 1
+    assert effects() == [1]
+
+
+def test_closing_the_connection_is_not_an_outage() -> None:
+    declare(connections.close_all)
+    publish("add", 1, group="group")
+    in_flight = claim()
+
+    assert work(in_flight) == "retry"
+    assert isinstance(in_flight.error, TransactionManagementError)
+    assert not in_flight.queue.policy.is_outage(in_flight.error)
+    assert effects() == []

@@ -1,0 +1,176 @@
+"""Inbox rows are deleted only when they have expired and their messages are certainly gone."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import redis
+
+from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many
+from groupqueue.core import calls
+from groupqueue.core.calls import Settlement
+from groupqueue.core.identifiers import new_id
+from groupqueue.core.messages import Envelope
+from groupqueue.exceptions import ServerUnavailable
+from groupqueue.outbox import inbox, inbox_pruning, rows
+from groupqueue.outbox.inbox_pruning import InboxPruner
+from groupqueue.outbox.models import HandledMessages, InboxRecord
+from groupqueue.testing import run_until_empty
+from groupqueue.transport.connections import get_transport
+from tests.outbox.conftest import Configure
+from tests.shards.conftest import group_in, reshard
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
+
+
+def expire() -> None:
+    InboxRecord.objects.update(seen_ms=0)
+    HandledMessages.objects.update(handled_ms=0)
+
+
+def prune(before_scan: Callable[[calls.Call[Any]], object] = lambda call: None) -> None:
+    def perform(call: calls.Call[Any]) -> Any:
+        if call.script == "scan_ids":
+            before_scan(call)
+        return get_transport().perform(call)
+
+    calls.run_flow(InboxPruner("default", "default").full_pass(), perform, lambda seconds: None)
+
+
+def record(message_id: str, group: str = "group", seen_ms: int = 0, queue: str = "default") -> str:
+    InboxRecord.objects.create(
+        message_id=message_id,
+        queue_key=inbox.queue_key(queue),
+        group_name=group.encode(),
+        seen_ms=seen_ms,
+    )
+    return message_id
+
+
+def recorded() -> set[str]:
+    return set(InboxRecord.objects.values_list("message_id", flat=True))
+
+
+def fill(count: int) -> list[str]:
+    return list(publish_many([Outgoing("t", number, group="group") for number in range(count)]))
+
+
+def test_records_are_kept_wherever_their_message_is(configure: Configure) -> None:
+    kept = {record(publish("t", 0, group="wide", width=2), "wide")}
+    assert get_transport().claim("worker", 300).lane
+    record(new_id())
+    ids = fill(3000)
+    for message_id in ids[:70]:
+        get_queue().skip("group", message_id)
+    kept |= {record(ids[index]) for index in (0, 32, 69, 70, 1500, 2999)}
+    kept.add(record(publish("t", 0, group="group", delay=3600)))
+    unsent = Envelope(new_id(), "group", 0, b"")
+    rows.write("default", "default", [unsent])
+    kept |= {record(unsent.id), record(new_id(), queue="Default")}
+    kept.add(record(new_id(), seen_ms=inbox.now_ms() - 3_600_000))
+    record(new_id())
+
+    prune()
+
+    assert recorded() == kept
+
+
+def test_retention_is_configurable(configure: Configure) -> None:
+    configure(INBOX_RETENTION=3600)
+    kept = record(new_id(), seen_ms=inbox.now_ms() - 600_000)
+    record(new_id(), seen_ms=inbox.now_ms() - 7_200_000)
+    prune()
+    assert recorded() == {kept}
+
+
+def test_redelivery_restarts_the_retention(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handlers, "_handlers", {})
+    handler("t", once=True)(lambda delivery: pytest.fail("handled twice"))
+    message_id = record(publish("t", 0, group="group"))
+    run_until_empty()
+    prune()
+    assert recorded() == {message_id}
+
+
+@pytest.mark.parametrize("move", ["redrive", "skip", "start", "promote"])
+def test_message_moves_between_any_two_calls(move: str, default_client: redis.Redis) -> None:
+    queue = get_queue()
+
+    def run(step: int) -> None:
+        default_client.flushdb()
+        options: Any = {"start": {"width": 2}, "promote": {"delay": 3600}}.get(move, {})
+        message_id = record(publish("t", 0, group="group", **options))
+        record(new_id())  # Never found, so the scan does not end early.
+        moves = {
+            "redrive": queue.redrive,
+            "skip": lambda: queue.skip("group", message_id),
+            "start": lambda: get_transport().claim("worker", 300),
+            "promote": lambda: (queue.reschedule(message_id, delay=0), fill(1)),
+        }
+        if move == "redrive":
+            moves["skip"]()
+        counter = itertools.count()
+        prune(lambda call: next(counter) == step and moves[move]())
+        assert next(counter) > step
+        assert message_id in recorded()
+
+    for step in range(4):
+        run(step)
+
+
+def test_long_group_shrinks_during_the_scan() -> None:
+    kept = {record(message_id) for message_id in fill(6000)[3000::100]}
+
+    def consume(call: calls.Call[Any]) -> None:
+        if call.arguments[0] == "groups":
+            [lease] = get_transport().turn("worker", [], 1, visibility=300, batch=500).leases
+            get_transport().settle(Settlement.ack(lease, 1 + len(lease.rest)))
+
+    prune(consume)
+
+    assert recorded() == kept
+
+
+def test_nothing_is_pruned_during_resharding(configure: Configure) -> None:
+    group = group_in(1, 2)
+    moving, gone = record(publish("t", 0, group=group), group), record(new_id(), group)
+    counter = itertools.count()
+
+    prune(lambda call: next(counter) == 1 and reshard(2, until="pack"))
+    prune()
+    assert recorded() == {moving, gone}
+
+    reshard(2)
+    prune()
+    assert recorded() == {moving}
+
+
+def test_unavailable_shard_is_skipped(configure: Configure) -> None:
+    configure(SHARDS=2)
+    record(new_id(), group_in(0, 2))
+    kept = record(new_id(), group_in(1, 2))
+
+    def fail(call: calls.Call[Any]) -> None:
+        if call.prefix == get_queue().shards.prefix(1):
+            raise ServerUnavailable("down")
+
+    prune(fail)
+
+    assert recorded() == {kept}
+
+
+def test_pass_resumes_after_each_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inbox_pruning, "ROWS_PER_QUERY", 2)
+    monkeypatch.setattr(inbox_pruning, "MESSAGES_PER_SCAN", 3)
+    kept = {record(message_id) for message_id in fill(5)}
+    gone = {record(new_id()) for _ in range(5)}
+    pruner = InboxPruner("default", "default")
+
+    pruner.prune(get_transport(), until=0)
+    assert recorded() == kept | gone
+    for _ in range(100):
+        pruner.prune(get_transport(), until=0)
+    assert recorded() == kept
