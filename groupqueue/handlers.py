@@ -6,6 +6,7 @@ import datetime
 import functools
 import inspect
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
@@ -19,6 +20,7 @@ from django.utils.timezone import get_default_timezone_name
 
 from groupqueue import conf, signals
 from groupqueue.core.calls import MAX_BATCH
+from groupqueue.core.declarations import CallSite, call_sites
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Envelope, Publication, checked_topic
 from groupqueue.core.parameters import further_parameters_of
@@ -285,7 +287,7 @@ def handler(
             schedule=schedule,
             once=database,
         )
-        _register(declared)
+        _register(declared, call_sites(sys._getframe(1)))
         return declared
 
     return register
@@ -378,6 +380,7 @@ def announcements(
 # Helpers -------------------------------------------------------------------------------
 
 _handlers: dict[str, Handler[Any]] = {}
+_declared_at: dict[str, Sequence[CallSite]] = {}
 _is_complete = False
 _warned_of: set[str] = set()
 _publishing: tuple[Publish, APublish] | None = None
@@ -400,15 +403,24 @@ def _checked_database(topic: str, once: object) -> str:
     )
 
 
-def _register(declared: Handler[Any]) -> None:
+def _register(declared: Handler[Any], sites: Sequence[CallSite]) -> None:
+    """Add a handler. It may replace only itself, as when its module is reloaded."""
     present = _handlers.get(declared.topic)
-    # With the same path it is the same function: its module was loaded again.
-    if present is not None and _where(present.function) != _where(declared.function):
-        raise HandlerError(
-            f"topic {declared.topic!r} has two handlers, {_where(present.function)} and"
-            f" {_where(declared.function)}: give one of them another topic"
-        )
+    if present is not None and present.function is not declared.function:
+        first, second = present.where, declared.where
+        # All functions that a decorator wraps without functools.wraps have the same local name.
+        if first == second and "<" in first:
+            for before, now in zip(_declared_at[declared.topic], sites, strict=True):
+                if before.differs_from(now):
+                    first, second = f"{first} at {before}", f"{second} at {now}"
+                    break
+        if first != second:
+            raise HandlerError(
+                f"topic {declared.topic!r} has two handlers, {first} and {second}:"
+                " give one of them another topic"
+            )
     _handlers[declared.topic] = declared
+    _declared_at[declared.topic] = sites
 
 
 def _known_publishing() -> tuple[Publish, APublish]:

@@ -128,6 +128,38 @@ def test_a_module_loaded_again_replaces_its_handlers() -> None:
     assert after is not before
 
 
+UNWRAPPED_DECORATORS = """
+from groupqueue import handler
+
+def logged(function):
+    def wrapper(delivery):
+        return function(delivery)
+    return wrapper
+
+def declare(function):
+    return handler("unwrapped")(logged(function))
+"""
+
+
+@pytest.mark.parametrize("decorators", ['@handler("unwrapped")\n@logged', "@declare"])
+def test_duplicates_are_detected_without_functools_wraps(decorators: str) -> None:
+    namespace = {"__name__": "shop"}
+    exec(UNWRAPPED_DECORATORS, namespace)
+
+    def load(filename: str, *names: str, offset: int = 0) -> None:
+        source = "".join(f"{decorators}\ndef {name}(d): return {name!r}\n" for name in names)
+        exec(compile("\n" * offset + source, filename, "exec"), dict(namespace))
+
+    with pytest.raises(HandlerError, match=r"a\.py:1 .*a\.py:[34]"):
+        load("a.py", "first", "second")
+    with pytest.raises(HandlerError, match=r"a\.py:1 .*b\.py:1"):
+        load("b.py", "second")
+    assert handlers.registered()["unwrapped"]([]) == "first"
+
+    load("a.py", "reloaded", offset=5)
+    assert handlers.registered()["unwrapped"]([]) == "reloaded"
+
+
 def test_an_unfit_topic_or_batch_is_refused() -> None:
     for topic in ["", "t" * 201, None, 17, b"orders.paid"]:
         with row(topic), pytest.raises(HandlerError, match="needs a topic"):
