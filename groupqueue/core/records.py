@@ -31,6 +31,8 @@ class Record(NamedTuple):
     """None before the task runs."""
     error: str = ""
     """Why the message has halted its group, if it has."""
+    is_missing: bool = False
+    """Whether the message was not found. Only the front of a long group has been searched."""
 
     def entries_of(self, state: State) -> list[Entry]:
         """Return the entries that say that the task came into a state."""
@@ -53,6 +55,7 @@ def read_record(
         body,
         entries,
         error.decode(errors="replace") if place == "halted" else "",
+        is_missing=place == "gone",
     )
 
 

@@ -12,6 +12,7 @@ from django.utils import timezone
 
 from groupqueue import conf, publishing, signals
 from groupqueue.core import calls
+from groupqueue.core.presence import find_stored
 from groupqueue.core.records import Record
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox import backlog, silences
@@ -38,6 +39,7 @@ R = TypeVar("R")
 
 # From which priority on a task is in tier 1, 2, 3 and 4.
 TIERS_FROM = (-50, 0, 1, 51)
+MAX_SEARCHES = 3
 
 
 class _KnowsGroups(BaseTaskBackend):
@@ -134,11 +136,10 @@ class GroupQueueBackend(_KnowsGroups):
         """Return what has become of a task; raises TaskResultDoesNotExist."""
         for queue in sorted(self.queues) or conf.configured_queues():
             record = _read_record(queue, result_id)
-            if record is not None and record.state == "FAILED" and not record.entries:
-                # No message was found. It may be in the outbox, or have left it just now.
-                if backlog.has_row(queue, result_id):
+            if record is not None and record.state == "FAILED" and record.is_missing:
+                if _may_be_waiting(queue, record, result_id):
                     record = record._replace(state="READY")
-                else:
+                else:  # It may have finished during the search.
                     record = _read_record(queue, result_id)
             if record is not None:
                 return result_from(result_id, record, conf.get_config(queue).codec)
@@ -163,6 +164,20 @@ class DummyBackend(_KnowsGroups, framework.DummyBackend):
     ) -> TaskResult[P, R]:
         """Note a task in `results`; there, its `group` is the one it would be in."""
         return super().enqueue(in_group(task, args, kwargs)[0], args, kwargs)
+
+
+def _may_be_waiting(queue: str, record: Record, message_id: str) -> bool:
+    """Search the outbox and then the whole group for a task's message."""
+    if not record.entries and backlog.has_row(queue, message_id):
+        return True
+    search = partial(find_stored, messages=[(record.group, message_id)], include_dead=False)
+    shards = conf.get_config(queue).shards
+    for _ in range(MAX_SEARCHES):
+        found = publishing.run(queue, shards.of_group(record.group, search))
+        if found is not None:
+            return bool(found)
+    # Redrives kept invalidating the search. Only report a failure that was recorded.
+    return not record.entries or record.entries[-1].state != "FAILED"
 
 
 def _read_record(queue: str, message_id: str) -> Record | None:

@@ -380,3 +380,17 @@ def test_a_task_has_its_result_though_its_group_was_between_two_shards(settings:
 
     reshard(2)
     assert shop.note.get_result(result.id).status == "READY"
+
+
+def test_deferred_task_behind_many_newer_messages_is_ready() -> None:
+    tomorrow = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
+    waiting, cancelled = (shop.charge.using(run_after=tomorrow).enqueue(17) for _ in range(2))
+    newer = [Outgoing("other", number, group="order:17") for number in range(2500)]
+    publish_many(newer)
+    assert get_queue().reschedule(waiting.id, delay=0)
+    assert get_queue().cancel(cancelled.id)
+    publish_many(newer)
+    assert get_queue().peek("order:17", start=2500, limit=1).messages[0].id == waiting.id
+
+    assert shop.charge.get_result(waiting.id).status == "READY"
+    assert shop.charge.get_result(cancelled.id).status == "FAILED"
