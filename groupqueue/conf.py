@@ -214,6 +214,16 @@ def _backends() -> Mapping[str, Mapping[str, Any]]:
     return setting if isinstance(setting, Mapping) else {}
 
 
+def has_outbox_per_tenant() -> bool:
+    """Return whether django-tenants creates the outbox's tables in the tenants' schemas."""
+    apps = list(getattr(settings, "TENANT_APPS", ()))
+    if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False):
+        public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
+        types = getattr(settings, "TENANT_TYPES", {})
+        apps = [app for name in types if name != public for app in types[name].get("APPS", ())]
+    return any(str(app).startswith("groupqueue.outbox") for app in apps)
+
+
 def has_outbox() -> bool:
     """Say whether the project has the app whose tables keep messages."""
     return any(str(app).startswith("groupqueue.outbox") for app in settings.INSTALLED_APPS)

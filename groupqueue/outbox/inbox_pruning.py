@@ -71,7 +71,8 @@ class InboxPruner:
         queue = self._config.name
         records = InboxRecord.objects.filter(queue_key=inbox.queue_key(queue))
         yield from self._prune_table(records, "seen_ms", "group_name", "message_id")
-        fences = HandledMessages.objects.filter(queue=queue)
+        # On MySQL, equality ignores case but `startswith` does not.
+        fences = HandledMessages.objects.filter(queue=queue, queue__startswith=queue)
         yield from self._prune_table(fences, "handled_ms", "place", "message_ids")
 
     def _prune_table(

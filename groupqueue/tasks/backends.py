@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from bisect import bisect_right
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
@@ -119,7 +120,9 @@ class GroupQueueBackend(_KnowsGroups):
 
         def record(prefix: str) -> calls.Call[Record]:
             silences.refuse_during(prefix)
-            return calls.record_published(prefix, result.id, group, body, kept_ms=kept_ms)
+            call = calls.record_published(prefix, result.id, group, body, kept_ms=kept_ms)
+            # The outbox has the task, so the commit need not wait for a failover.
+            return replace(call, patient=not config.outbox)
 
         try:
             publishing.run(config.name, config.shards.of_group(group, record, adds=True))
