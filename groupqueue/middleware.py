@@ -12,7 +12,7 @@ it is entered first, left last, and its headers win.
 
 Optional attributes:
 
-    required: An error on entering `handling` fails the attempt, and an error in `publishing`
+    required: An error in `handling` fails the attempt, and an error in `publishing`
         fails the publish. By default errors are logged and ignored.
     uses_database: For async handlers and `apublish`, call both methods in the thread that runs
         the coroutine's queries instead of on the event loop.
@@ -93,6 +93,8 @@ class MiddlewareStack:
     """
 
     def __init__(self, middleware: Sequence[Any], call: Call) -> None:
+        self.exit_error: BaseException | None = None
+        """The first error that a required middleware raised on exit."""
         self._layers = [
             _Layer(instance, call) for instance in middleware if getattr(instance, "handling", None)
         ]
@@ -107,7 +109,10 @@ class MiddlewareStack:
 
     def __exit__(self, *_: object) -> None:
         for layer in reversed(self._layers):
-            layer.exit()
+            try:
+                layer.exit()
+            except BaseException as error:
+                self._exit_failed(error)
 
     async def __aenter__(self) -> BaseException | None:
         try:
@@ -119,16 +124,25 @@ class MiddlewareStack:
 
     async def __aexit__(self, *_: object) -> None:
         for layer in reversed(self._layers):
-            await layer.arun(layer.exit)
+            try:
+                await layer.arun(layer.exit)
+            except BaseException as error:
+                self._exit_failed(error)
+
+    def _exit_failed(self, error: BaseException) -> None:
+        self.exit_error = self.exit_error or error
 
 
 @contextlib.contextmanager
 def around(middleware: Sequence[Any], call: Call) -> Iterator[None]:
-    """Run a block inside middleware, or raise the error of a required one that fails to enter."""
-    with MiddlewareStack(middleware, call) as error:
+    """Run a block inside middleware, and raise the error of a required one."""
+    stack = MiddlewareStack(middleware, call)
+    with stack as error:
         if error is not None:
             raise error
         yield
+    if stack.exit_error is not None:
+        raise stack.exit_error
 
 
 async def aprepare(prepare: Callable[[QueueConfig, Any], T], config: QueueConfig, what: Any) -> T:
@@ -169,7 +183,7 @@ class _Layer:
 
     def exit(self) -> None:
         if self._entered is not None:
-            with _error_policy(self._middleware, is_exiting=True):
+            with _error_policy(self._middleware):
                 self._entered.__exit__(None, None, None)
 
     async def arun(self, step: Callable[[], None]) -> None:
@@ -192,21 +206,19 @@ def _set_variables(source: Context) -> None:
 
 
 @contextlib.contextmanager
-def _error_policy(middleware: object, *, is_exiting: bool = False) -> Iterator[None]:
+def _error_policy(middleware: object) -> Iterator[None]:
     """Log a middleware's error, or propagate it if it should fail the attempt or publish."""
     try:
         yield
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # SystemExit, say, must not look as if the handler had raised it
-        if getattr(middleware, "required", False) and not is_exiting:
+        if getattr(middleware, "required", False):
             raise
         # The traceback alone may not name it, such as where its method returns no context.
         name = type(middleware).__qualname__
         log.error(
-            "middleware %s raised an error after the call; the outcome is unchanged"
-            if is_exiting
-            else "middleware %s raised an error and was skipped; set required = True on it to"
+            "middleware %s raised an error, which is ignored; set required = True on it to"
             " fail the attempt or publish instead",
             name,
             exc_info=error,

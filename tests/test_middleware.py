@@ -215,26 +215,25 @@ def test_middleware_that_raises_changes_nothing_and_is_logged(
         ("fail", "retried"),
     ]
     assert [vars(record)["middleware"] for record in caplog.records] == ["Broken"] * 10
-    # The option is suggested only where it would have made a difference.
-    assert sum("required = True" in message for message in caplog.messages) == 6
+    assert all("required = True" in message for message in caplog.messages)
 
 
-def test_the_example_of_the_page_takes_a_tenant_to_the_handler(
+def test_the_example_of_the_page_takes_a_request_id_to_the_handler(
     settings: Settings, caplog: pytest.LogCaptureFixture
 ) -> None:
-    example, _ = blocks((DOCS / "middleware.md").read_text(), "python")
+    example, *_ = blocks((DOCS / "middleware.md").read_text(), "python")
     shop: dict[str, Any] = {"__name__": "shop.middleware"}
     exec(example.text, shop)
-    install(settings, shop["TenantMiddleware"])
+    install(settings, shop["RequestIdMiddleware"])
     caplog.set_level(logging.INFO, "shop.middleware")
-    with_tenant = copy_context()
-    with_tenant.run(shop["tenant"].set, "acme")
-    with_tenant.run(publish, "middleware.do", "succeed", group="g")
+    request = copy_context()
+    request.run(shop["request_id"].set, "acme")
+    request.run(publish, "middleware.do", "succeed", group="g")
 
     run_until_empty()
 
     assert caplog.messages == ["middleware.do for acme: handled"]
-    assert shop["tenant"].get() == "none"
+    assert shop["request_id"].get() == "none"
 
 
 # OpenTelemetry ------------------------------------------------------------------------------------

@@ -57,6 +57,24 @@ _ANSWERS = frozenset({"urllib.error.HTTPError"})
 _UNREACHABLE = frozenset(
     {errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETRESET, errno.ENETUNREACH}
 )
+_READ_ONLY_SQLSTATE = "25006"
+# ER_OPEN_AS_READONLY, ER_CANT_EXECUTE_IN_READ_ONLY_TRANSACTION, ER_READ_ONLY_MODE and
+# ER_INNODB_READ_ONLY.
+_MYSQL_READ_ONLY = (1036, 1792, 1836, 1874)
+_MYSQL_OPTION_PREVENTS_STATEMENT = 1290  # also raised for options such as --secure-file-priv
+
+
+def is_read_only(error: BaseException) -> bool:
+    """Return whether this is a driver's error, or Django's, for a write to a read-only database."""
+    if not any(kind.__name__ == "DatabaseError" for kind in type(error).__mro__):
+        return False
+    for source in (error, error.__cause__):
+        if _READ_ONLY_SQLSTATE in (getattr(source, "sqlstate", ""), getattr(source, "pgcode", "")):
+            return True
+    code = error.args[0] if error.args else None
+    if code == _MYSQL_OPTION_PREVENTS_STATEMENT:
+        return "read-only" in str(error).replace("_", "-")
+    return code in _MYSQL_READ_ONLY
 
 
 def is_outage(error: BaseException, further: tuple[type[BaseException], ...] = ()) -> bool:
@@ -64,7 +82,7 @@ def is_outage(error: BaseException, further: tuple[type[BaseException], ...] = (
 
     A group of errors is, if all of its errors are; any other, if it was raised from one that is.
     """
-    if isinstance(error, further):
+    if isinstance(error, further) or is_read_only(error):
         return True
     if isinstance(error, BaseExceptionGroup):
         return all(is_outage(part, further) for part in error.exceptions)

@@ -6,14 +6,16 @@ import contextlib
 import logging
 import select
 import time
-from collections.abc import Sequence
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DatabaseError, connections
+from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError
+
+from groupqueue.worker import database_failover
+from groupqueue.worker.manual_transactions import TransactionTracker
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -33,30 +35,50 @@ def check_pooled_connections() -> None:
                 _forget_pool(connections[alias])
 
 
+def watch_connections() -> None:
+    """Watch this process's connections for read-only errors and uncommitted writes."""
+    connection_created.connect(_watch)
+    for connection in connections.all(initialized_only=True):
+        if connection.connection is not None:
+            _install_wrappers(connection)
+
+
 def clean_connections() -> None:
     """Give the next message usable database connections: none that died, grew too old or
     was left inside a transaction, nor the queries that DEBUG has noted. Never raises: what is
     wrong, the next query tells."""
     if not _Use.has_begun:
         return
+    should_reconnect = database_failover.should_reconnect()
     for connection in connections.all(initialized_only=True):
         connection.queries_log.clear()
         try:
-            if connection.connection is not None:
-                _clean(connection)
-        except DatabaseError:
+            _clean(connection, should_reconnect=should_reconnect)
+        except Error:
             log.exception("a connection cannot be cleaned", extra={"action": "clean_up_failed"})
 
 
 def refuse_open_transactions() -> None:
-    """Raise TransactionManagementError when the handler left a transaction open."""
-    for connection in _opened():
-        is_off = not connection.autocommit and connection.settings_dict["AUTOCOMMIT"]
-        if connection.in_atomic_block or is_off:
+    """Raise TransactionManagementError when the handler left a transaction open.
+
+    With AUTOCOMMIT = False only uncommitted work counts, and pending commit hooks are run.
+    """
+    if not _Use.has_begun:
+        return
+    for connection in connections.all(initialized_only=True):
+        if _is_left_open(connection):
+            connection.needs_rollback = True  # A middleware's atomic() must not commit it.
             raise TransactionManagementError(
-                f"the handler left a transaction of database {connection.alias!r} open;"
-                " what it wrote is rolled back"
+                f"the handler left a transaction of database {connection.alias!r} open, or a"
+                " middleware opened one around it; what it wrote is rolled back"
             )
+        if tracker := _tracker(connection):
+            if tracker.has_uncommitted_work():
+                raise TransactionManagementError(
+                    f"the handler did not commit its work in database {connection.alias!r}, which"
+                    " has AUTOCOMMIT = False; call transaction.commit() or use once=True"
+                )
+            tracker.run_commit_hooks()
 
 
 aclean_connections = sync_to_async(clean_connections)
@@ -76,24 +98,54 @@ def _note_use(**_: object) -> None:
 connection_created.connect(_note_use)
 
 
-def _opened() -> Sequence[BaseDatabaseWrapper]:
-    """Return this thread's connections that lead to a server."""
-    if not _Use.has_begun:
-        return ()
-    return [
-        connection
-        for connection in connections.all(initialized_only=True)
-        if connection.connection is not None
-    ]
+def _watch(connection: BaseDatabaseWrapper, **_: object) -> None:
+    if not connection.autocommit:
+        # Session settings made by earlier receivers must survive the rollback between messages.
+        # Bypass the tracker: this does not commit what was written before a reconnect.
+        type(connection).commit(connection)
+    _install_wrappers(connection)
 
 
-def _clean(connection: BaseDatabaseWrapper) -> None:
-    if connection.in_atomic_block or not connection.autocommit:
+def _install_wrappers(connection: BaseDatabaseWrapper) -> None:
+    wrappers = connection.execute_wrappers
+    if database_failover.watch_query not in wrappers:
+        # At the front, because an enclosing execute_wrapper() block pops the last one.
+        wrappers.insert(0, database_failover.watch_query)
+        if not connection.settings_dict["AUTOCOMMIT"]:
+            wrappers.insert(0, TransactionTracker(connection))
+
+
+def _tracker(connection: BaseDatabaseWrapper) -> TransactionTracker | None:
+    return None if connection.settings_dict["AUTOCOMMIT"] else TransactionTracker.of(connection)
+
+
+def _is_left_open(connection: BaseDatabaseWrapper) -> bool:
+    if connection.in_atomic_block:
+        return True
+    is_manual = connection.connection is not None and not connection.autocommit
+    return is_manual and bool(connection.settings_dict["AUTOCOMMIT"])
+
+
+def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
+    is_left_open = _is_left_open(connection)
+    if tracker := _tracker(connection):
+        is_left_open |= tracker.has_written or bool(connection.run_on_commit)
+    if should_reconnect:
+        database_failover.discard(connection)
+    if is_left_open:
         _end_transaction(connection)
         return
+    if connection.connection is None:
+        return
+    if not connection.autocommit:
+        try:
+            connection.rollback()  # Release the snapshot and locks of a handler that only read.
+        except Error:
+            connection.close()
+            return
     # A worker idles for hours: whether the server still knows a connection that was kept is
     # asked before its next use, whatever CONN_HEALTH_CHECKS says.
-    if not connection.health_check_enabled and connection.vendor == "postgresql" and _CAN_POLL:
+    if connection.vendor == "postgresql" and not isinstance(connection.is_usable, _QuickCheck):
         connection.is_usable = _QuickCheck(connection)  # type: ignore[method-assign]
     connection.health_check_enabled = True
     connection.close_if_unusable_or_obsolete()
@@ -106,12 +158,20 @@ class _QuickCheck:
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
         self._trusted_until = 0.0
+        self._may_trust = _CAN_POLL and not connection.settings_dict["CONN_HEALTH_CHECKS"]
 
     def __call__(self) -> bool:
         now = time.monotonic()
-        if now < self._trusted_until and self._is_quiet():
+        if self._may_trust and now < self._trusted_until and self._is_quiet():
             return True
+        session = self._connection.connection
+        # Without autocommit the query would open a transaction, in which set_autocommit() fails.
+        is_manual = session and not (session.autocommit or session.info.transaction_status)
+        if is_manual:
+            session.autocommit = True
         is_usable = type(self._connection).is_usable(self._connection)
+        if is_manual and not session.closed:
+            session.autocommit = False
         self._trusted_until = now + TRUSTED_SECONDS if is_usable else 0.0
         return is_usable
 

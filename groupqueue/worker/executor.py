@@ -234,7 +234,7 @@ def call(
     except (Exception, SystemExit) as error:
         _tell_failed(in_flight, error, check)
     else:
-        for facts in _finished(in_flight, len(in_flight.deliveries) - in_flight.done):
+        for facts in _returned(in_flight):
             signals.send(signals.message_succeeded, handler, **facts)
 
 
@@ -262,7 +262,7 @@ async def call_async(
     except (Exception, SystemExit, asyncio.CancelledError) as error:
         await _atell_failed(in_flight, error, check)
     else:
-        for facts in _finished(in_flight, len(in_flight.deliveries) - in_flight.done):
+        for facts in _returned(in_flight):
             await signals.asend(signals.message_succeeded, handler, **facts)
 
 
@@ -311,6 +311,18 @@ def _begun(in_flight: InFlight) -> tuple[Handler[Any], Any]:
     return handler, in_flight.deliveries[
         in_flight.done
     ] if handler.batch is None else in_flight.at_hand
+
+
+def _returned(in_flight: InFlight) -> Sequence[dict[str, Any]]:
+    """Record that the handler returned; return the arguments for message_succeeded."""
+    if not in_flight.is_lost:
+        return _finished(in_flight, len(in_flight.deliveries) - in_flight.done)
+    # The handler may have stopped early on `lease_lost`. Redis can still hold the lease, for
+    # example if only the reply to a renewal was lost, and would then accept an ack.
+    facts = _acknowledged(in_flight)
+    if in_flight.at_hand:
+        in_flight.settlement = Settlement.release(in_flight.lease, done=in_flight.done)
+    return facts
 
 
 def _finished(in_flight: InFlight, count: int) -> Sequence[dict[str, Any]]:

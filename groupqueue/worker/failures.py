@@ -15,6 +15,7 @@ from groupqueue.core.messages import Lease
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.exceptions import Reject, Retry, Snooze
 from groupqueue.handlers import Handler
+from groupqueue.worker import database_failover
 from groupqueue.worker.in_flight import InFlight
 
 log = logging.getLogger("groupqueue.worker")
@@ -45,6 +46,7 @@ def note_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] | 
     None when there is nothing to tell: it is to be snoozed, or how it ended is settled.
     """
     handler, delivery = _prepared(in_flight)
+    database_failover.record_error(error)  # COMMIT and COPY bypass execute wrappers.
     if in_flight.settlement is not None:
         log.error(
             "an error was raised after a message had been handled; it changes nothing",

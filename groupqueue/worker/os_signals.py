@@ -5,10 +5,13 @@ from __future__ import annotations
 import _signal
 import atexit
 import contextlib
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+
+from groupqueue.worker.child import end_on_signals
 
 React = Callable[..., Any]
 
@@ -63,8 +66,17 @@ def _ignore_signals() -> None:
 
 def react_to(number: signal.Signals, react: React) -> None:
     """Have a signal call `react` from now on, also after handlers that have caught it."""
-    _reactions[number] = react
-    signal.signal(number, react)
+    pid = os.getpid()
+
+    def react_unless_forked(*arguments: object) -> None:
+        if os.getpid() == pid:
+            react(*arguments)
+        else:  # forked by C code, which does not run Python's fork hooks
+            end_on_signals()
+            signal.raise_signal(number)
+
+    _reactions[number] = react_unless_forked
+    signal.signal(number, react_unless_forked)
 
 
 def restore_reactions() -> None:

@@ -24,7 +24,7 @@ from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.transport.connections import new_transport
 from groupqueue.worker import contexts
-from groupqueue.worker.databases import check_pooled_connections
+from groupqueue.worker.databases import check_pooled_connections, watch_connections
 from groupqueue.worker.exits import EXIT_BROKEN, EXIT_CONFIGURATION, EXIT_OVERDUE
 from groupqueue.worker.heartbeats import Heartbeats
 from groupqueue.worker.in_flight import InFlight
@@ -150,6 +150,7 @@ class WorkerProcess:
         signals.send(signals.worker_started, type(self), worker_id=self.worker_id, queues=queues)
         self._report({"started": True})
         # After the receivers: what they have set up is there for every message.
+        watch_connections()
         check_pooled_connections()
         contexts.note_set_up()
         if self._options.burst:  # it may be over before the lease keeper looks

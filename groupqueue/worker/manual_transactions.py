@@ -1,0 +1,116 @@
+"""Detect uncommitted work on connections that are configured with AUTOCOMMIT = False.
+
+Even a SELECT opens a transaction there, so an open transaction alone is not a handler's mistake.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+_STATEMENT = re.compile(
+    r"(?:\s|/\*.*?\*/|--[^\n]*)*+"
+    r"(?:(?P<write>INSERT|UPDATE|DELETE|REPLACE|MERGE)\b"
+    r"|SAVEPOINT\s+(?P<savepoint>\S+)"
+    r"|ROLLBACK\s+TO\s+(?:SAVEPOINT\s+)?(?P<rollback_to>\S+)"
+    r"|(?P<end>COMMIT|ROLLBACK)\b)",
+    re.IGNORECASE | re.DOTALL,
+)
+_POSTGRESQL_IN_TRANSACTION = 2
+# A transaction id alone proves nothing: SELECT FOR UPDATE and rolled-back savepoints assign one.
+_POSTGRESQL_HAS_WRITES = """
+    SELECT txid_current_if_assigned() IS NOT NULL AND EXISTS (
+        SELECT FROM pg_locks JOIN pg_class ON pg_class.oid = relation
+        WHERE pid = pg_backend_pid() AND relkind = 'r' AND relpersistence <> 't'
+        AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
+    )
+"""
+
+
+class TransactionTracker:
+    """An execute wrapper that tracks whether a connection has written since its last commit."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self._connection = connection
+        self.has_written = False
+        self._writing_session: object = None
+        self._had_written_at: dict[str, bool] = {}
+        self._last_committed_hook: object = None
+        # Django has no signal for the end of a transaction.
+        self._commit, self._rollback = connection.commit, connection.rollback
+        vars(connection).update(commit=self._track_commit, rollback=self._track_rollback)
+
+    @classmethod
+    def of(cls, connection: BaseDatabaseWrapper) -> TransactionTracker | None:
+        """Return the tracker that is installed on a connection, if any."""
+        return next((item for item in connection.execute_wrappers if isinstance(item, cls)), None)
+
+    def __call__(
+        self, execute: Callable[..., Any], sql: Any, params: Any, many: object, context: Any
+    ) -> Any:
+        """Execute a statement and record its effect on the transaction."""
+        result = execute(sql, params, many, context)
+        connection, cursor = self._connection, context["cursor"]
+        # On SQLite, releasing the outermost savepoint commits.
+        if connection.autocommit or not getattr(connection.connection, "in_transaction", True):
+            self._record_commit()
+        elif isinstance(sql, str) and (match := _STATEMENT.match(sql)):
+            if match["write"]:
+                # SQLite counts the rows of a RETURNING statement only as they are fetched.
+                self.has_written |= bool(cursor.rowcount or cursor.description)
+                self._writing_session = connection.connection
+            elif match["savepoint"]:
+                self._had_written_at[match["savepoint"]] = self.has_written
+            elif match["rollback_to"]:
+                self.has_written &= self._had_written_at.get(match["rollback_to"], True)
+            else:
+                self._reset()
+        return result
+
+    def has_uncommitted_work(self) -> bool:
+        """Return whether a rollback would discard writes, or messages that await a commit."""
+        connection = self._connection
+        hooks, session = connection.run_on_commit, connection.connection
+        if self.has_written or (hooks and hooks[-1] is not self._last_committed_hook):
+            return True
+        if connection.vendor != "postgresql" or session is None:
+            return False
+        if session.info.transaction_status != _POSTGRESQL_IN_TRANSACTION:
+            return False
+        # The server also knows about writes by functions, CTEs and COPY.
+        with connection.wrap_database_errors, session.cursor() as cursor:
+            cursor.execute(_POSTGRESQL_HAS_WRITES)
+            return bool(cursor.fetchone()[0])
+
+    def run_commit_hooks(self) -> None:
+        """Run the hooks of committed transactions, which Django defers until autocommit is on."""
+        connection = self._connection
+        if hooks := connection.run_on_commit:
+            connection.rollback()  # A read may have opened another transaction.
+            connection.set_autocommit(True)
+            connection.run_on_commit = hooks
+            try:
+                connection.run_and_clear_commit_hooks()
+            finally:
+                connection.set_autocommit(False)
+
+    def _reset(self) -> None:
+        self.has_written = False
+        self._had_written_at.clear()
+
+    def _record_commit(self) -> None:
+        if self._writing_session is self._connection.connection or not self.has_written:
+            self._reset()  # Otherwise the writes were discarded by a close().
+        hooks = self._connection.run_on_commit
+        self._last_committed_hook = hooks[-1] if hooks else None
+
+    def _track_commit(self) -> None:
+        self._commit()
+        self._record_commit()
+
+    def _track_rollback(self) -> None:
+        self._rollback()
+        self._reset()
