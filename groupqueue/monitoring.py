@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import functools
+import logging
 import secrets
+import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
@@ -19,12 +22,20 @@ from groupqueue import conf
 from groupqueue.core import documents
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management.stats import stats as stats_of
+from groupqueue.outbox.backlog import Backlog, backlog_of, databases_of
 from groupqueue.queues import Queue, get_queue
 
 T = TypeVar("T")
 View = Callable[[HttpRequest], HttpResponse]
 
 PERMISSIONS = ("groupqueue.view_groupqueue", "groupqueue.manage_groupqueue")
+# Well below Prometheus's default scrape timeout of ten seconds.
+OUTBOX_TIMEOUT_SECONDS = 3.0
+OUTBOX_RETRY_SECONDS = 300.0
+
+log = logging.getLogger("groupqueue")
+
+_outbox_queries: dict[str, _OutboxQuery] = {}
 
 
 def guarded(view: View) -> View:
@@ -67,13 +78,54 @@ def metrics(_: HttpRequest) -> HttpResponse:
     except ImportError:
         text = "metrics need prometheus-client: pip install 'groupqueue[prometheus]'\n"
         return HttpResponse(text, status=HTTPStatus.NOT_IMPLEMENTED, content_type="text/plain")
-    text = prometheus.queue_metrics(_read_each(prometheus.read))
+    queries = {name: _query_outbox(name) for name in conf.configured_queues() if databases_of(name)}
+    readings = _read_each(prometheus.read)
+    outboxes = {name: query.result() for name, query in queries.items()}
+    text = prometheus.queue_metrics(readings, outboxes)
     return HttpResponse(text, content_type=prometheus.CONTENT_TYPE)
 
 
+class _OutboxQuery(threading.Thread):
+    """Read an outbox in the background, because Django's database calls have no timeout."""
+
+    def __init__(self, queue: str) -> None:
+        super().__init__(name=f"groupqueue-outbox-metrics-{queue}", daemon=True)
+        self._queue = queue
+        self._created_at = time.monotonic()
+        self._backlog = Backlog(trouble="the query did not finish")
+
+    @property
+    def age_seconds(self) -> float:
+        return time.monotonic() - self._created_at
+
+    def run(self) -> None:
+        try:
+            self._backlog = backlog_of(self._queue) or Backlog()
+        except Exception:
+            fields = {"action": "outbox_metrics_failed", "queue": self._queue}
+            log.exception("Could not read the outbox of queue %r", self._queue, extra=fields)
+
+    def result(self) -> Backlog:
+        self.join(OUTBOX_TIMEOUT_SECONDS - self.age_seconds)
+        return self._backlog
+
+
+def _query_outbox(queue: str) -> _OutboxQuery:
+    """Start a query or share the running one, so that scrapes don't pile up on a hung database."""
+    query = _outbox_queries.get(queue)
+    if query is None or not query.is_alive() or query.age_seconds > OUTBOX_RETRY_SECONDS:
+        query = _OutboxQuery(queue)
+        query.start()
+        _outbox_queries[queue] = query
+    return query
+
+
 def _document(queue: Queue) -> dict[str, Any]:
-    trend = documents.trend_document(queue.trend())
-    return stats_of(queue, {}).document | {"trend": trend}
+    view = queue.partial()
+    trend = documents.trend_document(view.trend())
+    answer = stats_of(view, {})
+    # Monitors that only look for "error" must still notice an unavailable shard.
+    return answer.document | {"trend": trend} | ({"error": answer.trouble} if view.skipped else {})
 
 
 def _read_each(read: Callable[[Queue], T]) -> dict[str, T | GroupQueueError]:

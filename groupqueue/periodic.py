@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import datetime
+import logging
+from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,17 +15,28 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Ticked
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, Outgoing, moment
-from groupqueue.core.schedules import Schedule, Upcoming, tick_payload
-from groupqueue.exceptions import GroupFull, InvalidArgument
+from groupqueue.core.partial_reads import read_shards
+from groupqueue.core.schedules import Schedule, ScheduleState, Upcoming, tick_payload
+from groupqueue.core.shards import Shards
+from groupqueue.core.snapshot import GroupView, group_view
+from groupqueue.exceptions import GroupFull, InvalidArgument, ServerUnavailable
 from groupqueue.handlers import Handler, announce, registered
 from groupqueue.middleware import installed, with_headers
-from groupqueue.queues import Queue
+from groupqueue.queues import PartialQueue, Queue
 
+log = logging.getLogger("groupqueue.worker")
+
+ScheduledHandler = tuple[Handler[Any], Schedule]
+
+HALTED_HINT = (
+    "Resume the group or skip its first message. To keep a schedule running after a failed run,"
+    ' declare its handler with on_exhausted="dead_letter".'
+)
 ON_TIME_SECONDS = 60
 """A tick is missed when it is later: replacing the workers may take as long."""
 
 
-def scheduled_handlers(queue: str) -> list[tuple[Handler[Any], Schedule]]:
+def scheduled_handlers(queue: str) -> list[ScheduledHandler]:
     """Return the handlers with a schedule whose messages go to a queue."""
     return [
         (handler, handler.schedule)
@@ -33,10 +47,16 @@ def scheduled_handlers(queue: str) -> list[tuple[Handler[Any], Schedule]]:
 
 def upcoming(queue: Queue) -> list[Upcoming]:
     """Return all schedules of a queue, the next one to tick first."""
+    layout = queue.shards.layout
+    by_route = defaultdict(list)
+    for handler, schedule in scheduled_handlers(queue.name):
+        route = layout.shard_of(schedule.group), layout.shard_of(schedule.group, has_left=True)
+        by_route[route].append((handler, schedule))
     found = [
-        each
-        for chunk in calls.in_chunks(scheduled_handlers(queue.name), calls.MAX_LISTED_PER_CALL)
-        for each in _upcoming(queue, chunk)
+        status
+        for scheduled in by_route.values()
+        for chunk in calls.in_chunks(scheduled, calls.MAX_GROUPS_LISTED_PER_CALL)
+        for status in _read_statuses(queue, chunk)
     ]
     last = datetime.datetime.max.replace(tzinfo=datetime.UTC)
     return sorted(found, key=lambda each: (each.next_at or last, each.topic))
@@ -97,22 +117,74 @@ def tick_flow(
     return config.shards.of_group(schedule.group, tick)
 
 
-def _upcoming(queue: Queue, chunk: Sequence[tuple[Handler[Any], Schedule]]) -> list[Upcoming]:
-    def ask(prefix: str, numbers: list[int]) -> Flow[list[tuple[int, calls.LastTick]]]:
-        last = yield calls.ticks(prefix, [chunk[number][0].topic for number in numbers])
-        return [(last.now_ms, tick) for tick in last.ticks]
+def status_flow(shards: Shards, scheduled: Sequence[ScheduledHandler]) -> Flow[list[Upcoming]]:
+    """Read the last tick and the group's state for up to 200 schedules."""
 
-    ticks = queue.run(queue.shards.of_groups([schedule.group for _, schedule in chunk], ask))
-    return [
-        Upcoming(
-            topic=handler.topic,
-            group=schedule.group,
-            times=str(schedule.times),
-            missed=schedule.missed,
-            overlap=schedule.overlap,
-            next_at=schedule.times.following(moment(now_ms)),
-            last_at=moment(tick.tick_ms) if tick.tick_ms else None,
-            became=tick.became,
-        )
-        for (handler, schedule), (now_ms, tick) in zip(chunk, ticks, strict=True)
-    ]
+    def read(prefix: str, indexes: list[int]) -> Flow[list[Upcoming]]:
+        local = [scheduled[index] for index in indexes]
+        last = yield calls.ticks(prefix, [handler.topic for handler, _ in local])
+        now_ms, rows = yield calls.describe(prefix, [schedule.group for _, schedule in local])
+        groups = [group_view(row, now_ms) for row in rows]
+        return [
+            replace(
+                _unknown_status(handler, schedule, moment(now_ms)),
+                last_at=moment(tick.tick_ms) if tick.tick_ms else None,
+                became=tick.became,
+                state=_state(group, tick),
+                backlog=group.depth + group.started,
+            )
+            for (handler, schedule), tick, group in zip(local, last.ticks, groups, strict=True)
+        ]
+
+    return shards.of_groups([schedule.group for _, schedule in scheduled], read)
+
+
+def log_halted(handler: Handler[Any], schedule: Schedule) -> None:
+    """Log that a schedule doesn't run because its group is halted."""
+    log.warning(
+        "Schedule %r is halted because a message in group %r failed. %s",
+        handler.topic,
+        schedule.group,
+        HALTED_HINT,
+        extra={
+            "action": "schedule_halted",
+            "queue": handler.queue,
+            "topic": handler.topic,
+            "group": schedule.group,
+        },
+    )
+
+
+def _read_statuses(queue: Queue, scheduled: Sequence[ScheduledHandler]) -> list[Upcoming]:
+    try:
+        return queue.run(status_flow(queue.shards, scheduled))
+    except ServerUnavailable:
+        if not isinstance(queue, PartialQueue) or queue.shards.layout.in_use == 1:
+            raise
+        # Identify the failed shards: during resharding a group can be in either of two.
+        queue.run(read_shards(queue.shards, partial(calls.ticks, topics=[]), queue.skipped))
+        if not queue.skipped:
+            raise
+    now = datetime.datetime.now(datetime.UTC)
+    return [_unknown_status(handler, schedule, now) for handler, schedule in scheduled]
+
+
+def _unknown_status(handler: Handler[Any], schedule: Schedule, now: datetime.datetime) -> Upcoming:
+    return Upcoming(
+        topic=handler.topic,
+        group=schedule.group,
+        times=str(schedule.times),
+        missed=schedule.missed,
+        overlap=schedule.overlap,
+        next_at=schedule.times.following(now),
+        last_at=None,
+        became="",
+        state="unavailable",
+    )
+
+
+def _state(group: GroupView, tick: calls.LastTick) -> ScheduleState:
+    if group.held_since:
+        return "halted" if group.state == "halted" else "paused"
+    # A wide group continues past a halted message, but overlap="skip" waits for that message.
+    return "halted" if group.halted and tick.became == "running" else "active"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import functools
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
@@ -28,6 +29,7 @@ from groupqueue.core.messages import checked_group, checked_tier
 from groupqueue.core.operations import Operations
 from groupqueue.core.options import due_text
 from groupqueue.core.paging import read_agenda, read_held
+from groupqueue.core.partial_reads import Skipped
 from groupqueue.core.ranking import Order, RankedGroups, rank_groups
 from groupqueue.core.shards import Shards
 from groupqueue.core.snapshot import GroupView, HeldGroups, Snapshot
@@ -71,6 +73,11 @@ class Queue:
         """Use `get_queue`, which checks the name."""
         self.name = name
         self._patient = patient
+        self._skipped: Skipped | None = None
+
+    def partial(self) -> PartialQueue:
+        """Return a view of the queue whose reads skip unavailable shards instead of failing."""
+        return PartialQueue(self.name, patient=self._patient)
 
     @property
     def prefix(self) -> str:
@@ -103,11 +110,11 @@ class Queue:
         A page has about `limit` groups (1 to 200), perhaps none. Its cursor gives the next page,
         until it is empty. A group that is held from the first page to the last is on at least one.
         """
-        return self.run(read_held(self.shards, cursor, _checked_limit(limit)))
+        return self.run(read_held(self.shards, cursor, _checked_limit(limit), self._skipped))
 
     async def aheld(self, *, cursor: str = "", limit: int = 100) -> HeldGroups:
         """See `held`."""
-        return await self.arun(read_held(self.shards, cursor, _checked_limit(limit)))
+        return await self.arun(read_held(self.shards, cursor, _checked_limit(limit), self._skipped))
 
     def groups(
         self, *, order: Order = "waiting", cursor: str = "", limit: int = 50
@@ -117,13 +124,17 @@ class Queue:
         That is "messages" (most first), "waiting" (those that are due, the longest wait first) or
         "held" (paused or halted, the longest first). The cursor of a page gives the next one.
         """
-        return self.run(rank_groups(self.shards, order, cursor, _checked_limit(limit)))
+        return self.run(
+            rank_groups(self.shards, order, cursor, _checked_limit(limit), self._skipped)
+        )
 
     async def agroups(
         self, *, order: Order = "waiting", cursor: str = "", limit: int = 50
     ) -> RankedGroups:
         """See `groups`."""
-        return await self.arun(rank_groups(self.shards, order, cursor, _checked_limit(limit)))
+        return await self.arun(
+            rank_groups(self.shards, order, cursor, _checked_limit(limit), self._skipped)
+        )
 
     def trend(self, *, minutes: int = 60) -> Trend:
         """Return what happened in the last minutes, up to two days, and when the queue is drained.
@@ -131,11 +142,11 @@ class Queue:
         Workers tell every few seconds what they have handled. It takes a round trip for each two
         hours.
         """
-        return self.run(read_trend(self.shards, minutes))
+        return self.run(read_trend(self.shards, minutes, self._skipped))
 
     async def atrend(self, *, minutes: int = 60) -> Trend:
         """See `trend`."""
-        return await self.arun(read_trend(self.shards, minutes))
+        return await self.arun(read_trend(self.shards, minutes, self._skipped))
 
     def pause(self, group: str, why: str = "") -> bool:
         """Pause a group until it is resumed; False when it is paused or halted already.
@@ -185,22 +196,26 @@ class Queue:
         more than 100,000 groups, and of messages behind others, are not looked at.
         """
         return self.run(
-            find_in_queue(self.shards, checked_group(text), _checked_limit(limit), most_calls)
+            find_in_queue(
+                self.shards, checked_group(text), _checked_limit(limit), most_calls, self._skipped
+            )
         )
 
     async def afind(self, text: str, *, limit: int = 20, most_calls: int = 8) -> Found:
         """See `find`."""
         return await self.arun(
-            find_in_queue(self.shards, checked_group(text), _checked_limit(limit), most_calls)
+            find_in_queue(
+                self.shards, checked_group(text), _checked_limit(limit), most_calls, self._skipped
+            )
         )
 
     def find_alike(self, group: str) -> tuple[str, ...]:
         """Return up to five names of groups that a mistyped one may mean, the likeliest first."""
-        return self.run(find_alike(self.shards, checked_group(group)))
+        return self.run(find_alike(self.shards, checked_group(group), self._skipped))
 
     async def afind_alike(self, group: str) -> tuple[str, ...]:
         """See `find_alike`."""
-        return await self.arun(find_alike(self.shards, checked_group(group)))
+        return await self.arun(find_alike(self.shards, checked_group(group), self._skipped))
 
     def halted(self, wanted: HaltFilter = EVERY_HALT) -> list[GroupView]:
         """Return all halted groups that a filter selects, in no order."""
@@ -272,11 +287,15 @@ class Queue:
 
         It returns `limit` of them (1 to 200), from number `start` on; 0 is the first.
         """
-        return self.run(read_agenda(self.shards, self._codec, start, _checked_limit(limit)))
+        return self.run(
+            read_agenda(self.shards, self._codec, start, _checked_limit(limit), self._skipped)
+        )
 
     async def ascheduled(self, *, start: int = 0, limit: int = 20) -> Agenda:
         """See `scheduled`."""
-        return await self.arun(read_agenda(self.shards, self._codec, start, _checked_limit(limit)))
+        return await self.arun(
+            read_agenda(self.shards, self._codec, start, _checked_limit(limit), self._skipped)
+        )
 
     def cancel(self, message_id: str) -> bool:
         """Take a scheduled message back; False when it is due, done or unknown.
@@ -537,11 +556,41 @@ class Queue:
 
     @property
     def _flows(self) -> Operations:
-        return Operations(self.shards, self._codec, patient=self._patient)
+        return Operations(self.shards, self._codec, patient=self._patient, skipped=self._skipped)
 
     @property
     def _codec(self) -> Codec:
         return conf.get_config(self.name).codec
+
+
+class PartialQueue(Queue):
+    """A view of a queue for a single page or report, which skips unavailable shards.
+
+    Totals and lists cover the shards that respond, so check `skipped` after reading. A node that
+    has failed is not tried again. Changes never skip a shard.
+    """
+
+    def __init__(self, name: str, *, patient: bool = True) -> None:
+        """Use `Queue.partial`."""
+        from groupqueue.transport.placement import FailedNodes  # noqa: PLC0415 - loads the driver
+
+        super().__init__(name, patient=patient)
+        self.skipped: Skipped = {}
+        """The shards that are missing from any result so far, each with its error."""
+        self._skipped = self.skipped
+        self._failed_nodes = FailedNodes()
+
+    def partial(self) -> PartialQueue:
+        """Return this view."""
+        return self
+
+    def run(self, flow: Flow[T]) -> T:
+        """Perform a flow, waiting at most once for each unavailable node."""
+        if self.shards.layout.in_use == 1:
+            return super().run(flow)
+        with self._connected() as connected:
+            perform = functools.partial(self._failed_nodes.perform, connected)
+            return calls.run_flow(flow, perform, time.sleep)
 
 
 def _checked_long_limit(limit: int) -> int:

@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
 from http import HTTPStatus
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,14 +14,16 @@ from types import SimpleNamespace
 import pytest
 import redis
 from django.contrib.auth.models import Permission, User
+from django.db import OperationalError
 from django.test import Client
 from pytest_django import Settings
 
-from groupqueue import publish
+from groupqueue import monitoring, publish
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.work import Figures, steps_of
 from groupqueue.integrations.prometheus import worker_metrics
+from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.health import Health
 from tests.documents import DOCS
@@ -32,6 +35,23 @@ TOKEN = {"headers": {"Authorization": "Bearer moonlight"}}
 @pytest.fixture(autouse=True)
 def _token(settings: Settings, default_client: redis.Redis) -> None:
     settings.GROUPQUEUE_MONITORING_TOKEN = "moonlight"
+
+
+@pytest.fixture(autouse=True)
+def _patient_outbox_queries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(monitoring, "OUTBOX_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(monitoring, "_outbox_queries", {})
+
+
+def configure(settings: Settings, **options: object) -> None:
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+
+
+def scrape(client: Client) -> dict[str, float]:
+    """Return the metrics whose only label is the default queue."""
+    text = client.get("/queues/metrics", **TOKEN).content.decode()
+    samples = re.findall(r'groupqueue_(\w+)\{queue="default"\} (.+)', text)
+    return {name: float(value) for name, value in samples}
 
 
 def with_a_broken_queue(settings: Settings) -> None:
@@ -76,7 +96,11 @@ def test_stats_tell_of_each_queue_or_why_not(client: Client, settings: Settings)
     assert (broken["queue"], set(broken)) == ("broken", {"queue", "error"})
 
 
-def test_dashboard_and_alarms_ask_for_metrics_that_there_are(client: Client) -> None:
+@pytest.mark.django_db(transaction=True)
+def test_dashboard_and_alarms_ask_for_metrics_that_there_are(
+    client: Client, settings: Settings
+) -> None:
+    configure(settings, OUTBOX=True, SHARDS=2)
     publish("note", {}, group="g", on_commit=False)
     transport = get_transport()
     transport.perform(calls.report(transport.prefix, [("note", Figures(handled=1))]))
@@ -134,3 +158,60 @@ def test_metrics_tell_what_is_to_be_watched_and_no_groups(
     assert float(median) == pytest.approx(2, rel=0.13)
     assert "tenant" not in text
     assert set(re.findall(r'[{,](\w+)="', text)) == {"queue", "tier", "topic"}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_outbox_metrics_are_exported_while_redis_is_down(
+    client: Client, settings: Settings
+) -> None:
+    configure(settings, OUTBOX=True, MAX_GROUP_DEPTH=1)
+    for number in range(3):
+        publish("note", number, group="full")
+    publish("note", 1, group="one", dedup_key="key")
+    publish("note", 2, group="other", dedup_key="key")
+    OutgoingMessage.objects.update(published_ms=1)
+    configure(settings, CONNECTION=f"redis://127.0.0.1:{free_port()}/0")
+
+    metrics = scrape(client)
+
+    assert metrics.pop("outbox_oldest_age_seconds") > 3600
+    assert metrics == {"up": 0, "outbox_up": 1, "outbox_messages": 2, "outbox_rejected_messages": 1}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_database_error_does_not_break_the_scrape(
+    client: Client, settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise OperationalError("connection refused")
+
+    configure(settings, OUTBOX=True)
+    with monkeypatch.context() as patch:
+        patch.setattr("django.db.backends.base.base.BaseDatabaseWrapper.connect", fail)
+        metrics = scrape(client)
+
+    assert (metrics["up"], metrics["outbox_up"]) == (1, 0)
+    assert "outbox_messages" not in metrics
+    assert scrape(client)["outbox_up"] == 1
+
+
+def test_scrapes_share_one_query_while_the_database_hangs(
+    client: Client, settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released, queries = threading.Event(), []
+
+    def hang(queue: str) -> None:
+        queries.append(queue)
+        released.wait()
+
+    configure(settings, OUTBOX=True)
+    monkeypatch.setattr(monitoring, "backlog_of", hang)
+    monkeypatch.setattr(monitoring, "OUTBOX_TIMEOUT_SECONDS", 0.01)
+    try:
+        scrapes = [scrape(client) for _ in range(3)]
+    finally:
+        released.set()
+        monitoring._outbox_queries["default"].join()
+
+    assert [(metrics["up"], metrics["outbox_up"]) for metrics in scrapes] == [(1, 0)] * 3
+    assert queries == ["default"]

@@ -7,8 +7,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Queue {{ $labels.queue }} cannot be read
-          description: Redis does not answer the site. Publishing fails, and workers wait.
+          summary: Queue {{ $labels.queue }} cannot be read, or only in part
+          description: Redis or one of its nodes is unavailable. groupqueue_shard_up shows which shards are affected.
 
       - alert: GroupQueueWithoutWorkers
         expr: groupqueue_workers == 0 and on(queue) sum by(queue) (groupqueue_tier_messages) > 0
@@ -40,7 +40,7 @@ groups:
           description: Their next message was given up. The page Errors of the admin has the reasons.
 
       - alert: MessagesDeadLettered
-        expr: increase(groupqueue_dead_total[15m]) > 0
+        expr: increase(groupqueue_dead_total[15m]) > 0 or sum without(shard) (increase(groupqueue_shard_dead_total[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: Queue {{ $labels.queue }} has new dead letters
@@ -71,3 +71,26 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Worker {{ $labels.instance }} does not claim messages
+
+      - alert: OutboxDelayed
+        expr: groupqueue_outbox_oldest_age_seconds > 120
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: An outbox row of queue {{ $labels.queue }} has been unsent for {{ $value | humanizeDuration }}
+          description: Check that Redis is available, that a worker is running and that no group is full.
+
+      - alert: OutboxRowsRejected
+        expr: groupqueue_outbox_rejected_messages > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Queue {{ $labels.queue }} rejected {{ $value }} outbox rows
+          description: Resend or delete them with group_queues relay --refused.
+
+      - alert: OutboxUnreadable
+        expr: groupqueue_outbox_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The outbox of queue {{ $labels.queue }} cannot be read

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlencode
@@ -34,6 +34,7 @@ from groupqueue.admin.visits import Rights, Visit
 from groupqueue.core.printable import printable
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.models import GroupQueue
+from groupqueue.queues import PartialQueue
 
 if TYPE_CHECKING:
     _ModelAdmin = admin.ModelAdmin[GroupQueue]
@@ -207,9 +208,13 @@ class GroupQueueAdmin(_ModelAdmin):
         asked.pop("queue", None)
         rights = self.rights_of(request)
 
+        @cache
         def at(queue: str) -> Visit:
             address = partial(self._address, queue)
-            return Visit(queue=queue, asked=asked, rights=rights, address=address, at=at)
+            source = PartialQueue(queue, patient=False)
+            return Visit(
+                queue=queue, asked=asked, rights=rights, address=address, at=at, source=source
+            )
 
         return at(queue)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from django.utils.translation import gettext as _
@@ -20,10 +20,10 @@ from groupqueue.transport import connections
 def look_at(page: Page, visit: Visit) -> tuple[Sequence[Block], bool]:
     """Return a page's blocks, and whether the queue could be read.
 
-    It takes two seconds at most, and raises no error of the server.
+    It waits at most two seconds for each unavailable node, and raises no server error.
     """
     try:
-        return page.blocks(visit), True
+        blocks = page.blocks(visit)
     except (InvalidArgument, InvalidMessage) as error:  # the address asks for what cannot be
         return [Notice(text=printable(str(error)), style="trouble")], True
     except WrongShards as error:
@@ -39,6 +39,7 @@ def look_at(page: Page, visit: Visit) -> tuple[Sequence[Block], bool]:
             style="trouble",
         )
         return [trouble], False
+    return [*_partial_notices(visit), *blocks], True
 
 
 def surroundings(page: str, visit: Visit, queues: Sequence[str]) -> dict[str, Any]:
@@ -70,6 +71,25 @@ def surroundings(page: str, visit: Visit, queues: Sequence[str]) -> dict[str, An
         # An operator who has done something wants to see what comes of it.
         "refresh_seconds": 1 if visit.asked.get("follow") else shown.refresh_seconds,
     }
+
+
+def _partial_notices(visit: Visit) -> Iterator[Notice]:
+    for name in conf.configured_queues():
+        source = visit.at(name).source
+        skipped = sorted(source.skipped)
+        if not 0 < len(skipped) < source.shards.layout.in_use:
+            continue
+        text = _("Partial data for queue “%(queue)s”. Unavailable shards: %(shards)s.")
+        details = [_("Totals and lists cover only the other shards.")]
+        if 0 in skipped:
+            details.append(
+                _("Topic statistics, jobs and the log are missing. Worker data may be outdated.")
+            )
+        yield Notice(
+            text=text % {"queue": name, "shards": ", ".join(map(str, skipped))},
+            more=[*details, printable(str(source.skipped[skipped[0]]))],
+            style="trouble",
+        )
 
 
 def _location(queue: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from groupqueue.queues import Queue, get_queue
+from groupqueue.queues import PartialQueue
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,11 +32,8 @@ class Visit:
 
     at: Callable[[str], Visit]
     """The same visit at another queue."""
-
-    @property
-    def source(self) -> Queue:
-        """The queue itself, which gives up soon: the user is waiting."""
-        return get_queue(self.queue, patient=False)
+    source: PartialQueue
+    """The queue itself. It has short timeouts and skips unavailable shards."""
 
     def number(self, name: str, default: int, *, most: int) -> int:
         """Return a number that the address asks for; the default for anything else."""

@@ -11,6 +11,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.entries import NO_ENTRY, entry_order, upto_text, with_shard
+from groupqueue.core.partial_reads import Skipped, read_shards
 from groupqueue.core.shards import Shards
 from groupqueue.core.views import (
     EVERY_DEAD_LETTER,
@@ -40,7 +41,13 @@ def read_dead_letters(
 
 
 def read_newest(
-    shards: Shards, codec: Codec, wanted: LetterFilter, limit: int, among: int | None
+    shards: Shards,
+    codec: Codec,
+    wanted: LetterFilter,
+    limit: int,
+    among: int | None,
+    *,
+    skipped: Skipped | None = None,
 ) -> Flow[Letters]:
     """Do what `read_dead_letters` does, for all shards: always read on where the newest are."""
     readers: dict[int, _Reader] = {}
@@ -59,7 +66,8 @@ def read_newest(
         for entry, each in page.items():
             found.append(replace(each, entry=with_shard(entry, shard, shards.layout.in_use)))
 
-    yield from shards.each(read_on)
+    available = yield from read_shards(shards, read_on, skipped)
+    readers = {shard: readers[shard] for shard in available}
     seen = matches = 0
     while reached := {shard: each.reached_ms for shard, each in readers.items() if each.has_more}:
         shard = max(reached, key=reached.__getitem__)

@@ -36,7 +36,7 @@ def snapshot_document(snapshot: Snapshot) -> dict[str, Any]:
     if snapshot.shards or snapshot.worker_count > len(snapshot.workers):
         document["worker_count"] = snapshot.worker_count
     if snapshot.shards:
-        document["shards"] = [_shard_document(*each) for each in enumerate(snapshot.shards)]
+        document["shards"] = [_shard_document(part) for part in snapshot.shards]
     return document
 
 
@@ -50,9 +50,9 @@ def moment_document(snapshot: Snapshot) -> dict[str, Any]:
     }
 
 
-def _shard_document(shard: int, part: Snapshot) -> dict[str, Any]:
+def _shard_document(part: Snapshot) -> dict[str, Any]:
     return {
-        "shard": shard,
+        "shard": part.shard,
         **totals(part.tiers),
         "halted": part.halted,
         "dead_letters": part.dead_letters,

@@ -12,6 +12,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.entries import with_shard
 from groupqueue.core.messages import ID_LENGTH, split_lane
+from groupqueue.core.partial_reads import Skipped, read_shards
 from groupqueue.core.shards import Shards
 from groupqueue.core.snapshot import GroupView, present_groups, text
 
@@ -59,19 +60,26 @@ class Found(NamedTuple):
 
 
 def find_in_queue(
-    shards: Shards, wanted: str, limit: int, most_calls: int = MOST_CALLS
+    shards: Shards,
+    wanted: str,
+    limit: int,
+    most_calls: int = MOST_CALLS,
+    skipped: Skipped | None = None,
 ) -> Flow[Found]:
     """Look for groups and messages in all shards, with so many calls for each at most."""
-    parts = yield from shards.each(
-        lambda prefix: find(prefix, wanted, limit, most_calls, shards.layout.in_use)
+    by_shard = yield from read_shards(
+        shards,
+        lambda prefix: find(prefix, wanted, limit, most_calls, shards.layout.in_use),
+        skipped,
     )
+    parts = by_shard.values()
     groups = [view for part in parts for view in part.groups]
     messages = [
-        replace(place, entry=with_shard(place.entry, shard, len(parts)))
-        for shard, part in enumerate(parts)
+        replace(place, entry=with_shard(place.entry, shard, shards.layout.in_use))
+        for shard, part in by_shard.items()
         for place in part.messages
     ]
-    is_complete = all(part.is_complete for part in parts) or any(
+    is_complete = (not skipped and all(part.is_complete for part in parts)) or any(
         part.is_complete and place.id == wanted for part in parts for place in part.messages
     )
     looked_at = sum(part.looked_at for part in parts)
@@ -97,12 +105,14 @@ def find(
     return search.found()
 
 
-def find_alike(shards: Shards, group: str) -> Flow[tuple[str, ...]]:
+def find_alike(shards: Shards, group: str, skipped: Skipped | None = None) -> Flow[tuple[str, ...]]:
     """Find the names of groups that may have been meant by a name that no group has."""
     third = len(group) // 3
     # With one slip in the name, there is none in one of these.
     for part in filter(None, (group, group[:-2], group[-third:], group[:third])):
-        found = yield from find_in_queue(shards, part, calls.MAX_GROUPS_LISTED_PER_CALL)
+        found = yield from find_in_queue(
+            shards, part, calls.MAX_GROUPS_LISTED_PER_CALL, skipped=skipped
+        )
         names = {view.group.casefold(): view.group for view in found.groups}
         if alike := difflib.get_close_matches(group.casefold(), names, MOST_ALIKE):
             return tuple(map(names.__getitem__, alike))

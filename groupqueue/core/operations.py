@@ -24,6 +24,7 @@ from groupqueue.core.groups import rate_group
 from groupqueue.core.halts import HaltFilter, find_halted
 from groupqueue.core.jobs import BulkJob, submit_job
 from groupqueue.core.messages import checked_group
+from groupqueue.core.partial_reads import Skipped, read_shards
 from groupqueue.core.rates import parse_rate
 from groupqueue.core.shards import Make, Shards
 from groupqueue.core.snapshot import GroupView, Snapshot, take_snapshot
@@ -46,10 +47,13 @@ P = ParamSpec("P")
 class Operations:
     """The flows behind the methods of `Queue` that have the same names."""
 
-    def __init__(self, shards: Shards, codec: Codec, *, patient: bool = True) -> None:
+    def __init__(
+        self, shards: Shards, codec: Codec, *, patient: bool = True, skipped: Skipped | None = None
+    ) -> None:
         self._shards = shards
         self._codec = codec
         self._patient = patient
+        self._skipped = skipped
 
     def of_group(
         self,
@@ -81,15 +85,19 @@ class Operations:
             room = calls.MAX_WORKERS_LISTED_PER_CALL - len(workers)
             part = yield from take_snapshot(prefix, limit, room)
             workers.update(worker.id for worker in part.workers)
-            return part
+            return replace(part, shard=self._shards.number(prefix))
 
-        return merge_snapshots((yield from self._shards.each(take)), limit)
+        parts = yield from read_shards(self._shards, take, self._skipped)
+        return merge_snapshots(list(parts.values()), limit, sorted(self._skipped or ()))
 
     def errors(self) -> Flow[ErrorOverview]:
         """Count errors in each shard."""
         shards = self._shards
-        parts = yield from shards.each(lambda prefix: count_errors(prefix, shards.layout.in_use))
-        return merge_errors(parts)
+        parts = yield from read_shards(
+            shards, lambda prefix: count_errors(prefix, shards.layout.in_use), self._skipped
+        )
+        merged = merge_errors(list(parts.values()))
+        return merged._replace(is_complete=False) if self._skipped else merged
 
     def halted(self, wanted: HaltFilter) -> Flow[list[GroupView]]:
         """Find halted groups in each shard."""
@@ -170,7 +178,11 @@ class Operations:
     def dead_letters(self, wanted: LetterFilter, limit: int, among: int | None) -> Flow[Letters]:
         """Read the newest dead letters of all shards."""
         yield from self._check(wanted)
-        return (yield from read_newest(self._shards, self._codec, wanted, limit, among))
+        return (
+            yield from read_newest(
+                self._shards, self._codec, wanted, limit, among, skipped=self._skipped
+            )
+        )
 
     def redrive(self, wanted: LetterFilter, *, to_tail: bool) -> Flow[int]:
         """Put dead letters back, shard by shard."""
@@ -211,12 +223,14 @@ class Operations:
             layout, shard = self._shards.layout, self._shards.number(prefix)
             return audit_queue(prefix, limit=limit, layout=layout, shard=shard)
 
-        return merge_audits((yield from self._at_rest("an audit", check)), limit)
+        parts = yield from self._at_rest("an audit", check, self._skipped)
+        parts |= dict.fromkeys(self._skipped or (), Audit((), 0, 0, is_complete=False))
+        return merge_audits([parts[shard] for shard in sorted(parts)], limit)
 
     def repair(self, limit: int) -> Flow[Audit]:
         """Mend each shard."""
         parts = yield from self._at_rest("repair", lambda prefix: repair_queue(prefix, limit=limit))
-        return merge_audits(parts, limit)
+        return merge_audits(list(parts.values()), limit)
 
     def _change_letters(
         self,
@@ -234,7 +248,7 @@ class Operations:
             wanted.refuse_bare_entries(shards.layout.in_use)
             return change(prefix, self._codec, wanted.in_shard(shards.number(prefix)))
 
-        return sum((yield from self._at_rest(what, in_shard)))
+        return sum((yield from self._at_rest(what, in_shard)).values())
 
     def _check(self, wanted: LetterFilter) -> Flow[None]:
         refuse_other_filters(wanted, LetterFilter)
@@ -260,7 +274,9 @@ class Operations:
             raise outages[0]
         return results
 
-    def _at_rest(self, what: str, make: Make[T]) -> Flow[list[T]]:
+    def _at_rest(
+        self, what: str, make: Make[T], skipped: Skipped | None = None
+    ) -> Flow[dict[int, T]]:
         """Do something in every shard, unless groups move between them."""
 
         def unless_changing(prefix: str) -> Call[T] | Flow[T]:
@@ -269,7 +285,13 @@ class Operations:
 
         if self._shards.layout.is_changing:
             yield from self._shards.learn()  # The change may have ended since the last call.
-        return (yield from self._shards.each(unless_changing))
+        # A refusal during resharding must not be recorded as an unavailable shard.
+        failed = None if skipped is None else dict(skipped)
+        results = yield from read_shards(self._shards, unless_changing, failed)
+        if failed and skipped is not None:
+            self._shards.refuse_while_changing(what)
+            skipped.update(failed)
+        return results
 
 
 def _entry_of_now(prefix: str) -> Call[str]:

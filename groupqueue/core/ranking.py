@@ -8,6 +8,7 @@ from typing import Any, Literal, NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.partial_reads import Skipped, read_shards
 from groupqueue.core.shards import Shards
 from groupqueue.core.snapshot import GroupView, present_groups
 from groupqueue.exceptions import InvalidArgument
@@ -32,7 +33,9 @@ class RankedGroups(NamedTuple):
     """Whether all groups were compared."""
 
 
-def rank_groups(shards: Shards, order: Order, cursor: str, limit: int) -> Flow[RankedGroups]:
+def rank_groups(
+    shards: Shards, order: Order, cursor: str, limit: int, skipped: Skipped | None = None
+) -> Flow[RankedGroups]:
     """Read a page of groups in an order, in 5 calls per shard at most.
 
     Of more than 40,000 groups, some are not compared; none of those with the most messages, if they
@@ -40,12 +43,12 @@ def rank_groups(shards: Shards, order: Order, cursor: str, limit: int) -> Flow[R
     """
     start = _checked_start(order, cursor)
     upto = min(start + limit, MOST_RANKED)
-    parts = yield from shards.each(
-        lambda prefix: _rank(prefix, order, upto + 1, shards.layout.in_use)
+    parts = yield from read_shards(
+        shards, lambda prefix: _rank(prefix, order, upto + 1, shards.layout.in_use), skipped
     )
     numbers = {
         (shard, name): number
-        for shard, part in enumerate(parts)
+        for shard, part in parts.items()
         for name, number in part.numbers.items()
     }
     page = sorted(numbers, key=lambda which: -numbers[which])[start:upto]
@@ -56,10 +59,10 @@ def rank_groups(shards: Shards, order: Order, cursor: str, limit: int) -> Flow[R
         for name, row in zip(names, rows, strict=True):
             views[shard, name] = present_groups([row], now_ms)
     return RankedGroups(
-        sum(part.total for part in parts),
+        sum(part.total for part in parts.values()),
         str(upto) if len(numbers) > upto < MOST_RANKED else "",
         tuple(view for which in page for view in views[which]),
-        all(part.is_complete for part in parts),
+        all(part.is_complete for part in parts.values()),
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 import importlib
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 from zoneinfo import ZoneInfo
 
@@ -15,9 +15,10 @@ from groupqueue.exceptions import ConfigurationError, InvalidMessage
 
 Missed = Literal["once", "skip"]
 Overlap = Literal["queue", "skip"]
+ScheduleState = Literal["active", "halted", "paused", "unavailable"]
 
 SHORTEST_SECONDS = 1
-"""Workers look once a second."""
+"""A message's payload gives its tick in whole seconds."""
 _ANY_DAY = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 
 
@@ -80,9 +81,23 @@ class Cron:
     def _ticks(
         self, now: datetime.datetime, *, reverse: bool = False
     ) -> Iterator[datetime.datetime]:
-        # In UTC, as moments of one time zone are compared by what its clocks show.
-        for tick in _library().CronSim(self.expression, now.astimezone(self.zone), reverse=reverse):
-            yield tick.astimezone(datetime.UTC)
+        start = now.astimezone(self.zone)
+        minute, hour = self.expression.split()[-5:-3]
+        is_fixed_time = not minute.startswith("*") and not hour.startswith("*")
+        if is_fixed_time:
+            # cronsim applies the DST rule only to five fields, so iterate in wall-clock time.
+            start = start.replace(tzinfo=None)
+        # Yield UTC, because datetimes in the same zone are compared by their wall-clock time.
+        for tick in _library().CronSim(self.expression, start, reverse=reverse):
+            yield self._first_occurrence(tick) if is_fixed_time else tick.astimezone(datetime.UTC)
+
+    def _first_occurrence(self, wall_time: datetime.datetime) -> datetime.datetime:
+        """Return when the zone's clocks first reach or pass a naive time."""
+        while True:
+            instant = wall_time.replace(tzinfo=self.zone, fold=0).astimezone(datetime.UTC)
+            if instant.astimezone(self.zone).replace(tzinfo=None) == wall_time:
+                return instant
+            wall_time = wall_time.replace(second=0) + datetime.timedelta(minutes=1)
 
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
@@ -123,6 +138,10 @@ class Upcoming:
     became: str
     """"published", or why no message was: "new" (the tick was before the schedule), "late",
     "running" or "full"; empty when it has not ticked yet."""
+    state: ScheduleState = "active"
+    """Nothing runs while the group is halted or paused, even though ticks may be published."""
+    backlog: int | None = field(default=None, compare=False)
+    """The number of messages in the group; None if its shard is unavailable."""
 
 
 def schedule_of(

@@ -157,11 +157,20 @@ class Snapshot:
     """How far the server's clock is behind its last lease, since it went back; 0 if it did not."""
     shards: tuple[Snapshot, ...] = ()
     """The snapshot of each shard, if there are several."""
+    shard: int = 0
+    """The shard's number, for a snapshot in `shards`."""
+    unavailable_shards: tuple[int, ...] = ()
+    """The shards that are missing from the totals and from `shards`; see `Queue.partial`."""
+
+    @property
+    def has_worker_registry(self) -> bool:
+        """Whether the worker data is current. Only shard 0 receives every heartbeat."""
+        return 0 not in self.unavailable_shards
 
     @property
     def stopped_only_in(self) -> tuple[int, ...]:
         """The shards that are stopped, if others are not."""
-        stopped = tuple(shard for shard, part in enumerate(self.shards) if part.stopped_since)
+        stopped = tuple(part.shard for part in self.shards if part.stopped_since)
         return stopped if len(stopped) < len(self.shards) else ()
 
 

@@ -14,9 +14,11 @@ from groupqueue.core.snapshot import GroupView, Snapshot, TierView, UnhandledTop
 MOST_UNHANDLED = 100
 
 
-def merge_snapshots(parts: Sequence[Snapshot], limit: int) -> Snapshot:
+def merge_snapshots(
+    parts: Sequence[Snapshot], limit: int, unavailable: Sequence[int] = ()
+) -> Snapshot:
     """Return the snapshot of a queue, with `limit` groups per list."""
-    if len(parts) == 1:
+    if len(parts) == 1 and not unavailable:
         return parts[0]
 
     def first(name: str, order: Callable[[GroupView], Any]) -> tuple[GroupView, ...]:
@@ -53,6 +55,7 @@ def merge_snapshots(parts: Sequence[Snapshot], limit: int) -> Snapshot:
         unhandled=_unhandled(parts),
         clock_back_seconds=max(part.clock_back_seconds for part in parts),
         shards=tuple(parts),
+        unavailable_shards=tuple(unavailable),
     )
 
 
@@ -66,6 +69,8 @@ def totals(tiers: Sequence[TierView]) -> dict[str, Any]:
 
 def _heard(view: GroupView, registry: Snapshot) -> GroupView:
     """Take a holder's silence from shard 0: others hear of it only some seconds into a lease."""
+    if registry.shard:  # Shard 0 is unavailable.
+        return view
     silent = {worker.id: worker.silent_seconds for worker in registry.workers}
     if view.holder in silent:
         return replace(view, holder_silent_seconds=silent[view.holder])

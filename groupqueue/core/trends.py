@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, named
 from groupqueue.core.messages import moment
+from groupqueue.core.partial_reads import Skipped, read_shards
 from groupqueue.core.shards import Shards
 from groupqueue.core.snapshot import text, whole_number
 from groupqueue.core.work import Figures, figures_of, percentile
@@ -74,11 +75,11 @@ class _Page(NamedTuple):
     """The minute since the epoch, its counters, and figures by topic."""
 
 
-def read_trend(shards: Shards, minutes: int) -> Flow[Trend]:
+def read_trend(shards: Shards, minutes: int, skipped: Skipped | None = None) -> Flow[Trend]:
     """Read the last minutes, with one call per shard for each two hours."""
     if type(minutes) is not int or not 0 < minutes <= MINUTES_KEPT:
         raise InvalidArgument(f"minutes={minutes!r}: it is an integer from 1 to {MINUTES_KEPT}")
-    last = 0  # Shard 0 says which minute is running: the shards' clocks may differ.
+    last = 0  # The first shard says which minute is running: the shards' clocks may differ.
 
     def read(prefix: str) -> Flow[_Page]:
         nonlocal last
@@ -86,7 +87,8 @@ def read_trend(shards: Shards, minutes: int) -> Flow[Trend]:
         last = page.minutes[-1][0]
         return page
 
-    return _trend((yield from shards.each(read)))
+    parts = yield from read_shards(shards, read, skipped)
+    return _trend(list(parts.values()))
 
 
 def _read_minutes(prefix: str, minutes: int, last: int) -> Flow[_Page]:

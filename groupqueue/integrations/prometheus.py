@@ -23,6 +23,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
 
 if TYPE_CHECKING:
+    from groupqueue.outbox.backlog import Backlog
     from groupqueue.worker.health import Health
 
 M = TypeVar("M", GaugeMetricFamily, CounterMetricFamily, HistogramMetricFamily)
@@ -62,19 +63,29 @@ class Reading(NamedTuple):
 
 def read(queue: Queue) -> Reading:
     """Ask for all that the metrics of a queue need."""
-    trend = queue.trend(minutes=RECENT_MINUTES)
-    return Reading(queue.snapshot(limit=1), queue.scheduled(limit=1).total, trend)
+    view = queue.partial()
+    trend, scheduled = view.trend(minutes=RECENT_MINUTES), view.scheduled(limit=1).total
+    # The snapshot comes last, so that it lists every shard that any of the reads skipped.
+    return Reading(view.snapshot(limit=1), scheduled, trend)
 
 
-def queue_metrics(readings: Mapping[str, Reading | GroupQueueError]) -> str:
+def queue_metrics(
+    readings: Mapping[str, Reading | GroupQueueError],
+    outboxes: Mapping[str, Backlog] | None = None,
+) -> str:
     """Return the metrics of queues by name; an error stands for one that cannot be read."""
     metrics = _Metrics()
     for queue, reading in readings.items():
-        is_read = isinstance(reading, Reading)
-        metrics.gauge("up", "1 while the queue can be read", is_read, queue=queue)
+        is_up = isinstance(reading, Reading) and not reading.snapshot.unavailable_shards
+        metrics.gauge("up", "1 while all shards of the queue can be read", is_up, queue=queue)
         if isinstance(reading, Reading):
+            text = "1 while the queue's gauges cover only some of its shards"
+            metrics.gauge("partial", text, not is_up, queue=queue)
             _add_queue(metrics, queue, reading)
+            _add_shards(metrics, queue, reading.snapshot)
             _add_topics(metrics, queue, reading)
+    for queue, backlog in (outboxes or {}).items():
+        _add_outbox(metrics, queue, backlog)
     return metrics.text
 
 
@@ -107,10 +118,6 @@ def _add_queue(metrics: _Metrics, queue: str, reading: Reading) -> None:
         for name, text in TIERS.items():
             value = getattr(tier, name)
             metrics.gauge(f"tier_{name}", text, value, queue=queue, tier=str(tier.tier))
-    for shard, part in enumerate(taken.shards):
-        sums = totals(part.tiers)
-        for name, text in SHARDS.items():
-            metrics.gauge(f"shard_{name}", text, sums[name], queue=queue, shard=str(shard))
     drained = trend.drained_in_seconds
     for name, text, value in (
         ("halted_groups", "Groups that wait for an operator", taken.halted),
@@ -121,7 +128,6 @@ def _add_queue(metrics: _Metrics, queue: str, reading: Reading) -> None:
             "Groups whose next message no worker has a handler for",
             sum(topic.groups for topic in taken.unhandled),
         ),
-        ("workers", "Worker processes that were heard of lately", taken.workers_alive),
         ("stopped", "1 while an operator has stopped the queue", bool(taken.stopped_since)),
         (
             "drained_in_seconds",
@@ -130,8 +136,40 @@ def _add_queue(metrics: _Metrics, queue: str, reading: Reading) -> None:
         ),
     ):
         metrics.gauge(name, text, value, queue=queue)
-    for name, text in COUNTERS.items():
-        metrics.counter(name, text, taken.counters.get(name, 0), queue=queue)
+    if taken.has_worker_registry:
+        text = "Worker processes that were heard of lately"
+        metrics.gauge("workers", text, taken.workers_alive, queue=queue)
+    # Prometheus would interpret a partial sum as a counter reset. A gap is harmless.
+    if not taken.unavailable_shards:
+        for name, text in COUNTERS.items():
+            metrics.counter(name, text, taken.counters.get(name, 0), queue=queue)
+
+
+def _add_shards(metrics: _Metrics, queue: str, snapshot: Snapshot) -> None:
+    up_text = "1 while the shard can be read"
+    for shard in snapshot.unavailable_shards:
+        metrics.gauge("shard_up", up_text, 0, queue=queue, shard=str(shard))
+    for part in snapshot.shards:
+        labels, sums = {"queue": queue, "shard": str(part.shard)}, totals(part.tiers)
+        metrics.gauge("shard_up", up_text, 1, **labels)
+        for name, text in SHARDS.items():
+            metrics.gauge(f"shard_{name}", text, sums[name], **labels)
+        for name, text in COUNTERS.items():
+            count = part.counters.get(name, 0)
+            metrics.counter(f"shard_{name}", f"{text}, by shard", count, **labels)
+
+
+def _add_outbox(metrics: _Metrics, queue: str, backlog: Backlog) -> None:
+    text = "1 while all outbox databases of the queue can be read"
+    metrics.gauge("outbox_up", text, not backlog.trouble, queue=queue)
+    if backlog.trouble:
+        return
+    for name, text, value in (
+        ("messages", "Outbox rows waiting to be sent", backlog.waiting),
+        ("oldest_age_seconds", "Age of the oldest unsent outbox row", backlog.longest_wait_seconds),
+        ("rejected_messages", "Outbox rows that the queue rejected", backlog.refused),
+    ):
+        metrics.gauge(f"outbox_{name}", text, value, queue=queue)
 
 
 def _add_topics(metrics: _Metrics, queue: str, reading: Reading) -> None:

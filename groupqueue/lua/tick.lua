@@ -32,6 +32,7 @@
 --@lazy wait_behind
 --@include read
 local KEPT_MS = "2592000000" -- 30 days after a worker has last asked
+local MAX_SKEW_MS = 60000 -- after a failover or resharding, a slower clock must not repeat ticks
 local shard = open_shard(KEYS[1], { "paused" })
 local prefix, now_ms, key = shard.prefix, shard.now_ms, shard.prefix .. ":schedule:" .. ARGV[1]
 local group, id, tick_ms = ARGV[9], ARGV[11], tonumber(ARGV[3])
@@ -52,8 +53,8 @@ end
 local function decided()
   if not tick_ms then return "published" end
   if tick_ms > now_ms then return "early" end
-  if tick_ms <= last_ms and last_ms <= now_ms then return "known" end
-  -- Later than now: the server's clock went back, and the schedule goes on from here.
+  if tick_ms <= last_ms and last_ms <= now_ms + MAX_SKEW_MS then return "known" end
+  -- Much later than now: the server's clock went back, and the schedule goes on from here.
   if last_ms > now_ms or times ~= ARGV[2] and tick_ms < tonumber(ARGV[4]) then return "new" end
   if ARGV[5] ~= "" and tick_ms < now_ms - tonumber(ARGV[5]) then return "late" end
   return ARGV[6] == "skip" and is_unfinished() and "running" or "published"

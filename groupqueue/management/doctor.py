@@ -16,10 +16,18 @@ from groupqueue.core.shards import Shards
 from groupqueue.core.snapshot import Snapshot
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.management import log, tables
-from groupqueue.management.verbs import EXIT_EXCEEDED, EXIT_UNAVAILABLE, Answer, Options
+from groupqueue.management.verbs import (
+    EXIT_EXCEEDED,
+    EXIT_UNAVAILABLE,
+    Answer,
+    Options,
+    describe_skipped,
+)
 from groupqueue.outbox.backlog import backlog_of
+from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
 from groupqueue.transport import checkup
+from groupqueue.transport.placement import Placement, get_placement
 from groupqueue.transport.servers import Finding
 
 MOST_SHOWN = 50
@@ -42,6 +50,8 @@ class Examination:
     """What was mended before that audit."""
     trouble: str = ""
     """Why it could not be examined to the end."""
+    placement: Placement | None = None
+    """Where its shards are, if it is on a cluster."""
 
     @property
     def faults(self) -> tuple[Fault, ...]:
@@ -66,16 +76,25 @@ class Examination:
 
 def examine(queue: Queue) -> Examination:
     """Check the queue's server and its data; changes nothing."""
-    found = Examination(queue=queue.name)
+    view = queue.partial()
+    findings: list[Finding] = []
+    audit, placement = None, None
     try:
-        found = replace(found, findings=[*checkup.findings(queue.name), *_of_outbox(queue)])
-        found = replace(found, audit=_audit(queue))
-        found = replace(found, findings=[*found.findings, *_of_shards(queue.shards, found.faults)])
-        if any(fault.word == "wrong-type" for fault in found.faults):
-            return found  # Its groups cannot be looked at.
-        return replace(found, findings=[*found.findings, *_standing_still(queue.snapshot(limit=1))])
+        findings += checkup.findings(queue.name)
+        audit = _audit(view)
+        faults = audit.faults if audit else ()
+        placement = get_placement(queue.name)
+        findings += [*_of_shards(queue.shards, faults), *_unused_primaries(queue, placement)]
+        if not any(fault.word == "wrong-type" for fault in faults):  # Groups can be read.
+            findings += _standing_still(view.snapshot(limit=1))
+            findings += _halted_schedules(view)
+        trouble = describe_skipped(view.skipped) if view.skipped else ""
     except GroupQueueError as error:
-        return replace(found, trouble=str(error))
+        trouble = str(error)
+    findings += _of_outbox(queue)
+    return Examination(
+        queue=queue.name, findings=findings, audit=audit, trouble=trouble, placement=placement
+    )
 
 
 def _audit(queue: Queue) -> Audit | None:
@@ -104,6 +123,33 @@ def _of_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:
         yield Finding("wrong-shard", "warning", text, hint)
 
 
+def _unused_primaries(queue: Queue, placement: Placement | None) -> Iterator[Finding]:
+    if placement is None or queue.shards.layout.in_use == 1:  # One shard isn't meant to spread.
+        return
+    if unused := [node for node, shards in placement.shards_by_primary.items() if not shards]:
+        hint = "Move the hash slots of some shards to them."
+        if needed := placement.shards_needed:
+            hint = f"To use every primary, reshard to at least {needed} shards or move hash slots."
+        text = f"primaries without a shard of this queue: {', '.join(unused)}"
+        yield Finding("unused-primaries", "warning", text, hint)
+
+
+def _halted_schedules(queue: Queue) -> Iterator[Finding]:
+    try:
+        statuses = upcoming(queue)
+    except ServerUnavailable:
+        if queue.shards.layout.is_changing:  # A group is between two shards.
+            return
+        raise
+    for status in statuses:
+        if status.state == "halted":
+            text = (
+                f"schedule {status.topic!r} is halted;"
+                f" messages waiting in group {status.group!r}: {status.backlog:,}"
+            )
+            yield Finding("schedule-halted", "warning", text, HALTED_HINT)
+
+
 def _standing_still(snapshot: Snapshot) -> Iterator[Finding]:
     """Say what waits for an operator, although server and data are in order."""
     for topic in snapshot.unhandled:
@@ -128,7 +174,11 @@ def _standing_still(snapshot: Snapshot) -> Iterator[Finding]:
         text = "the queue's rate was set in only some of its shards"
         yield Finding("rates-differ", "warning", text, "Set it again with `rate`.")
     waited = max(tier.longest_wait_seconds for tier in snapshot.tiers)
-    if waited > PATIENCE_SECONDS and not _has_living_worker(snapshot):
+    if (
+        waited > PATIENCE_SECONDS
+        and snapshot.has_worker_registry
+        and not _has_living_worker(snapshot)
+    ):
         text = f"groups wait for {tables.humanised(waited)}, and no worker is alive"
         yield Finding("no-worker", "warning", text, "Start one with run_group_workers.")
 
@@ -189,7 +239,7 @@ def answer(examinations: Sequence[Examination], options: Options) -> Answer:
     failing = [
         found.queue
         for found in examinations
-        if any(map(found.count, counted)) or found.is_cut_short
+        if any(map(found.count, counted)) or (found.is_cut_short and not found.trouble)
     ]
     unexamined = [found.queue for found in examinations if found.trouble]
     trouble = "; ".join(
@@ -239,11 +289,18 @@ def _document(found: Examination) -> dict[str, Any]:
         else [],
         "mended_total": found.mended.total if found.mended else 0,
         "trouble": found.trouble,
+        **({"placement": found.placement.shards_by_primary} if found.placement else {}),
     }
 
 
 def _text(found: Examination) -> str:
     parts = [f"queue {found.queue}"]
+    if found.placement:
+        rows = [
+            (printable(node), len(shards), ", ".join(map(str, shards)) or tables.NOTHING)
+            for node, shards in found.placement.shards_by_primary.items()
+        ]
+        parts.append(tables.table(("primary", "count", "shards"), rows))
     parts += [
         f"{finding.level}: {printable(f'{finding.text}. {finding.hint}')}"
         for finding in found.findings

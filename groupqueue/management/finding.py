@@ -11,13 +11,14 @@ from groupqueue.core.finding import Place
 from groupqueue.management import arguments, tables
 from groupqueue.management.groups import group_table
 from groupqueue.management.tables import NOTHING, identifier, note
-from groupqueue.management.verbs import EXIT_NOT_DONE, Answer, Options, Verb
+from groupqueue.management.verbs import EXIT_NOT_DONE, Answer, Options, Verb, allow_partial
 from groupqueue.queues import Queue
 
 _PLACE_COLUMNS = ("message", "group", "state", "where")
 _KIND_COLUMNS = ("topic", "error", "retried", "halted", "first seen", "last seen", "such as")
 
 
+@allow_partial
 def find(queue: Queue, options: Options) -> Answer:
     """Look for groups by a part of their names, and for messages by id."""
     found = queue.find(options["text"], limit=options["limit"])
@@ -41,6 +42,7 @@ def find(queue: Queue, options: Options) -> Answer:
     )
 
 
+@allow_partial
 def errors(queue: Queue, _: Options) -> Answer:
     """Count the groups whose heads have failed, by topic and kind of error."""
     found = queue.errors()

@@ -20,7 +20,14 @@ from groupqueue.management.jobs import JOBS
 from groupqueue.management.log import LOG
 from groupqueue.management.stats import STATS, rates_in_force, stop_and_rates
 from groupqueue.management.tables import NOTHING, humanised, identifier, note
-from groupqueue.management.verbs import EXIT_NOT_DONE, EXIT_USAGE, Answer, Options, Verb
+from groupqueue.management.verbs import (
+    EXIT_NOT_DONE,
+    EXIT_USAGE,
+    Answer,
+    Options,
+    Verb,
+    allow_partial,
+)
 from groupqueue.queues import LONGEST_LIST, Queue
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
@@ -30,6 +37,7 @@ _DEAD_LETTER_COLUMNS = ("entry", "group", "topic", "reason", "set aside", "tries
 _MESSAGE_COLUMNS = ("number", "id", "topic", "published", "bytes")
 
 
+@allow_partial
 def groups(queue: Queue, options: Options) -> Answer:
     """List groups by state."""
     if options["all"] and options["state"] != "held":
@@ -53,6 +61,7 @@ def groups(queue: Queue, options: Options) -> Answer:
     )
 
 
+@allow_partial
 def explain(queue: Queue, options: Options) -> Answer:
     """Say in which state a group is, and why."""
     found = queue.explain(options["group"])
@@ -63,6 +72,7 @@ def explain(queue: Queue, options: Options) -> Answer:
     return _of_no_group(queue, options, answer) if found.state == "empty" else answer
 
 
+@allow_partial
 def peek(queue: Queue, options: Options) -> Answer:
     """Show messages of a group, from the head on."""
     start, with_payloads = options["start"], options["payloads"]
@@ -100,6 +110,7 @@ def _of_no_group(queue: Queue, options: Options, answer: Answer) -> Answer:
     )
 
 
+@allow_partial
 def dead(queue: Queue, options: Options) -> Answer:
     """List dead letters, newest first."""
     found = queue.dead_letters(arguments.dead_letter_filter(options), limit=options["limit"])
@@ -117,6 +128,7 @@ def dead(queue: Queue, options: Options) -> Answer:
     )
 
 
+@allow_partial
 def scheduled(queue: Queue, options: Options) -> Answer:
     """List messages that are not due yet, soonest first."""
     found = queue.scheduled(start=options["start"], limit=options["limit"])

@@ -11,11 +11,11 @@ from groupqueue.core import documents
 from groupqueue.core.schedules import Upcoming
 from groupqueue.management import tables
 from groupqueue.management.tables import NOTHING, identifier
-from groupqueue.management.verbs import Answer, Options, Verb, answered
-from groupqueue.periodic import run_now, upcoming
+from groupqueue.management.verbs import Answer, Options, Verb, allow_partial, answered
+from groupqueue.periodic import HALTED_HINT, run_now, upcoming
 from groupqueue.queues import Queue
 
-_COLUMNS = ("topic", "group", "schedule", "next", "last", "which was")
+_COLUMNS = ("topic", "group", "schedule", "next", "last", "which was", "state", "backlog")
 
 
 def schedule(queue: Queue, options: Options) -> Answer:
@@ -27,10 +27,18 @@ def schedule(queue: Queue, options: Options) -> Answer:
             {"topic": options["run"], "id": message_id},
             ok="published message {id} of {topic}",
         )
+    return _list_schedules(queue, options)
+
+
+@allow_partial
+def _list_schedules(queue: Queue, _: Options) -> Answer:
     found = upcoming(queue)
+    text = tables.table(_COLUMNS, [_row(each) for each in found], empty="no periodic messages")
+    if halted := [identifier(status.topic) for status in found if status.state == "halted"]:
+        text += f"\n\nHalted: {', '.join(halted)}. {HALTED_HINT}"
     return Answer(
         document={"schedules": [documents.schedule_document(each) for each in found]},
-        text=tables.table(_COLUMNS, [_row(each) for each in found], empty="no periodic messages"),
+        text=text,
     )
 
 
@@ -42,6 +50,8 @@ def _row(each: Upcoming) -> tuple[str, ...]:
         _with_zone(each.next_at),
         _with_zone(each.last_at),
         each.became or NOTHING,
+        each.state,
+        NOTHING if each.backlog is None else f"{each.backlog:,}",
     )
 
 

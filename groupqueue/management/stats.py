@@ -12,7 +12,7 @@ from groupqueue.core import documents
 from groupqueue.core.snapshot import Snapshot, WorkerView
 from groupqueue.management import arguments, tables
 from groupqueue.management.tables import NOTHING, humanised, identifier, note
-from groupqueue.management.verbs import EXIT_EXCEEDED, Answer, Options, Verb
+from groupqueue.management.verbs import EXIT_EXCEEDED, Answer, Options, Verb, allow_partial
 from groupqueue.outbox.backlog import Backlog, backlog_of
 from groupqueue.queues import Queue
 
@@ -20,6 +20,7 @@ _TIER_COLUMNS = ("tier", "groups", "due", "leased", "parked", "held", "messages"
 _WORKER_FIELDS = ("name", "host", "pid", "state", "processed", "failed")
 
 
+@allow_partial
 def stats(queue: Queue, options: Options) -> Answer:
     """Count groups, messages and workers; the exit code says whether a limit is exceeded."""
     snapshot = queue.snapshot(limit=1)
@@ -132,11 +133,11 @@ def _stats_text(
             tables.table(_TIER_COLUMNS, rows),
             *_shard_table(document.get("shards", ())),
             f"{snapshot.halted:,} halted groups, {snapshot.dead_letters:,} dead letters\n"
-            + (counters or "nothing was published so far"),
+            + (counters or ("" if snapshot.unavailable_shards else "nothing was published so far")),
             tables.table(
                 ("worker", *_WORKER_FIELDS, "heard", "longest at"),
                 [_worker_row(worker) for worker in snapshot.workers],
-                empty="no workers",
+                empty="no workers" if snapshot.has_worker_registry else "workers unknown",
             )
             + _workers_left_out(snapshot),
         )
@@ -160,6 +161,8 @@ def _change_of_shards(queue: Queue) -> list[str]:
 
 
 def _workers_left_out(snapshot: Snapshot) -> str:
+    if not snapshot.has_worker_registry:
+        return "\nworker data may be incomplete or outdated while shard 0 is unavailable"
     shown, count = len(snapshot.workers), snapshot.worker_count
     return f"\n{shown:,} of {count:,} workers, the longest silent first" if count > shown else ""
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from django.core.management.base import CommandParser
 
+from groupqueue.core.partial_reads import Skipped
+from groupqueue.core.printable import printable
 from groupqueue.management.tables import identifier
 from groupqueue.queues import Queue
 
@@ -46,6 +49,34 @@ class Verb:
     none of it happens. An empty question is not asked: there is nothing to change."""
     is_asking: Callable[[Options], bool] = field(default=lambda _: True)
     """Whether the options make that question necessary."""
+
+
+def allow_partial(read: Callable[[Queue, Options], Answer]) -> Callable[[Queue, Options], Answer]:
+    """Make a read-only subcommand skip unavailable shards and mark its output as partial."""
+
+    @functools.wraps(read)
+    def perform(queue: Queue, options: Options) -> Answer:
+        view = queue.partial()
+        answer = read(view, options)
+        if not view.skipped:
+            return answer
+        warning = describe_skipped(view.skipped)
+        return replace(
+            answer,
+            document=answer.document
+            | {"partial": True, "unavailable_shards": sorted(view.skipped)},
+            text=f"{warning}\n\n{answer.text}",
+            trouble="; ".join(filter(None, (warning, answer.trouble))),
+            exit_code=EXIT_UNAVAILABLE,
+        )
+
+    return perform
+
+
+def describe_skipped(skipped: Skipped) -> str:
+    """Return a line that names the shards missing from a result, and the first error."""
+    numbers = ", ".join(map(str, sorted(skipped)))
+    return printable(f"partial result; unavailable shards: {numbers} ({skipped[min(skipped)]})")
 
 
 def answered(outcome: str, details: dict[str, Any], **texts: str) -> Answer:

@@ -97,15 +97,12 @@ class Heartbeats:
         has_changed = any(len(rounds[name].served) != told for name, told in self._served.items())
         if has_changed or time.monotonic() >= self._due:
             self._beat()
-        self.tick()
+        self.tick(wait=False)
 
-    def tick(self) -> None:
+    def tick(self, *, wait: bool = True) -> None:
         """Publish the periodic messages that are due; any thread may call this."""
-        for name, ticking in list(self._ticking.items()):
-            try:
-                ticking.look()
-            except GroupQueueError as error:
-                self._outages[name, 0].failed(error)
+        for ticking in list(self._ticking.values()):
+            ticking.look(wait=wait)
 
     def enter(self) -> None:
         """Send the first heartbeats, and wait for what the answers say."""

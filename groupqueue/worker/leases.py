@@ -24,6 +24,8 @@ from groupqueue.worker.outages import Outage, place
 log = logging.getLogger("groupqueue.worker")
 
 SHORTEST_TICK_SECONDS = 0.02
+# Half the shortest schedule interval, so that each tick is published before the next is due.
+LONGEST_TICK_SECONDS = 0.5
 
 
 class LeaseKeeper(threading.Thread):
@@ -93,7 +95,7 @@ class LeaseKeeper(threading.Thread):
     def run(self) -> None:
         """Renew until stopped."""
         tick = max(min(self._visibility_seconds.values()) / 6, SHORTEST_TICK_SECONDS)
-        while not self._stopped.wait(min(tick, 1.0)):
+        while not self._stopped.wait(min(tick, LONGEST_TICK_SECONDS)):
             self.moved_at = time.monotonic()
             try:
                 self._watch_time_limits()

@@ -9,6 +9,7 @@ from django.dispatch import Signal
 
 from groupqueue import signals
 from groupqueue.core.delivery import Delivery
+from groupqueue.periodic import log_halted, scheduled_handlers
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -99,6 +100,9 @@ def _dead(**facts: Any) -> None:
 def _halted(**facts: Any) -> None:
     text = "group %r is halted until an operator resumes it, %s: %s"
     _given_up("group_halted", text, **facts)
+    for handler, schedule in scheduled_handlers(facts["queue"]):
+        if schedule.group == facts["group"]:
+            log_halted(handler, schedule)
 
 
 def _given_up(

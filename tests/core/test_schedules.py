@@ -94,3 +94,30 @@ def test_a_wrong_option_is_refused_by_name(options: dict[str, Any], named: str) 
 
     pattern = named.replace("…)", r"…\)")
     assert re.match(rf"@handler\('reports.daily', {pattern}", str(refused.value))
+
+
+@pytest.mark.parametrize(
+    ("cron", "zone", "start", "expected"),
+    [
+        ("0 30 2 * * *", "Europe/Berlin", "2027-03-28", ["28 03:00:00", "29 02:30:00"]),
+        ("0 30 2 * * *", "Europe/Berlin", "2027-10-31", ["31 02:30:00", "01 02:30:00"]),
+        ("15,45 30 2 * * *", "Europe/Berlin", "2027-03-28", ["28 03:00:00", "29 02:30:15"]),
+        (
+            "*/30 30 2 * * *",
+            "Europe/Berlin",
+            "2027-10-31",
+            ["31 02:30:00", "31 02:30:30", "01 02:30:00"],
+        ),
+        ("5 30 * * * *", "Europe/Berlin", "2027-10-31T02:00", ["31 02:30:05", "31 02:30:05"]),
+        ("5 15 2 * * *", "Australia/Lord_Howe", "2027-10-03", ["03 02:30:00", "04 02:15:05"]),
+    ],
+)
+def test_six_field_cron_across_dst(cron: str, zone: str, start: str, expected: list[str]) -> None:
+    times = declared(cron=cron, timezone=zone).times
+    tick = datetime.datetime.fromisoformat(start).replace(tzinfo=times.zone)
+
+    for wall_time in expected:
+        tick = times.following(tick)
+        assert f"{tick.astimezone(times.zone):%d %H:%M:%S}" == wall_time
+        step = (times.following(tick) - tick) / 100
+        assert {times.latest(tick + number * step) for number in range(100)} == {tick}

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from datetime import datetime, timedelta
 
+from tests.servers import wait_until
 from tests.worker.stage import Stage
 
 HANDLERS = """
@@ -26,8 +27,7 @@ def test_each_tick_is_handled_once_and_in_order_by_two_workers(stage: Stage) -> 
 
     ticks = [datetime.fromisoformat(trace.tick) for trace in stage.traces.wait_for("ticked", 3)]
 
-    # A busy machine may leave some out, as only the last one is caught up with.
-    assert ticks == sorted(set(ticks))
+    assert ticks == [ticks[0] + timedelta(seconds=number) for number in range(len(ticks))]
     assert all(tick.microsecond == 0 and tick.utcoffset() == timedelta(0) for tick in ticks)
 
 
@@ -54,3 +54,14 @@ def test_the_check_of_a_project_names_a_schedule_that_is_wrong(stage: Stage) -> 
 
     assert checked.returncode != 0
     assert "@handler('tick', every=…) must be a length of time such as '90s'" in checked.stderr
+
+
+def test_a_schedule_is_logged_as_halted_as_soon_as_its_run_fails(stage: Stage) -> None:
+    source = HANDLERS.format(every="1000d", queue=stage.queue)
+    stage.add_app("ticking", source.replace("every=", "max_attempts=1, every="))
+    worker = stage.work()
+    wait_until(lambda: stage.client.exists(stage.keys.named("schedule:tick")), "the first tick")
+
+    stage.publish("tick", "tick")  # Fails, because its payload has no "tick".
+
+    worker.wait_for_logged('on_exhausted="dead_letter"')

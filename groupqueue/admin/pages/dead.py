@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from urllib.parse import urlencode
 
@@ -27,9 +28,10 @@ from groupqueue.admin.shapes import (
 )
 from groupqueue.admin.visits import Visit
 from groupqueue.admin.wording import Cell
+from groupqueue.core.entries import split_entry
 from groupqueue.core.printable import printable
 from groupqueue.core.views import DeadLetter, LetterFilter
-from groupqueue.exceptions import InvalidArgument
+from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 
 LETTERS_PER_PAGE = 50
 MOST_SEEN = 800
@@ -43,7 +45,9 @@ def blocks(visit: Visit) -> list[Block]:
     except InvalidArgument as error:
         return [*found, Notice(text=printable(str(error)), style="trouble")]
     source = visit.source
-    upto = source.newest_entries() if source.shards.layout.in_use > 1 else ""
+    upto = None  # Bulk actions need every shard.
+    with contextlib.suppress(ServerUnavailable):
+        upto = source.newest_entries() if source.shards.layout.in_use > 1 else ""
     seen = source.dead_letters(wanted, limit=MOST_SEEN, among=MOST_SEEN)
     total, letters = seen
     note = _("Dead letters that match: %(count)s.") % {"count": wording.grouped(len(letters))}
@@ -58,7 +62,7 @@ def blocks(visit: Visit) -> list[Block]:
     if following < len(letters):
         address = visit.address("dead", **{**choices(visit.asked), "start": str(following)})
         more = Cell(_("Older ones"), link=address)
-    if seen.until and visit.rights.act_in_bulk:
+    if seen.until and visit.rights.act_in_bulk and upto is not None and not source.skipped:
         count = wording.grouped(len(letters)) if total <= MOST_SEEN else _("all that match")
         # What dies after this look is not meant.
         end = {"upto": upto} if upto else {"before": seen.until.isoformat()}
@@ -100,6 +104,8 @@ def letter_blocks(visit: Visit) -> list[Block]:
         letters = visit.source.dead_letters(LetterFilter(entries=[visit.asked["entry"]])).letters
     except InvalidArgument as error:
         raise Http404(str(error)) from error
+    if outage := visit.source.skipped.get(split_entry(visit.asked["entry"])[0]):
+        raise outage
     if not letters:
         return [Notice(text=_("It is no dead letter any more: it was put back, or thrown away."))]
     [letter] = letters
@@ -122,7 +128,11 @@ def letter_blocks(visit: Visit) -> list[Block]:
     buttons = _buttons({"entry": letter.entry}, "1")
     found: list[Block] = [
         Notice(text=printable(letter.error) or _("It has no error."), style="trouble"),
-        *([Controls(buttons=buttons)] if visit.rights.act_in_bulk else []),
+        *(
+            [Controls(buttons=buttons)]
+            if visit.rights.act_in_bulk and not visit.source.skipped
+            else []
+        ),
         Facts(id="facts", caption=_("The dead letter"), rows=rows),
         *payloads.text_of(message, visit),
     ]

@@ -64,7 +64,9 @@ def blocks(visit: Visit) -> list[Block]:
     shown.append(_messages(peeked, start, visit))
     if letters.letters:
         shown.append(letters_table(letters.letters, visit))
-    return [*shown, actions_table(source.actions(group=name, limit=10), visit)]
+    if 0 not in source.skipped:  # The log is in shard 0.
+        shown.append(actions_table(source.actions(group=name, limit=10), visit))
+    return shown
 
 
 def _fate(fate: Fate) -> Notice:

@@ -49,7 +49,7 @@ def blocks(visit: Visit) -> list[Block]:
     found += [
         Facts(
             id="summary",
-            caption=_("Now"),
+            caption=_("Now (partial)") if source.skipped else _("Now"),
             rows=[*summary(snapshot, hour, visit), *_outbox_row(backlog)],
         ),
         tiers_table(snapshot),
@@ -78,6 +78,7 @@ def summary(snapshot: Snapshot, trend: Trend, visit: Visit) -> list[tuple[str, C
     configured = conf.get_config(visit.queue).rates.queue
     rate = snapshot.rate or (configured.text if configured else "")
     stopped = wording.clock_time(snapshot.stopped_since) if snapshot.stopped_since else None
+    workers = wording.count(snapshot.worker_count, link=visit.address("workers"))
     return [
         (pgettext("in a queue", "Messages"), wording.count(_sum(tiers, "messages"))),
         (_("Halted"), wording.count(snapshot.halted, link=visit.address("errors"), alarming=True)),
@@ -86,7 +87,10 @@ def summary(snapshot: Snapshot, trend: Trend, visit: Visit) -> list[tuple[str, C
         (_("Published a minute"), wording.count(minute.published)),
         (_("Handled a minute"), wording.count(minute.finished)),
         (_("Empty in"), Cell(never, style="number") if drained is None else _wait(drained)),
-        (_("Workers"), wording.count(snapshot.worker_count, link=visit.address("workers"))),
+        (
+            _("Workers"),
+            workers if snapshot.has_worker_registry else Cell(_("unknown"), style="quiet"),
+        ),
         (_("Rate"), wording.plain(rate)),
         (_("Stopped since"), stopped or Cell(wording.NOTHING, style="quiet")),
     ]
@@ -141,7 +145,7 @@ def _notices(snapshot: Snapshot, visit: Visit) -> Iterator[Notice]:
     if snapshot.clock_back_seconds:
         length = wording.humanised(snapshot.clock_back_seconds)
         yield Notice(text=_("The clock of Redis went back by %(time)s.") % {"time": length})
-    if not snapshot.workers and _sum(snapshot.tiers, "due"):
+    if snapshot.has_worker_registry and not snapshot.workers and _sum(snapshot.tiers, "due"):
         yield Notice(text=_("No worker serves this queue."), style="trouble")
 
 
@@ -233,7 +237,7 @@ def tiers_table(snapshot: Snapshot) -> Table:
         caption=_("Groups by tier, most urgent first"),
         columns=_columns(_("Tier")),
         rows=[_sums(tier.tier, [tier]) for tier in tiers],
-        total=Row(Cell(_("All")), total),
+        total=Row(Cell(_("Partial total") if snapshot.unavailable_shards else _("All")), total),
         note=note,
     )
 
@@ -243,7 +247,7 @@ def _shards_table(snapshot: Snapshot) -> Table:
         id="shards",
         caption=_("Groups by shard"),
         columns=_columns(_("Shard")),
-        rows=[_sums(shard, part.tiers) for shard, part in enumerate(snapshot.shards)],
+        rows=[_sums(part.shard, part.tiers) for part in snapshot.shards],
     )
 
 

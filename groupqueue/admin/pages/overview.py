@@ -13,6 +13,7 @@ from groupqueue.admin.visits import Visit
 from groupqueue.admin.wording import Cell
 from groupqueue.core.printable import printable
 from groupqueue.exceptions import GroupQueueError, WrongShards
+from groupqueue.transport.placement import is_on_known_node
 
 MOST_GRAPHS = 4
 
@@ -36,9 +37,13 @@ def blocks(visit: Visit) -> list[Block]:
             rows.append(Row(header, [wording.prose(str(error))]))
             continue
         except GroupQueueError as error:
-            unreachable[connection] = wording.prose(printable(str(error)))
-            rows.append(Row(header, [unreachable[connection]]))
+            reason = wording.prose(printable(str(error)))
+            rows.append(Row(header, [reason]))
+            if not is_on_known_node(name):  # Other queues of a cluster may be on healthy nodes.
+                unreachable[connection] = reason
             continue
+        if there.source.skipped:
+            header = Cell(_("%(queue)s (partial)") % {"queue": name}, link=header.link)
         notices += stopped_notice(snapshot, name)
         notices += resharding_notice(there)
         told = summary(snapshot, trend, there)

@@ -5,14 +5,16 @@ from __future__ import annotations
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import wording
-from groupqueue.admin.shapes import Block, Button, Column, Row, Table
+from groupqueue.admin.shapes import Block, Button, Column, Notice, Row, Table, numeric
 from groupqueue.admin.visits import Visit
+from groupqueue.admin.wording import Cell
 from groupqueue.core.schedules import Upcoming
 from groupqueue.periodic import upcoming
 
 
 def blocks(visit: Visit) -> list[Block]:
     """Return the schedules of this project's handlers, the next one to tick first."""
+    statuses = upcoming(visit.source)
     table = Table(
         id="periodic",
         caption=_("Periodic messages, the next one first"),
@@ -23,11 +25,23 @@ def blocks(visit: Visit) -> list[Block]:
             Column(_("Group")),
             Column(_("Last")),
             Column(_("Which was")),
+            Column(_("State")),
+            numeric(_("Backlog")),
         ),
-        rows=[_row(each, visit) for each in upcoming(visit.source)],
+        rows=[_row(each, visit) for each in statuses],
         empty=_("No handler of this project has a schedule."),
     )
-    return [table]
+    return [*(_halted_notice(status) for status in statuses if status.state == "halted"), table]
+
+
+def _halted_notice(status: Upcoming) -> Notice:
+    topic = wording.identifier(status.topic).text
+    hint = _(
+        "Resume the group or skip its first message. To keep a schedule running after a failed run,"
+        ' declare its handler with on_exhausted="dead_letter".'
+    )
+    text = _("Schedule “%(topic)s” is halted.") % {"topic": topic}
+    return Notice(text=text, more=[hint], style="trouble")
 
 
 def _row(each: Upcoming, visit: Visit) -> Row:
@@ -38,8 +52,14 @@ def _row(each: Upcoming, visit: Visit) -> Row:
         "running": _("left out: the message before was not done"),
         "full": _("left out: the group was full"),
     }
+    states = {
+        "active": Cell(_("active")),
+        "halted": Cell(_("halted"), badge="badge halted"),
+        "paused": Cell(_("paused"), badge="badge paused"),
+        "unavailable": Cell(_("unavailable"), badge="badge warning"),
+    }
     buttons: tuple[Button, ...] = ()
-    if visit.rights.act:
+    if visit.rights.act and each.state != "unavailable":
         buttons = (
             Button(
                 action="run-now",
@@ -54,5 +74,7 @@ def _row(each: Upcoming, visit: Visit) -> Row:
         wording.identifier(each.group, link=visit.address("group", group=each.group)),
         wording.moment(each.last_at),
         wording.plain(became.get(each.became, each.became)),
+        states[each.state],
+        wording.plain("") if each.backlog is None else wording.count(each.backlog),
     )
     return Row(wording.identifier(each.topic), cells, buttons)

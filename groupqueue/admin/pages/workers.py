@@ -24,6 +24,9 @@ def blocks(visit: Visit) -> list[Block]:
             "shown": wording.grouped(len(snapshot.workers)),
             "total": wording.grouped(snapshot.worker_count),
         }
+    empty = _("No worker serves this queue. Start one with: manage.py run_group_workers")
+    if not snapshot.has_worker_registry:
+        empty = _("The workers are unknown while shard 0 is unavailable.")
     table = Table(
         id="workers",
         caption=_("Workers"),
@@ -42,7 +45,7 @@ def blocks(visit: Visit) -> list[Block]:
         ),
         rows=[_worker(worker, visit) for worker in snapshot.workers],
         note=note,
-        empty=_("No worker serves this queue. Start one with: manage.py run_group_workers"),
+        empty=empty,
     )
     return [table]
 

@@ -166,6 +166,8 @@ class Command(BaseCommand):
         if self.stdout.isatty() and not options["json"]:
             self.stdout.write(CLEAR_SCREEN, ending="")
         self._print(queue, answer, as_json=options["json"], indent=None)
+        if answer.exit_code:
+            return CommandError(answer.trouble, returncode=answer.exit_code)
         return None
 
     def _print(
