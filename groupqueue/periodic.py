@@ -13,13 +13,14 @@ from typing import Any
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Ticked
+from groupqueue.core.error_texts import text_of
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, Outgoing, moment
 from groupqueue.core.partial_reads import read_shards
 from groupqueue.core.schedules import Schedule, ScheduleState, Upcoming, tick_payload
 from groupqueue.core.shards import Shards
 from groupqueue.core.snapshot import GroupView, group_view
-from groupqueue.exceptions import GroupFull, InvalidArgument, ServerUnavailable
+from groupqueue.exceptions import GroupFull, GroupQueueError, InvalidArgument, ServerUnavailable
 from groupqueue.handlers import Handler, announce, registered
 from groupqueue.middleware import installed, with_headers
 from groupqueue.queues import PartialQueue, Queue
@@ -88,7 +89,11 @@ def message_of(handler: Handler[Any], schedule: Schedule, tick: datetime.datetim
     config = get_config(handler.queue)
     payload = tick_payload(tick.astimezone(schedule.times.zone))
     message = Outgoing(handler.topic, payload, group=schedule.group)
-    message = with_headers(installed(config), message, config.name)
+    middleware = installed(config)
+    try:
+        message = with_headers(middleware, message, config.name)
+    except Exception as error:
+        raise GroupQueueError(f"a required middleware failed: {text_of(error)}") from error
     body = config.codec.encode(message.topic, message.payload, message.headers)
     return Envelope(new_id(), schedule.group, config.default_priority, body, topic=handler.topic)
 

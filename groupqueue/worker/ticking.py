@@ -21,10 +21,11 @@ from django.db import connections
 
 from groupqueue import conf, signals
 from groupqueue.core import calls
-from groupqueue.core.messages import moment
+from groupqueue.core.messages import Envelope, moment
 from groupqueue.core.schedules import Schedule
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.handlers import Handler, announcements
+from groupqueue.middleware import installed
 from groupqueue.periodic import (
     ON_TIME_SECONDS,
     log_halted,
@@ -34,6 +35,7 @@ from groupqueue.periodic import (
     tick_flow,
 )
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.databases import clean_connections
 from groupqueue.worker.errands import Errands
 from groupqueue.worker.outages import Outage
 
@@ -109,7 +111,7 @@ class Ticking:
                 # During resharding the other groups may already be on a different node.
                 for affected in [cursor] if self._shards.layout.is_changing else cursors:
                     affected.retry_at = time.monotonic() + RETRY_SECONDS
-            except Exception as error:  # Middleware and codecs can raise anything.
+            except Exception as error:  # A custom codec can raise anything.
                 cursor.retry_at = time.monotonic() + RETRY_SECONDS
                 log.warning(
                     "the periodic message of topic %r cannot be published: %s",
@@ -145,7 +147,7 @@ class Ticking:
 
     def _submit(self, cursor: _Cursor, tick: datetime.datetime) -> calls.Ticked:
         handler, schedule = cursor.handler, cursor.schedule
-        envelope = message_of(handler, schedule, tick)
+        envelope = _build_message(handler, schedule, tick)
         tick_ms = round(tick.timestamp() * 1000)
         result = self._run(
             tick_flow(handler, schedule, envelope, tick_ms=tick_ms, since_ms=cursor.since_ms)
@@ -237,6 +239,16 @@ class _ServerClock:
     def sync(self, now_ms: int) -> None:
         self._offset_ms = now_ms - time.monotonic() * 1000
         self._synced_at = time.monotonic()
+
+
+def _build_message(handler: Handler[Any], schedule: Schedule, tick: datetime.datetime) -> Envelope:
+    if not installed(conf.get_config(handler.queue)):
+        return message_of(handler, schedule, tick)
+    clean_connections()  # Middleware may query the database.
+    try:
+        return message_of(handler, schedule, tick)
+    finally:
+        clean_connections()
 
 
 def _do_not_wait(_seconds: float) -> None:

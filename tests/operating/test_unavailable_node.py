@@ -23,7 +23,7 @@ from tests.clusters import HOST, SLOTS, running_cluster
 from tests.operating.conftest import operate
 from tests.servers import available_kinds
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.django_db]
 
 SHARDS = 6
 GROUPS = [
@@ -201,12 +201,12 @@ def test_schedules_of_healthy_shards_keep_running(outage: Outage) -> None:
     healthy = {name for name in names if Layout(SHARDS).shard_of(name) in outage.up}
     assert set() < healthy < set(names)
     for name in names:
-        handler(name, every="10000d")(lambda delivery: None)
+        handler(name, every="1000d")(lambda delivery: None)
 
     with closing(new_transport("default", patient=False)) as transport:
         for _ in range(2):
             worker = Ticking("default", transport, tell=lambda *_, **__: None)
-            worker._started_at -= 10_000 * 86_400  # Before the last tick.
+            worker._started_at -= 1000 * 86_400  # Before the last tick.
             worker.look()
     listed = operate("schedule", "--json")
     published = {name: get_queue().purge(name) for name in healthy}
