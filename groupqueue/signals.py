@@ -22,13 +22,13 @@ process ends, which waits for a second.
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from collections.abc import Iterable
 from typing import Any
 
 from django.dispatch import Signal
 
+from groupqueue import forks
 from groupqueue.core.calls import RemovedMessage
 
 log = logging.getLogger("groupqueue")
@@ -83,6 +83,7 @@ def send(signal: Signal, sender: object, **arguments: Any) -> None:
     """Call the receivers; returns at once when there are none. Never raises an Exception."""
     if not signal.receivers:
         return
+    forks.check()
     try:
         _log_errors(signal.send_robust(sender, **arguments))
     except Exception as error:  # Such as for an async receiver, called within an event loop.
@@ -115,6 +116,7 @@ async def asend(signal: Signal, sender: object, **arguments: Any) -> None:
     """Call the receivers from a coroutine; Django runs sync ones in a thread."""
     if not signal.receivers:
         return
+    forks.check()
     try:
         _log_errors(await signal.asend_robust(sender, **arguments))
     except Exception as error:
@@ -136,12 +138,9 @@ def _log_error(receiver: object, error: Exception) -> None:
     )
 
 
+@forks.after_fork
 def _unlock_after_fork() -> None:
     """Replace the signals' locks: one that another thread had at the fork would stay locked."""
     for signal in globals().values():
         if isinstance(signal, Signal):
             signal.lock = threading.Lock()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_unlock_after_fork)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from uuid_utils import uuid7
+import os
+
+from uuid_utils import reseed_rng, uuid7
+
+_seeded_pid = 0
 
 
 def made_at_ms(identifier: str) -> int:
@@ -12,4 +16,19 @@ def made_at_ms(identifier: str) -> int:
 
 def new_id() -> str:
     """Return a new identifier: unique, also after a fork, and sorting by the time it was made."""
+    if os.getpid() != _seeded_pid:
+        # Forked without Python's hooks, as by uWSGI. The generator is thread-local and any thread
+        # may be the one that inherited the parent's, so reseeding once wouldn't be enough.
+        reseed_rng()
     return uuid7().hex
+
+
+def _reseed() -> None:
+    global _seeded_pid  # noqa: PLW0603 - per-process state
+    reseed_rng()
+    _seeded_pid = os.getpid()
+
+
+_reseed()  # The project may have used uuid-utils, and forked, before importing this module.
+if hasattr(os, "register_at_fork"):  # Not on Windows.
+    os.register_at_fork(after_in_child=_reseed)

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import redis
 import redis.asyncio
 
+from groupqueue import forks
 from groupqueue.core import calls
 from groupqueue.core.calls import Call, Preference, Settlement, Turned
 from groupqueue.core.calls.call import arun_flow
@@ -51,6 +52,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
     @property
     def client(self) -> redis.asyncio.Redis:
         """A plain client of the server; in a cluster see `client_of`."""
+        forks.check()
         return self._first.client
 
     async def client_of(self, prefix: str) -> redis.asyncio.Redis:
@@ -206,6 +208,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
 
     async def close(self) -> None:
         """See RedisTransport.close."""
+        forks.check()
         closing, self._closing = self._closing, None
         if closing:
             await closing.aclose()
@@ -213,10 +216,12 @@ class AsyncRedisTransport(Transport[AsyncNode]):
             await self._disconnect()
 
     async def _disconnect(self) -> None:
+        forks.check()
         for node in (self._first, *self._nodes.values()):
             await node.close()
 
     async def _close_with_this_loop(self) -> None:
+        forks.check()
         if self._closing is None:
             self._closing = self._until_the_loop_ends()
             await anext(self._closing)

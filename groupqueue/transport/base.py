@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 import weakref
 from abc import ABC, abstractmethod
@@ -11,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
+from groupqueue import forks
 from groupqueue.core import calls
 from groupqueue.core.calls import Call, Flow, Settlement, Turned
 from groupqueue.core.identifiers import new_id
@@ -74,6 +74,7 @@ class Transport(ABC, Generic[N]):
         A publish raises NotConfirmed unless `confirm` replicas have it. Transports with the same
         `health` share what they learn about unavailable nodes.
         """
+        forks.check()
         self._patient = patient
         self._given_client = client
         self.cluster = cluster_of(client)
@@ -107,6 +108,7 @@ class Transport(ABC, Generic[N]):
 
     def begin_anew_after_fork(self) -> None:
         """Leave the parent's connections to it, and a lock that one of its threads held."""
+        self._numbers.reset()
         self._first, self._nodes = self._new_node(self._first.client), {}
 
     @abstractmethod
@@ -349,10 +351,7 @@ def operands(call: Call[Any]) -> list[str | bytes]:
     return [str(len(keys)), *keys, *without_numbers(call.arguments)]
 
 
+@forks.after_fork
 def _begin_anew_after_fork() -> None:
     for transport in list(_transports):
         transport.begin_anew_after_fork()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_begin_anew_after_fork)

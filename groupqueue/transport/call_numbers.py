@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import os
 from collections import deque
 
+from groupqueue import forks
 from groupqueue.core.identifiers import new_id
 
 
@@ -18,12 +18,14 @@ class CallNumbers:
 
     def __init__(self) -> None:
         self._free: deque[tuple[str, int]] = deque()
-        self._process = os.getpid()
+
+    def reset(self) -> None:
+        """Stop using the current names; called in a forked child."""
+        self._free.clear()
 
     def next_call(self) -> tuple[str, int]:
         """Return a publisher's name and the number of its next call."""
-        if os.getpid() != self._process:
-            self._free, self._process = deque(), os.getpid()
+        forks.check()
         try:
             name, sequence = self._free.pop()
         except IndexError:

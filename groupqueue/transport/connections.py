@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from typing import Any
 
@@ -13,7 +12,7 @@ from django.core.cache import InvalidCacheBackendError
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, suites
+from groupqueue import conf, forks, suites
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.clients import is_fake
@@ -55,7 +54,7 @@ def get_transport(queue: str = "default") -> RedisTransport:
     transport = _transports.get(queue)
     if transport is None:
         made = new_transport(queue)
-        with _lock:
+        with _get_lock():
             transport = _transports.setdefault(queue, made)
     return transport
 
@@ -63,7 +62,7 @@ def get_transport(queue: str = "default") -> RedisTransport:
 def get_async_transport(queue: str = "default") -> AsyncRedisTransport:
     """Return the running event loop's transport of a queue; raises UnknownQueue."""
     loop = asyncio.get_running_loop()
-    with _lock:
+    with _get_lock():
         if loop not in _async_transports:
             _forget_closed_loops()
         of_loop = _async_transports.setdefault(loop, {})
@@ -97,7 +96,7 @@ async def aclose() -> None:
 async def _close_former() -> None:
     """Close what former settings have left in the running event loop."""
     loop = asyncio.get_running_loop()
-    with _lock:
+    with _get_lock():
         transports = [transport for of_loop, transport in _former if of_loop is loop]
         _former[:] = [entry for entry in _former if entry[0] is not loop]
     for transport in transports:
@@ -151,7 +150,7 @@ def _forget_closed_loops() -> None:
 @conf.on_reset
 def forget_transports() -> None:
     """Drop the cached transports, so that changed settings take effect."""
-    with _lock:
+    with _get_lock():
         dropped = list(_transports.values())
         _transports.clear()
         _clusters.clear()
@@ -253,11 +252,13 @@ def _from_django_redis(alias: str, path: str) -> redis.Redis:
         ) from None
 
 
+def _get_lock() -> threading.Lock:
+    forks.check()
+    return _lock
+
+
+@forks.after_fork
 def _unlock_after_fork() -> None:
     """Have a lock of one's own: another thread may have held the parent's at the fork."""
     global _lock  # noqa: PLW0603 - a lock cannot be told that its holder is gone
     _lock = threading.Lock()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_unlock_after_fork)

@@ -23,6 +23,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from groupqueue import forks
 from groupqueue.exceptions import ConfigurationError, ServerUnavailable
 
 if sys.platform != "win32":
@@ -78,6 +79,7 @@ def ensure_running(directory: Path) -> Path:
     it brings back a server that was lost. Raises ServerUnavailable with the reason.
     """
     directory = directory.expanduser().resolve()
+    forks.check()
     try:
         with _guard:
             path = socket_path(directory)
@@ -94,6 +96,7 @@ def ensure_running(directory: Path) -> Path:
 
 def release(directory: Path | None = None) -> None:
     """Stop using the server of `directory`, or of all: the last user's leave ends it."""
+    forks.check()
     with _guard:
         for held in [directory.expanduser().resolve()] if directory else list(_holds):
             hold = _holds.pop(held, None)
@@ -185,7 +188,7 @@ def _start(directory: Path, path: Path) -> None:
         try:
             # Run as a file: it works wherever groupqueue was imported from.
             outcome = subprocess.run(
-                [sys.executable, "-P", keeper.__file__, directory, path, binary],
+                [_python_executable(), "-P", keeper.__file__, directory, path, binary],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
@@ -200,6 +203,13 @@ def _start(directory: Path, path: Path) -> None:
     if outcome.returncode != 0:
         reason = outcome.stderr.decode(errors="replace").strip()
         raise ServerUnavailable(f"the embedded server of {directory} did not start: {reason}")
+
+
+def _python_executable() -> str:
+    """Return the interpreter's path. uWSGI sets sys.executable to its own binary."""
+    if "uwsgi" in Path(sys.executable).name:
+        return str(Path(sys.exec_prefix, "bin", f"python3.{sys.version_info.minor}"))
+    return sys.executable
 
 
 @contextlib.contextmanager
@@ -238,6 +248,7 @@ def _identity(status: os.stat_result) -> tuple[int, int]:
     return (status.st_dev, status.st_ino)
 
 
+@forks.after_fork
 def _hold_again_after_fork() -> None:
     """Give a forked child locks of its own: it may outlive its parent, or leave before it."""
     global _guard  # noqa: PLW0603 - another thread may have held the parent's at the fork
@@ -253,7 +264,3 @@ def _hold_again_after_fork() -> None:
                     os.close(inherited.descriptor)
             else:
                 os.close(descriptor)
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_hold_again_after_fork)

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import redis
 import redis.asyncio
 
+from groupqueue import forks
 from groupqueue.core import calls
 from groupqueue.core.calls import Call, Preference, Settlement, Turned
 from groupqueue.core.calls.call import run_flow
@@ -52,6 +53,7 @@ class RedisTransport(Transport[Node]):
 
         It follows no failover. Raises ServerUnavailable when a cluster cannot be asked.
         """
+        forks.check()
         if (cluster := self.cluster) is None:
             return self._first.client
         return self._node(cluster, self._primary(cluster, prefix, anew=True)).client
@@ -247,6 +249,7 @@ class RedisTransport(Transport[Node]):
 
     def close(self) -> None:
         """Close the connections; the transport opens new ones if it is used again."""
+        forks.check()
         for node in (self._first, *self._nodes.values()):
             node.close()
 
@@ -284,6 +287,7 @@ class RedisTransport(Transport[Node]):
 
     def _execute(self, prefix: str, method: Callable[..., Any], *given: Any) -> Any:
         """Call a method of the node that has a shard."""
+        forks.check()
         if (cluster := self.cluster) is None:
             return method(self._first, *given)
         for _ in range(MOST_REDIRECTIONS):
@@ -295,6 +299,7 @@ class RedisTransport(Transport[Node]):
 
     def _begin(self, prefix: str, command: Command) -> Callable[[], Any]:
         """Send a command to the node that has a shard; what is returned gives the reply."""
+        forks.check()
         if (cluster := self.cluster) is None:
             return self._first.begin(command)
         address = self._primary(cluster, prefix)
