@@ -88,6 +88,23 @@ def check_tasks(**_kwargs: Any) -> Messages:
 
 
 @checks.register(TAG)
+def check_outbox_schema(**_kwargs: Any) -> Messages:
+    """E009: django-tenants puts the outbox in tenant schemas, which workers do not read."""
+    if not conf.has_outbox_per_tenant():
+        return []
+    return [
+        checks.Error(
+            "'groupqueue.outbox' must not be in TENANT_APPS: workers read only the public schema,"
+            " so rows left in a tenant's schema would never be sent",
+            hint="List it in SHARED_APPS only, and create its tables in the public schema. For each"
+            " existing tenant, send the remaining rows by calling `group_queues relay` in its"
+            " schema, then drop its groupqueue_outbox tables, which would hide the shared ones.",
+            id=f"{TAG}.E009",
+        )
+    ]
+
+
+@checks.register(TAG)
 def check_payload_types(**_kwargs: Any) -> Messages:
     """W007: a handler's annotation names a type for its payloads that cannot be used."""
     return [

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from asgiref.sync import AsyncToSync, sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
@@ -30,6 +30,7 @@ from groupqueue.core.messages import (
 )
 from groupqueue.core.options import envelope_options
 from groupqueue.core.parameters import parameters_of
+from groupqueue.core.replica_waits import shared_replica_wait
 from groupqueue.core.shards import Batch, Shards
 from groupqueue.exceptions import (
     GroupQueueError,
@@ -328,7 +329,9 @@ def _send(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
         sending.stored.append((step.envelopes, left_out))
         return handlers.announce(queue, step.envelopes, left_out)
 
-    return run_flow(sending.flow(is_captured=not hasattr(via, "prefix")), perform_step, time.sleep)
+    flow = sending.flow(is_captured=not hasattr(via, "prefix"))
+    with shared_replica_wait():
+        return run_flow(flow, perform_step, time.sleep)
 
 
 async def _asend(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
@@ -349,7 +352,8 @@ async def _asend(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
         return None
 
     flow = sending.flow(is_captured=not hasattr(via, "prefix"))
-    return await arun_flow(flow, perform_step, asyncio.sleep)
+    with shared_replica_wait():
+        return await arun_flow(flow, perform_step, asyncio.sleep)
 
 
 class _Sending:
@@ -425,11 +429,20 @@ class _CommitHook:
     hooks that were added inside its block, and the run may have begun before.
     """
 
-    __slots__ = ("_envelopes", "_keeper", "_number", "_queue", "_run")
+    __slots__ = ("_commit", "_envelopes", "_keeper", "_number", "_queue", "_run", "confirmations")
 
     def __init__(
-        self, queue: str, envelopes: Sequence[Envelope], keeper: str, former: _CommitHook | None
+        self,
+        queue: str,
+        envelopes: Sequence[Envelope],
+        keeper: str,
+        former: _CommitHook | None,
+        *,
+        commit: object,
+        confirmations: _Confirmations,
     ) -> None:
+        self.confirmations = confirmations
+        self._commit = commit  # The commit time is tracked while this reference exists.
         self._queue = queue
         self._keeper = keeper
         self._envelopes = envelopes
@@ -448,13 +461,42 @@ class _CommitHook:
         # There is only one commit. An error of one queue must not lose the messages of another.
         for (queue, keeper), envelopes in by_queue.items():
             try:
-                _ship(queue, envelopes, keeper)
+                with shared_replica_wait(self.confirmations.lagging_nodes):
+                    _ship(queue, envelopes, keeper)
             except GroupQueueError as error:
-                errors.append(error)
-        for later in errors[1:]:
-            errors[0].add_note(f"also: {later}")
+                if isinstance(error, NotConfirmed) and self.confirmations.pending_checks:
+                    self.confirmations.errors.append(error)
+                else:
+                    errors.append(error)
         if errors:
+            for other in (*errors[1:], *self.confirmations.errors):
+                errors[0].add_note(f"also: {other}")
             raise errors[0]
+
+
+class _Confirmations:
+    """The CONFIRM state that all hooks of a transaction share.
+
+    NotConfirmed says that the messages are stored, so it is raised only after the last of them:
+    Django skips the hooks that follow an error.
+    """
+
+    def __init__(self) -> None:
+        self.lagging_nodes: set[Hashable] = set()
+        self.errors: list[NotConfirmed] = []
+        self.pending_checks = 0
+
+    def add_check(self, transaction: BaseDatabaseWrapper) -> None:
+        """Add a hook that no savepoint rollback removes. The last one raises the error."""
+        self.pending_checks += 1
+        hooks = cast(list[Any], transaction.run_on_commit)
+        hooks.append((set(), _AfterSending(self._check).tell, False))
+
+    def _check(self) -> None:
+        self.pending_checks -= 1
+        if self.errors and not self.pending_checks:
+            ids = [message_id for error in self.errors for message_id in error.ids]
+            raise NotConfirmed(self.errors[0].reason, ids)
 
 
 class _AfterSending:
@@ -520,7 +562,22 @@ def _send_after_commit(
         if set(savepoints) - {None} == set(transaction.savepoint_ids) - {None}:
             former = owner if isinstance(owner, _CommitHook) else None
         break
-    transaction.on_commit(_CommitHook(queue, envelopes, keeper, former).send)
+    commit = None
+    if keeper and any(envelope.options for envelope in envelopes):
+        from groupqueue.outbox import commits  # noqa: PLC0415 - needs the outbox app
+
+        commit = commits.track(transaction, envelopes)
+    owners = (getattr(entry[1], "__self__", None) for entry in reversed(transaction.run_on_commit))
+    previous = former or next((owner for owner in owners if isinstance(owner, _CommitHook)), None)
+    confirmations = previous.confirmations if previous else _Confirmations()
+    sender = _CommitHook(
+        queue, envelopes, keeper, former, commit=commit, confirmations=confirmations
+    )
+    transaction.on_commit(sender.send)
+    may_be_unconfirmed = confirmations.pending_checks or (not keeper and get_config(queue).confirm)
+    # A TestCase runs only the hooks that it captures, so the last check might never run.
+    if may_be_unconfirmed and not getattr(transaction.atomic_blocks[0], "_from_testcase", False):
+        confirmations.add_check(transaction)
 
 
 handlers.set_publishing(publish, apublish)

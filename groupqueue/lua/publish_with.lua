@@ -10,7 +10,7 @@
 -- ARGV[5] count       integer  messages, 1..500
 -- then per message:
 --   group             string
---   terms             id, tier, expires_ms, due and hold: see spread
+--   terms             id, tier, expires_ms, due, hold and optionally committed_ms: see spread
 --   body              bytes    opaque
 --   dedup_key         string or ""
 --   dedup_ms          integer or ""  how long the key is remembered
@@ -40,6 +40,7 @@
 --@include is_repeated
 --@lazy leave_relayed
 --@lazy leave_full
+--@lazy order_rows
 --@lazy note_relayed
 --@include note_call
 --@lazy check_layout
@@ -64,9 +65,16 @@ if not relayed then return { "late", 0, {} } end
 local seen = {}
 local function first_of(m)
   if m.dedup_key == "" then return nil end
-  local noted = seen[m.dedup_key] or read("GET", prefix .. ":dedup:" .. m.dedup_key)
+  m.window_end = m.committed_ms + tonumber(m.dedup_ms)
+  local earlier = seen[m.dedup_key]
+  local overlaps = earlier and m.committed_ms < earlier.window_end and earlier.committed_ms < m.window_end
+  local noted = overlaps and earlier.id .. earlier.digest or read("GET", prefix .. ":dedup:" .. m.dedup_key)
     or m.bare_key and read("GET", prefix .. ":dedup:" .. m.bare_key) -- from when the queue had one shard
-  seen[m.dedup_key] = noted or (m.id .. m.digest)
+  -- An outbox row's window may have ended before the key's holder was published. An id starts with that time.
+  if noted and not overlaps and m.window_end <= math.min(shard.now_ms, tonumber(string.sub(noted, 1, 12), 16) or 0) then
+    noted = nil
+  end
+  if not noted and not (earlier and earlier.window_end > m.window_end) then seen[m.dedup_key] = m end
   if not noted or string.sub(noted, 1, 32) == m.id then return nil end
   return string.sub(noted, 1, 32), m.by_key == "" and string.sub(noted, 33) ~= m.digest
 end
@@ -90,7 +98,9 @@ for number = 0, count - 1 do
 end
 if is_again then return { "repeated", 0, duplicates } end
 
-local has_width = false
+local has_width, has_due = false, false
+for _, m in ipairs(database and fresh or {}) do has_due = has_due or m.due_ms end
+local commit_scores = has_due and order_rows(shard, database, fresh) or {}
 for _, m in ipairs(fresh) do has_width = has_width or (m.width ~= "" and (m.hold or not m.due)) end
 if has_width then
   read("HLEN", prefix .. ":wide")
@@ -130,11 +140,12 @@ for _, m in ipairs(fresh) do
     if m.dedup_key ~= "" then redis.call("HSET", prefix .. ":scheduled:dedup", m.id, m.dedup_key) end
     is_sooner = is_sooner or not earliest or m.due < tonumber(earliest)
   end
-  if m.dedup_key ~= "" then
-    redis.call("SET", prefix .. ":dedup:" .. m.dedup_key, m.id .. m.digest, "PX", m.dedup_ms)
+  if m.dedup_key ~= "" and m.window_end > shard.now_ms then
+    redis.call("SET", prefix .. ":dedup:" .. m.dedup_key, m.id .. m.digest, "PX", digits(m.window_end - shard.now_ms))
   end
 end
 if database then
+  for member, kept in pairs(commit_scores) do redis.call("ZADD", prefix .. ":relayed:" .. database, score(kept), member) end
   note_relayed(shard, database, relayed, fresh, duplicates, ARGV, string.sub(ARGV[1], #database + 2))
 else
   note_call(shard, ARGV[1], ARGV[2])

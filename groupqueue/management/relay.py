@@ -18,16 +18,18 @@ def relay(queue: Queue, options: Options) -> Answer:
     sent = dropped = 0
     for using in databases_of(queue.name):
         from groupqueue.outbox import rows  # noqa: PLC0415 - its app has tables
+        from groupqueue.outbox.inbox_transaction import autocommit  # noqa: PLC0415
         from groupqueue.outbox.relaying import Table  # noqa: PLC0415
         from groupqueue.outbox.sending import Sender  # noqa: PLC0415
 
-        if options["refused"] == "again":
-            rows.try_again(using, queue.name)
-        transport = get_transport(queue.name)
-        sent += Sender(queue.name, using, transport).send_all(float("inf"))
-        Table(queue.name, using, "group_queues relay", transport).look()
-        if options["refused"] == "drop":
-            dropped += rows.forget_refused(using, queue.name)
+        with autocommit(using):
+            if options["refused"] == "again":
+                rows.try_again(using, queue.name)
+            transport = get_transport(queue.name)
+            sent += Sender(queue.name, using, transport).send_all(float("inf"))
+            Table(queue.name, using, "group_queues relay", transport).look()
+            if options["refused"] == "drop":
+                dropped += rows.forget_refused(using, queue.name)
     left = backlog_of(queue.name) or Backlog()
     return Answer(
         document={"done": not left.text, "outcome": "ok", "sent": sent, "outbox": left._asdict()},

@@ -12,6 +12,7 @@ from django.db.models import Count, Min, Q
 
 from groupqueue import conf
 from groupqueue.handlers import registered
+from groupqueue.outbox.connections import discard_if_broken
 
 
 class Backlog(NamedTuple):
@@ -63,13 +64,12 @@ def has_row(queue: str, message_id: str) -> bool:
 
 
 def _ask(using: str, queue: str, group: str | None) -> Backlog:
-    from groupqueue.outbox.models import OutgoingMessage  # noqa: PLC0415 - needs its app
-    from groupqueue.outbox.rows import key_of  # noqa: PLC0415
+    from groupqueue.outbox.rows import key_of, of_queue  # noqa: PLC0415 - needs its app
 
     waits = Q(refused="")
     was_open = connections[using].connection is not None
     try:
-        asked = OutgoingMessage.objects.using(using).filter(queue=queue)
+        asked = of_queue(using, queue)
         if group is not None:
             asked = asked.filter(group_key=key_of(group))
         told = asked.aggregate(
@@ -78,6 +78,8 @@ def _ask(using: str, queue: str, group: str | None) -> Backlog:
             since_ms=Min("published_ms", filter=waits),
         )
     except DatabaseFault as error:
+        if connections[using].autocommit:
+            discard_if_broken(using, error)
         return Backlog(trouble=f"database {using!r} cannot be asked what waits in it: {error}")
     finally:
         if not was_open:  # perhaps this thread ends, and nothing else closes it

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import threading
 import time
 
-from django.db import close_old_connections
+from django.db import Error, close_old_connections
 
 from groupqueue import conf
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow
-from groupqueue.core.fates import Fate, ask_groups
-from groupqueue.exceptions import ServerUnavailable
+from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox import rows
 from groupqueue.outbox.backlog import databases_of
-from groupqueue.outbox.models import HandledMessages
+from groupqueue.outbox.connections import discard_if_broken
+from groupqueue.outbox.inbox_pruning import InboxPruner
+from groupqueue.outbox.inbox_transaction import autocommit
 from groupqueue.outbox.sending import Sender
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
@@ -27,9 +28,6 @@ EVERY_SECONDS = 1.0
 AFTER_ERROR_SECONDS = 0.25
 LONGEST_LOOK_SECONDS = 5.0
 """After that the next database has its turn."""
-NOTES_KEPT_MS = 3_600_000
-TIDY_EVERY_SECONDS = 60.0
-MOST_NOTES_AT_ONCE = 500
 
 
 class Relay(threading.Thread):
@@ -69,7 +67,8 @@ class Relay(threading.Thread):
     def _look(self, *, chosen_only: bool) -> None:
         for table in self._tables:
             self._has_sent |= table.look(chosen_only=chosen_only) > 0
-        close_old_connections()
+        with contextlib.suppress(Error):  # The next look reports it.
+            close_old_connections()
 
 
 class Table:
@@ -84,81 +83,111 @@ class Table:
         self._transport = transport
         self._shards = conf.get_config(queue).shards
         self._deleted: dict[str, list[str]] = {}
-        self._tidied_to = (0, 0)
-        """The moment and key of the last note that was looked at."""
-        self._tidy_at = 0.0
+        self._pruner = InboxPruner(queue, using)
+        self._database_name = ""
+        self._roles: set[str] = set()
+        """The shards on which this worker holds the relay role."""
+        self._rotation = itertools.count()
+        self._cursor = 0
+        self._has_database_failed = False
         self.is_away = False
         """Whether the last look has failed."""
 
     def look(self, *, chosen_only: bool = True) -> int:
         """Send what waits, and return how many rows; an error is told once, until it is over."""
+        sender = None
         try:
-            sent = self._look(time.monotonic() + LONGEST_LOOK_SECONDS, chosen_only=chosen_only)
+            if self._transport is None:
+                self._transport = new_transport(self._queue)
+            sender = Sender(self._queue, self._using, self._transport, cursor=self._cursor)
+            self._look(self._transport, sender, chosen_only=chosen_only)
         except Exception as error:  # whatever it is, what waits is to be sent once it is over
+            self._has_database_failed = not isinstance(error, GroupQueueError)
+            if self._has_database_failed:
+                self._resign()
+                discard_if_broken(self._using, error)
             if not self.is_away:
                 fields = {"action": "relay_failed", "queue": self._queue, "database": self._using}
                 text = "what waits in database %r for queue %r cannot be sent: %s"
                 log.warning(text, self._using, self._queue, error, extra=fields)
             self.is_away = True
+        else:
+            self.is_away = self._has_database_failed = False
+        if sender is None:
             return 0
-        self.is_away = False
-        return sent
+        self._cursor = sender.cursor
+        return sender.sent
 
-    def _look(self, until: float, *, chosen_only: bool) -> int:
-        if self._transport is None:
-            self._transport = new_transport(self._queue)
-        sender, sent = Sender(self._queue, self._using, self._transport), 0
-        while (is_chosen := self._is_chosen(self._transport)) or not chosen_only:
-            sent += sender.send_all(EVERY_SECONDS)  # Then it has to say that it is still there.
-            if time.monotonic() > until or not (sender.has_more or self._deleted):
-                break
-        if is_chosen and time.monotonic() >= self._tidy_at:
-            self._tidy(self._transport, until)
-        return sent
+    def _look(self, transport: RedisTransport, sender: Sender, *, chosen_only: bool) -> None:
+        until = time.monotonic() + LONGEST_LOOK_SECONDS
+        # After a database error, send without the role until that works: a healthy worker can
+        # take over, and a lone worker still recovers.
+        is_chosen = not self._has_database_failed and self._is_chosen(transport)
+        must_send = is_chosen or self._has_database_failed or not chosen_only
+        if not (must_send or self._finds_unattended_shard(transport)):
+            return
+        with autocommit(self._using):
+            while True:
+                sender.send_all(EVERY_SECONDS)  # Then the role has to be renewed.
+                if time.monotonic() > until or not (sender.has_more or self._deleted):
+                    break
+                is_chosen = is_chosen and self._is_chosen(transport)
+            if is_chosen:
+                self._prune(transport, until)
 
     def _is_chosen(self, transport: RedisTransport) -> bool:
-        """Ask whether to send, and have the queue forget messages whose rows are gone."""
-        first, *others = self._shards.prefixes
+        """Take or renew the role on all shards. The first one that answers decides."""
         deleted, self._deleted = self._deleted, {}
-        is_chosen = self._offer(transport, first, deleted)
-        for prefix in others if is_chosen else ():
-            with contextlib.suppress(ServerUnavailable):  # Sending tells of it.
-                self._offer(transport, prefix, deleted)
-        return is_chosen
+        self._roles.clear()
+        errors = []
+        for prefix in self._shards.prefixes:
+            try:
+                remembered = self._offer(transport, prefix, deleted.get(prefix, []))
+            except GroupQueueError as error:
+                errors.append(error)
+                continue
+            if not self._roles:
+                return False
+            if remembered:
+                with autocommit(self._using):
+                    gone = remembered - rows.existing(self._using, remembered)
+                if gone:
+                    self._deleted[prefix] = list(gone)
+        if not self._roles:
+            raise errors[0]
+        return True
 
-    def _offer(self, transport: RedisTransport, prefix: str, deleted: dict[str, list[str]]) -> bool:
-        name = rows.name_of(self._using)
-        call = calls.relay(prefix, name, self._worker_id, deleted.get(prefix, ()))
+    def _finds_unattended_shard(self, transport: RedisTransport) -> bool:
+        """Check one shard per look. Its role is vacant if the chosen worker cannot reach it."""
+        if others := self._shards.prefixes[1:]:
+            with contextlib.suppress(GroupQueueError):
+                self._offer(transport, others[next(self._rotation) % len(others)], [])
+        is_vacant = bool(self._roles)
+        self._resign()
+        return is_vacant
+
+    def _offer(self, transport: RedisTransport, prefix: str, deleted: list[str]) -> set[str]:
+        """Ask for a shard's role, and return ids that it can forget if their rows are gone."""
+        if not self._database_name:
+            with autocommit(self._using):
+                self._database_name = rows.name_of(self._using)
+        call = calls.relay(prefix, self._database_name, self._worker_id, deleted)
         _, is_chosen, remembered = transport.perform(call)
-        there = rows.existing(self._using, remembered) if remembered else ()
-        if gone := [each for each in remembered if each not in there]:
-            self._deleted[prefix] = gone
-        return is_chosen
+        if is_chosen:
+            self._roles.add(prefix)
+        return set(remembered)
 
-    def _fates(self, asked: list[tuple[str, str]]) -> Flow[list[Fate | None]]:
-        return self._shards.of_groups(
-            [group for group, _ in asked],
-            lambda prefix, numbers: ask_groups(prefix, [asked[number] for number in numbers]),
-        )
+    def _resign(self) -> None:
+        self._deleted.clear()
+        while self._roles and self._transport:
+            call = calls.relay(self._roles.pop(), self._database_name, self._worker_id, resign=True)
+            with contextlib.suppress(GroupQueueError):  # The role also expires.
+                self._transport.perform(call)
 
-    def _tidy(self, transport: RedisTransport, until: float) -> None:
-        """Delete notes of an hour ago whose messages the queue has no more: none can come again."""
-        notes = HandledMessages.objects.using(self._using).filter(queue=self._queue)
-        before_ms = time.time_ns() // 1_000_000 - NOTES_KEPT_MS
-        while time.monotonic() < until:
-            moment, key = self._tidied_to
-            old = notes.filter(handled_ms__gte=moment, handled_ms__lt=before_ms)
-            behind = old.exclude(handled_ms=moment, pk__lte=key).order_by("handled_ms", "pk")
-            found = list(behind[:MOST_NOTES_AT_ONCE])
-            asked = [
-                (bytes(note.place).decode(errors="surrogateescape"), note.message_ids.split()[-1])
-                for note in found
-            ]
-            fates = calls.run_flow(self._fates(asked), transport.perform, time.sleep)
-            gone = [note.pk for note, fate in zip(found, fates, strict=True) if fate is None]
-            notes.filter(pk__in=gone, handled_ms__lt=before_ms)._raw_delete(self._using)
-            if len(found) < MOST_NOTES_AT_ONCE:
-                self._tidied_to = (0, 0)
-                self._tidy_at = time.monotonic() + TIDY_EVERY_SECONDS
-                return
-            self._tidied_to = (found[-1].handled_ms, found[-1].pk)
+    def _prune(self, transport: RedisTransport, until: float) -> None:
+        try:
+            self._pruner.prune(transport, until)
+        except Exception as error:  # Sending must not depend on pruning.
+            discard_if_broken(self._using, error)
+            fields = {"action": "prune_failed", "queue": self._queue, "database": self._using}
+            log.warning("Could not prune the inbox: %s", error, extra=fields)

@@ -6,8 +6,8 @@ import pytest
 import redis
 
 from groupqueue import get_queue, publish
-from groupqueue.outbox import rows, sending
-from groupqueue.outbox.models import HandledMessages, OutgoingMessage
+from groupqueue.outbox import sending
+from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.relaying import Table
 from groupqueue.transport.connections import get_transport
 
@@ -22,21 +22,11 @@ def test_a_worker_sends_what_was_left_and_forgets_what_is_over(
     with monkeypatch.context() as patch:
         patch.setattr(sending, "MOST_PAGES_AFTER_COMMIT", 0)
         identifier = publish("t", 1, group="group")
-    for group, message_id in (("group", identifier), ("gone", "0" * 32)):
-        HandledMessages.objects.create(
-            queue="default",
-            place=group.encode(),
-            group_key=rows.key_of(group),
-            token=1,
-            message_ids=message_id,
-            handled_ms=0,
-        )
 
     worker.look()
 
     assert not OutgoingMessage.objects.exists()
     assert [message.id for message in get_queue().peek("group").messages] == [identifier]
-    assert [bytes(notes.place) for notes in HandledMessages.objects.all()] == [b"group"]
     [relayed] = default_client.keys("*:relayed:*")
     assert default_client.zscore(relayed, identifier) < 0
     default_client.zincrby(relayed, 61_000, identifier)  # a minute later

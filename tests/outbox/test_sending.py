@@ -11,8 +11,8 @@ from django.db import transaction
 
 from groupqueue import publish, publish_many
 from groupqueue.core.messages import Outgoing
-from groupqueue.exceptions import InvalidMessage, ServerUnavailable
-from groupqueue.outbox import rows, sending, silences
+from groupqueue.exceptions import InvalidMessage
+from groupqueue.outbox import rows, sending
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.sending import Sender
 from groupqueue.queues import get_queue
@@ -134,31 +134,6 @@ def test_captured_messages_are_not_kept_and_an_unknown_database_is_refused() -> 
     assert (published.topics(), payloads()) == ([], [2])
     with pytest.raises(InvalidMessage, match="must be a database of DATABASES"):
         publish("t", 1, group=None, using="elsewhere")
-
-
-@pytest.mark.usefixtures("configure")
-def test_after_a_timeout_commits_leave_their_rows_to_workers_for_a_while(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(silences, "_since", {})
-    attempts = []
-
-    def time_out(call: object) -> None:
-        attempts.append(call)
-        raise ServerUnavailable from TimeoutError()
-
-    with monkeypatch.context() as patch:
-        patch.setattr(get_transport(), "_attempt", time_out)
-        publish("t", 1, group="group")
-        publish("t", 2, group="group")
-        assert len(attempts) == 1
-        patch.setattr(silences, "LASTS_SECONDS", 0)
-        publish("t", 3, group="group")
-        assert len(attempts) == 2
-
-    assert relay() == 3
-    publish("t", 4, group="group")
-    assert payloads() == [1, 2, 3, 4]
 
 
 @pytest.mark.usefixtures("configure")

@@ -96,6 +96,7 @@ def _publish_with(
     envelopes: Sequence[Envelope],
     head: tuple[str, int, str, int, int],
     route: Sequence[str] = (),
+    committed_ms: Mapping[str, int] | None = None,
 ) -> Call[Duplicates]:
     check_number(envelopes, MAX_SPECIAL_MESSAGES_PER_CALL, "messages")
     arguments: list[Argument] = [*head]
@@ -103,6 +104,8 @@ def _publish_with(
         options = envelope.options or EnvelopeOptions()
         expires_ms = "" if options.expires_ms is None else options.expires_ms
         terms = f"{envelope.id} {envelope.tier} {expires_ms} {options.due} {options.hold:d}"
+        if committed_ms:
+            terms += f" {committed_ms[envelope.id]}"
         arguments += (envelope.group, terms, envelope.body)
         arguments += (
             options.dedup_key,
@@ -148,6 +151,7 @@ def publish_rows(
     *,
     database: str,
     read_ms: int,
+    committed_ms: Mapping[str, int] | None = None,
     deleted: Iterable[str] = (),
     arrival: str = "fair",
     max_group_depth: int = 0,
@@ -156,10 +160,11 @@ def publish_rows(
     """Store messages from a database, each once.
 
     Their rows were there at `read_ms` by the server's clock. `deleted` are earlier messages whose
-    rows are deleted for good.
+    rows are deleted for good. `committed_ms` has each id's commit time by the server's clock;
+    without it, durations count from now.
     """
     head = (" ".join((f"@{database}", *deleted)), read_ms, arrival, max_group_depth, len(envelopes))
-    arguments = _publish_with(prefix, envelopes, head).arguments
+    arguments = _publish_with(prefix, envelopes, head, committed_ms=committed_ms).arguments
 
     def decode(reply: Reply) -> Relayed:
         if reply[0] == b"late":
@@ -184,17 +189,22 @@ class Relay(NamedTuple):
 
 
 def relay(
-    prefix: str, database: str = "", worker: str = "", deleted: Sequence[str] = ()
+    prefix: str,
+    database: str = "",
+    worker: str = "",
+    deleted: Sequence[str] = (),
+    *,
+    resign: bool = False,
 ) -> Call[Relay]:
     """Offer to send what waits in a database, and name messages whose rows are deleted for good.
 
-    Without a database it only tells the time.
+    Without a database it only tells the time. With `resign` the worker gives up the role.
     """
 
     def decode(reply: Reply) -> Relay:
         return Relay(reply[0], bool(reply[1]), [each.decode() for each in reply[2]])
 
-    arguments = (database, worker, " ".join(deleted))
+    arguments = (database, worker, " ".join(deleted), int(resign))
     return Call("relay", prefix, arguments, decode, repeatable=True, patient=False)
 
 

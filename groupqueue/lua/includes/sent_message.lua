@@ -5,10 +5,12 @@ local function sent_message(shard, sent, number, layout)
   local at, m = 6 + number * 11, {}
   m.group, m.tier, m.id, m.body = sent[at], sent[at + 1], sent[at + 2], sent[at + 3]
   local expires_ms, due = sent[at + 4], sent[at + 5]
-  m.expires = expires_ms ~= "" and digits(shard.now_ms + tonumber(expires_ms)) or "0000000000000"
+  m.committed_ms = math.min(sent.committed[m.id] or shard.now_ms, shard.now_ms)
+  m.expires = expires_ms ~= "" and string.format("%013d", m.committed_ms + tonumber(expires_ms)) or "0000000000000"
   if due ~= "" then
-    m.due = tonumber(due) + (string.sub(due, 1, 1) == "+" and shard.now_ms or 0)
-    if m.due <= shard.now_ms then m.due = nil end
+    m.delay_ms = string.sub(due, 1, 1) == "+" and tonumber(due)
+    m.due_ms = tonumber(due) + (m.delay_ms and m.committed_ms or 0)
+    if m.due_ms > shard.now_ms then m.due = m.due_ms end
   end
   m.hold, m.dedup_key, m.dedup_ms = sent[at + 6] == "1", sent[at + 7], sent[at + 8]
   if layout and m.dedup_key ~= "" then

@@ -1,0 +1,29 @@
+"""Convert local times to a shard's clock."""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import NamedTuple
+
+# Rounding makes all senders convert a commit time alike, despite their different latencies.
+OFFSET_STEP_MS = 100
+
+
+class ClockReading(NamedTuple):
+    """A server's time, read between two local monotonic times."""
+
+    server_ms: int
+    sent_at: float
+    received_at: float
+
+    def before_ms(self, moment: float) -> int:
+        """Return a server time that is no later than a local monotonic time."""
+        return self.server_ms - max(0, math.ceil((self.received_at - moment) * 1000))
+
+    def offset_ms(self) -> int:
+        """Return the smallest offset from the local wall clock that explains this reading."""
+        before, wall_ms, after = time.monotonic(), time.time() * 1000, time.monotonic()
+        lowest = self.server_ms + (before - self.received_at) * 1000 - wall_ms
+        highest = self.server_ms + (after - self.sent_at) * 1000 - wall_ms
+        return round(min(max(0, lowest), highest) / OFFSET_STEP_MS) * OFFSET_STEP_MS

@@ -1,0 +1,30 @@
+"""Recover database connections that no request cycle cleans up."""
+
+from __future__ import annotations
+
+import contextlib
+
+from django.db import Error, connections
+
+from groupqueue.core.outages import is_read_only
+
+
+def discard_if_broken(using: str, error: BaseException) -> bool:
+    """Close a connection that is lost or leads to a demoted primary, and return whether it was.
+
+    A connection inside an atomic block is left to the owner of that block.
+    """
+    connection = connections[using]
+    if not isinstance(error, Error) or connection.connection is None or connection.in_atomic_block:
+        return False
+    if connection.vendor == "sqlite" or (not is_read_only(error) and connection.is_usable()):
+        return False
+    # Close the driver's connection first, or a pool would hand it out again.
+    with contextlib.suppress(connection.Database.Error):
+        connection.connection.close()
+    with contextlib.suppress(Error):
+        connection.close()
+    # The pool's other connections lead to the same server. drain() needs psycopg-pool 3.3.
+    if drain := getattr(getattr(connection, "pool", None), "drain", None):
+        drain()
+    return True

@@ -1,0 +1,47 @@
+"""Order a backlog that takes several calls, so that overdue messages join in due order.
+
+This only decides which call gets a row. lua/includes/order_rows.lua orders the rows of one call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from groupqueue.outbox.rows import Row
+
+
+def due_ms(row: Row) -> int | None:
+    """Return when a scheduled message joins its group, or None if it joins at its commit."""
+    options = row.envelope.options
+    if options is None or not options.due or options.hold:
+        return None
+    due = int(options.due) + (row.committed_ms if options.due.startswith("+") else 0)
+    return due if due > row.committed_ms else None
+
+
+def in_joining_order(backlog: Sequence[Row]) -> list[Row]:
+    """Sort rows, given in insertion order, by when they would have joined without an outage."""
+    floors: dict[str, int] = {}
+    last_due: dict[tuple[str, str], int] = {}
+    earliest: dict[int, tuple[int, int]] = {}
+    ranks: dict[int, tuple[int, int]] = {}
+    for row in backlog:
+        group, options = row.envelope.group, row.envelope.options
+        # Whatever the publishers' clocks say, nothing overtakes an earlier unscheduled message,
+        # or an earlier one with the same delay.
+        floor = max(floors.get(group, 0), row.committed_ms)
+        ranks[row.key] = earliest[row.key] = (floor, floor)
+        if options and (due := due_ms(row)):
+            due = last_due[group, options.due] = max(due, last_due.get((group, options.due), 0))
+            ranks[row.key] = (floor + 1, due) if due <= floor else (due, due)
+        else:
+            floors[group] = floor
+    # The first use of a dedup key must reach the server before its duplicates.
+    next_use: dict[str, Row] = {}
+    for row in reversed(backlog):
+        if (options := row.envelope.options) and options.dedup_key:
+            later = next_use.get(options.dedup_key)
+            if later and later.committed_ms < row.committed_ms + (options.dedup_ms or 0):
+                ranks[row.key] = max(earliest[row.key], min(ranks[row.key], ranks[later.key]))
+            next_use[options.dedup_key] = row
+    return sorted(backlog, key=lambda row: ranks[row.key])

@@ -1,0 +1,222 @@
+"""Delays, expiry and dedup windows count from the commit, whichever process sends a row."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import time
+import weakref
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import redis
+from django.db import connection, transaction
+from django.db.models import F
+from django.test.utils import CaptureQueriesContext
+
+from groupqueue import Outgoing, get_queue, publish, publish_many, publishing
+from groupqueue.core.identifiers import made_at_ms, new_id
+from groupqueue.outbox import commits, rows, sending
+from groupqueue.outbox.clocks import ClockReading
+from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.transport.connections import get_transport
+from tests.outbox.conftest import Configure
+from tests.outbox.test_sending import payloads, relay
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("configure")]
+
+HOUR = 3600
+HOUR_MS = HOUR * 1000
+
+
+@contextlib.contextmanager
+def unsent() -> Iterator[None]:
+    """Leave committed rows in the table, as during an outage."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sending, "MOST_PAGES_AFTER_COMMIT", 0)
+        yield
+
+
+def age_rows(hours: float) -> None:
+    OutgoingMessage.objects.update(published_ms=F("published_ms") - round(hours * HOUR_MS))
+
+
+def publish_earlier(payload: object, **options: Any) -> str:
+    """Publish as if the transaction had been open for two hours since the call."""
+    identifier = f"{time.time_ns() // 1_000_000 - 2 * HOUR_MS:012x}{new_id()[12:]}"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(publishing, "new_id", lambda: identifier)
+        publish("t", payload, group="group", **options)
+    OutgoingMessage.objects.filter(message_id=identifier).update(
+        published_ms=made_at_ms(identifier)
+    )
+    return identifier
+
+
+def relay_elsewhere() -> None:
+    """Send rows as another process would, without knowing this one's commit times."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(commits, "_by_message_id", weakref.WeakValueDictionary())
+        relay()
+
+
+def scheduled(client: redis.Redis) -> list[str]:
+    return [
+        member.decode() for member in client.zrange(f"{get_transport().prefix}:scheduled", 0, -1)
+    ]
+
+
+@pytest.fixture(params=[500, 2], ids=["one call", "several calls"])
+def _page_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rows, "MOST_AT_ONCE", request.param)
+    monkeypatch.setattr(sending, "MOST_LISTED", request.param * 2)
+
+
+@pytest.mark.parametrize("sender", ["publisher", "relay later", "relay during an earlier hook"])
+def test_durations_count_from_the_commit(sender: str, default_client: redis.Redis) -> None:
+    with unsent() if sender == "relay later" else contextlib.nullcontext(), transaction.atomic():
+        if sender == "relay during an earlier hook":
+            transaction.on_commit(relay_elsewhere)
+        first = publish_earlier(1, delay=HOUR)
+        with transaction.atomic():
+            second = publish_earlier(2, delay=HOUR)
+            publish_earlier(3, expires_in=HOUR)
+    relay_elsewhere()
+
+    assert scheduled(default_client) == [first, second]
+    assert payloads() == [3]
+    assert get_transport().claim("worker", 60) is not None
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_relay_waits_for_the_commit_time_then_uses_the_publish_time(
+    monkeypatch: pytest.MonkeyPatch, *, is_alive: bool
+) -> None:
+    with transaction.atomic():
+        publish_earlier(1, expires_in=HOUR)
+        record_commit = connection.run_on_commit[0][1]
+        connection.run_on_commit.clear()
+    stored_times = rows.stored_times
+
+    def poll(*arguments: Any) -> dict[int, int]:
+        if is_alive:
+            record_commit()
+        return stored_times(*arguments)
+
+    monkeypatch.setattr(rows, "stored_times", poll)
+    monkeypatch.setattr(commits, "PUBLISHER_TIMEOUT_SECONDS", 60 if is_alive else 0.02)
+    relay_elsewhere()
+
+    assert payloads() == [1]
+    assert (get_transport().claim("worker", 60) is not None) == is_alive
+
+
+def test_short_transaction_needs_no_extra_statement(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commits, "TOLERANCE_MS", HOUR_MS)
+    rows.name_of("default")
+    with CaptureQueriesContext(connection) as queries, transaction.atomic():
+        publish("t", 1, group="group", delay=HOUR)
+
+    verbs = [query["sql"].split()[0] for query in queries if "outbox" in query["sql"]]
+    assert verbs == ["INSERT", "SELECT", "DELETE"]
+
+
+@pytest.mark.usefixtures("_page_sizes")
+def test_equal_delays_keep_their_order(default_client: redis.Redis) -> None:
+    with transaction.atomic():
+        ids = publish_many(Outgoing("t", n, group="group", delay=HOUR) for n in range(9))
+    relay()
+    with unsent():
+        ids.append(publish("t", 9, group="group", delay=HOUR))
+    age_rows(0.1)  # This publisher's clock is behind.
+    relay()
+
+    assert scheduled(default_client) == ids
+
+
+@pytest.mark.usefixtures("_page_sizes")
+@pytest.mark.parametrize("sender", ["relay", "publisher"])
+def test_overdue_rows_join_in_due_order(sender: str) -> None:
+    start = datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=10)
+    with unsent():
+        publish("t", 8, group="group", delay=8 * HOUR, dedup_key="é" * 200)  # a long head
+        publish("t", 7, group="group", eta=start + datetime.timedelta(hours=7))
+        publish("t", 4, group="group", delay=4 * HOUR)
+        publish("t", 0, group="group", delay=9 * HOUR, hold=True)
+        publish("t", 3, group="group", delay=3 * HOUR)
+        publish("t", 1, group="group")
+        publish("t", 2, group="group", eta=start - datetime.timedelta(days=1))
+        age_rows(5)
+        publish("t", 6, group="group", delay=HOUR)
+        publish("t", 5, group="group")
+        age_rows(5)
+    with unsent() if sender == "relay" else contextlib.nullcontext():
+        publish("t", 9, group="group")
+    relay()
+
+    assert payloads() == list(range(10))
+
+
+@pytest.mark.usefixtures("_page_sizes")
+def test_first_use_of_a_dedup_key_wins_although_it_is_due_later() -> None:
+    dedup: dict[str, Any] = {"dedup_key": "key", "dedup_by": "key", "dedup_window": 9 * HOUR}
+    with unsent():
+        publish("t", "first", group="group", delay=HOUR, **dedup)
+        publish("t", "plain", group="group")
+        publish("t", "duplicate", group="group", **dedup)
+    age_rows(2)
+    relay()
+
+    assert payloads() == ["plain", "first"]
+
+
+@pytest.mark.usefixtures("_page_sizes")
+def test_rows_further_apart_than_their_dedup_window_are_both_delivered() -> None:
+    with unsent():
+        for payload in (1, 1, 2):
+            age_rows(2)
+            for _ in range(2):
+                publish("t", payload, group="group", dedup_key="key", dedup_window=HOUR)
+    relay()
+
+    assert payloads() == [1, 1, 2]
+    assert not OutgoingMessage.objects.exists()
+
+
+def test_old_row_does_not_conflict_with_a_later_use_of_its_key() -> None:
+    with unsent():
+        publish("t", 1, group="group", dedup_key="key", dedup_window=HOUR)
+    age_rows(2)
+    later = publish("t", 2, group="other", dedup_key="key", dedup_window=HOUR)
+    relay()
+
+    assert payloads() == [1]
+    assert publish("t", 2, group="other", dedup_key="key") == later
+
+
+def test_overdue_rows_wait_for_room_in_due_order(configure: Configure) -> None:
+    configure(MAX_GROUP_DEPTH=2)
+    with unsent():
+        publish_many(Outgoing("t", n, group="group", delay=n * HOUR) for n in (3, 2, 1))
+    age_rows(4)
+    relay()
+
+    assert payloads() == [1, 2]
+
+
+def test_unsent_row_cannot_be_cancelled() -> None:
+    with unsent():
+        identifier = publish("t", 1, group="group", delay=HOUR)
+
+    assert not get_queue().cancel(identifier)
+    relay()
+    assert get_queue().cancel(identifier)
+
+
+@pytest.mark.parametrize("skew_hours", [-2, 0, 2])
+def test_clock_offset_ignores_latency_but_not_skew(skew_hours: int) -> None:
+    now = time.monotonic()
+    offset_ms = ClockReading(rows.now_ms() + skew_hours * HOUR_MS, now - 60, now + 60).offset_ms()
+
+    assert offset_ms == pytest.approx(skew_hours * HOUR_MS, rel=0.1)

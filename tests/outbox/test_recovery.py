@@ -1,0 +1,255 @@
+"""Senders and the relay under concurrency, database failures and unavailable shards."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from django.core.checks import run_checks
+from django.db import OperationalError, connection, connections, transaction
+from django.db.models.signals import post_delete, post_save
+
+from groupqueue import Outgoing, apublish, get_queue, publish, publish_many
+from groupqueue.conf import get_config
+from groupqueue.core import calls
+from groupqueue.exceptions import ServerUnavailable
+from groupqueue.outbox import rows, sending
+from groupqueue.outbox.backlog import backlog_of
+from groupqueue.outbox.inbox_pruning import InboxPruner
+from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.outbox.relaying import Table
+from groupqueue.transport.connections import get_transport, new_transport
+from tests.operating.conftest import operate
+from tests.outbox.conftest import Configure
+from tests.outbox.test_databases import SERVERS, database  # noqa: F401 - a fixture
+from tests.outbox.test_durations import HOUR, age_rows, publish_earlier, unsent
+from tests.outbox.test_sending import payloads, relay
+
+pytestmark = pytest.mark.usefixtures("configure")
+on_sqlite = pytest.mark.django_db(transaction=True)
+# Not behind PgBouncer, where a session setting would outlive the connection.
+on_servers = pytest.mark.parametrize("database", SERVERS[:2], indirect=True)
+
+
+def worker(name: str = "worker") -> Table:
+    return Table("default", "default", name, get_transport())
+
+
+def fail(*_: object, **__: object) -> None:
+    raise OperationalError("connection lost")
+
+
+@contextlib.contextmanager
+def worker_without_shard(shard: int) -> Iterator[Table]:
+    transport = new_transport("default")
+    perform = transport.perform
+
+    def refuse(call: calls.Call[Any]) -> Any:
+        if call.prefix == get_config().shards.prefix(shard):
+            raise ServerUnavailable
+        return perform(call)
+
+    with contextlib.closing(transport), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(transport, "perform", refuse)
+        yield Table("default", "default", "partitioned", transport)
+
+
+def groups_on(shard: int) -> list[str]:
+    layout = get_config().shards.layout
+    return [group for group in map(str, range(60)) if layout.shard_of(group) == shard]
+
+
+def break_connection(how: str) -> None:
+    """Lose this thread's session, or make it read-only as on a demoted primary."""
+    statement = {
+        ("postgresql", "lost"): "SELECT pg_terminate_backend(pg_backend_pid())",
+        ("postgresql", "read-only"): "SET default_transaction_read_only = on",
+        ("mysql", "lost"): "KILL CONNECTION_ID()",
+        ("mysql", "read-only"): "SET SESSION TRANSACTION READ ONLY",
+    }[connection.vendor, how]
+    with contextlib.suppress(OperationalError), connection.cursor() as cursor:
+        cursor.execute(statement)
+
+
+@on_sqlite
+def test_concurrent_senders_reject_a_row_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    publish("t", 1, group="group", dedup_key="key")
+    refuse = rows.refuse
+
+    def lose_the_race(*arguments: Any) -> bool:
+        monkeypatch.setattr(rows, "refuse", refuse)
+        relay()
+        return refuse(*arguments)
+
+    monkeypatch.setattr(rows, "refuse", lose_the_race)
+    publish("t", 2, group="group", dedup_key="key")
+
+    assert OutgoingMessage.objects.get().refused
+
+
+@on_sqlite
+def test_copies_of_a_row_are_delivered_once() -> None:
+    with unsent():
+        publish("t", 1, group="group")
+    copy = OutgoingMessage.objects.get()
+    copy.pk = None
+    copy.save()
+    relay()
+
+    assert payloads() == [1]
+    assert not OutgoingMessage.objects.exists()
+
+
+@on_sqlite
+def test_writes_send_no_model_signals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rows, "_names", {})
+    senders = []
+
+    def receiver(sender: object, **_: object) -> None:
+        senders.append(sender)
+
+    with contextlib.ExitStack() as stack:
+        for signal in (post_save, post_delete):
+            signal.connect(receiver)
+            stack.callback(signal.disconnect, receiver)
+        publish_many(Outgoing("t", n, group="group", dedup_key="key") for n in range(2))
+        assert rows.forget_refused("default", "default") == 1
+
+    assert senders == []
+
+
+@on_sqlite
+@pytest.mark.parametrize("statement", ["waiting", "delete"])
+def test_worker_without_its_database_gives_up_the_role(
+    statement: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken = worker("broken")
+    broken.look()
+    with unsent():
+        publish("t", 1, group="group")
+    with monkeypatch.context() as patch:
+        patch.setattr(rows, statement, fail)
+        broken.look()
+        broken.look()
+
+    assert worker("healthy").look() == 1
+    assert payloads() == [1]
+
+
+@on_sqlite
+def test_pruning_error_does_not_fail_the_relay(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(InboxPruner, "prune", fail)
+    with unsent():
+        publish("t", 1, group="group")
+    table = worker()
+
+    assert (table.look(), table.is_away) == (1, False)
+    assert vars(caplog.records[-1])["action"] == "prune_failed"
+
+
+@on_sqlite
+@pytest.mark.parametrize("shard", [0, 1])
+def test_unreachable_shard_blocks_only_its_own_rows(
+    shard: int, configure: Configure, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    configure(SHARDS=2)
+    monkeypatch.setattr(sending, "MOST_LISTED", 4)
+    monkeypatch.setattr(sending, "MAX_GROUPS_PER_QUERY", 3)
+    monkeypatch.setattr("groupqueue.outbox.relaying.LONGEST_LOOK_SECONDS", 60)
+    blocked, healthy = groups_on(shard), groups_on(1 - shard)[0]
+    publish_many(Outgoing("t", 0, group=group) for group in (blocked[0], healthy))
+    with unsent():
+        publish_many(Outgoing("t", 1, group=group) for group in blocked)
+        publish_many(Outgoing("t", n, group=healthy) for n in range(1, 10))
+
+    with worker_without_shard(shard) as partitioned:
+        partitioned.look()
+
+    assert payloads(healthy) == list(range(10))
+    assert worker().look() == len(blocked)
+
+
+@on_servers
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("how", ["lost", "read-only"])
+def test_apublish_and_the_relay_reconnect(how: str) -> None:
+    async def long_lived() -> None:
+        async with ThreadSensitiveContext():  # The shared thread has another test's connection.
+            await apublish("t", 1, group="group")
+            await sync_to_async(break_connection)(how)
+            await apublish("t", 2, group="group")
+            await sync_to_async(connections.close_all)()
+
+    asyncio.run(long_lived())
+    with unsent():
+        publish("t", 3, group="group")
+    break_connection(how)
+    table = worker()
+
+    assert [table.look(), table.look()] == [0, 1]
+    assert payloads() == [1, 2, 3]
+
+
+@on_servers
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("sender", ["worker", "command"])
+def test_relay_commits_with_autocommit_off(sender: str) -> None:
+    connection.close()
+    connection.settings_dict["AUTOCOMMIT"] = False
+    table = worker()
+    for number in range(2):
+        with transaction.atomic():
+            publish("t", number, group="group", expires_in=HOUR)
+        transaction.commit()
+        connection.close()
+        if sender == "worker":
+            table.look()
+        else:
+            assert operate("relay").code == 0
+        connection.close()
+        assert not OutgoingMessage.objects.exists()
+
+    assert payloads() == [0, 1]
+
+
+@on_servers
+@pytest.mark.usefixtures("database")
+def test_queue_names_are_case_sensitive(settings: Any) -> None:
+    settings.GROUPQUEUE = dict.fromkeys(("default", "Default"), settings.GROUPQUEUE["default"])
+    publish_many((Outgoing("t", n, group="group", dedup_key="k") for n in (1, 2)), queue="Default")
+    with unsent():
+        publish("t", 3, group="group", queue="Default")
+
+    publish("t", 4, group="group")
+
+    assert (relay(), rows.forget_refused("default", "default"), payloads()) == (0, 0, [4])
+    assert backlog_of("default") == (0, 0, 0, "")
+    assert operate("relay", "--queue", "Default", "--refused", "drop").code == 0
+    assert [message.payload for message in get_queue("Default").peek("group").messages] == [1, 3]
+
+
+@on_servers
+@pytest.mark.usefixtures("database")
+def test_commit_times_are_recorded_and_sorted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rows, "MOST_AT_ONCE", 2)
+    with unsent(), transaction.atomic():
+        for hours in (5, 3, 2, 1):
+            publish_earlier(hours, delay=hours * HOUR, dedup_key="é" * 40 * hours)
+    age_rows(4)
+    relay()
+
+    assert payloads() == [1, 2, 3]
+
+
+def test_outbox_in_tenant_apps_is_reported(settings: Any) -> None:
+    settings.SHARED_APPS, settings.TENANT_APPS = ["groupqueue.outbox"], ["shop"]
+    assert "groupqueue.E009" not in [message.id for message in run_checks(tags=["groupqueue"])]
+
+    settings.TENANT_APPS = ["shop", "groupqueue.outbox"]
+    assert "groupqueue.E009" in [message.id for message in run_checks(tags=["groupqueue"])]
