@@ -67,7 +67,12 @@ class Shards:
     @property
     def reshard_command(self) -> str:
         """The command that finishes a change, and moves groups to where they belong."""
-        return f"manage.py group_queues reshard --to {self.layout.shards} --queue {self.queue}"
+        return self.command_for(self.layout.shards, allow_former=self.layout.is_changing)
+
+    def command_for(self, shards: int, *, allow_former: bool = True) -> str:
+        """Return a reshard command to suggest; by default one that locks no process out."""
+        command = f"manage.py group_queues reshard --to {shards}"
+        return f"{command}{' --allow-former' * allow_former} --queue {self.queue}"
 
     def at(self, shard: int, make: Make[T]) -> Flow[T]:
         """Do something in one shard."""
@@ -181,18 +186,27 @@ class Shards:
         """Take on the queue's layout; a queue that was never used gets that of the setting.
 
         Shard 0 and the shard that has refused a call end with the newer one of their layouts.
+        If shard 0 is unavailable, a newer layout from the refusal is used: every shard checks it.
         """
         theirs = refusal.stored if refusal else ""
         first = Layout(self.setting, version=1).stored if self.setting > 1 else ""
-        layout = yield _unconfirmed(calls.layout(self.prefix(0), theirs, if_unused=first))
+        offered = Layout.read(theirs)
+        is_newer = offered.version > self.layout.version
+        is_usable = is_newer and self.setting in (offered.shards, offered.former)
+        call = _unconfirmed(calls.layout(self.prefix(0), theirs, if_unused=first))
+        try:
+            layout = yield dataclasses.replace(call, patient=not is_usable)
+        except ServerUnavailable:
+            if not is_usable:
+                raise
+            layout = offered
         if refusal and refusal.shard and layout.stored != theirs:
             yield _unconfirmed(calls.layout(self.prefix(refusal.shard), layout.stored))
         if self.setting not in (layout.shards, layout.former):
             raise WrongShards(
                 f"GROUPQUEUE[{self.queue!r}]['SHARDS'] is {self.setting} in this process, but the"
                 f" queue has {layout.shards}: set it to {layout.shards} and start the process"
-                f" anew, or change the queue by `manage.py group_queues reshard --to {self.setting}"
-                f" --queue {self.queue}`"
+                f" anew, or change the queue by `{self.command_for(self.setting)}`"
             )
         self.layout = layout
         return self.layout

@@ -22,7 +22,9 @@ if not string.find(offered, "moving$") then
   for _, name in ipairs({ "move", "moving", "leaving", "parcel" }) do redis.call("UNLINK", shard.prefix .. ":" .. name) end
   set_flag(shard, "moving", false)
 end
-if is_unused and string.find(offered, "ing$") then redis.call("HSET", shard.prefix .. ":move", "listed", "all") end
+if is_unused and string.find(offered, "ing$") then
+  redis.call("HSET", shard.prefix .. ":move", "listed", "complete")
+end
 local number, shards = string.match(shard.prefix, "(%d+)}$"), string.match(offered, " (%d+)")
 if tonumber(number or "0") >= tonumber(shards) and not string.find(offered, "ing$") then
   -- It is not used any more. If it is again, the queue may have been started meanwhile, or have another rate.

@@ -12,6 +12,7 @@
 --@include read
 --@include read_if_fit
 --@include is_token
+--@include is_listed
 --@include hash_of
 --@include note_leaving
 --@include note_dead_leaving
@@ -22,11 +23,14 @@ local shard = open_shard(KEYS[1], { "fence", "meta", "leaving", "move", "dead", 
 local prefix, rows = shard.prefix, {}
 local last_token = is_token(shard, shard.size.fence or "") and shard.size.fence or "0"
 local listed, following = unpack(redis.call("HMGET", prefix .. ":move", "listed", "following"))
-if ARGV[1] == following then
-  listed = following
+if ARGV[1] == following and not is_listed(listed) then
+  listed = following == "all" and "complete" or following
   redis.call("HSET", prefix .. ":move", "listed", listed)
+elseif listed == "all" and shard.move.phase == "listing" then
+  -- Earlier releases end the scan with the value that seals the list.
+  redis.call("HSET", prefix .. ":move", "listed", "complete")
 end
-if listed == "all" then return { "", last_token, rows } end
+if is_listed(listed) then return { "", last_token, rows } end
 local info = redis.pcall("INFO", "server")
 local server = type(info) == "string" and string.match(info, "run_id:(%x+)") or "unknown"
 if string.match(listed or "", "^%S*") ~= server then listed = server .. " 0" .. SOURCES end

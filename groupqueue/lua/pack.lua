@@ -4,12 +4,13 @@
 -- ARGV[1] delivered  integer  the number of the last parcel that `unpack` has taken, or 0
 -- ARGV[2] passed     integer  how many groups to pass over, as they are still leased
 -- ARGV[3] holds      0 | 1    whether a leased group is kept from its next lease
+-- ARGV[4] replicated 0 | 1    whether a group is marked as drained one parcel before it leaves, see whereabouts
 -- Reply {groups that are still to leave, how many of the next ones are leased, number of the parcel, shard that it
 --   is for, {word, …}}; the words are the rows that `unpack` takes, and none if there is nothing to send now;
 --   -1 groups if they have to be listed first
 -- Keeps: there is one parcel, which is returned until it is delivered. A hundred groups at a time are not claimed
 -- any more; each goes once its lease has ended. Publishers append here until all of it has arrived, and wait only
--- while its last piece is under way, a second at most.
+-- while its last piece is under way, at most a second per parcel.
 --@include open_shard
 --@include digits
 --@include set_flag
@@ -19,11 +20,13 @@
 --@lazy join_due
 --@include note_dead_leaving
 --@include pack_group
+--@include primary_id
 local AT_ONCE, CLOSED_MS, MOST_WORDS, MOST_BYTES = 100, 1000, 3000, 4194304
 local shard = open_shard(KEYS[1], { "prio", "holders", "paused", "fence", "dead", "scheduled", "scheduled:data",
   "leaving", "moving", "move", "parcel", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, leased = shard.prefix, 0
 local leaving, moving, move, key = prefix .. ":leaving", prefix .. ":moving", prefix .. ":move", prefix .. ":parcel"
+local primary = ARGV[4] == "1" and primary_id()
 local number, target = unpack(redis.call("HMGET", move, "parcel", "target"))
 if shard.move.is_listing then return { -1, 0, "0", "0", {} } end
 
@@ -51,8 +54,13 @@ local function send_on(group)
   redis.call("HSET", moving, group, "0")
   parcel.add("arriving", group, is_token(shard, shard.size.fence or "") and shard.size.fence or "0")
   local before = parcel.words
-  if not pack_group(shard, parcel, group) then return end
-  if parcel.words > before or not has_begun then
+  local is_packed = pack_group(shard, parcel, group)
+  if not is_packed and parcel.words == before then return end
+  local was_drained = redis.call("HDEL", move, "drained " .. group) == 1
+  if not is_packed then return end
+  local is_drained = has_begun and parcel.words == before
+  if not is_drained or (primary and not was_drained) then
+    if is_drained then redis.call("HSET", move, "drained " .. group, primary) end
     return redis.call("HSET", moving, group, digits(shard.now_ms + CLOSED_MS))
   end
   parcel.add("arrived", group)

@@ -5,6 +5,7 @@ Publishers, workers and two runs of reshard are flows here, and a seed says whos
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import os
 import random
@@ -83,7 +84,9 @@ class World:
         """Reshard, die now and then, and begin anew; some calls arrive twice."""
         yield from (0.0 for _ in range(30))
         while self.goes_on:
-            flow, answer = Resharding(Shards("default"), self.to, str).flow(allow_former=True), None
+            replicated = self.prefixes[::2].__contains__
+            resharding = Resharding(Shards("default"), self.to, str, has_replicas=replicated)
+            flow, answer = resharding.flow(allow_former=True), None
             try:
                 while self.random.random() > 0.01:
                     step = _next(flow, answer)
@@ -115,7 +118,9 @@ class World:
             if name != "outbox":
                 return get_transport().publish_envelopes(envelopes, prefix=prefix, route=route)
             step = calls.publish_rows(prefix, envelopes, database="db", read_ms=2**50, route=route)
-        return None if isinstance(step, float) else get_transport().perform(step)
+        if isinstance(step, float):
+            return None
+        return get_transport().perform(dataclasses.replace(step, replicas=0))
 
     def _message(self, name: str) -> Envelope:
         identifier, group = new_id(), f"{name}-{self.random.randrange(12)}"

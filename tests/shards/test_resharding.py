@@ -243,3 +243,92 @@ def test_another_program_publishes_by_the_new_number_once_groups_have_moved(
     send(SECOND)
 
     assert payloads(LEAVES) == [1]
+
+
+@pytest.mark.parametrize(("choice", "expected"), [("discard", [3]), ("keep", [1, 3])])
+def test_leftovers_on_a_retired_shard_return_only_on_request(
+    default_client: redis.Redis, choice: str, expected: list[int]
+) -> None:
+    reshard(2)
+    publish("t", 1, group=LEAVES)
+    publish("t", 2, group=LEAVES, delay=3600)
+    reshard(1, until="seal")
+    replica = {
+        key: (max(0, default_client.pttl(key)), default_client.dump(key))
+        for key in default_client.keys(f"{SECOND}:*")
+    }
+    reshard(1)
+    get_transport().ack(claim(FIRST))
+    publish("t", 3, group=LEAVES)
+    for key, (ttl_ms, dump) in replica.items():
+        default_client.restore(key, ttl_ms, dump, replace=True)
+
+    result = operate("reshard", "--to", 2, "--allow-former")
+
+    assert result.code == 2
+    assert f"{SECOND} (groups: 1, scheduled messages: 1" in result.trouble
+    assert operate("reshard", "--to", 2, "--allow-former", "--leftovers", choice).code == 0
+    assert payloads(LEAVES) == expected
+    assert get_queue().audit().faults == ()
+
+
+def test_late_discard_does_not_touch_a_shard_that_is_in_use_again() -> None:
+    reshard(2)
+    reshard(1)
+    retired = get_transport().perform(calls.layout(SECOND)).stored
+    reshard(2)
+    publish("t", 1, group=LEAVES)
+
+    get_transport().perform(calls.clear_retired(SECOND, retired))
+
+    assert payloads(LEAVES) == [1]
+
+
+def test_commands_suggested_during_a_move_keep_allow_former(configure: Configure) -> None:
+    publish("t", 1, group=LEAVES)
+    reshard(2, until="pack")
+
+    for verb in (["stats"], ["doctor"], ["reshard", "--to", 3, "--yes"]):
+        result = operate(*verb)
+        assert "reshard --to 2 --allow-former" in result.out + result.trouble
+    configure(5)
+    with pytest.raises(WrongShards, match="--allow-former"):
+        publish("t", 2, group=LEAVES)
+
+
+def test_change_whose_start_shard_zero_has_lost_is_superseded(default_client: redis.Redis) -> None:
+    publish("t", 1, group=LEAVES)
+    reshard(3, until="lagging")
+    default_client.delete(f"{FIRST}:layout")
+
+    reshard(2)
+
+    assert claim(SECOND).group == LEAVES
+
+
+@pytest.mark.parametrize("until", ["unpack", "seal"])
+def test_move_listed_by_an_earlier_release_resumes(default_client: redis.Redis, until: str) -> None:
+    publish("t", 1, group=LEAVES)
+    reshard(2, until=until)
+    for prefix in (FIRST, SECOND):
+        default_client.hset(f"{prefix}:move", "listed", "all")
+
+    reshard(2, until="seal")
+
+    # Its list stays sealed only if publishers may have been redirected already.
+    assert (default_client.hget(f"{FIRST}:move", "listed") == b"all") == (until == "seal")
+    reshard(2)
+    assert payloads(LEAVES) == [1]
+
+
+def test_new_process_learns_the_layout_without_shard_zero() -> None:
+    reshard(2)
+
+    def perform(call: calls.Call[object]) -> object:
+        if call.prefix == FIRST:
+            raise ServerUnavailable("down")
+        return get_transport().perform(call)
+
+    flow = shards.Shards("default", 2).of_group(LEAVES, calls.move_status)
+
+    assert calls.run_flow(flow, perform, print).layout.phase == "moved"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from groupqueue.core.calls.call import Argument, Call, Reply, decode_done
+from groupqueue.core.calls.call import Argument, Call, Reply, decode_done, decode_word
 from groupqueue.core.layouts import Layout
 
 
@@ -16,6 +16,44 @@ def layout(prefix: str, newer: str = "", *, if_unused: str = "") -> Call[Layout]
         return Layout.read(reply[0].decode(errors="replace"))
 
     return Call("layout", prefix, (newer, if_unused), decode, repeatable=True)
+
+
+class MoveStatus(NamedTuple):
+    """A shard's layout and contents, and a page of the groups that resharding has paused."""
+
+    layout: Layout
+    groups: int
+    scheduled: int
+    dead_letters: int
+    cursor: str
+    paused: list[str]
+
+
+def move_status(prefix: str, cursor: str = "0") -> Call[MoveStatus]:
+    """Read a shard's status, whatever its layout. The last page has the cursor "0"."""
+
+    def decode(reply: Reply) -> MoveStatus:
+        stored, groups, scheduled, dead_letters, next_cursor, fields = reply
+        current = Layout.read(stored.decode(errors="replace"))
+        paused = [name.decode(errors="surrogateescape") for name in fields[::2]]
+        return MoveStatus(current, groups, scheduled, dead_letters, next_cursor.decode(), paused)
+
+    return Call("move_status", prefix, (cursor,), decode, repeatable=True)
+
+
+def replicated(prefix: str, shards: Sequence[int] = (), *, clear: bool = False) -> Call[set[int]]:
+    """Add to the record of shards that have replicas, or clear it; return the record."""
+
+    def decode(reply: Reply) -> set[int]:
+        return set(map(int, reply))
+
+    arguments = (" ".join(map(str, shards)), int(clear))
+    return Call("replicated", prefix, arguments, decode, repeatable=True)
+
+
+def clear_retired(prefix: str, stored_layout: str, cursor: str = "") -> Call[str]:
+    """Delete a page of a retired shard's keys; return the next cursor, or "" at the end."""
+    return Call("clear_retired", prefix, (stored_layout, cursor), decode_word, repeatable=True)
 
 
 class Leavers(NamedTuple):
@@ -37,6 +75,11 @@ def leavers(prefix: str, cursor: str = "") -> Call[Leavers]:
     return Call("leavers", prefix, (cursor,), decode, repeatable=True)
 
 
+def seal(prefix: str, *, commit: bool) -> Call[bool]:
+    """Prepare or commit the closing of the list of leaving groups; False if it is incomplete."""
+    return Call("seal", prefix, (int(commit),), decode_done, repeatable=True)
+
+
 class Parcel(NamedTuple):
     """What a shard has packed for another one."""
 
@@ -50,14 +93,22 @@ class Parcel(NamedTuple):
     """Empty when there is nothing to send now."""
 
 
-def pack(prefix: str, delivered: int = 0, passed: int = 0, *, holds: bool = False) -> Call[Parcel]:
+def pack(
+    prefix: str,
+    delivered: int = 0,
+    passed: int = 0,
+    *,
+    holds: bool = False,
+    replicated: bool = False,
+) -> Call[Parcel]:
     """Have the next parcel packed, given the number of the last one that was delivered."""
 
     def decode(reply: Reply) -> Parcel:
         groups_left, leased, number, target, words = reply
         return Parcel(groups_left, leased, int(number), int(target), words)
 
-    return Call("pack", prefix, (delivered, passed, int(holds)), decode, repeatable=True)
+    arguments = (delivered, passed, int(holds), int(replicated))
+    return Call("pack", prefix, arguments, decode, repeatable=True)
 
 
 def unpack(prefix: str, words: Sequence[Argument], sender: int = 0, number: int = 0) -> Call[bool]:

@@ -3,6 +3,7 @@
 -- one has one shard. KEYS[2] is "<prefix>:#<the caller's layout, without version>"; a call without it means "1".
 -- Sets `shard.number`, and while groups are to move `shard.move`.
 --@include refuse
+--@lazy survived_failover
 local function check_layout(shard, stored)
   local layout = string.match(stored or "0 1", "^%d+ (.*)$") or "?"
   shard.number = tonumber(string.match(shard.prefix, "(%d+)}$") or "0")
@@ -15,8 +16,9 @@ local function check_layout(shard, stored)
       .. ": give this process that number, and start it anew")
   end
   if phase == "listing" or phase == "moving" then
-    shard.move = { shards = tonumber(shards), former = tonumber(former), phase = phase,
-      -- No group has left a shard that has lost a part of its list to a failover.
-      is_listing = phase == "listing" or redis.call("HGET", shard.prefix .. ":move", "listed") ~= "all" }
+    -- The phase alone reroutes nothing, as it may not be replicated yet: groups stay until the list is sealed.
+    local listed = phase == "moving" and redis.call("HGET", shard.prefix .. ":move", "listed") or ""
+    local is_sealed = listed == "all" or survived_failover(string.match(listed, "^prepared (.*)$"))
+    shard.move = { shards = tonumber(shards), former = tonumber(former), phase = phase, is_listing = not is_sealed }
   end
 end

@@ -1,0 +1,13 @@
+-- move_status: report a shard's layout, how much it holds, and a page of the groups that resharding has paused.
+-- FLAGS no-writes
+-- KEYS[1] prefix  routing key of the shard
+-- ARGV[1] cursor  string  from the last reply; "0" at first
+-- Reply {layout or "", groups, scheduled messages, dead letters, cursor or "0" at the end, {group, state, …}}
+-- Keeps: nothing is written.
+--@include open_shard
+--@include read
+local cursor = ARGV[1]
+local shard = open_shard(KEYS[1], { "prio", "scheduled", "dead", "moving" })
+local layout = read("GET", shard.prefix .. ":layout") or ""
+local page = redis.call("HSCAN", shard.prefix .. ":moving", cursor, "COUNT", "1000")
+return { layout, shard.size.prio, shard.size.scheduled, shard.size.dead, page[1], page[2] }

@@ -1,0 +1,20 @@
+-- seal: close the list of leaving groups. From then on, groups that are not on it are routed to their new shards.
+-- FLAGS allow-oom
+-- KEYS[1] prefix  routing key of the shard
+-- ARGV[1] commit  0 | 1  0 prepares; 1 commits, and is sent once replicas have acknowledged the preparation
+-- Reply {"ok"} | {"unlisted"}: the list is incomplete, or the seal was not prepared
+-- Keeps: a failover never reopens the list. A new primary treats a prepared seal as committed, see check_layout.
+--@include open_shard
+--@include is_listed
+--@include primary_id
+local should_commit = ARGV[1] == "1"
+local shard = open_shard(KEYS[1], { "move" })
+local move = shard.prefix .. ":move"
+local listed = redis.call("HGET", move, "listed")
+if not is_listed(listed) or (should_commit and listed == "complete") then return { "unlisted" } end
+if should_commit then
+  redis.call("HSET", move, "listed", "all")
+elseif listed == "complete" then
+  redis.call("HSET", move, "listed", "prepared " .. primary_id())
+end
+return { "ok" }

@@ -1,0 +1,179 @@
+"""The reshard command with real replicas: discovery, timeouts, the opt-out and failovers."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from groupqueue import RedisTransport, get_queue, publish, publish_many
+from groupqueue.core.calls import Call
+from groupqueue.core.messages import Outgoing
+from groupqueue.exceptions import NotConfirmed
+from groupqueue.transport import confirming
+from groupqueue.transport.replicas import ReplicaWaiter
+from tests.clusters import HOST, running_cluster, tell
+from tests.operating.conftest import Said, operate
+from tests.sentinel import NAME, sentinel
+from tests.servers import Server, available_kinds, start_server, wait_until
+from tests.shards.conftest import Configure, group_in, payloads
+
+LEAVES = group_in(1, 2)
+SOURCE = "gq:{default:0}"
+Start = Callable[..., Server]
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(confirming, "WAIT_MS", 50)
+
+
+@pytest.fixture
+def start(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
+    """Start a server, or a replica of the given one."""
+
+    def start(primary: Server | None = None) -> Server:
+        options = ["--repl-diskless-sync", "no", "--appendonly", "no"]
+        options += ["--replicaof", HOST, str(primary.port)] if primary else []
+        directory = tmp_path_factory.mktemp("server")
+        server = start_server(available_kinds()[0], directory, extra_args=options)
+        stack.callback(server.kill)
+        if primary:
+            online = f"port={server.port},state=online".encode()
+            wait_until(lambda: online in tell(primary, "INFO", "replication"), "the replica")
+        return server
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+def reshard(*options: object, to: int = 2) -> Said:
+    return operate("reshard", "--to", to, "--allow-former", "--replica-timeout", 60, *options)
+
+
+def disconnect(primary: Server, replica: Server) -> None:
+    tell(replica, "CONFIG", "SET", "masterauth", "wrong")
+    tell(primary, "CLIENT", "KILL", "TYPE", "replica")
+
+
+def test_timeout_reports_paused_groups_and_a_resumed_run_remembers_the_replica(
+    configure: Configure, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary = start()
+    replica, perform = start(primary), ReplicaWaiter.perform
+    configure(1, CONNECTION=primary.url)
+    publish("t", 1, group=LEAVES)
+
+    def lose_replica(waiter: ReplicaWaiter, call: Call[Any]) -> Any:
+        if call.script == "pack":
+            replica.kill()
+            patch.setattr(waiter, "_timeout_seconds", 0)
+        return perform(waiter, call)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ReplicaWaiter, "perform", lose_replica)
+        result = reshard()
+
+    assert result.code == 3
+    for text in (LEAVES, "--to 2 --allow-former", "--ignore-replicas"):
+        assert text in result.trouble
+    result = reshard("--replica-timeout", 0, "--json")
+    assert (result.code, result.document["paused_groups"]) == (3, [LEAVES])
+    replica.start()
+    assert reshard().code == 0
+    assert payloads(LEAVES) == [1]
+    disconnect(primary, replica)
+    assert reshard("--replica-timeout", 0, to=1).code == 0, "the record ends with the change"
+
+
+def test_every_online_replica_must_acknowledge(configure: Configure, start: Start) -> None:
+    primary = start()
+    configure(1, CONNECTION=primary.url)
+    start(primary)
+    frozen = start(primary)
+    frozen.pause()
+
+    assert "of 2 replicas" in reshard("--replica-timeout", 0).trouble
+    frozen.kill()
+    assert reshard().code == 0
+
+
+def test_ignore_replicas_overrides_confirm(configure: Configure) -> None:
+    publish("t", 1, group=LEAVES)
+    configure(1, CONFIRM=1)
+
+    assert reshard("--replica-timeout", 0).code == 3
+    assert reshard("--ignore-replicas").code == 0
+    assert payloads(LEAVES) == [1]
+
+
+def test_refused_discovery_names_the_opt_out(configure: Configure, start: Start) -> None:
+    primary = start()
+    configure(1, CONNECTION=primary.url)
+    publish("t", 1, group=LEAVES)
+    tell(primary, "ACL", "SETUSER", "default", "-info")
+
+    assert "--ignore-replicas" in reshard().trouble
+    assert reshard("--ignore-replicas").code == 0
+    assert payloads(LEAVES) == [1]
+
+
+@pytest.mark.long
+def test_disconnected_replica_known_to_sentinel_counts(
+    configure: Configure, start: Start, tmp_path: Path
+) -> None:
+    primary = start()
+    replica = start(primary)
+    with sentinel(primary, tmp_path / "sentinel") as port, redis.Redis(HOST, port) as client:
+        wait_until(lambda: client.sentinel_slaves(NAME), "Sentinel to find the replica")
+        disconnect(primary, replica)
+        configure(1, CONNECTION=lambda: redis.Sentinel([(HOST, port)]).master_for(NAME))
+
+        assert "0 of 1 replicas" in reshard("--replica-timeout", 0).trouble
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "script", ["unpack", "pack", "seal"] if os.environ.get("GROUPQUEUE_TEST_ALL") else ["unpack"]
+)
+def test_cluster_failover_that_loses_a_step(
+    script: str, configure: Configure, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    groups, perform, failed = [f"g{n}" for n in range(30)], RedisTransport.perform, []
+
+    def lose_step(transport: RedisTransport, call: Call[Any]) -> Any:
+        is_due = call.script == script and "moving" in call.route[0]
+        is_remote = is_due and cluster.primary_of(call.prefix) is not cluster.primary_of(SOURCE)
+        if failed or not (is_remote if script == "unpack" else is_due):
+            return perform(transport, call)
+        failed.append(call)
+        replica = cluster.replica_of(call.prefix)
+        disconnect(cluster.primary_of(call.prefix), replica)
+        with pytest.raises(NotConfirmed) as raised:
+            perform(transport, call)
+        cluster.fail_over(call.prefix, "TAKEOVER")
+        raise raised.value
+
+    with running_cluster(available_kinds()[0], tmp_path, primaries=2, replicas=1) as cluster:
+        configure(1, CONNECTION=cluster.url)
+        publish_many([Outgoing("t", n, group=group) for group in groups for n in range(3)])
+        monkeypatch.setattr(RedisTransport, "perform", lose_step)
+
+        assert reshard(to=4).code == 0
+
+        assert failed
+        assert [payloads(group) for group in groups] == [[0, 1, 2]] * len(groups)
+        assert get_queue().audit().faults == ()
+
+        # A disconnected replica counts, with or without permission to list the nodes.
+        primary = cluster.primary_of(SOURCE)
+        disconnect(primary, cluster.replica_of(SOURCE))
+        for rule in ("+cluster|nodes", "-cluster|nodes"):
+            tell(primary, "ACL", "SETUSER", "default", rule)
+            tell(primary, "HDEL", f"{SOURCE}:meta", "replicated")
+            assert f"replicas of {SOURCE}" in reshard("--replica-timeout", 0, to=1).trouble
