@@ -16,7 +16,7 @@ from groupqueue.core import calls
 from groupqueue.core.presence import find_stored
 from groupqueue.core.records import Record
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.outbox import backlog, silences
+from groupqueue.outbox import backlog
 from groupqueue.tasks import (
     framework,
     running,  # noqa: F401 - its handlers
@@ -119,7 +119,6 @@ class GroupQueueBackend(_KnowsGroups):
         kept_ms = conf.task_options(self.alias).kept_ms(waits, is_over=False)
 
         def record(prefix: str) -> calls.Call[Record]:
-            silences.refuse_during(prefix)
             call = calls.record_published(prefix, result.id, group, body, kept_ms=kept_ms)
             # The outbox has the task, so the commit need not wait for a failover.
             return replace(call, patient=not config.outbox)

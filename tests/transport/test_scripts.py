@@ -248,7 +248,7 @@ BUILT: dict[str, tuple[Call[object], dict[str, object], Sequence[dict[str, objec
     ),
     "relay": (
         calls.relay("prefix", "database", "worker", ["an id"]),
-        {"database": "database", "worker": "worker", "deleted": "an id"},
+        {"database": "database", "worker": "worker", "deleted": "an id", "resign": 0},
         [],
     ),
     "release": (
