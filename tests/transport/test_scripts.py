@@ -358,7 +358,15 @@ BUILT: dict[str, tuple[Call[object], dict[str, object], Sequence[dict[str, objec
     ),
     "lagging": (calls.lagging("prefix", 4), {"shards": 4}, []),
     "leavers": (calls.leavers("prefix", "42"), {"cursor": "42"}, []),
-    "pack": (calls.pack("prefix", 7, 3), {"delivered": 7, "passed": 3, "holds": 0}, []),
+    "seal": (calls.seal("prefix", commit=True), {"commit": 1}, []),
+    "replicated": (calls.replicated("prefix", [0, 2]), {"shards": "0 2", "clear": 0}, []),
+    "move_status": (calls.move_status("prefix", "42"), {"cursor": "42"}, []),
+    "clear_retired": (calls.clear_retired("prefix", "7 4"), {"layout": "7 4", "cursor": ""}, []),
+    "pack": (
+        calls.pack("prefix", 7, 3, replicated=True),
+        {"delivered": 7, "passed": 3, "holds": 0, "replicated": 1},
+        [],
+    ),
     "unpack": (
         calls.unpack("prefix", [2, "token", 9], 3, 7),
         {"sender": 3, "number": 7},
@@ -469,6 +477,7 @@ def test_only_what_brings_messages_in_is_refused_when_memory_is_out():
             "lagging",
             "letters",
             "locate",
+            "move_status",
             "scan_ids",
             "peek",
             "rank",
@@ -507,7 +516,14 @@ def test_only_bounded_commands_are_sent():
     }
 
     assert not senders.keys() & {"KEYS", "SSCAN", "SMEMBERS", "HKEYS", "HVALS"}
-    assert senders["SCAN"] | senders["ZSCAN"] <= {"leavers", "locate", "survey", "set_tier", "rate"}
+    assert senders["SCAN"] | senders["ZSCAN"] <= {
+        "clear_retired",
+        "leavers",
+        "locate",
+        "survey",
+        "set_tier",
+        "rate",
+    }
     # From one place to another, never to the end.
     ranges = {
         "cancel",
@@ -522,7 +538,7 @@ def test_only_bounded_commands_are_sent():
     assert not any(re.search(r'"LRANGE".*, -1', lua_files.read_code(path)) for path in ranges)
     assert senders["HSCAN"] <= {
         *("adopt", "errors", "find", "held", "inspect", "jobs", "locate", "purge", "rank"),
-        *("leavers", "recover", "survey"),
+        *("leavers", "move_status", "recover", "survey"),
         *("includes/count_messages", "includes/unhandled_topics"),
     }
     # The last: of counters, of which there are few.

@@ -489,6 +489,7 @@ def digest(shard: Shard) -> bytes:
 
 def test_every_script_is_tried():
     moving = {"lagging", "leavers", "pack", "unpack"}  # in tests/shards
+    moving |= {"clear_retired", "move_status", "replicated", "seal"}
     assert {case.script for case in CASES.values()} | moving == set(scripts.names())
 
 
