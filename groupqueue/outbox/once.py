@@ -106,6 +106,10 @@ def _attempt(
         if repeated := state.handled_ids.intersection(by_id):
             with handler_transaction(using, is_held):
                 inbox.refresh(using, first.queue, repeated)
+            # If the rest of a batch fails, the error must not count against these.
+            for delivery in deliveries:
+                if delivery.id in repeated:
+                    delivery.acknowledge()
         if not new:
             yield None
             return

@@ -149,6 +149,17 @@ def test_group_becomes_wide_with_an_unacked_head(*, legacy: bool) -> None:
     assert effects() == [1, 2]
 
 
+def test_batch_error_is_not_blamed_on_a_handled_message() -> None:
+    declare(lambda: None, lambda: 1 / 0, batch=2)
+    _, second = (publish("add", number, group="group") for number in (1, 2))
+    commit_without_ack()
+    in_flight = claim(batch=2)
+
+    assert work(in_flight) == "retry"
+    assert [delivery.id for delivery in in_flight.at_hand] == [second]
+    assert effects() == [1]
+
+
 def test_returning_after_lease_lost_rolls_back() -> None:
     declare(lambda: mark_lost([in_flight]))
     publish("add", 1, group="group")
