@@ -1,1 +1,1 @@
-"""Is every committed publish handled once and in order, whatever dies meanwhile?"""
+"""Combine the features under faults, and check their effects in the database."""

@@ -1,20 +1,89 @@
-"""What do the workers of this proof do? They write a row for each message, and pass it on."""
+"""Handlers and tasks, which write one Effect for each message."""
 
 from __future__ import annotations
 
-from groupqueue import Delivery, handler, publish
+import time
+from functools import partial
+
+from asgiref.sync import sync_to_async
+
+from groupqueue import Delivery, handler
+from groupqueue.exceptions import Snooze
+from groupqueue.tasks import task
+from proof.commits.kinds import FORWARDED, Payload
+from proof.commits.mishaps import InjectedHalt, inject
 from proof.commits.models import Effect
+from proof.commits.state import PUBLISHING_PAUSED, is_first_time, record
+
+BATCH_SIZE = 8
+
+once_handler = partial(handler, once=True, on_error={InjectedHalt: "halt"})
 
 
-@handler("flights.departed", once=True)
-def enter(delivery: Delivery) -> None:
-    """Enter a flight, and tell of it in the same transaction."""
-    Effect.objects.create(step="entered", number=delivery.payload, aircraft=delivery.group)
-    publish("flights.entered", delivery.payload, group=f"then {delivery.group}")
+@once_handler("once")
+def handle_once(delivery: Delivery) -> None:
+    _write_once([delivery])
 
 
-@handler("flights.entered", once=True)
-async def follow(delivery: Delivery) -> None:
-    """Follow an entered flight."""
-    aircraft = delivery.group.removeprefix("then ")
-    await Effect.objects.acreate(step="followed", number=delivery.payload, aircraft=aircraft)
+@once_handler("async")
+async def handle_async(delivery: Delivery) -> None:
+    await sync_to_async(_write_once)([delivery])
+
+
+@once_handler("batch", batch=BATCH_SIZE)
+def handle_batch(deliveries: list[Delivery]) -> None:
+    _write_once(deliveries)
+
+
+@once_handler("async_batch", batch=BATCH_SIZE)
+async def handle_async_batch(deliveries: list[Delivery]) -> None:
+    await sync_to_async(_write_once)(deliveries)
+
+
+@once_handler("forward")
+def forward(delivery: Delivery) -> None:
+    if PUBLISHING_PAUSED.exists():
+        raise Snooze(0.3)
+    FORWARDED.publish(f"{FORWARDED.family}-{delivery.group}")
+    _write_once([delivery])
+
+
+@handler("plain")
+def handle_plain(delivery: Delivery) -> None:
+    _write_at_least_once(delivery.payload)
+
+
+@handler("plain_batch", batch=BATCH_SIZE)
+def handle_plain_batch(deliveries: list[Delivery]) -> None:
+    for delivery in deliveries:
+        _write_at_least_once(delivery.payload)
+        delivery.acknowledge()
+
+
+@task()
+def sync_task(payload: Payload) -> None:
+    _write_at_least_once(payload)
+
+
+@task()
+async def async_task(payload: Payload) -> None:
+    await sync_to_async(_write_at_least_once)(payload)
+
+
+def _write_once(deliveries: list[Delivery]) -> None:
+    Effect.objects.bulk_create(
+        Effect(number=delivery.payload["number"], at=time.time(), token=delivery.fencing_token)
+        for delivery in deliveries
+    )
+    if len(deliveries) > 1:
+        record("handlers.batch_of_several")
+    # An error in a batch applies to its first message.
+    inject(deliveries[0])
+
+
+def _write_at_least_once(payload: Payload) -> None:
+    # Nothing is rolled back here, so fail first: a missing retry then shows as a lost message.
+    if payload["mishap"] and is_first_time(payload["number"]):
+        record("handlers.fail_without_once")
+        raise RuntimeError("injected")
+    Effect.objects.create(number=payload["number"], at=time.time())

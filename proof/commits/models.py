@@ -1,27 +1,34 @@
-"""What was committed, and what effect did it have? Nothing here keeps an effect from doubling."""
+"""What was committed, and its effects. No constraint prevents a wrong or duplicate effect."""
 
 from __future__ import annotations
 
 from django.db import models
 
 
-class Departure(models.Model):
-    """A flight that a publisher has committed, together with its message."""
+class Publication(models.Model):
+    """A message, committed with its outbox row. See `oracle.Publication` for the fields."""
 
-    publisher = models.IntegerField()
-    number = models.IntegerField()
-    aircraft = models.CharField(max_length=20)
+    number = models.BigAutoField(primary_key=True)
+    kind = models.TextField()
+    group = models.TextField()
+    message_id = models.TextField()
+    transaction = models.BigIntegerField()
+    once = models.BooleanField()
+    order = models.TextField()
+    delay = models.FloatField()
+    due_at = models.FloatField()
 
     def __str__(self) -> str:
-        return f"{self.aircraft} {self.number}"
+        return f"{self.kind} {self.number}"
 
 
 class Effect(models.Model):
-    """What a handler wrote; the ids are in the order of writing."""
+    """A handler's write. The ids are in the order of writing."""
 
-    step = models.CharField(max_length=10)
-    number = models.IntegerField()
-    aircraft = models.CharField(max_length=20)
+    number = models.BigIntegerField(db_index=True)
+    at = models.FloatField()
+    token = models.BigIntegerField(default=0)
+    is_complete = models.BooleanField(default=True)
 
     def __str__(self) -> str:
-        return f"{self.aircraft} {self.number} {self.step}"
+        return f"effect of {self.number}"

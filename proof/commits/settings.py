@@ -1,22 +1,42 @@
-"""With which settings do the processes of this proof run Django? As their plan says."""
+"""Django settings for every process of a run."""
 
 from __future__ import annotations
 
-from proof.soak.plan import current_plan
+from importlib.util import find_spec
 
-PLAN = current_plan()
+from groupqueue.setting_keys import KEYS
+from proof.commits.state import PLAN
+
+INBOX_RETENTION_SECONDS = 10
+# The harness also runs against releases that lack this setting.
+PRUNES_INBOX = "INBOX_RETENTION" in KEYS
+
 SECRET_KEY = "of no use outside the proof"  # noqa: S105
 USE_TZ = True
+TIME_ZONE = "UTC"
 INSTALLED_APPS = ["groupqueue", "groupqueue.outbox", "proof.commits"]
-DATABASES = {"default": PLAN.database if PLAN else {}}
+if not find_spec("django.tasks"):
+    INSTALLED_APPS.append("django_tasks")
+DATABASES = {"default": PLAN.database}
+TASKS = {
+    "default": {
+        "BACKEND": "groupqueue.tasks.GroupQueueBackend",
+        "OPTIONS": {"RESULT_RETENTION": 60},
+    }
+}
 GROUPQUEUE = {
     "default": {
-        "CONNECTION": PLAN.url if PLAN else "redis://127.0.0.1:6379/0",
+        "CONNECTION": PLAN.url,
+        "SHARDS": PLAN.shards,
         "OUTBOX": True,
+        "CONFIRM": 1,
         "VISIBILITY_TIMEOUT": 2,
         "BACKOFF": (0.05, 0.3),
-        # However often something dies, no message is to be given up.
+        "DEDUP_WINDOW": 900,
+        # Only injected errors may exhaust a message, however often a process dies.
         "MAX_ATTEMPTS": 10_000,
         "MAX_CRASHES": 10_000,
+        "ON_EXHAUSTED": "dead_letter",
+        **({"INBOX_RETENTION": INBOX_RETENTION_SECONDS} if PRUNES_INBOX else {}),
     }
 }

@@ -146,12 +146,18 @@ class Processes:
     """The actors of a run."""
 
     def __init__(
-        self, plan: Plan, *, workers: Sequence[Sequence[str]] = WORKERS, operators: int = 1
+        self,
+        plan: Plan,
+        *,
+        workers: Sequence[Sequence[str]] = WORKERS,
+        operators: int = 1,
+        package: str = "proof.soak",
     ) -> None:
+        """`package` contains the modules `publisher` and `operator`."""
         self._actors = [
             *(_worker(plan, number, options) for number, options in enumerate(workers)),
-            *(_other("publisher", number, plan) for number in range(PUBLISHERS)),
-            *(_other("operator", number, plan) for number in range(operators)),
+            *(_other(package, "publisher", number, plan) for number in range(PUBLISHERS)),
+            *(_other(package, "operator", number, plan) for number in range(operators)),
         ]
         self._is_over = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name="watcher", daemon=True)
@@ -244,6 +250,6 @@ def _worker(plan: Plan, number: int, options: Sequence[str]) -> Actor:
     return Actor("worker", name, command, plan, processes=processes)
 
 
-def _other(part: Part, number: int, plan: Plan) -> Actor:
+def _other(package: str, part: Part, number: int, plan: Plan) -> Actor:
     name = f"{part}-{number}"
-    return Actor(part, name, ("-m", f"proof.soak.{part}", name), plan)
+    return Actor(part, name, ("-m", f"{package}.{part}", name), plan)

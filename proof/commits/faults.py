@@ -1,0 +1,234 @@
+"""Faults of processes, the database and the cluster.
+
+Each fault repairs what it broke, and returns whether it had the intended result. Only then does it
+count as exercised.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+
+import redis
+from django.db import connection
+
+from groupqueue import get_queue
+from groupqueue.core.layouts import Layout
+from groupqueue.outbox.models import OutgoingMessage
+from proof.commits.database import PostgreSQL
+from proof.commits.mishaps import CRASH_REQUESTED
+from proof.commits.resharder import MAX_SHARDS, Resharder
+from proof.commits.state import PUBLISHING_PAUSED, record, seeded_random
+from proof.commits.workload import count_backlog
+from proof.soak.processes import Actor, Child, Processes
+from tests.clusters import HOST, Cluster, tell
+from tests.servers import Server, wait_until
+
+Fault = Callable[[], bool]
+
+# Longer than a lease.
+FREEZE_SECONDS = 2.5
+# Well below the inbox retention.
+MAX_UNREPLICATED_SECONDS = 3.0
+SETUP_SECONDS = 10.0
+
+process_fault_lock = threading.Lock()
+"""Held during a process fault, and by a cluster fault that needs healthy processes."""
+
+
+class ProcessFaults:
+    """Kills and freezes publishers, workers and the database."""
+
+    def __init__(self, processes: Processes, database: PostgreSQL) -> None:
+        self._processes = processes
+        self._database = database
+        self._rng = seeded_random("process-faults")
+        self.all: Sequence[Fault] = (
+            self.kill_publisher,
+            self.freeze_publisher,
+            self.kill_worker,
+            self.kill_worker_after_commit,
+            self.freeze_worker,
+            self.kill_supervisor,
+            self.restart_database,
+        )
+
+    def kill_publisher(self) -> bool:
+        return self._rng.choice(self._processes.of("publisher")).signal(signal.SIGKILL)
+
+    def freeze_publisher(self) -> bool:
+        return self._freeze_one(self._processes.of("publisher"))
+
+    def kill_worker(self) -> bool:
+        with self._processes.workers() as workers:
+            return bool(workers) and self._rng.choice(workers).signal(signal.SIGKILL)
+
+    def kill_worker_after_commit(self) -> bool:
+        CRASH_REQUESTED.touch()
+        return _wait(lambda: not CRASH_REQUESTED.exists(), SETUP_SECONDS)
+
+    def freeze_worker(self) -> bool:
+        with self._processes.workers() as workers:
+            return bool(workers) and self._freeze_one(workers)
+
+    def kill_supervisor(self) -> bool:
+        return self._processes.kill_supervisor(self._rng.choice(self._processes.of("worker")))
+
+    def restart_database(self) -> bool:
+        self._database.kill()
+        time.sleep(self._rng.random())
+        self._database.start()
+        return True
+
+    def _freeze_one(self, candidates: Sequence[Actor | Child]) -> bool:
+        with _frozen([self._rng.choice(candidates)]) as is_frozen:
+            time.sleep(FREEZE_SECONDS)
+        return is_frozen
+
+
+class ClusterFaults:
+    """Restarts, freezes and replaces primaries, also while the queue is resharded."""
+
+    def __init__(self, processes: Processes, cluster: Cluster, resharder: Resharder) -> None:
+        self._processes = processes
+        self._cluster = cluster
+        self._resharder = resharder
+        self._rng = seeded_random("cluster-faults")
+        self._prefixes = [get_queue().shards.prefix(shard) for shard in range(MAX_SHARDS)]
+        self.all: Sequence[Fault] = (
+            self.restart_primary,
+            self.freeze_primary,
+            self.failover_losing_publishes,
+            self.failover_losing_only_acks,
+            self.failover_while_resharding,
+            self.kill_reshard_command,
+        )
+
+    def restart_primary(self) -> bool:
+        primary, _ = self._choose_pair()
+        with self._cluster.without(primary):
+            time.sleep(self._rng.random() / 2)
+        return True
+
+    def freeze_primary(self) -> bool:
+        primary, _ = self._choose_pair()
+        with self._cluster.without(primary, hangs=True):
+            # The longest exceeds the clients' timeout.
+            time.sleep(self._rng.choice((0.5, 0.5, FREEZE_SECONDS, 6.0)))
+        return True
+
+    def failover_losing_publishes(self) -> bool:
+        pair = self._choose_pair()
+        with self._failover(*pair):
+            lost = self._wait_for_unreplicated(*pair, Counter(published=3, acked=3))
+        return lost["published"] > 0
+
+    def failover_losing_only_acks(self) -> bool:
+        """Replicate a backlog, and lose nothing but the work on it."""
+        pair = self._choose_pair()
+        with process_fault_lock, contextlib.ExitStack() as stack:
+            stack.callback(connection.close)
+            stack.callback(PUBLISHING_PAUSED.unlink, missing_ok=True)
+            with self._processes.workers() as workers, _frozen(workers):
+                _wait(lambda: count_backlog() >= 100, 1.5)
+                PUBLISHING_PAUSED.touch()
+                time.sleep(0.1)
+                _wait(lambda: not OutgoingMessage.objects.exists(), 0.5)
+                stack.enter_context(self._failover(*pair))
+            lost = self._wait_for_unreplicated(*pair, Counter(acked=15))
+        return lost["acked"] > 0 and not lost["published"]
+
+    def failover_while_resharding(self) -> bool:
+        pair = self._choose_pair()
+        if not self._reshard_until(self._rng.choice(("listing", "moving", "moving"))):
+            return False
+        with self._failover(*pair):
+            is_changing = self._read_layout().is_changing
+            time.sleep(self._rng.uniform(0.2, 1.0))
+        return is_changing
+
+    def kill_reshard_command(self) -> bool:
+        return self._reshard_until("moving") and self._resharder.kill()
+
+    def _reshard_until(self, phase: str) -> bool:
+        self._resharder.start()
+        while self._resharder.is_running:
+            if self._read_layout().phase in (phase, "moving"):
+                time.sleep(self._rng.uniform(0, 0.03))
+                return True
+            time.sleep(0.01)
+        return False
+
+    def _read_layout(self) -> Layout:
+        prefix = self._prefixes[0]
+        try:
+            stored = tell(self._cluster.primary_of(prefix), "GET", f"{prefix}:layout")
+        except redis.ResponseError:  # A starved node may briefly consider the cluster down.
+            stored = None
+        return Layout.read((stored or b"").decode())
+
+    def _choose_pair(self) -> tuple[Server, Server]:
+        self._cluster.settle()
+        prefix = self._rng.choice(self._prefixes[: self._read_layout().in_use])
+        primary, replica = self._cluster.primary_of(prefix), self._cluster.replica_of(prefix)
+        offset = _replication_offset(primary)
+        wait_until(lambda: _replication_offset(replica) >= offset, "the replica to catch up")
+        return primary, replica
+
+    @contextlib.contextmanager
+    def _failover(self, primary: Server, replica: Server) -> Iterator[None]:
+        """Lose what the primary writes within the block."""
+        started = time.time()
+        tell(primary, "ACL", "SETUSER", "default", "-psync", "-sync", "-replconf")
+        tell(primary, "CLIENT", "KILL", "TYPE", "replica")
+        yield
+        with self._cluster.without(primary):
+            tell(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
+            record("rolled_back", start=started, end=time.time(), port=primary.port)
+
+    def _wait_for_unreplicated(
+        self, primary: Server, replica: Server, wanted: Counter[str]
+    ) -> Counter[str]:
+        """Return by how much the primary's counters are ahead, once that is enough."""
+
+        def difference() -> Counter[str]:
+            return self._read_counters(primary) - self._read_counters(replica)
+
+        _wait(lambda: difference() >= wanted, MAX_UNREPLICATED_SECONDS)
+        return difference()
+
+    def _read_counters(self, server: Server) -> Counter[str]:
+        counters: Counter[str] = Counter()
+        with redis.Redis(HOST, server.port, decode_responses=True) as client:
+            client.readonly()
+            for prefix in self._prefixes:
+                with contextlib.suppress(redis.ResponseError):  # The shard is on another node.
+                    stats = client.hgetall(f"{prefix}:stats")
+                    counters.update({name: int(count) for name, count in stats.items()})
+        return counters
+
+
+@contextlib.contextmanager
+def _frozen(processes: Sequence[Actor | Child]) -> Iterator[bool]:
+    stopped = [process for process in processes if process.signal(signal.SIGSTOP)]
+    try:
+        yield bool(stopped)
+    finally:
+        for process in stopped:
+            process.signal(signal.SIGCONT)
+
+
+def _replication_offset(server: Server) -> int:
+    role = tell(server, "ROLE")
+    return role[1] if role[0] == b"master" else role[4]
+
+
+def _wait(condition: Callable[[], bool], seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while not (is_met := condition()) and time.monotonic() < deadline:
+        time.sleep(0.05)
+    return is_met

@@ -1,0 +1,118 @@
+"""The kinds of messages: how each is published, and what is promised for it.
+
+To add one, add a row to KINDS and, if it needs one, a handler. Publishers, the oracle and the
+coverage report pick it up from there. A new promise also needs a check in the oracle.
+"""
+
+from __future__ import annotations
+
+import datetime
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from asgiref.sync import async_to_sync
+from django.db import connection
+from django.utils.module_loading import import_string
+
+from groupqueue import apublish, publish
+from proof.commits.models import Publication
+from proof.commits.oracle import Order
+
+WIDTH = 3
+
+Payload = dict[str, Any]
+
+
+def _publish(topic: str, payload: Payload, row: Publication, **options: Any) -> str:
+    if row.order == "eta":
+        options["eta"] = datetime.datetime.fromtimestamp(row.due_at, datetime.UTC)
+    elif row.delay:
+        options["delay"] = row.delay
+    return publish(topic, payload, group=row.group, **options)
+
+
+def _apublish(topic: str, payload: Payload, row: Publication) -> str:
+    return async_to_sync(apublish)(topic, payload, group=row.group)
+
+
+def _publish_twice(topic: str, payload: Payload, row: Publication) -> str:
+    # Not the number: PostgreSQL may reuse a rolled-back one after a crash.
+    key = f"{row.group} {row.due_at}"
+    message_id = _publish(topic, payload, row, dedup_key=key)
+    _publish(topic, payload, row, dedup_key=key)
+    return message_id
+
+
+def _publish_ungrouped(topic: str, payload: Payload, _row: Publication) -> str:
+    return publish(topic, payload, group=None)
+
+
+def _enqueue(name: str, payload: Payload, row: Publication) -> str:
+    task = import_string(f"proof.commits.handlers.{name}").using(group=row.group)
+    if row.delay:
+        task = task.using(run_after=datetime.datetime.fromtimestamp(row.due_at, datetime.UTC))
+    return task.enqueue(payload).id
+
+
+@dataclass(frozen=True)
+class Kind:
+    """One way to publish and handle a message."""
+
+    name: str
+    family: str
+    """Kinds of one family share their groups."""
+    topic: str
+    send: Callable[[str, Payload, Publication], str] = _publish
+    once: bool = True
+    order: Order = "fifo"
+    delays: tuple[float, ...] = (0.0,)
+
+    def publish(self, group: str, *, delay: float = 0.0, mishap: str = "") -> None:
+        """Publish a message and store its Publication, both in the current transaction."""
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT txid_current(), nextval('commits_publication_number_seq')")
+            transaction, number = cursor.fetchone()
+        row = Publication(
+            number=number,
+            kind=self.name,
+            group=group,
+            transaction=transaction,
+            once=self.once,
+            order=self.order,
+            delay=delay,
+            due_at=time.time() + delay,
+        )
+        row.message_id = self.send(self.topic, {"number": number, "mishap": mishap}, row)
+        row.save(force_insert=True)
+
+
+_DELAYS = (0.05, 0.5, 2.0)
+_publish_wide = partial(_publish, width=WIDTH)
+
+KINDS = (
+    Kind("once", "strict", "once"),
+    Kind("async", "strict", "async", _apublish),
+    Kind("batch", "strict", "batch"),
+    Kind("async_batch", "strict", "async_batch"),
+    Kind("forwarding", "strict", "forward"),
+    Kind("deduplicated", "strict", "once", _publish_twice),
+    Kind("expiring", "strict", "once", partial(_publish, expires_in=86_400)),
+    Kind("hold", "strict", "batch", partial(_publish, hold=True), delays=(0.3,)),
+    Kind("plain", "strict", "plain", once=False),
+    Kind("plain_batch", "strict", "plain_batch", once=False),
+    Kind("task", "strict", "sync_task", _enqueue, once=False),
+    Kind("async_task", "strict", "async_task", _enqueue, once=False),
+    Kind("delay", "strict", "batch", order="delay", delays=_DELAYS),
+    Kind("eta", "strict", "once", order="eta", delays=_DELAYS),
+    Kind("delayed_task", "strict", "sync_task", _enqueue, once=False, order="eta", delays=_DELAYS),
+    Kind("wide", "wide", "async", _publish_wide, order="none"),
+    Kind("wide_delay", "wide", "batch", _publish_wide, order="none", delays=_DELAYS),
+    # A drained group forgets its width, so these groups switch between strict and wide.
+    Kind("widened", "wide", "once", order="none"),
+    Kind("ungrouped", "ungrouped", "once", _publish_ungrouped, order="none"),
+)
+FORWARDED = Kind("forwarded", "forwarded", "async")
+"""Published by a handler."""

@@ -1,0 +1,94 @@
+"""Failures that a message asks its handler to inject, once, after writing its effect."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable
+from functools import partial
+
+from django.db import transaction
+
+from groupqueue import Delivery, Reject, get_queue
+from groupqueue.exceptions import Snooze
+from proof.commits.models import Effect
+from proof.commits.state import PLAN, is_first_time, record
+
+STALL_SECONDS = 1.5
+CRASH_REQUESTED = PLAN.attempts / "crash-requested"
+
+
+class InjectedHalt(Exception):
+    """Halts the group until the operator resumes it or skips the message."""
+
+
+def inject(delivery: Delivery) -> None:
+    """Inject the message's mishap, unless that has happened before."""
+    name = delivery.payload["mishap"]
+    if name and is_first_time(delivery.payload["number"]):
+        MISHAPS[name](delivery, partial(record, f"handlers.{name}"))
+    elif CRASH_REQUESTED.exists():
+        transaction.on_commit(_crash)
+
+
+Mishap = Callable[[Delivery, Callable[[], None]], None]
+"""Takes the delivery, and a function to call if the mishap takes place."""
+
+
+def _raise(error: Callable[[], Exception], _delivery: Delivery, count: Callable[[], None]) -> None:
+    count()
+    raise error()
+
+
+def _reject(delivery: Delivery, count: Callable[[], None]) -> None:
+    record("dead_lettered", id=delivery.id)
+    count()
+    raise Reject("injected")
+
+
+def _after_commit(mishap: Mishap, delivery: Delivery, count: Callable[[], None]) -> None:
+    transaction.on_commit(partial(mishap, delivery, count))
+
+
+def _release(delivery: Delivery, count: Callable[[], None]) -> None:
+    """Finish without a lease, in a race with the redelivery."""
+    if get_queue(patient=False).release(delivery.group, delivery.fencing_token):
+        count()
+
+
+def _return_on_lease_lost(delivery: Delivery, count: Callable[[], None]) -> None:
+    """Return with the work half done, as the docs advise when the lease is lost."""
+    queue = get_queue(patient=False)
+    # The pause keeps the redelivery from committing first and fencing this handler.
+    queue.pause(delivery.group)
+    queue.release(delivery.group, delivery.fencing_token)
+    deadline = time.monotonic() + STALL_SECONDS
+    while not delivery.lease_lost and time.monotonic() < deadline:
+        time.sleep(0.02)
+    if delivery.lease_lost:
+        effects = Effect.objects.filter(number=delivery.payload["number"])
+        effects.filter(token=delivery.fencing_token).update(is_complete=False)
+        count()
+
+
+def _crash() -> None:
+    try:
+        CRASH_REQUESTED.unlink()
+    except FileNotFoundError:
+        return
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+_halt = partial(_raise, InjectedHalt)
+
+MISHAPS: dict[str, Mishap] = {
+    "fail": partial(_raise, partial(RuntimeError, "injected")),
+    "snooze": partial(_raise, partial(Snooze, 0.1)),
+    "reject": _reject,
+    "halt": _halt,
+    "reject_after_commit": partial(_after_commit, _reject),
+    "halt_after_commit": partial(_after_commit, _halt),
+    "finish_after_release": _release,
+    "return_on_lease_lost": _return_on_lease_lost,
+}

@@ -1,0 +1,99 @@
+"""Perform random operator actions: `python -m proof.commits.operator NAME`."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable
+from functools import partial
+
+import django
+
+from groupqueue import get_queue
+from groupqueue.core.snapshot import GroupView
+from groupqueue.core.views import LetterFilter
+from groupqueue.exceptions import GroupQueueError
+from proof.commits.state import DRAINING, record, record_crash, seeded_random
+from proof.soak.plan import Ending
+
+ROUND_SECONDS = 0.2
+ACTIONS = (
+    *("pause", "resume", "skip", "release", "retry", "set_tier"),
+    *("redrive", "redrive_to_tail", "stop", "start"),
+)
+
+
+class Operator:
+    """Disturbs busy groups, and eventually resumes and redrives everything."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
+        self._queue = get_queue(patient=False)
+
+    def run(self, ending: Ending) -> None:
+        """Act until SIGTERM."""
+        while not ending.wait(ROUND_SECONDS):
+            for step in (self._resume, self._redrive, self._disturb):
+                try:
+                    step()
+                except GroupQueueError as error:
+                    # Expected during failovers and resharding. The next round tries again.
+                    print(step.__name__, repr(error), flush=True)
+
+    def _resume(self) -> None:
+        self._perform("start", self._queue.start)
+        for view in self._queue.snapshot(limit=100).held:
+            if view.state == "halted" and view.last_error and "InjectedHalt" not in view.last_error:
+                record("violation", check="halted", text=f"{view.group}: {view.last_error}")
+            if view.head_id and self._chance(0.3 if view.state == "halted" else 0.03):
+                self._perform("skip", partial(self._skip, view))
+            elif not self._chance(0.6):
+                self._perform("resume", partial(self._queue.resume, view.group))
+
+    def _redrive(self) -> None:
+        letters = self._queue.dead_letters().letters
+        for letter in letters:
+            record("dead_letter_seen", id=letter.message.id, reason=letter.reason)
+        for group in sorted({letter.group for letter in letters}):
+            # Let later messages be handled first.
+            if not self._chance(0.75):
+                to_tail = self._chance(0.5)
+                redrive = partial(self._queue.redrive, LetterFilter(group=group), to_tail=to_tail)
+                self._perform("redrive_to_tail" if to_tail else "redrive", redrive)
+
+    def _disturb(self) -> None:
+        queue = self._queue
+        snapshot = queue.snapshot()
+        if snapshot.leased and self._chance(0.3):
+            view = self._rng.choice(snapshot.leased)
+            self._perform("release", partial(queue.release, view.group, view.token))
+        for view in snapshot.parked:
+            if self._chance(0.5):
+                self._perform("retry", partial(queue.retry, view.group))
+        if busy := [*snapshot.leased, *snapshot.waiting, *snapshot.parked]:
+            group = self._rng.choice(busy).group
+            if self._chance(0.2):
+                self._perform("pause", partial(queue.pause, group))
+            if self._chance(0.2):
+                self._perform("set_tier", partial(queue.set_tier, group, self._rng.randint(0, 4)))
+        if self._chance(0.06):
+            self._perform("stop", queue.stop)
+
+    def _skip(self, view: GroupView) -> bool:
+        # Recorded first, because the skip may succeed even if its reply is lost.
+        record("dead_lettered", id=view.head_id)
+        return self._queue.skip(view.group, view.head_id) == "ok"
+
+    def _perform(self, name: str, action: Callable[[], object]) -> None:
+        if action():
+            record(f"operator.{name}", arguments=repr(getattr(action, "args", ()))[:200])
+
+    def _chance(self, probability: float) -> bool:
+        return self._rng.random() < probability and not DRAINING.exists()
+
+
+if __name__ == "__main__":
+    ending = Ending()
+    django.setup()
+    with record_crash():
+        Operator(seeded_random(sys.argv[1])).run(ending)

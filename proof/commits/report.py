@@ -1,0 +1,83 @@
+"""Collect a run's results from the database and the recorded events.
+
+Events named "section.name" are counted. The others are:
+
+    violation         check, text: a process saw a promise broken
+    dead_lettered     id: the message is about to be rejected or skipped
+    dead_letter_seen  id, reason: the operator found this dead letter
+    rolled_back       start, end: a failover lost a primary's writes of this period
+    fault_started     name: for reading the timeline of a failed run
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from django.db.models import Count
+
+from proof.commits import oracle
+from proof.commits.kinds import FORWARDED, KINDS
+from proof.commits.mishaps import MISHAPS
+from proof.commits.models import Effect, Publication
+from proof.commits.operator import ACTIONS
+from proof.commits.settings import INBOX_RETENTION_SECONDS, PRUNES_INBOX
+from proof.commits.state import PLAN
+from proof.commits.verdict import summarize
+from proof.records import read_records
+
+
+def count_exercised(faults: Iterable[str]) -> dict[str, int]:
+    """Return how often each required feature and fault has occurred."""
+    counts = Counter(record.event for record in read_records(PLAN.records))
+    for kind, count in Publication.objects.values_list("kind").annotate(Count("pk")):
+        counts[f"messages.{kind}"] = count
+    required = {
+        "messages": [kind.name for kind in (*KINDS, FORWARDED)],
+        "rollbacks": ["transaction", "savepoint"],
+        "handlers": [*MISHAPS, "fail_without_once", "batch_of_several"],
+        "operator": ACTIONS,
+        "faults": faults,
+        "reshards": ["grow", "shrink"],
+    }
+    keys = [f"{section}.{name}" for section, names in required.items() for name in names]
+    return {key: counts[key] for key in keys}
+
+
+def build_report(faults: Iterable[str]) -> dict[str, Any]:
+    """Check the effects and return the result. Call this after all processes have ended."""
+    records = read_records(PLAN.records)
+
+    def events(name: str) -> list[Any]:
+        return [record.fields for record in records if record.event == name]
+
+    publications = list(Publication.objects.values_list(*oracle.Publication._fields))
+    effects = list(Effect.objects.order_by("pk").values_list(*oracle.Effect._fields))
+    tables = {"publications": publications, "effects": effects}
+    (Path(PLAN.folder) / "tables.json").write_text(json.dumps(tables))
+    history = oracle.History(
+        map(oracle.Publication._make, publications),
+        list(map(oracle.Effect._make, effects)),
+        dead_lettered={event["id"] for event in events("dead_lettered")},
+        dead_letters_seen={event["id"]: event["reason"] for event in events("dead_letter_seen")},
+        unprotected=[
+            (event["start"] - INBOX_RETENTION_SECONDS, event["end"] - INBOX_RETENTION_SECONDS)
+            for event in events("rolled_back")
+            if PRUNES_INBOX and event["end"] - event["start"] > INBOX_RETENTION_SECONDS
+        ],
+    )
+    violations = oracle.find_violations(history)
+    for event in events("violation"):
+        violations.setdefault(event["check"], []).append(event["text"])
+    waits = (found[0].at - message.due_at for message, found in history.handled.items())
+    return {
+        "committed": len(publications),
+        "effects": len(effects),
+        "dead_lettered": len(history.dead_lettered),
+        "failovers_beyond_retention": len(history.unprotected),
+        "longest_wait_seconds": round(max(waits, default=0), 1),
+        **summarize(count_exercised(faults), violations),
+    }

@@ -1,0 +1,165 @@
+"""The phases of a run: inject faults under load, drain the queue, and check the result."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from django.db import Error, connection
+
+from groupqueue import get_queue
+from groupqueue.exceptions import GroupQueueError
+from groupqueue.outbox.models import OutgoingMessage
+from proof.commits.database import PostgreSQL
+from proof.commits.faults import ClusterFaults, Fault, ProcessFaults, process_fault_lock
+from proof.commits.models import Effect
+from proof.commits.report import build_report, count_exercised
+from proof.commits.resharder import Resharder
+from proof.commits.state import DRAINING, PLAN, record, record_crash, seeded_random
+from proof.commits.workload import MAX_BACKLOG, count_backlog, shuffle_forever
+from proof.soak.processes import Processes
+from tests.clusters import Cluster
+from tests.servers import wait_until
+
+WORKERS = (
+    ("--processes=1", "--concurrency=6"),
+    ("--processes=1", "--concurrency=3", "--batch=20"),
+)
+MAX_OVERTIME_SECONDS = 300.0
+MAX_DRAIN_SECONDS = 180.0
+MAX_RECOVERY_SECONDS = 10.0
+
+
+def run_scenario(database: PostgreSQL, cluster: Cluster, seconds: float) -> dict[str, Any]:
+    """Inject faults for `seconds`, and on until everything was exercised. Return the report."""
+    durations: dict[str, float] = {}
+
+    @contextlib.contextmanager
+    def phase(name: str) -> Iterator[None]:
+        started = time.monotonic()
+        yield
+        durations[name] = round(time.monotonic() - started, 1)
+
+    processes, resharder = Processes(PLAN, workers=WORKERS, package="proof.commits"), Resharder()
+    process_faults = ProcessFaults(processes, database).all
+    cluster_faults = ClusterFaults(processes, cluster, resharder).all
+    names = [fault.__name__ for fault in (*process_faults, *cluster_faults)]
+    with contextlib.ExitStack() as stack:
+        stack.callback(processes.end)
+        stack.callback(resharder.close)
+        processes.start()
+        wait_until(Effect.objects.exists, "the first effect", seconds=MAX_DRAIN_SECONDS)
+        with phase("faults"):
+            deadline = time.monotonic() + seconds
+            injectors = (
+                Injector("processes", process_faults, deadline, process_fault_lock),
+                Injector("cluster", cluster_faults, deadline, contextlib.nullcontext()),
+            )
+            for injector in injectors:
+                injector.start()
+                stack.callback(injector.stop)
+            for injector in injectors:
+                injector.join()
+            connection.close()
+            _wait_for_coverage(resharder, deadline + MAX_OVERTIME_SECONDS)
+        with phase("drain"), record_crash():
+            _drain(processes, resharder)
+    with phase("check"):
+        report = build_report(names)
+    return {"seed": PLAN.seed, "seconds": durations, **report}
+
+
+class Injector(threading.Thread):
+    """Injects faults one at a time. After the deadline, only those that have never succeeded."""
+
+    def __init__(
+        self,
+        name: str,
+        faults: Sequence[Fault],
+        deadline: float,
+        lock: contextlib.AbstractContextManager[Any],
+    ) -> None:
+        super().__init__(name=name, daemon=True)
+        self._faults = faults
+        self._deadline = deadline
+        self._fault_lock = lock
+        self._stopping = threading.Event()
+
+    @record_crash()
+    def run(self) -> None:
+        rng, missing = seeded_random(self.name), set(self._faults)
+        for fault in shuffle_forever(self._faults, rng):
+            overtime = time.monotonic() - self._deadline
+            if overtime > (MAX_OVERTIME_SECONDS if missing else 0):
+                return
+            if overtime > 0 and fault not in missing:
+                continue
+            self._wait_for_recovery()
+            if self._stopping.wait(rng.uniform(0.1, 1.0)):
+                return
+            with self._fault_lock:
+                record("fault_started", name=fault.__name__)
+                if fault():
+                    record(f"faults.{fault.__name__}")
+                    missing.discard(fault)
+
+    def stop(self) -> None:
+        """Return after the current fault."""
+        self._stopping.set()
+        self.join()
+
+    def _wait_for_recovery(self) -> None:
+        """Let a slow machine catch up, so that faults hit a system that is doing work."""
+        deadline = time.monotonic() + MAX_RECOVERY_SECONDS
+        with contextlib.suppress(Error), contextlib.closing(connection):
+            while count_backlog() > MAX_BACKLOG * 0.8 and time.monotonic() < deadline:
+                time.sleep(0.2)
+
+
+def _wait_for_coverage(resharder: Resharder, deadline: float) -> None:
+    while time.monotonic() < deadline:
+        resharder.wait()
+        missing = [key for key, count in count_exercised(faults=()).items() if not count]
+        if not missing:
+            return
+        if any(key.startswith("reshards.") for key in missing):
+            resharder.start()
+        time.sleep(0.5)
+
+
+def _drain(processes: Processes, resharder: Resharder) -> None:
+    DRAINING.touch()
+    hung = processes.dismiss("publisher")
+    resharder.wait()
+    deadline = time.monotonic() + MAX_DRAIN_SECONDS
+    while remaining := _describe_remaining():
+        if time.monotonic() > deadline:
+            record("violation", check="not_drained", text=remaining)
+            break
+        time.sleep(0.2)
+    for name in (*hung, *processes.dismiss("worker", "operator")):
+        record("violation", check="hung", text=f"{name} did not exit on SIGTERM")
+    for fault in get_queue().audit().faults:
+        if fault.level == "error":
+            record("violation", check="audit", text=f"{fault.subject} {fault.name}: {fault.text}")
+
+
+def _describe_remaining() -> str:
+    """Return what is left to do, or an empty string.
+
+    Places are read in the order in which messages pass through them, so none is missed. Only a
+    handler can add an outbox row meanwhile, and it commits an effect with it.
+    """
+    queue, effects = get_queue(), Effect.objects.count()
+    try:
+        counts = {"outbox": OutgoingMessage.objects.count(), "scheduled": queue.scheduled().total}
+        snapshot = queue.snapshot()
+    except GroupQueueError as error:
+        return repr(error)
+    counts["queued"] = sum(tier.messages for tier in snapshot.tiers)
+    counts["dead letters"] = snapshot.dead_letters
+    counts["new effects"] = Effect.objects.count() - effects
+    return ", ".join(f"{place}: {count}" for place, count in counts.items() if count)

@@ -1,0 +1,54 @@
+"""State that a run's processes share through files, so that it survives every fault."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import random
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from proof.records import Recorder
+from proof.soak.plan import current_plan
+
+_plan = current_plan()
+assert _plan is not None, "this module needs the plan that `python -m proof.commits` writes"
+PLAN = _plan
+
+# Flags, which are set while the file exists.
+PUBLISHING_PAUSED = Path(PLAN.folder) / "publishing-paused"
+DRAINING = Path(PLAN.folder) / "draining"
+
+_recorder = Recorder(PLAN.records / f"{os.getpid()}.jsonl")
+
+
+def record(event: str, **fields: Any) -> None:
+    """Record an event for the report; see `proof.commits.report`."""
+    _recorder.write(event, phase="ok", **fields)
+
+
+def is_first_time(key: int | str) -> bool:
+    """Return True for the first call with this key in any process."""
+    try:
+        (PLAN.attempts / str(key)).touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
+
+
+def seeded_random(name: str) -> random.Random:
+    """Return a generator that depends on the seed, the name, and how often the name was used."""
+    start = next(start for start in itertools.count() if is_first_time(f"{name}-{start}"))
+    return random.Random(f"{PLAN.seed}/{name}/{start}")  # noqa: S311
+
+
+@contextlib.contextmanager
+def record_crash() -> Iterator[None]:
+    """Turn an unexpected exception into a violation, which a restart would otherwise hide."""
+    try:
+        yield
+    except Exception:
+        record("violation", check="crashed", text=traceback.format_exc())

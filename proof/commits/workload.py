@@ -1,0 +1,94 @@
+"""Publish seeded transactions that mix all kinds of messages."""
+
+from __future__ import annotations
+
+import random
+import time
+import zlib
+from collections.abc import Iterable, Iterator
+from typing import TypeVar
+
+from django.db import Error, connection, transaction
+from django.db.models import Exists, Max, OuterRef
+
+from proof.commits.kinds import KINDS
+from proof.commits.mishaps import MISHAPS
+from proof.commits.models import Effect, Publication
+from proof.commits.state import PLAN, PUBLISHING_PAUSED, record
+from proof.soak.plan import Ending
+
+T = TypeVar("T")
+
+GROUPS_PER_FAMILY = 24
+MISHAP_SHARE = 0.08
+ROLLBACK_SHARE = 0.08
+MAX_BACKLOG = 300
+# Counting among the newest publications keeps the cost constant in a long run.
+BACKLOG_WINDOW = 3000
+
+
+def shuffle_forever(items: Iterable[T], rng: random.Random) -> Iterator[T]:
+    """Yield all items in random order, repeatedly, so that a short run has each of them."""
+    deck = list(items)
+    while True:
+        yield from rng.sample(deck, len(deck))
+
+
+def count_backlog() -> int:
+    """Return how many recent publications have had no effect yet."""
+    newest = Publication.objects.aggregate(newest=Max("number", default=0))["newest"]
+    recent = {"number__gt": newest - BACKLOG_WINDOW}
+    effects = Effect.objects.filter(number=OuterRef("number"), **recent)
+    return Publication.objects.filter(~Exists(effects), **recent).count()
+
+
+class Publisher:
+    """Publishes at the plan's rate, or as fast as the workers keep up."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
+        self._kinds = shuffle_forever(KINDS, rng)
+        self._mishaps = shuffle_forever(MISHAPS, rng)
+
+    def run(self, ending: Ending) -> None:
+        """Publish until SIGTERM."""
+        pause_seconds = 0.0
+        while not ending.wait(pause_seconds):
+            pause_seconds = 0.1
+            try:
+                if not PUBLISHING_PAUSED.exists() and count_backlog() < MAX_BACKLOG:
+                    started = time.monotonic()
+                    count = self._publish_transaction()
+                    pause_seconds = started + count / PLAN.rate - time.monotonic()
+            except Error:
+                connection.close()
+
+    def _publish_transaction(self) -> int:
+        rng, count = self._rng, 0
+        kinds = [next(self._kinds) for _ in range(rng.randint(1, 3))]
+        # Some groups are always busy; others drain between messages.
+        groups = [f"{kind.family}-{int(GROUPS_PER_FAMILY * rng.random() ** 2)}" for kind in kinds]
+        with transaction.atomic():
+            _lock_groups(groups)
+            for kind, group in zip(kinds, groups, strict=True):
+                delay = rng.choice(kind.delays)
+                with transaction.atomic():
+                    for _ in range(rng.randint(1, 5)):
+                        mishap = next(self._mishaps) if rng.random() < MISHAP_SHARE else ""
+                        kind.publish(group, delay=delay, mishap=mishap)
+                        count += 1
+                    self._maybe_roll_back("savepoint")
+            self._maybe_roll_back("transaction")
+        return count
+
+    def _maybe_roll_back(self, scope: str) -> None:
+        if self._rng.random() < ROLLBACK_SHARE:
+            transaction.set_rollback(True)
+            record(f"rollbacks.{scope}")
+
+
+def _lock_groups(groups: Iterable[str]) -> None:
+    """Serialize a group's transactions: the outbox promises no order for overlapping ones."""
+    with connection.cursor() as cursor:
+        for group in sorted(groups):
+            cursor.execute("SELECT pg_advisory_xact_lock(%s)", [zlib.crc32(group.encode())])
