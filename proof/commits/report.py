@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from django.apps import apps
 from django.db.models import Count
 
 from proof.commits import oracle
@@ -43,6 +44,9 @@ def count_exercised(faults: Iterable[str]) -> dict[str, int]:
         "faults": faults,
         "reshards": ["grow", "shrink"],
     }
+    if PRUNES_INBOX:
+        required["inbox"] = ["pruned"]
+        counts["inbox.pruned"] = _count_pruned()
     keys = [f"{section}.{name}" for section, names in required.items() for name in names]
     return {key: counts[key] for key in keys}
 
@@ -81,3 +85,9 @@ def build_report(faults: Iterable[str]) -> dict[str, Any]:
         "longest_wait_seconds": round(max(waits, default=0), 1),
         **summarize(count_exercised(faults), violations),
     }
+
+
+def _count_pruned() -> int:
+    # Records are counted last, so that messages handled in between are not taken for pruned.
+    handled = Effect.objects.filter(token__gt=0).values("number").distinct().count()
+    return max(0, handled - apps.get_model("groupqueue_outbox.InboxRecord").objects.count())

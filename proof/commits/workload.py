@@ -19,7 +19,7 @@ from proof.soak.plan import Ending
 
 T = TypeVar("T")
 
-GROUPS_PER_FAMILY = 24
+GROUPS_PER_FAMILY = 32
 MISHAP_SHARE = 0.08
 ROLLBACK_SHARE = 0.08
 MAX_BACKLOG = 300
@@ -67,7 +67,7 @@ class Publisher:
         rng, count = self._rng, 0
         kinds = [next(self._kinds) for _ in range(rng.randint(1, 3))]
         # Some groups are always busy; others drain between messages.
-        groups = [f"{kind.family}-{int(GROUPS_PER_FAMILY * rng.random() ** 2)}" for kind in kinds]
+        groups = [f"{kind.family}-{int(GROUPS_PER_FAMILY * rng.random() ** 1.5)}" for kind in kinds]
         with transaction.atomic():
             _lock_groups(groups)
             for kind, group in zip(kinds, groups, strict=True):
