@@ -61,9 +61,9 @@ def groups(queue: Queue, options: Options) -> Answer:
     )
 
 
-@allow_partial
 def explain(queue: Queue, options: Options) -> Answer:
     """Say in which state a group is, and why."""
+    queue = queue.partial()  # Other shards only add details, so don't wait for them.
     found = queue.explain(options["group"])
     answer = Answer(
         document=documents.explanation_document(found),
@@ -72,7 +72,6 @@ def explain(queue: Queue, options: Options) -> Answer:
     return _of_no_group(queue, options, answer) if found.state == "empty" else answer
 
 
-@allow_partial
 def peek(queue: Queue, options: Options) -> Answer:
     """Show messages of a group, from the head on."""
     start, with_payloads = options["start"], options["payloads"]
@@ -100,7 +99,7 @@ def peek(queue: Queue, options: Options) -> Answer:
 
 def _of_no_group(queue: Queue, options: Options, answer: Answer) -> Answer:
     """Add to an answer which groups may have been meant: the name may be mistyped."""
-    alike = queue.find_alike(options["group"])
+    alike = queue.partial().find_alike(options["group"])
     named = f"; alike: {', '.join(map(identifier, alike))}" if alike else ""
     return replace(
         answer,

@@ -25,7 +25,6 @@ from groupqueue.core.messages import Envelope, moment
 from groupqueue.core.schedules import Schedule
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.handlers import Handler, announcements
-from groupqueue.middleware import installed
 from groupqueue.periodic import (
     ON_TIME_SECONDS,
     log_halted,
@@ -242,7 +241,7 @@ class _ServerClock:
 
 
 def _build_message(handler: Handler[Any], schedule: Schedule, tick: datetime.datetime) -> Envelope:
-    if not installed(conf.get_config(handler.queue)):
+    if not conf.get_config(handler.queue).middleware:
         return message_of(handler, schedule, tick)
     clean_connections()  # Middleware may query the database.
     try:

@@ -100,9 +100,11 @@ def test_commands_report_the_healthy_shards_as_partial(outage: Outage) -> None:
     assert not read("errors")["is_complete"]
     assert not read("find", GROUPS[outage.down[0]])["is_complete"]
     assert operate("stats").out.startswith("partial result")
+    empty = next(name for name in "abcdefgh" if Layout(SHARDS).shard_of(name) in outage.up)
     for subcommand in ("explain", "peek"):
         assert operate(subcommand, GROUPS[outage.up[0]]).code == 0
-        assert operate(subcommand, GROUPS[outage.down[0]]).code == 3
+        assert operate(subcommand, empty).code == 1
+    assert operate("explain", GROUPS[outage.down[0]]).code == 3
 
 
 def test_only_reads_that_opt_in_skip_shards() -> None:
