@@ -42,7 +42,6 @@ from groupqueue.core.views import (
     Letters,
     Peeked,
 )
-from groupqueue.exceptions import ServerUnavailable
 
 if TYPE_CHECKING:
     from groupqueue.transport.redis import RedisTransport
@@ -541,13 +540,9 @@ class Queue:
     async def aperform(self, call: calls.Call[T]) -> T:
         """See `perform`."""
         of_loop = transport.connections.get_async_transport(self.name)
-        try:
-            async with asyncio.timeout(None if self._patient else IMPATIENT_SECONDS):
-                return await of_loop.perform(call)
-        except TimeoutError as error:
-            raise ServerUnavailable(
-                f"Redis did not answer within {IMPATIENT_SECONDS:g} seconds"
-            ) from error
+        if self._patient:
+            return await of_loop.perform(call)
+        return await of_loop.perform_within(call, IMPATIENT_SECONDS)
 
     def _connected(self) -> AbstractContextManager[RedisTransport]:
         if self._patient:

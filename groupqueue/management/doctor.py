@@ -119,7 +119,10 @@ def _of_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:
         yield Finding("resharded", "warning", text, hint)
     if any(fault.word == "wrong-shard" for fault in faults):
         text = "groups are in other shards than theirs, so their messages may overtake each other"
-        hint = f"Earlier releases and other programs publish so. {command} moves them home."
+        hint = (
+            "Earlier releases and other programs publish so."
+            f" Once every process has SHARDS {layout.shards}, {command} moves them home."
+        )
         yield Finding("wrong-shard", "warning", text, hint)
 
 
