@@ -6,6 +6,8 @@ later Redis and every Valkey can read:
     git worktree add ../released acc2091 && cd ../released && make .venv/.dev
     PYTHONPATH=. .venv/bin/python ../groupqueue/tests/promises/store.py > schema-1.json
 
+For `schema-2.json`, use ce9bbe3 and pass the number of shards, 4, as an argument.
+
 A new layout of the keys gets a file of its own; the old ones stay as they are.
 """
 
@@ -32,44 +34,60 @@ PREFIX = "gq:{default:0}"
 HOUR = 3600
 
 
-def store(client: redis.Redis) -> None:
+def store(client: redis.Redis, shards: int) -> None:
     """Bring groups, each named after it, into every state that there is."""
     transport = RedisTransport(client, PREFIX)
+    if shards > 1:
+        from groupqueue.core.resharding import Resharding
+
+        get_queue().run(Resharding(get_queue().shards, shards, lambda _: None).flow())
     # First what is claimed: a claim takes the group that has waited longest.
-    store_claimed(transport)
+    store_claimed(client)
     store_unclaimed()
     about: dict[str, str | int] = {"host": "old", "pid": 7, "state": "running"}
-    transport.perform(calls.heartbeat(PREFIX, "dead-worker", about, kept_ms=HOUR * 1000))
+    for shard in range(shards):
+        prefix = f"gq:{{default:{shard}}}"
+        transport.perform(calls.heartbeat(prefix, "dead-worker", about, kept_ms=HOUR * 1000))
     get_queue().stop("moving the database")
 
 
-def store_claimed(transport: RedisTransport) -> None:
+def shard_of(client: Any, group: str) -> RedisTransport:
+    """Return a transport for the shard that holds a group's messages."""
+    [key] = client.keys(f"*:q:{group}")
+    return RedisTransport(client, key.decode().partition(":q:")[0])
+
+
+def store_claimed(client: redis.Redis) -> None:
     """Store what a worker has had, or still has when it dies."""
     get_queue().set_rate("1000/s:1000")
     put("doomed", 1, 2, 3)
-    [doomed] = take(transport, "doomed")
+    [doomed] = take(client, "doomed")
     put("leased", 1, 2)
-    take(transport, "leased")
+    take(client, "leased")
     put("batch", 1, 2, 3, 4)
-    take(transport, "batch", batch=3)
+    take(client, "batch", batch=3)
     put("retried", 1, 2)
-    transport.nack(take(transport, "retried")[0], delay=3 * HOUR, error="OSError: busy")
+    [retried] = take(client, "retried")
+    shard_of(client, "retried").nack(retried, delay=3 * HOUR, error="OSError: busy")
     put("halted", 1, 2)
-    halted = take(transport, "halted")[0]
-    transport.settle(Settlement.halt(halted, "max_attempts", "ValueError: no"))
+    [halted] = take(client, "halted")
+    shard_of(client, "halted").settle(Settlement.halt(halted, "max_attempts", "ValueError: no"))
     put("dead", 1, 2)
     for _ in range(2):
-        dead = take(transport, "dead")[0]
-        transport.settle(Settlement.dead(dead, "rejected", "Reject: never"))
+        [dead] = take(client, "dead")
+        shard_of(client, "dead").settle(Settlement.dead(dead, "rejected", "Reject: never"))
     get_queue().set_rate("1/h", group="rated")
     put("rated", 0, 1, 2)
-    transport.ack(take(transport, "rated")[0])
+    shard_of(client, "rated").ack(take(client, "rated")[0])
+    assert shard_of(client, "rated").claim("dead-worker", HOUR) is None  # Parks the group.
     put("wide", 0, 1, 2, 3, 4, 5, width=4)
-    finished, retried, halted, _ = take(transport, "wide", 4)
+    finished, retried, halted, _ = take(client, "wide", 4)
+    transport = shard_of(client, "wide")
     transport.ack(finished)
     transport.nack(retried, delay=3 * HOUR, error="OSError: busy")
     transport.settle(Settlement.halt(halted, "max_attempts", "ValueError: no"))
     # Last, as the next claim would set aside what is behind it.
+    transport = shard_of(client, "doomed")
     transport.settle(Settlement.dead_group(doomed, "max_attempts", "ValueError: no"))
 
 
@@ -94,9 +112,9 @@ def put(group: str, *numbers: int, **options: Any) -> None:
         publish("promises.kept", {"n": n}, group=group, headers={"by": "acc2091"}, **options)
 
 
-def take(transport: RedisTransport, group: str, count: int = 1, batch: int = 1) -> list[Lease]:
+def take(client: redis.Redis, group: str, count: int = 1, batch: int = 1) -> list[Lease]:
     """Claim messages of a group as a worker whose leases end in an hour."""
-    turned = transport.turn("dead-worker", [], count, visibility=HOUR, batch=batch)
+    turned = shard_of(client, group).turn("dead-worker", [], count, visibility=HOUR, batch=batch)
     assert [lease.group for lease in turned.leases] == [group] * count
     return turned.leases
 
@@ -121,9 +139,10 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as directory:
         server = start_server("redis", Path(directory))
         try:
-            settings.configure(GROUPQUEUE={"default": {"CONNECTION": server.url}})
+            sharding = {"SHARDS": int(sys.argv[1])} if sys.argv[1:] else {}
+            settings.configure(GROUPQUEUE={"default": {"CONNECTION": server.url, **sharding}})
             with redis.Redis.from_url(server.url) as client:
-                store(client)
+                store(client, sharding.get("SHARDS", 1))
                 document = dumped(client)
         finally:
             server.stop()

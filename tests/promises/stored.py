@@ -15,7 +15,9 @@ from typing import Any
 from groupqueue import Delivery, handler
 
 SCHEMA_1 = Path(__file__).with_name("schema-1.json")
-"""Of acc2091."""
+"""Written by acc2091."""
+SCHEMA_2 = Path(__file__).with_name("schema-2.json")
+"""The same groups on four shards, written by ce9bbe3."""
 
 handled: list[Delivery] = []
 """What has been handled of it."""
@@ -32,8 +34,8 @@ def keep(delivery: Delivery) -> None:
 MOMENT = re.compile(rb'\d{13}(?=(?:\d{13})?\[")|\b\d{13}(?:\d{3})?\b')
 
 
-def restore(client: Any, file: Path, *, hours_ago: float = 0) -> None:
-    """Put stored keys into an empty database; all moments move, as if just so long had passed."""
+def restore(client: Any, file: Path, *, hours_ago: float = 0) -> int:
+    """Restore keys as if they were stored `hours_ago`; return the shift of timestamps in ms."""
     handled.clear()
     stored = json.loads(file.read_text())
     by_ms = time.time_ns() // 10**6 - int(hours_ago * 3_600_000) - stored["stored_ms"]
@@ -43,6 +45,7 @@ def restore(client: Any, file: Path, *, hours_ago: float = 0) -> None:
             key, expires_ms + by_ms if expires_ms else 0, base64.b64decode(dump), absttl=True
         )
         _move(client, key, by_ms)
+    return by_ms
 
 
 def _move(client: Any, key: bytes, by_ms: int) -> None:
@@ -65,8 +68,8 @@ def _move(client: Any, key: bytes, by_ms: int) -> None:
             client.hset(key, mapping={name: moved(v) for name, v in client.hgetall(key).items()})
         case b"zset":
             scores = client.zrange(key, 0, -1, withscores=True)
-            # Small ones are none, and never is infinite.
-            client.zadd(key, {name: score + by_ms * (score > 10**12) for name, score in scores})
+            # Small scores are not timestamps, and the relay stores negated ones.
+            client.zadd(key, {n: s + by_ms * ((s > 10**12) - (s < -(10**12))) for n, s in scores})
         case b"stream":
             letters = client.xrange(key)
             client.delete(key)

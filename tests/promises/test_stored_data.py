@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from pathlib import Path
 
 import pytest
 import redis
 
 from groupqueue import get_queue, publish
 from groupqueue.testing import run_until_empty
-from tests.promises.stored import SCHEMA_1, handled, restore
+from tests.promises.stored import SCHEMA_1, SCHEMA_2, handled, restore
 from tests.shards.conftest import reshard
 
 
-def test_stored_data_is_sound_and_tells_what_was_stored(default_client: redis.Redis) -> None:
-    restore(default_client, SCHEMA_1)
+@pytest.mark.parametrize(("file", "shards"), [(SCHEMA_1, 1), (SCHEMA_2, 4)])
+def test_stored_data_is_sound_and_tells_what_was_stored(
+    default_client: redis.Redis, settings, file: Path, shards: int
+) -> None:
+    restore(default_client, file)
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"SHARDS": shards}}
     queue = get_queue()
 
     assert queue.audit().faults == ()
@@ -69,14 +74,17 @@ STATES = {
 }
 
 
-@pytest.mark.parametrize("shards", [1, 16])
+@pytest.mark.parametrize(
+    ("file", "shards"), [(SCHEMA_1, 1), (SCHEMA_1, 16), (SCHEMA_2, 4), (SCHEMA_2, 7)]
+)
 def test_stored_data_drains_whole_and_in_order(
-    default_client: redis.Redis, settings, shards: int
+    default_client: redis.Redis, settings, file: Path, shards: int
 ) -> None:
     # By then the leases of the worker that died have run out, and a message has expired.
-    restore(default_client, SCHEMA_1, hours_ago=2)
+    restore(default_client, file, hours_ago=2)
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"SHARDS": shards}}
-    reshard(shards)
+    if (file, shards) != (SCHEMA_2, 4):
+        reshard(shards)
     queue = get_queue()
 
     assert queue.audit().faults == ()

@@ -1,0 +1,167 @@
+"""Describe the installed package's public API, and compare it with that of a release.
+
+To record a release, run this file from a checkout of it:
+
+    PYTHONPATH=. python ../groupqueue/tests/promises/api.py > api-<release>.json
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import inspect
+import json
+import os
+import sys
+from collections.abc import Iterator
+from inspect import Parameter
+from typing import Any
+
+import django
+from django.core.management import BaseCommand, load_command_class
+from django.dispatch import Signal
+
+# Documented names and the types that they return. An empty string selects the module's
+# `__all__`, or else all classes and signals that it defines.
+PUBLIC = {
+    "groupqueue": "",
+    "groupqueue.core.actions": "Action",
+    "groupqueue.core.audits": "Audit Fault",
+    "groupqueue.core.calls": "Settlement Turned",
+    "groupqueue.core.codec": "Codec Content JSONCodec",
+    "groupqueue.core.delivery": "Delivery",
+    "groupqueue.core.halts": "HaltFilter",
+    "groupqueue.core.jobs": "BulkJob",
+    "groupqueue.core.messages": "Lease Message Outgoing",
+    "groupqueue.core.snapshot": "GroupView HeldGroups Snapshot TierView WorkerView",
+    "groupqueue.core.views": (
+        "Agenda DeadLetter Explanation LetterFilter Letters Peeked Scheduled StoredMessage"
+    ),
+    "groupqueue.exceptions": "",
+    "groupqueue.handlers": "Handler handler",
+    "groupqueue.integrations.opentelemetry": "OpenTelemetryMiddleware",
+    "groupqueue.integrations.sentry": "SentryMiddleware",
+    "groupqueue.integrations.structlog": "StructlogMiddleware",
+    "groupqueue.middleware": "Call",
+    "groupqueue.queues": "Queue get_queue",
+    "groupqueue.signals": "",
+    "groupqueue.tasks": "DummyBackend GroupQueueBackend ImmediateBackend task",
+    "groupqueue.testing": "",
+    "groupqueue.transport.scripts": "exported load",
+    "groupqueue.urls": "urlpatterns",
+}
+# Programs read these but never construct them, so they may gain required fields.
+RESULT_TYPES = ("GroupView", "Snapshot")
+POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+
+
+def describe() -> dict[str, str]:
+    """Map each public name to its signature, `= <default>`, or an empty string."""
+    from groupqueue.conf import KEYS
+
+    api = {f"GROUPQUEUE {name}": f"= {_literal(key.default)!r}" for name, key in KEYS.items()}
+    for path, names in PUBLIC.items():
+        api.update(_describe_module(path, names.split()))
+    for command in ("group_queues", "run_group_workers"):
+        parser = load_command_class("groupqueue", command).create_parser("manage.py", command)
+        api.update(_describe_parser(command, parser))
+    return api
+
+
+def find_breaks(released: dict[str, str], current: dict[str, str]) -> list[str]:
+    """List the changes that can break a program written for the release."""
+    return [
+        f"{name} {old}: now {current.get(name, 'missing')}"
+        for name, old in released.items()
+        if name not in current or not _is_compatible(old, current[name])
+    ]
+
+
+def _is_compatible(old: str, new: str) -> bool:
+    if not (old.startswith("(") and new.startswith("(")):
+        return old in ("", new)
+    before, after = (inspect.signature(eval(f"lambda {s[1:-1]}: 0")).parameters for s in (old, new))
+    positional = [p.name for p in after.values() if p.kind in POSITIONAL]
+    for position, (name, was) in enumerate(before.items()):
+        if was.kind in VARIADIC:
+            continue
+        # A name that only **kwargs would accept counts as missing: the body may reject it.
+        now = after.get(name)
+        if now is None or now.kind is Parameter.POSITIONAL_ONLY is not was.kind:
+            return False
+        if was.kind in POSITIONAL:
+            occupant = positional[position] if position < len(positional) else None
+            is_alias = now.kind is Parameter.KEYWORD_ONLY and occupant not in (None, *before)
+            if occupant != name and not is_alias:
+                return False
+        if was.default not in (Parameter.empty, now.default):
+            return False
+    added = [parameter for name, parameter in after.items() if name not in before]
+    return all(p.default is not Parameter.empty or p.kind in VARIADIC for p in added)
+
+
+def _describe_module(path: str, names: list[str]) -> Iterator[tuple[str, str]]:
+    try:
+        module = importlib.import_module(path)
+    except ModuleNotFoundError:  # Added after the release that is being recorded.
+        return
+    defined = [
+        name
+        for name, value in vars(module).items()
+        if isinstance(value, Signal) or (inspect.isclass(value) and value.__module__ == path)
+        if not name.startswith("_")
+    ]
+    for name in names or getattr(module, "__all__", defined):
+        if not hasattr(module, name):
+            continue
+        value = getattr(module, name)
+        yield f"{path}.{name}", "" if name in RESULT_TYPES else _signature(value)
+        # Members inherited from Python or Django vary with their versions.
+        for base in filter(_is_ours, getattr(value, "__mro__", ())):
+            for member in {*vars(base), *inspect.get_annotations(base)}:
+                if not member.startswith("_"):
+                    yield f"{path}.{name}.{member}", _signature(getattr(value, member, None))
+
+
+def _describe_parser(path: str, parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
+    of_django = BaseCommand().create_parser("", "")._option_string_actions
+    yield path, ""
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for name, subparser in action.choices.items():
+                yield from _describe_parser(f"{path} {name}", subparser)
+            continue
+        for option in {*(action.option_strings or [action.dest])} - {*of_django}:
+            yield f"{path} {option}", ""
+            for choice in action.choices or ():
+                yield f"{path} {option} {choice}", ""
+
+
+def _signature(value: Any) -> str:
+    if not (callable(value) and _is_ours(value)):
+        return ""
+    try:
+        parameters = [p for p in inspect.signature(value).parameters.values() if p.name != "self"]
+    except ValueError:  # An exception without a constructor of its own.
+        return ""
+    plain = [p.replace(annotation=p.empty, default=_literal(p.default)) for p in parameters]
+    return str(inspect.Signature(plain))
+
+
+def _literal(value: object) -> object:
+    """Replace a default that has no stable representation with Ellipsis."""
+    if type(value) is tuple:
+        return tuple(map(_literal, value))
+    is_plain = type(value) in (type(None), bool, int, float, str, bytes)
+    return value if is_plain or value is Parameter.empty else ...
+
+
+def _is_ours(value: object) -> bool:
+    return str(getattr(value, "__module__", "")).startswith("groupqueue")
+
+
+if __name__ == "__main__":
+    os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"
+    django.setup()
+    sys.stdout.write(json.dumps(describe(), indent=1, sort_keys=True) + "\n")

@@ -1,0 +1,128 @@
+"""Print the outbox rows, inbox rows and task results that ce9bbe3 stores, with their Redis keys.
+
+Like `store.py`, it needs Redis 7.0 and runs from a checkout of that release, whose internals and
+test helpers it uses:
+
+    PYTHONPATH=. python ../groupqueue/tests/promises/store_rows.py > migration-0001.json
+"""
+
+from __future__ import annotations
+
+import datetime
+import json
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import django
+import redis
+from django.apps import apps
+from django.conf import settings
+from django.core.management import call_command
+from django.db import transaction
+from django.utils import timezone
+
+from groupqueue import Delivery, get_queue, handler, publish
+from groupqueue.core.calls import Settlement
+from groupqueue.transport.connections import get_transport
+from tests.promises.store import HOUR, dumped
+from tests.servers import start_server
+
+
+def store_tasks() -> dict[str, str]:
+    """Leave a task in each state; return their ids."""
+    from groupqueue.testing import run_until_empty
+    from tests.tasks import shop
+
+    results = {
+        "successful": shop.charge.using(queue_name="tasks").enqueue(17, cents=250),
+        "failed": shop.fail.using(queue_name="tasks").enqueue(),
+    }
+    # A real traceback would record this machine's paths.
+    with mock.patch("traceback.format_exception", lambda error: [repr(error)]):
+        run_until_empty("tasks", raise_errors=False, advance_parked=True)
+        results["retried"] = shop.come_back.using(queue_name="tasks").enqueue(1)
+        run_until_empty("tasks", raise_errors=False)
+    later = timezone.now() + datetime.timedelta(hours=3)
+    results["deferred"] = shop.note.using(queue_name="tasks", run_after=later).enqueue("later")
+    results["ready"] = shop.charge.using(queue_name="tasks").enqueue(18)
+    return {state: result.id for state, result in results.items()}
+
+
+def store_inbox() -> None:
+    """Commit handlers of a worker that dies before it can acknowledge their messages."""
+    from tests.outbox.test_once import claim, work
+
+    @handler("promises.once", once=True)
+    def handle(delivery: Delivery) -> None: ...
+
+    put("dead", 1)
+    dead = claim()
+    assert work(dead) == "ack"
+    get_transport().settle(Settlement.dead(dead.lease, "poison"))
+    put("single", 1, 2)
+    assert work(claim()) == "ack"
+    put("batch", 1, 2, 3, 4)
+    assert work(claim(batch=3)) == "ack"
+    put("wide", 1, 2, 3, width=2)
+    assert work(claim()) == "ack"
+
+
+def store_outbox() -> None:
+    """Leave rows that were rejected, sent but not deleted, and never sent."""
+    put("rejected", 1, 2, dedup_key="conflict", dedup_window=HOUR)
+    with mock.patch("groupqueue.outbox.rows.delete"):
+        put("sent", 1)
+    with mock.patch("groupqueue.outbox.sending.Sender.send_own", return_value={}):
+        put("sent", 2)
+        put("unsent", 1, 2, 3, priority=4, headers={"tenant": "münchen"})
+        put("delayed", 1, delay=HOUR)
+        put("delayed", 2, delay=3 * HOUR)
+        put("expiring", 1, expires_in=HOUR)
+        put("expiring", 2, expires_in=48 * HOUR)
+        put("duplicate", 1, 1, dedup_key="same", dedup_window=48 * HOUR)
+    assert get_queue().peek("unsent").depth == 0
+
+
+def put(group: str, *numbers: int, **options: Any) -> None:
+    """Publish each number in a transaction of its own."""
+    for number in numbers:
+        with transaction.atomic():
+            publish("promises.once", number, group=group, **options)
+
+
+def main(url: str) -> None:
+    """Store everything and print it; bytes are written as Latin-1."""
+    settings.configure(
+        INSTALLED_APPS=[
+            "django.contrib.contenttypes",
+            "django.contrib.auth",
+            "groupqueue",
+            "groupqueue.outbox",
+        ],
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+        GROUPQUEUE={"default": {"CONNECTION": url, "OUTBOX": True}, "tasks": {"CONNECTION": url}},
+        TASKS={"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend", "QUEUES": []}},
+    )
+    django.setup()
+    call_command("migrate", verbosity=0)
+    tasks = store_tasks()
+    store_inbox()
+    store_outbox()
+    models = apps.get_app_config("groupqueue_outbox").get_models()
+    rows = {model.__name__: list(model.objects.order_by("pk").values()) for model in models}
+    with redis.Redis.from_url(url) as client:
+        document = dumped(client) | {"tasks": tasks, "rows": rows}
+    json.dump(document, sys.stdout, indent=1, default=lambda value: value.decode("latin-1"))
+    sys.stdout.write("\n")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as directory:
+        server = start_server("redis", Path(directory))
+        try:
+            main(server.url)
+        finally:
+            server.stop()

@@ -1,0 +1,40 @@
+"""Every name, parameter, default and option of each release still exists."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.promises.api import describe, find_breaks
+
+
+@pytest.mark.parametrize("release", ["acc2091", "ce9bbe3"])
+def test_released_api_is_kept(release: str) -> None:
+    released = json.loads(Path(__file__).with_name(f"api-{release}.json").read_text())
+
+    breaks = find_breaks(released, describe())
+
+    assert not breaks, "\n".join(breaks)
+
+
+@pytest.mark.parametrize(
+    ("new", "is_break"),
+    [
+        ("(a, b=1, *, c=2, added=3)", False),
+        ("(a=0, b=1, c=2)", False),
+        ("(a, renamed=1, *, b=1, c=2)", False),
+        ("(renamed, b=1, *, c=2)", True),
+        ("(a, added=0, b=1, *, c=2)", True),
+        ("(a, *, b=1, c=2)", True),
+        ("(a, /, b=1, *, c=2)", True),
+        ("(a, b, *, c=2)", True),
+        ("(a, b=5, *, c=2)", True),
+        ("(a, b=1, *, c=2, required)", True),
+        ("(a, b=1, **options)", True),
+        ("", True),
+    ],
+)
+def test_signature_changes_are_classified(new: str, *, is_break: bool) -> None:
+    assert bool(find_breaks({"f": "(a, b=1, *, c=2)"}, {"f": new})) is is_break
