@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 ALL = (
     *("peek", "explain", "follow", "agenda", "letters", "actions", "jobs", "held", "survey"),
-    *("inspect", "audit", "repair", "errors", "trend", "find", "rank"),
+    *("inspect", "audit", "repair", "errors", "trend", "find", "rank", "scan_ids"),
 )
 
 
@@ -220,6 +220,13 @@ class Looking(Steps):
             wanted = group.head.id
             places = self._go_through(find(self.prefix, wanted, 100)).messages
             assert wanted in {place.id for place in places}
+
+    def _look_by_scan_ids(self, name: str, _: int) -> None:
+        group = self.model.groups.get(name)
+        queued = self.transport.perform(calls.scan_ids(self.prefix, "groups", [(name, "")]))
+        assert set(queued.ids) == {message.id for message in (group.messages if group else ())}
+        dead = self.transport.perform(calls.scan_ids(self.prefix, "dead", [("", "")]))
+        assert set(dead.ids) == {letter.message.id for letter in self.model.dead}
 
     def _look_by_rank(self, _: str, page: int) -> None:
         stem, _, queue = self.prefix.removesuffix(":0}").partition(":{")

@@ -1,8 +1,7 @@
 """Do the scripts do what a plain model of a queue says, whatever comes after what?
 
-Random lives of a queue are lived by both: the same few in the quick run, the same many in `make
-test-all`, and others each time, `MODEL_EXAMPLES` of them, in `make model`. A failure prints the
-calls that lead to it; the last two, which may take minutes for it, as few as they can be.
+`make test` runs the same few sequences each time. `make model` and `make test-all` run
+`MODEL_EXAMPLES` new ones, and shrink a failing sequence before printing it, which can take minutes.
 """
 
 from __future__ import annotations
@@ -26,9 +25,14 @@ STEPS_PER_LIFE = 60
 LIVES_PER_RUN = 9
 """In a run of more, Hypothesis begins with short lives, and most of the others are made of former
 ones: of two hundred lives, thirty have a beginning of their own."""
+PARTS = max(1, LIVES // 100)
+"""A long run is split into several tests, so that all cores can work on it."""
 PATIENCE_SECONDS = 600.0
 """How long a server may stand still, and with it the machine."""
-BETWEEN_SHARDS = {"layout", "lagging", "leavers", "pack", "unpack"}
+BETWEEN_SHARDS = {
+    *("layout", "lagging", "leavers", "pack", "unpack"),
+    *("seal", "replicated", "move_status", "clear_retired"),
+}
 """The model is of one shard; tests/shards has several."""
 
 HOW = settings(
@@ -44,10 +48,11 @@ HOW = settings(
 
 
 @pytest.mark.timeout(0)
-def test_server_and_model_agree_after_every_step(server: Server):
+@pytest.mark.parametrize("part", range(PARTS))
+def test_server_and_model_agree_after_every_step(server: Server, part: int):
     client = redis.Redis.from_url(server.url, retry=None, socket_timeout=PATIENCE_SECONDS)
     transport = LossyTransport(client, "gq:{model:0}")
-    for number, lived in enumerate(range(0, LIVES, LIVES_PER_RUN)):
+    for number, lived in list(enumerate(range(0, LIVES, LIVES_PER_RUN)))[part::PARTS]:
 
         class Life(QueueMachine):
             def __init__(self) -> None:
@@ -60,7 +65,8 @@ def test_server_and_model_agree_after_every_step(server: Server):
     transport.close()
     client.close()
     missing = set(scripts.names()) - set(transport.performed) - BETWEEN_SHARDS
-    assert not missing or LIVES < QUICK_LIVES, f"no step calls {sorted(missing)}: add one"
+    # Only the fixed sequences are certain to reach every script.
+    assert not missing or ASKED_FOR, f"no step calls {sorted(missing)}: add one"
 
 
 def test_each_bound_that_is_narrowed_is_one_of_the_scripts():
