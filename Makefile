@@ -10,6 +10,7 @@ COUNT ?= 40
 SERVER ?= valkey
 EXAMPLES ?= 1000
 TIMES ?= 20
+MARKERS ?= long
 ROUNDS ?= 3
 SESSIONS ?= suite servers drivers
 # Tests wait as often as they compute.
@@ -43,15 +44,19 @@ PYTEST := $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadsc
 test: $(DEV) ## each behaviour once, against a real server; make test SEED=7 fixes the order
 	$(PYTEST)
 
+# Coverage has a pass of its own: it makes each process start several times slower.
 test-all: $(DEV) ## the same on each server and executor, and all that takes long
+	sh scripts/promtool $(VENV)/bin
+	$(PYTEST) --cov --cov-report=term
+	GROUPQUEUE_TEST_ALL=1 $(PYTEST) --ignore=tests/model --ignore=tests/fuzz
 	GROUPQUEUE_TEST_ALL=1 FUZZ_TIMES=$(TIMES) MODEL_EXAMPLES=$(EXAMPLES) \
-		$(PYTEST) --cov --cov-report=term
+		$(PYTEST) --dist=worksteal tests/model tests/fuzz
 	GROUPQUEUE_TEST_ALL=1 $(MAKE) test-browser
 	$(MAKE) matrix-corners soak
 
 test-long: $(DEV) ## what takes many seconds: soak, killed processes, benchmarks, the README
 	sh scripts/promtool $(VENV)/bin
-	$(PYTEST) -m long
+	$(PYTEST) -m '$(MARKERS)'
 
 test-browser: $(DEV) ## an operator's night in the admin, in Chromium; GROUPQUEUE_TEST_ALL=1 for a large site
 	sh scripts/chromium
@@ -134,7 +139,7 @@ $(SMALL): pyproject.toml scripts/bootstrap
 $(DEV): pyproject.toml scripts/bootstrap
 	@{ sh scripts/bootstrap "$(PYTHON)" $(VENV) \
 		&& echo "Installing groupqueue and its development tools into $(VENV) ..." \
-		&& $(PIP_INSTALL) --editable '.[dev]' \
+		&& $(PIP_INSTALL) --no-compile --editable '.[dev]' \
 		&& $(RUN) -m pytest --collect-only --quiet --quiet >/dev/null \
 		&& touch $@ $(SMALL); } >&2
 

@@ -93,7 +93,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     left_out = {item for item in items if any(map(item.get_closest_marker, unwanted))}
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]
-    items.sort(key=lambda item: item.path.parent.name not in SLOW)
+    with_long_tests = {item.path for item in items if item.get_closest_marker("long")}
+    items.sort(
+        key=lambda item: (item.path not in with_long_tests, item.path.parent.name not in SLOW)
+    )
 
 
 @pytest.fixture(scope="session")
@@ -107,6 +110,15 @@ def _isolate_module(servers: Servers) -> None:
     """Start each module without the data or cached queue state of earlier ones."""
     servers.flush()
     conf.forget()
+
+
+@pytest.fixture(autouse=True)
+def _restore_signal_handlers() -> Iterator[None]:
+    """Remove the handlers that a command run inside the test process has installed."""
+    previous = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    yield
+    for number, handler in previous.items():
+        signal.signal(number, handler)
 
 
 @pytest.fixture(params=available_kinds())

@@ -99,11 +99,12 @@ def wait_until(
     condition: Callable[[], bool], what: str, *, seconds: float = DEADLINE_SECONDS
 ) -> None:
     """Return once the condition holds; fail naming `what` when it does not in time."""
-    deadline = time.monotonic() + seconds
+    started = time.monotonic()
     while not condition():
-        if time.monotonic() > deadline:
+        elapsed = time.monotonic() - started
+        if elapsed > seconds:
             raise TimeoutError(f"still waiting after {seconds:.0f} s: {what}")
-        time.sleep(0.01)
+        time.sleep(min(0.002 + elapsed / 20, 0.025))
 
 
 def wait_for_next_ms(client: Any) -> None:

@@ -69,7 +69,7 @@ def fill(shard: RedisTransport, client: redis.Redis, mark: str) -> None:
     for _ in range(2):
         publish(shard, f"wide {mark}", mark, width=3)
     assert shard.claim(f"worker {mark}", visibility=300) is not None
-    publish(shard, f"held {mark}", mark, due="+300000", hold=True)
+    publish(shard, f"held {mark}", mark, due="+600000", hold=True)
     publish(shard, f"later {mark}", mark, due="+300000")
     publish(shard, f"due {mark}", mark)
     raw = f"raw {mark}"

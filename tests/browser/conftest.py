@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, Page, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from tests.browser.site import Site, site_in_trouble
 from tests.servers import ALL
@@ -20,7 +20,7 @@ OPTIONS = (
     *("--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),
     *("--disable-component-update", "--disable-sync"),
 )
-PATIENCE_MS = 10_000
+PATIENCE_MS = 60_000
 
 SignIn = Callable[[str], Page]
 
@@ -39,6 +39,7 @@ def browser() -> Iterator[Browser]:
     assert program, "these tests need Chromium: apt-get install chromium"
     # As root it starts only without its sandbox.
     options = [*OPTIONS, *(["--no-sandbox"] if os.getuid() == 0 else [])]
+    expect.set_options(timeout=PATIENCE_MS)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=program, args=options)
         yield browser

@@ -69,8 +69,8 @@ def test_memory_that_runs_out_is_found(inside: redis.Redis):
     used = inside.info("memory")["used_memory"]
     inside.config_set("maxmemory", used * 10)
     assert found(inside) == []
-    # Its own clients make it use more or less from one moment to the next.
-    inside.set("filler", b"x" * used)
+    # The filler outweighs client buffers, which come and go. SET would inflate them as well.
+    inside.setrange("filler", used * 6, b"x")
     inside.config_set("maxmemory", int(inside.info("memory")["used_memory"] * 1.1))
 
     [finding] = found(inside)

@@ -71,6 +71,7 @@ def test_a_worker_comes_back_after_every_restart_of_the_server(
 def test_failure_17_an_idle_worker_comes_back_after_a_restart_and_tells_of_the_outage_once(
     valkey_stage: Stage, valkey: Server
 ) -> None:
+    valkey_stage.plan.constants["groupqueue.worker.heartbeats.HEARTBEAT_SECONDS"] = 1
     valkey_stage.publish("note", "before")
     worker = valkey_stage.work("--concurrency", 2)
     valkey_stage.wait_for_ended(group="before")
