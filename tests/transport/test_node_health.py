@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import redis
 
+from groupqueue import Outgoing, apublish_many, publish_many
 from groupqueue.core import calls
 from groupqueue.core.replica_waits import shared_replica_wait
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
@@ -302,3 +303,19 @@ def test_a_syncing_replica_does_not_satisfy_confirm(
         replica.kill()
 
     assert "few-replicas" in [finding.id for finding in findings]
+
+
+@pytest.mark.usefixtures("default_client")
+@pytest.mark.parametrize("publish", [publish_many, apublish_many])
+async def test_publish_many_waits_for_missing_replicas_once(
+    publish: Any, default_server: Server, settings: Any, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(confirming, "WAIT_MS", 1)
+    settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url, "CONFIRM": 1, "SHARDS": 4}}
+    count_waits(default_server)
+
+    with pytest.raises(NotConfirmed) as error:
+        await done(publish, [Outgoing("topic", 1, group=f"group-{number}") for number in range(16)])
+
+    assert len(error.value.ids) == 16
+    assert count_waits(default_server) == 1
