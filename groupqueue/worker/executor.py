@@ -218,7 +218,6 @@ def call(
     `check` may raise once the handler is over: then it has failed, and has acknowledged nothing.
     """
     handler, argument = _begun(in_flight)
-    pid = os.getpid()
     try:
         if middleware_error is not None:
             raise middleware_error
@@ -228,7 +227,7 @@ def call(
         try:
             _caller(in_flight, handler)(argument)
         finally:
-            if os.getpid() != pid:
+            if os.getpid() != in_flight.pid:
                 leave_fork(sys.exception())
         check()
     except (Exception, SystemExit) as error:
@@ -246,7 +245,6 @@ async def call_async(
 ) -> None:
     """Await an async handler and note how the delivery ended; see `call`."""
     handler, argument = _begun(in_flight)
-    pid = os.getpid()
     try:
         if middleware_error is not None:
             raise middleware_error
@@ -256,7 +254,7 @@ async def call_async(
         try:
             await _caller(in_flight, handler)(argument)
         finally:
-            if os.getpid() != pid:
+            if os.getpid() != in_flight.pid:
                 leave_fork(sys.exception())
         await check()
     except (Exception, SystemExit, asyncio.CancelledError) as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -37,6 +38,8 @@ class InFlight:
     """Where is noted what handlers do for this queue."""
     shard: int = 0
     """Where the lease is; its token says nothing in another shard."""
+    pid: int = field(default_factory=os.getpid)
+    """The process that holds the lease, as opposed to one that a handler has forked."""
     handler: Handler[Any] | None = None
     deliveries: list[Delivery] = field(default_factory=list)
     """What handlers were called with under this lease, or are about to be, from its head on."""
