@@ -14,6 +14,7 @@
 --@include allow_reading
 --@include digits
 --@include read
+--@include read_if_fit
 --@include leased_name
 local PAGE_SIZE = 32
 
@@ -64,5 +65,6 @@ while finished < count and shard.may_read > 0 and shard.may_read_bytes > 0 do
   cursor = reader(ARGV[3 + 2 * finished], cursor or ARGV[4 + 2 * finished])
   if not cursor then finished = finished + 1 end
 end
-local version = (read("HGET", prefix .. ":stats", "redriven") or "0") .. " " .. (read("GET", prefix .. ":layout") or "")
+local redriven = read_if_fit("HGET", prefix .. ":stats", "redriven") or "0"
+local version = redriven .. " " .. (read("GET", prefix .. ":layout") or "")
 return { version, ids, finished, cursor or "" }
