@@ -20,7 +20,7 @@ def discard_if_broken(using: str, error: BaseException) -> bool:
     if connection.vendor == "sqlite" or (not is_read_only(error) and connection.is_usable()):
         return False
     # Close the driver's connection first, or a pool would hand it out again.
-    with contextlib.suppress(connection.Database.Error):
+    with contextlib.suppress(Error), connection.wrap_database_errors:
         connection.connection.close()
     with contextlib.suppress(Error):
         connection.close()
