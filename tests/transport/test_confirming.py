@@ -74,7 +74,7 @@ async def test_a_publish_returns_once_the_replica_has_it_or_names_what_may_be_lo
     assert tell(replica, "LLEN", key) == 1
 
     with behind(replica):
-        with pytest.raises(NotConfirmed, match=r"0 of 1 replicas.*may be lost") as new:
+        with pytest.raises(NotConfirmed, match=r"replicas answered.*may be lost") as new:
             await send("topic", 2, group=group)
         with pytest.raises(NotConfirmed) as duplicate:
             await send("topic", 1, group=group, dedup_key=group)
