@@ -7,7 +7,8 @@
 local COMMIT_KEPT_MS = 60000.5
 
 local function keep_delay_order(shard, relayed, scores, m)
-  local member = redis.sha1hex(m.delay_ms .. " " .. m.group)
+  local member = m.delay_ms .. " " .. m.group
+  if redis.sha1hex then member = redis.sha1hex(member) end -- fakeredis has no sha1hex
   local last = scores[member] or tonumber(redis.call("ZSCORE", relayed, member)) or 0
   local from_ms = m.committed_ms
   if last % 1 ~= 0 and last - COMMIT_KEPT_MS > from_ms then
