@@ -253,6 +253,12 @@ class RedisTransport(Transport[Node]):
         for node in (self._first, *self._nodes.values()):
             node.close()
 
+    def close_idle(self) -> None:
+        """Close the connections that no call is using."""
+        forks.check()
+        for node in (self._first, *self._nodes.values()):
+            node.close_idle()
+
     def _new_node(self, client: Any) -> Node:
         return Node(own_client(client, patient=self._patient), in_cluster=bool(self.cluster))
 

@@ -15,9 +15,12 @@ import redis
 from groupqueue.core.calls import Call
 from groupqueue.core.resharding import ReplicasUnavailable
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
+from groupqueue.transport import confirming
 from groupqueue.transport.clients import has_sentinels, is_fake
-from groupqueue.transport.errors import ANY, NOT_TOLD, NotReached, translated
+from groupqueue.transport.clusters import Address
+from groupqueue.transport.errors import ANY, NOT_TOLD, translated
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.transport.sentinels import SentinelMonitor
 
 T = TypeVar("T")
 
@@ -34,8 +37,12 @@ class ReplicaWaiter:
         self._transport = transport
         self._timeout_seconds = timeout_seconds
         self._report = report
-        self._online: dict[str, int] = {}
-        self._counted_at: dict[str, float] = {}
+        self._is_replicated: dict[Address | None, bool] = {}
+        self._online: dict[Address | None, int] = {}
+        self._counted_at: dict[Address | None, float] = {}
+        uses_sentinel = not transport.cluster and has_sentinels(transport.client)
+        self._sentinels = SentinelMonitor(transport.client) if uses_sentinel else None
+        self._epoch: int | None = None
 
     def has_replicas(self, prefix: str) -> bool:
         """Return whether a shard has a replica, connected or not, or CONFIRM requires one.
@@ -49,12 +56,11 @@ class ReplicaWaiter:
         client = self._transport.client_of(prefix)
         if is_fake(client):
             return False
+        node = self._transport.node_of(prefix)
         try:
-            if self._transport.cluster:
-                return _cluster_knows_replica(client)
-            if has_sentinels(client) and _sentinel_knows_replica(client):
-                return True
-            return bool(_replication_info(client).get("connected_slaves"))
+            if node not in self._is_replicated:
+                self._is_replicated[node] = self._discover(client)
+            return self._is_replicated[node]
         except NOT_TOLD as error:
             message = f"cannot determine whether {prefix} has replicas: {error}"
             raise ReplicasUnavailable(message) from error
@@ -73,14 +79,21 @@ class ReplicaWaiter:
         if not call.replicas:
             return self.perform_without_waiting(call)
         deadline = time.monotonic() + self._timeout_seconds
+        if self._epoch is None:
+            self._check_epoch()
         while True:
             required = max(call.replicas, self._transport.confirm, self._count_online(call.prefix))
             try:
-                return self._transport.perform(dataclasses.replace(call, replicas=required))
+                result = self._transport.perform(dataclasses.replace(call, replicas=required))
             except NotConfirmed as error:
-                status = f"waiting for the replicas of {call.prefix}: {error.reason}"
-                if time.monotonic() >= deadline:
-                    raise ReplicasUnavailable(f"timed out {status}") from error
+                reason = error.reason
+            else:
+                if self._check_epoch():
+                    return result
+                reason = "a Sentinel failover is in progress, or no Sentinel responds"
+            status = f"waiting for the replicas of {call.prefix}: {reason}"
+            if time.monotonic() >= deadline:
+                raise ReplicasUnavailable(f"timed out {status}")
             self._report(status)
             time.sleep(RETRY_PAUSE_SECONDS)
             self._recount(call.prefix, minimum=0)
@@ -89,25 +102,55 @@ class ReplicaWaiter:
         """Perform a call, ignoring both the replicas that it requires and CONFIRM."""
         return self._transport.perform(dataclasses.replace(call, replicas=0, confirmed=False))
 
+    def _discover(self, client: redis.Redis) -> bool:
+        if self._transport.cluster:
+            return _cluster_knows_replica(client)
+        if self._sentinels and self._sentinels.knows_replica():
+            return True
+        return _primary_knows_replica(client, "connected_slaves")
+
+    def _check_epoch(self) -> bool:
+        """Return whether a Sentinel failover since the last check can be ruled out.
+
+        During one, the former primary accepts writes, and the replicas that have not been
+        reconfigured yet acknowledge them. All of those writes are lost.
+        """
+        if self._sentinels is None:
+            return True
+        previous, self._epoch = self._epoch, self._sentinels.stable_epoch()
+        if self._epoch is not None and self._epoch != previous:
+            self._transport.close_idle()  # Open connections may lead to the former primary.
+        return self._epoch is not None and self._epoch == previous
+
     def _count_online(self, prefix: str) -> int:
-        if time.monotonic() - self._counted_at.get(prefix, -math.inf) >= RECOUNT_SECONDS:
+        node = self._transport.node_of(prefix)
+        if time.monotonic() - self._counted_at.get(node, -math.inf) >= RECOUNT_SECONDS:
             # Only a failed wait lowers the count: a replica that has just disconnected may have
             # been promoted, while the former primary still serves the others.
-            self._recount(prefix, minimum=self._online.get(prefix, 0))
-        return self._online.get(prefix, 0)
+            self._recount(prefix, minimum=self._online.get(node, 0))
+        return self._online.get(node, 0)
 
     def _recount(self, prefix: str, *, minimum: int) -> None:
+        node = self._transport.node_of(prefix)
         # On an error the last count stays, and the next call waits for the failover.
         with suppress(ServerUnavailable, *ANY):
             info = _replication_info(self._transport.client_of(prefix))
             replicas = [info[name] for name in info if re.fullmatch(r"slave\d+", name)]
             online = sum(replica.get("state") == "online" for replica in replicas)
-            self._online[prefix] = max(minimum, online)
-        self._counted_at[prefix] = time.monotonic()
+            self._online[node] = max(minimum, online)
+        self._counted_at[node] = time.monotonic()
 
 
 def _replication_info(client: redis.Redis) -> Any:
     return client.info("replication")
+
+
+def _primary_knows_replica(client: redis.Redis, *info_fields: str) -> bool:
+    try:
+        info = _replication_info(client)
+    except NOT_TOLD:  # INFO is an optional permission.
+        return bool(client.wait(1, confirming.WAIT_MS))
+    return any(info.get(field) for field in info_fields)
 
 
 def _cluster_knows_replica(client: redis.Redis) -> bool:
@@ -116,8 +159,7 @@ def _cluster_knows_replica(client: redis.Redis) -> bool:
         reply = client.execute_command("CLUSTER", "NODES")
     except NOT_TOLD:
         # A primary keeps its backlog for an hour, by default, after the last replica has left.
-        info = _replication_info(client)
-        return bool(info.get("connected_slaves") or info.get("repl_backlog_active"))
+        return _primary_knows_replica(client, "connected_slaves", "repl_backlog_active")
     nodes = [line.split()[:4] for line in reply.splitlines() if line]
     # The node itself is a replica if it has just been demoted.
     own_ids = {
@@ -130,14 +172,3 @@ def _cluster_knows_replica(client: redis.Redis) -> bool:
     with suppress(NOT_TOLD):  # A new replica connects before gossip announces it.
         return bool(_replication_info(client).get("connected_slaves"))
     return False
-
-
-def _sentinel_knows_replica(client: redis.Redis) -> bool:
-    pool: Any = client.connection_pool
-    counts = []
-    for sentinel in pool.sentinel_manager.sentinels:
-        with suppress(KeyError, *ANY):
-            counts.append(int(sentinel.sentinel_masters()[pool.service_name]["num-slaves"]))
-    if not counts:
-        raise NotReached(f"no Sentinel reported the replicas of {pool.service_name!r}")
-    return any(counts)

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import redis
@@ -16,6 +17,7 @@ from groupqueue.core.calls import Call
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import NotConfirmed
 from groupqueue.transport import confirming
+from groupqueue.transport.connections import get_transport
 from groupqueue.transport.replicas import ReplicaWaiter
 from tests.clusters import HOST, running_cluster, tell
 from tests.operating.conftest import Said, operate
@@ -116,11 +118,81 @@ def test_refused_discovery_names_the_opt_out(configure: Configure, start: Start)
     primary = start()
     configure(1, CONNECTION=primary.url)
     publish("t", 1, group=LEAVES)
-    tell(primary, "ACL", "SETUSER", "default", "-info")
+    tell(primary, "ACL", "SETUSER", "default", "-info", "-wait")
 
     assert "--ignore-replicas" in reshard().trouble
     assert reshard("--ignore-replicas").code == 0
     assert payloads(LEAVES) == [1]
+
+
+def test_replicas_are_discovered_without_info(
+    configure: Configure, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary = start()
+    tell(primary, "ACL", "SETUSER", "app", "on", ">secret", "~gq:*", "+@all", "-info")
+    configure(1, CONNECTION=f"redis://app:secret@{HOST}:{primary.port}")
+    publish("t", 1, group=LEAVES)
+
+    assert reshard().code == 0
+    assert payloads(LEAVES) == [1]
+    start(primary)
+    monkeypatch.setattr(confirming, "WAIT_MS", 4000)
+    assert ReplicaWaiter(get_transport(), 0, print).has_replicas(SOURCE)
+
+
+def test_frozen_sentinel_costs_one_timeout(
+    configure: Configure, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary = start()
+    start(primary)
+    with sentinel(primary, tmp_path / "sentinel") as port:
+        configure(1, CONNECTION=lambda: redis.Sentinel([(HOST, port)] * 2).master_for(NAME))
+        pool: Any = get_transport().client.connection_pool
+        time_out = Mock(side_effect=redis.TimeoutError)
+        monkeypatch.setattr(pool.sentinel_manager.sentinels[1], "sentinel_masters", time_out)
+
+        assert reshard(to=4).code == 0
+        assert time_out.call_count == 1
+
+
+@pytest.mark.long
+def test_acknowledgements_during_a_sentinel_failover_do_not_count(
+    configure: Configure, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary = start()
+    promoted, lagging = start(primary), start(primary)
+    # Sentinel cannot reconfigure this replica, which holds the failover open.
+    tell(lagging, "CONFIG", "SET", "replica-priority", "0")
+    tell(lagging, "ACL", "SETUSER", "default", "-client|kill")
+    perform, failed = ReplicaWaiter.perform, []
+
+    def count_linked_replicas() -> int:
+        replicas: Any = client.sentinel_slaves(NAME)
+        return sum(replica["master-link-status"] == "ok" for replica in replicas)
+
+    def finish_failover(status: str) -> None:
+        if "failover" in status:
+            tell(lagging, "REPLICAOF", HOST, str(promoted.port))
+
+    def fail_over(waiter: ReplicaWaiter, call: Call[Any]) -> Any:
+        if failed or call.script != "unpack" or "moving" not in call.route[0]:
+            return perform(waiter, call)
+        failed.append(call)
+        monkeypatch.setattr(waiter, "_report", finish_failover)
+        client.sentinel_failover(NAME)
+        wait_until(lambda: b"connected_slaves:1" in tell(primary, "INFO"), "the promotion")
+        return perform(waiter, call)
+
+    with sentinel(primary, tmp_path / "sentinel") as port, redis.Redis(HOST, port) as client:
+        wait_until(lambda: count_linked_replicas() == 2, "Sentinel to find the replicas")
+        configure(1, CONNECTION=lambda: redis.Sentinel([(HOST, port)]).master_for(NAME))
+        publish("t", 1, group=LEAVES)
+        monkeypatch.setattr(ReplicaWaiter, "perform", fail_over)
+
+        assert reshard().code == 0
+
+        assert failed
+        assert tell(promoted, "LLEN", f"gq:{{default:1}}:q:{LEAVES}") == 1
 
 
 @pytest.mark.long

@@ -1,0 +1,53 @@
+"""Ask the Sentinels about a primary's replicas and failovers."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import redis
+
+from groupqueue.transport.errors import ANY, NotReached, is_silence
+
+SKIP_AFTER_TIMEOUT_SECONDS = 60.0
+
+
+class SentinelMonitor:
+    """Queries every Sentinel of a client, because only the leader of a failover reports it."""
+
+    def __init__(self, client: redis.Redis) -> None:
+        self._pool: Any = client.connection_pool
+        self._skipped_until: dict[int, float] = {}
+
+    def knows_replica(self) -> bool:
+        """Return whether any Sentinel knows a replica, connected or not.
+
+        Raises:
+            NotReached: If no Sentinel responds.
+        """
+        if not (states := self._read_states()):
+            raise NotReached(f"no Sentinel reported the replicas of {self._pool.service_name!r}")
+        return any(int(state["num-slaves"]) for state in states)
+
+    def stable_epoch(self) -> int | None:
+        """Return a number that grows with each failover, or None if one may be in progress."""
+        states = self._read_states()
+        if any("failover_in_progress" in state["flags"] for state in states):
+            return None
+        epochs = {int(state["config-epoch"]) for state in states}
+        return epochs.pop() if len(epochs) == 1 else None
+
+    def _read_states(self) -> list[dict[str, Any]]:
+        states = []
+        for sentinel in list(self._pool.sentinel_manager.sentinels):
+            if time.monotonic() < self._skipped_until.get(id(sentinel), 0):
+                continue
+            try:
+                states.append(sentinel.sentinel_masters()[self._pool.service_name])
+            except (KeyError, *ANY) as error:
+                if is_silence(error):
+                    retry_at = time.monotonic() + SKIP_AFTER_TIMEOUT_SECONDS
+                    self._skipped_until[id(sentinel)] = retry_at
+        if not states:
+            self._skipped_until.clear()
+        return states
