@@ -20,7 +20,7 @@ from django.utils.timezone import get_default_timezone_name
 
 from groupqueue import conf, signals
 from groupqueue.core.calls import MAX_BATCH
-from groupqueue.core.declarations import CallSite, call_sites
+from groupqueue.core.declarations import CallSite, call_sites, wrapped_callables
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Envelope, Publication, checked_topic
 from groupqueue.core.parameters import further_parameters_of
@@ -409,7 +409,11 @@ def _register(declared: Handler[Any], sites: Sequence[CallSite]) -> None:
     if present is not None and present.function is not declared.function:
         first, second = present.where, declared.where
         # All functions that a decorator wraps without functools.wraps have the same local name.
-        if first == second and "<" in first:
+        if (
+            first == second
+            and "<" in first
+            and wrapped_callables(present.function) != wrapped_callables(declared.function)
+        ):
             for before, now in zip(_declared_at[declared.topic], sites, strict=True):
                 if before.differs_from(now):
                     first, second = f"{first} at {before}", f"{second} at {now}"

@@ -160,6 +160,33 @@ def test_duplicates_are_detected_without_functools_wraps(decorators: str) -> Non
     assert handlers.registered()["unwrapped"]([]) == "reloaded"
 
 
+@pytest.mark.parametrize("decorator", ["", "@logged"])
+def test_a_setup_function_can_be_called_from_several_places(decorator: str) -> None:
+    source = f"""
+def ready(result):
+    @handler("redeclared")
+    {decorator}
+    def handle(delivery):
+        return result
+
+ready(1)
+ready(2)
+"""
+    exec(UNWRAPPED_DECORATORS + source, {"__name__": "shop"})
+
+    assert handlers.registered()["redeclared"]([]) == 2
+
+
+def test_a_local_handler_can_be_redefined() -> None:
+    @handler("redefined")
+    def handle(delivery) -> None: ...
+
+    @handler("redefined")  # type: ignore[no-redef]
+    def handle(delivery) -> None: ...  # noqa: F811
+
+    assert handlers.registered()["redefined"] is handle
+
+
 def test_an_unfit_topic_or_batch_is_refused() -> None:
     for topic in ["", "t" * 201, None, 17, b"orders.paid"]:
         with row(topic), pytest.raises(HandlerError, match="needs a topic"):

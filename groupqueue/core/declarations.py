@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from types import CodeType, FrameType
+import contextlib
+from functools import partial
+from types import CodeType, FrameType, FunctionType, MethodType
 from typing import NamedTuple
 
 
@@ -32,3 +34,33 @@ def call_sites(frame: FrameType) -> tuple[CallSite, CallSite]:
     while outer.f_code.co_name != "<module>" and outer.f_back:
         outer = outer.f_back
     return CallSite(frame.f_code, frame.f_lineno), CallSite(outer.f_code, outer.f_lineno)
+
+
+def wrapped_callables(wrapper: object) -> set[object]:
+    """Identify the callables that a function closes over, through any number of decorators."""
+    found: set[object] = set()
+    pending, seen = _captured_by(wrapper), {id(wrapper)}
+    while pending:
+        value = pending.pop()
+        if callable(value) and id(value) not in seen:
+            seen.add(id(value))
+            if isinstance(value, FunctionType):
+                found.add((value.__code__.co_filename, value.__code__.co_firstlineno))
+            else:
+                found.add((value if isinstance(value, type) else type(value)).__qualname__)
+            pending += _captured_by(value)
+    return found
+
+
+def _captured_by(value: object) -> list[object]:
+    if isinstance(value, MethodType):
+        return [value.__func__, value.__self__]
+    if isinstance(value, partial):
+        return [value.func, *value.args, *value.keywords.values()]
+    if not isinstance(value, FunctionType):
+        return list(getattr(value, "__dict__", {}).values())
+    captured = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
+    for cell in value.__closure__ or ():
+        with contextlib.suppress(ValueError):  # The variable has not been assigned yet.
+            captured.append(cell.cell_contents)
+    return captured
