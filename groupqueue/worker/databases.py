@@ -6,6 +6,9 @@ import contextlib
 import logging
 import select
 import time
+from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
+from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
@@ -14,6 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError
 
+from groupqueue.middleware import Call
 from groupqueue.worker import database_failover
 from groupqueue.worker.manual_transactions import TransactionTracker
 
@@ -22,6 +26,7 @@ log = logging.getLogger("groupqueue.worker")
 # For so long after PostgreSQL has answered a check, a look at the socket replaces the next ones.
 TRUSTED_SECONDS = 0.1
 _CAN_POLL = hasattr(select, "poll")  # not on Windows
+_middleware_may_commit = ContextVar("middleware_may_commit", default=False)
 
 
 def check_pooled_connections() -> None:
@@ -37,7 +42,10 @@ def check_pooled_connections() -> None:
 
 def watch_connections() -> None:
     """Watch this process's connections for read-only errors and uncommitted writes."""
-    connection_created.connect(_watch)
+    _Use.has_manual_commits = not all(
+        settings["AUTOCOMMIT"] for settings in connections.settings.values()
+    )
+    connection_created.connect(_install_wrappers)
     for connection in connections.all(initialized_only=True):
         if connection.connection is not None:
             _install_wrappers(connection)
@@ -73,22 +81,55 @@ def refuse_open_transactions() -> None:
                 " middleware opened one around it; what it wrote is rolled back"
             )
         if tracker := _tracker(connection):
-            if tracker.has_uncommitted_work():
-                raise TransactionManagementError(
-                    f"the handler did not commit its work in database {connection.alias!r}, which"
-                    " has AUTOCOMMIT = False; call transaction.commit() or use once=True"
-                )
-            tracker.run_commit_hooks()
+            tracker.awaits_commit = tracker.has_uncommitted_work()
+            if not tracker.awaits_commit:
+                tracker.run_commit_hooks()
+            elif not _middleware_may_commit.get():
+                raise _uncommitted_error(connection)
+
+
+def with_commit_check(middleware: Sequence[Any]) -> Sequence[Any]:
+    """Let a project's middleware commit for the handler if a database has AUTOCOMMIT = False."""
+    if _Use.has_manual_commits:
+        for index, instance in enumerate(middleware):
+            # Integrations never commit, and should see the failure.
+            is_integration = type(instance).__module__.startswith("groupqueue.integrations.")
+            if not is_integration and getattr(instance, "handling", None):
+                return (*middleware[:index], _CommitCheck(), *middleware[index:])
+    return middleware
 
 
 aclean_connections = sync_to_async(clean_connections)
 arefuse_open_transactions = sync_to_async(refuse_open_transactions)
 
 
+class _CommitCheck:
+    """A middleware that fails the attempt unless those inside it commit what the handler left."""
+
+    required = True
+    uses_database = True
+
+    @contextlib.contextmanager
+    def handling(self, call: Call) -> Iterator[None]:
+        _middleware_may_commit.set(True)  # Each call has its own context.
+        yield
+        for connection in connections.all(initialized_only=True):
+            if call.done and (tracker := _tracker(connection)) and tracker.awaits_commit:
+                raise call.error or _uncommitted_error(connection)
+
+
+def _uncommitted_error(connection: BaseDatabaseWrapper) -> TransactionManagementError:
+    return TransactionManagementError(
+        f"the handler did not commit its work in database {connection.alias!r}, which"
+        " has AUTOCOMMIT = False; call transaction.commit() or use once=True"
+    )
+
+
 class _Use:
     """Whether any database was used in this process: else there is nothing to look after."""
 
     has_begun = False
+    has_manual_commits = False
 
 
 def _note_use(**_: object) -> None:
@@ -98,15 +139,7 @@ def _note_use(**_: object) -> None:
 connection_created.connect(_note_use)
 
 
-def _watch(connection: BaseDatabaseWrapper, **_: object) -> None:
-    if not connection.autocommit:
-        # Session settings made by earlier receivers must survive the rollback between messages.
-        # Bypass the tracker: this does not commit what was written before a reconnect.
-        type(connection).commit(connection)
-    _install_wrappers(connection)
-
-
-def _install_wrappers(connection: BaseDatabaseWrapper) -> None:
+def _install_wrappers(connection: BaseDatabaseWrapper, **_: object) -> None:
     wrappers = connection.execute_wrappers
     if database_failover.watch_query not in wrappers:
         # At the front, because an enclosing execute_wrapper() block pops the last one.
@@ -138,6 +171,10 @@ def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
     if connection.connection is None:
         return
     if not connection.autocommit:
+        if connection.vendor == "postgresql" and connection.connection.info.transaction_status:
+            # A rollback would also undo SET and RESET, and could restore the previous tenant.
+            connection.close()
+            return
         try:
             connection.rollback()  # Release the snapshot and locks of a handler that only read.
         except Error:

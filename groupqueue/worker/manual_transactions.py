@@ -16,7 +16,7 @@ _STATEMENT = re.compile(
     r"(?:(?P<write>INSERT|UPDATE|DELETE|REPLACE|MERGE)\b"
     r"|SAVEPOINT\s+(?P<savepoint>\S+)"
     r"|ROLLBACK\s+TO\s+(?:SAVEPOINT\s+)?(?P<rollback_to>\S+)"
-    r"|(?P<end>COMMIT|ROLLBACK)\b)",
+    r"|(?:(?P<commit>COMMIT)|ROLLBACK)\b)",
     re.IGNORECASE | re.DOTALL,
 )
 _POSTGRESQL_IN_TRANSACTION = 2
@@ -36,12 +36,17 @@ class TransactionTracker:
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
         self.has_written = False
-        self._writing_session: object = None
+        self.awaits_commit = False
+        """Whether the handler has left work for a middleware to commit."""
+        self._has_lost_writes = False
         self._had_written_at: dict[str, bool] = {}
         self._last_committed_hook: object = None
         # Django has no signal for the end of a transaction.
         self._commit, self._rollback = connection.commit, connection.rollback
-        vars(connection).update(commit=self._track_commit, rollback=self._track_rollback)
+        self._close = connection.close
+        vars(connection).update(
+            commit=self._track_commit, rollback=self._track_rollback, close=self._track_close
+        )
 
     @classmethod
     def of(cls, connection: BaseDatabaseWrapper) -> TransactionTracker | None:
@@ -52,6 +57,7 @@ class TransactionTracker:
         self, execute: Callable[..., Any], sql: Any, params: Any, many: object, context: Any
     ) -> Any:
         """Execute a statement and record its effect on the transaction."""
+        self._sync_with_driver()
         result = execute(sql, params, many, context)
         connection, cursor = self._connection, context["cursor"]
         # On SQLite, releasing the outermost savepoint commits.
@@ -61,17 +67,20 @@ class TransactionTracker:
             if match["write"]:
                 # SQLite counts the rows of a RETURNING statement only as they are fetched.
                 self.has_written |= bool(cursor.rowcount or cursor.description)
-                self._writing_session = connection.connection
+                self._has_lost_writes = False
             elif match["savepoint"]:
                 self._had_written_at[match["savepoint"]] = self.has_written
             elif match["rollback_to"]:
                 self.has_written &= self._had_written_at.get(match["rollback_to"], True)
+            elif match["commit"]:
+                self._record_commit()
             else:
                 self._reset()
         return result
 
     def has_uncommitted_work(self) -> bool:
         """Return whether a rollback would discard writes, or messages that await a commit."""
+        self._sync_with_driver()
         connection = self._connection
         hooks, session = connection.run_on_commit, connection.connection
         if self.has_written or (hooks and hooks[-1] is not self._last_committed_hook):
@@ -97,19 +106,41 @@ class TransactionTracker:
             finally:
                 connection.set_autocommit(False)
 
+    def _sync_with_driver(self) -> None:
+        """Detect a transaction that was ended on the driver's connection, bypassing Django."""
+        session = self._connection.connection
+        if session is None or self._has_lost_writes or not self.has_written:
+            return
+        if self._connection.vendor == "postgresql":
+            is_open = session.info.transaction_status
+        else:
+            is_open = getattr(session, "in_transaction", True)
+        if not is_open:
+            self._reset()
+
     def _reset(self) -> None:
-        self.has_written = False
+        self.has_written = self._has_lost_writes = False
         self._had_written_at.clear()
 
     def _record_commit(self) -> None:
-        if self._writing_session is self._connection.connection or not self.has_written:
-            self._reset()  # Otherwise the writes were discarded by a close().
+        if not self._has_lost_writes:
+            self._reset()
+            self.awaits_commit = False
         hooks = self._connection.run_on_commit
         self._last_committed_hook = hooks[-1] if hooks else None
 
     def _track_commit(self) -> None:
         self._commit()
         self._record_commit()
+        # Run them now, because a later rollback() or close() would drop them. An atomic() block
+        # that commits runs them itself.
+        if not self._connection.commit_on_exit:
+            self.run_commit_hooks()
+
+    def _track_close(self) -> None:
+        self._sync_with_driver()
+        self._has_lost_writes = self.has_written
+        self._close()
 
     def _track_rollback(self) -> None:
         self._rollback()

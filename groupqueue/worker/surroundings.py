@@ -10,6 +10,7 @@ from typing import Any
 from groupqueue import signals
 from groupqueue.core.calls import Outcome
 from groupqueue.middleware import Call, Ending, MiddlewareStack, installed
+from groupqueue.worker.databases import with_commit_check
 from groupqueue.worker.failures import note_failure
 from groupqueue.worker.in_flight import InFlight
 
@@ -32,7 +33,7 @@ def surroundings(in_flight: InFlight) -> MiddlewareStack | None:
         return None
     in_flight.started_at = time.monotonic()  # The handler's timeout also covers stuck middleware.
     call = Call(handler=in_flight.handler, deliveries=tuple(in_flight.at_hand))
-    return _ReportingStack(middleware, call, in_flight)
+    return _ReportingStack(with_commit_check(middleware), call, in_flight)
 
 
 class _ReportingStack(MiddlewareStack):

@@ -98,9 +98,13 @@ def test_without_autocommit_only_uncommitted_work_fails(
         ["undone"],
         ["write", "rollback"],
         ["DELETE FROM notes WHERE n = 2"],
-        ["publish", "commit", "read"],
+        ["publish", "commit", "read", "rollback"],
+        ["publish", "commit", "close", "read"],
+        ["BEGIN", "publish", "COMMIT"],
     ]
-    bad = [["write"], ["write", "undone"], ["write", "close", "read"]]
+    if kind != "mariadb":
+        good.append(["UPDATE notes SET n = n", "driver_commit", "read"])
+    bad = [["write"], ["write", "undone"], ["write", "close", "read", "close", "read", "commit"]]
     if kind != "sqlite":
         good.append(["SELECT * FROM notes FOR UPDATE"])
         bad.append(["publish"])
@@ -116,10 +120,10 @@ def test_without_autocommit_only_uncommitted_work_fails(
     stage.wait_until_drained()
 
     assert stage.dead_letters() == []
-    assert len(stage.traces.all("ended")) == 2  # the messages that the handlers published
+    assert len(stage.traces.all("ended")) == 6  # the messages that the handlers published
     assert "transaction open" not in worker.log
-    if kind != "pool":
-        assert len(stage.traces.all("reconnected")) == 0
+    if not isinstance(database, PostgreSQL):
+        assert len(stage.traces.all("reconnected")) == 2  # after "close"
 
     for topic in topics:
         for steps in bad:
@@ -131,6 +135,27 @@ def test_without_autocommit_only_uncommitted_work_fails(
         bad
     )
     assert database.count_notes() == 3
+
+
+@pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, MARIADB])
+def test_without_autocommit_middleware_can_commit(kind, database, options, stage: Stage) -> None:
+    options["AUTOCOMMIT"] = False
+    stage.configure(MAX_ATTEMPTS=1)
+    for topic in ("steps", "steps.async"):
+        for after in ([], ["rollback"], ["INVALID", "commit"], ["commit"]):
+            stage.publish(topic, steps=["write", "publish"], after=after)
+        if kind == "postgresql":  # Rolling the RESET back would hide the table from the next one.
+            stage.publish(topic, steps=["SET search_path = a", "commit"], after=["RESET ALL"])
+            stage.publish(topic, steps=["read"])
+    stage.plan.queues[stage.queue] = stage.plan.queues[stage.queue] | {
+        "MIDDLEWARE": ["tests.worker.writers.middleware.StepsMiddleware"],
+    }
+
+    stage.work()
+    stage.wait_until_drained()
+
+    assert ["AUTOCOMMIT" in letter["error"] for letter in stage.dead_letters()] == [True] * 6
+    assert database.count_notes() == len(stage.traces.all("ended")) == 2
 
 
 @pytest.mark.parametrize("kind", ["sqlite"])

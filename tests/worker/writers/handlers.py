@@ -82,16 +82,21 @@ STEPS: dict[str, Callable[[], Any]] = {
     "caught": write_caught,
     "driver": write_with_driver,
     "undone": write_undone,
+    "driver_commit": lambda: connection.connection.commit(),  # noqa: PLW0108 - as above
 }
 
 
-@handler("steps")
-def steps(delivery: Delivery) -> None:
-    for step in delivery.payload["steps"]:
+def run_steps(names: list[str]) -> None:
+    for step in names:
         if step in STEPS:
             STEPS[step]()
         else:
             execute(step)
+
+
+@handler("steps")
+def steps(delivery: Delivery) -> None:
+    run_steps(delivery.payload["steps"])
     thread.has_handled = True
 
 

@@ -1,4 +1,7 @@
-"""A middleware that wrongly holds a transaction around the handler."""
+"""Middleware that manages transactions."""
+
+import contextlib
+from collections.abc import Iterator
 
 from django.db import transaction
 
@@ -8,3 +11,15 @@ from groupqueue.middleware import Call
 class AtomicMiddleware:
     def handling(self, call: Call) -> transaction.Atomic:
         return transaction.atomic()
+
+
+class StepsMiddleware:
+    uses_database = True
+
+    @contextlib.contextmanager
+    def handling(self, call: Call) -> Iterator[None]:
+        from tests.worker.writers.handlers import run_steps
+
+        yield
+        if call.outcome == "handled":
+            run_steps(call.delivery.payload.get("after", []))
