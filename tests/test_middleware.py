@@ -57,6 +57,7 @@ def on_a_server(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) ->
 def install(settings: Settings, *middleware: object) -> None:
     """Give the default queue this middleware."""
     queue = settings.GROUPQUEUE["default"] | {"MIDDLEWARE": middleware, "MAX_ATTEMPTS": 2}
+    queue["BACKOFF"] = (3600, 3600)  # No retry may become due during a test.
     settings.GROUPQUEUE = settings.GROUPQUEUE | {"default": queue}
 
 
