@@ -71,7 +71,7 @@ mutants: $(DEV) ## make small mistakes in the code and see which ones no test no
 soak: $(DEV) ## break everything around workers, then check; make soak SECONDS=3600 SEED=7 SERVER=redis KEEP=1
 	@$(RUN) -m proof.soak --seconds $(SECONDS) --seed $(SEED) --server $(SERVER) $(if $(KEEP),--keep)
 
-commits: $(DEV) ## kill all that publishes and handles committed flights, then check; make commits SECONDS=600 SEED=7
+commits: $(DEV) ## run all features together under faults, then check the database; make commits SECONDS=600 SEED=7
 	@$(RUN) -m proof.commits --seconds $(SECONDS) --seed $(SEED) $(if $(KEEP),--keep)
 
 cluster: $(DEV) ## move slots and kill primaries of a cluster and behind Sentinel, then check; needs redis-server

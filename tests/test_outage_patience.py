@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import zlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -58,10 +59,12 @@ def test_trouble_outside_is_waited_for_an_hour_and_other_errors_for_seconds(
     settings: Settings,
 ) -> None:
     configure(settings)
+    started = time.monotonic()
     reason, tries, seconds = given_up(always(OperationalError("connection refused")))
     assert reason == "outage"
     assert tries > 12  # the longest pause is five minutes
-    assert seconds == pytest.approx(HOUR, abs=5)
+    # Real time counts towards the hour as well as the skipped pauses.
+    assert seconds == pytest.approx(HOUR, abs=5 + time.monotonic() - started)
 
     configure(settings)
     reason, tries, seconds = given_up(always(ValueError()))

@@ -6,6 +6,7 @@ import contextlib
 import datetime
 import functools
 import importlib.util
+import time
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
@@ -669,11 +670,13 @@ def test_retries_hold_their_group_no_longer_than_max_block(handled: list[Any]) -
     publish("fail", 1, group="g")
     say("behind")
 
+    started = time.monotonic()
     *retries, last = run_until_empty(advance_parked=True, raise_errors=False).failures
+    elapsed = time.monotonic() - started
 
     # The last wait ends with the block: then the message has its last chance.
     assert {failure.outcome for failure in retries} == {"retry"}
-    assert sum(failure.parked_seconds or 0 for failure in retries) == pytest.approx(70, abs=5)
+    assert 65 - elapsed <= sum(failure.parked_seconds or 0 for failure in retries) <= 75
     assert (last.outcome, handled) == ("dead", ["behind"])
     (letter,) = get_queue().dead_letters().letters
     assert letter.reason == "max_block"

@@ -90,6 +90,7 @@ def test_a_queue_that_is_not_configured_is_an_error():
 
 def test_every_method_has_an_async_twin_with_the_same_parameters():
     methods = {name for name, value in vars(Queue).items() if name[0] != "_" and callable(value)}
+    methods.discard("partial")  # Performs no I/O.
     sync = {name for name in methods if not introspection.iscoroutinefunction(getattr(Queue, name))}
 
     assert {f"a{name}" for name in sync} == methods - sync
