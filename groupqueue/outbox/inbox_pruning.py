@@ -83,9 +83,11 @@ class InboxPruner:
         ordered = expired.order_by(time_field, "pk")
         columns = ordered.values_list(time_field, "pk", group_field, ids_field)
         unread, has_more = Q(), True
+        # Start small: a burst worker may exit after one time slice, and must get to delete rows.
+        scan_size = ROWS_PER_QUERY
         while has_more:
             batch: list[_Row] = []
-            while has_more and sum(len(row.message_ids) for row in batch) < MESSAGES_PER_SCAN:
+            while has_more and sum(len(row.message_ids) for row in batch) < scan_size:
                 page = list(columns.filter(unread)[:ROWS_PER_QUERY])
                 batch += [_Row(pk, _group_of(name), ids.split()) for _, pk, name, ids in page]
                 if has_more := len(page) == ROWS_PER_QUERY:
@@ -95,6 +97,7 @@ class InboxPruner:
                 yield 0.0
             if not batch or (yield from self._config.shards.learn()).is_changing:
                 return
+            scan_size = min(4 * scan_size, MESSAGES_PER_SCAN)
             is_stored = yield from self._check(batch)
             for chunk in calls.in_chunks(batch, ROWS_PER_QUERY):
                 # Filtering `expired` spares rows that a worker has written in the meantime.

@@ -174,3 +174,14 @@ def test_pass_resumes_after_each_time_slice(monkeypatch: pytest.MonkeyPatch) -> 
     for _ in range(100):
         pruner.prune(get_transport(), until=0)
     assert recorded() == kept
+
+
+def test_short_lived_pruner_makes_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inbox_pruning, "ROWS_PER_QUERY", 2)
+    expired = {record(new_id()) for _ in range(40)}
+    pruner = InboxPruner("default", "default")
+
+    for _ in range(15):  # One step each: too few to read all rows.
+        pruner.prune(get_transport(), until=0)
+
+    assert recorded() < expired
