@@ -24,9 +24,13 @@ def autocommit(using: str) -> Iterator[None]:
         return
     connection.commit()
     connection.set_autocommit(True)
+    # A reconnect reads the setting again. Other threads share the original dictionary.
+    settings = connection.settings_dict
+    connection.settings_dict = {**settings, "AUTOCOMMIT": True}
     try:
         yield
     finally:
+        connection.settings_dict = settings
         if connection.connection is not None and not connection.in_atomic_block:
             connection.set_autocommit(False)
 

@@ -20,7 +20,7 @@ from django.db.transaction import TransactionManagementError
 from groupqueue import Delivery, get_queue, handler, handlers, publish
 from groupqueue.exceptions import StaleLease
 from groupqueue.outbox import rows
-from groupqueue.outbox.models import HandledMessages, InboxRecord
+from groupqueue.outbox.models import HandledMessages, InboxRecord, OutgoingMessage
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import mark_lost
@@ -230,6 +230,24 @@ def test_autocommit_off(database: Database) -> None:
     assert database.count_notes() == 1
     assert len(get_queue().peek("next").messages) == 1
     assert not connection.get_autocommit()
+
+
+def test_autocommit_off_and_reconnect_after_the_commit() -> None:
+    def publish_after_disconnect() -> None:
+        connection.on_commit(connection.close)
+        publish("other", None, group="next")
+
+    declare(publish_after_disconnect)
+    publish("add", 1, group="group")
+    connection.close()
+    connection.settings_dict["AUTOCOMMIT"] = False
+
+    commit_without_ack()
+
+    connection.close()
+    assert not connection.get_autocommit()
+    assert effects() == [1]
+    assert not OutgoingMessage.objects.exists()
 
 
 def test_inbox_sends_no_model_signals() -> None:
