@@ -6,7 +6,9 @@ import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from django.db.models import Q, QuerySet
+from django.db import connections
+from django.db.models import F, Q, QuerySet
+from django.db.models.functions import Substr
 
 from groupqueue import conf
 from groupqueue.core import calls
@@ -71,8 +73,11 @@ class InboxPruner:
         queue = self._config.name
         records = InboxRecord.objects.filter(queue_key=inbox.queue_key(queue))
         yield from self._prune_table(records, "seen_ms", "group_name", "message_id")
+        # Given the plain column, SQLite picks its index and visits all rows in every query.
+        is_sqlite = connections[self._using].vendor == "sqlite"
+        fences = HandledMessages.objects.alias(name=Substr("queue", 1) if is_sqlite else F("queue"))
         # On MySQL, equality ignores case but `startswith` does not.
-        fences = HandledMessages.objects.filter(queue=queue, queue__startswith=queue)
+        fences = fences.filter(name=queue, name__startswith=queue)
         yield from self._prune_table(fences, "handled_ms", "place", "message_ids")
 
     def _prune_table(

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 import redis
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core import calls
@@ -185,3 +187,20 @@ def test_short_lived_pruner_makes_progress(monkeypatch: pytest.MonkeyPatch) -> N
         pruner.prune(get_transport(), until=0)
 
     assert recorded() < expired
+
+
+def test_queries_do_not_visit_unexpired_rows() -> None:
+    record(new_id())
+    for queue in ("default", "Default", "default2"):
+        HandledMessages.objects.create(
+            queue=queue, place=b"group", token=1, message_ids=new_id(), handled_ms=0
+        )
+
+    with CaptureQueriesContext(connection) as queries:
+        prune()
+
+    assert {fence.queue for fence in HandledMessages.objects.all()} == {"Default", "default2"}
+    for query in queries.captured_queries:
+        plan = str(connection.connection.execute(f"EXPLAIN QUERY PLAN {query['sql']}").fetchall())
+        assert "(queue=?)" not in plan
+        assert "SCAN" not in plan
