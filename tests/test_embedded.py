@@ -96,9 +96,9 @@ class Process:
 
 
 @pytest.fixture
-def directory(tmp_path: Path) -> Iterator[Path]:
+def directory(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
     """A data directory whose server has ended when the test ends."""
-    directory = tmp_path / "server"
+    directory = tmp_path / getattr(request, "param", "server")
     yield directory
     embedded.release()
     if directory.is_dir():
@@ -283,6 +283,7 @@ def test_a_lock_that_another_process_keeps_is_named(directory, monkeypatch):
             os.close(descriptor)
 
 
+@pytest.mark.parametrize("directory", ["server", "d" * 100], ids=["short", "deep"], indirect=True)
 def test_a_removed_socket_comes_back_with_the_data(directory):
     path = embedded.ensure_running(directory)
     ask(directory, "SET", "kept", "yes")
@@ -400,6 +401,7 @@ async def test_a_publish_to_a_server_that_cannot_start_stores_nothing_and_says_s
     settings.GROUPQUEUE = {"default": {"CONNECTION": f"embedded://{directory}/{'d' * 100}"}}
     with pytest.raises(ServerUnavailable, match=r"too long for a socket.*; nothing was stored$"):
         get_transport().publish("group", b"1")
+    monkeypatch.undo()  # The teardown of `directory` may need the temporary directory.
 
 
 def test_the_server_keeps_every_write_evicts_nothing_and_cuts_its_log(directory):

@@ -232,9 +232,12 @@ def keep(
         # A newcomer waits for users.lock, held until this process ends: it
         # cannot meet the server on its way out.
         server.stop()
-        if socket_path.parent != directory:
-            with suppress(OSError):  # It is not empty, so another server's as well.
-                socket_path.parent.rmdir()
+    # A keeper that is being replaced leaves the socket's directory to its successor: it was
+    # terminated above, or its data directory was deleted and created again.
+    is_replaced = os.fstat(users_lock).st_nlink == 0 and directory.exists()
+    if socket_path.parent != directory and not is_replaced:
+        with suppress(OSError):  # It is not empty, so another server's as well.
+            socket_path.parent.rmdir()
 
 
 def _become_keeper(directory: Path, socket_path: Path) -> int | None:
