@@ -42,7 +42,9 @@ def check(shard: Shard) -> None:
         assert (score == float("inf")) == (group in held), f"{group!r} is held, or is not"
         if group in locks and group not in held:
             # fakeredis reads the clock anew for each command of a script.
-            assert score == pytest.approx(shard.expiry(shard.keys.lock(group)), abs=500)
+            assert score == pytest.approx(
+                shard.expiry(shard.keys.lock(group)), abs=shard.same_moment_ms
+            )
     assert locks <= set(depths), "a lock without messages"
     for name in ("prio", "attempts", "failures", "errors", "holders"):
         groups = {group.decode() for group in shard.redis.hkeys(shard.named(name))}

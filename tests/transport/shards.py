@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
@@ -64,9 +65,12 @@ class Shard:
         self.redis = client
         self.prefix = prefix
         self.keys = ShardKeys(prefix)
-        # A server's clock stands still during a script; fakeredis's goes on, and a busy
-        # machine lets it go far.
-        self.same_moment_ms = 250 if isinstance(client, fakeredis.FakeRedis) else 5
+        self._created = time.monotonic()
+
+    @property
+    def same_moment_ms(self) -> float:
+        """How far two clock readings may differ: a process can be preempted between them."""
+        return 5 + (time.monotonic() - self._created) * 1000
 
     async def publish(self, group: str, *payloads: bytes, priority: int = 0) -> list[str]:
         """Publish the payloads one after the other; return the messages' ids."""

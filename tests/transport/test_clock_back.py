@@ -29,7 +29,7 @@ def let_clock_go_back(shard: Shard, by_ms: int = HOUR_MS) -> None:
         for member, score in shard.redis.zrange(key, 0, -1, withscores=True):
             shard.redis.zadd(key, {member: score + by_ms})
     for key in shard.redis.keys(shard.keys.lock("*")):
-        shard.redis.pexpire(key, shard.redis.pttl(key) + by_ms)
+        shard.redis.pexpireat(key, shard.redis.pexpiretime(key) + by_ms)
     for key in shard.redis.keys(shard.named("tat:*")):
         moments = " ".join(str(int(us) + by_ms * 1000) for us in shard.redis.get(key).split())
         shard.redis.set(key, moments, px=shard.redis.pttl(key) + by_ms)
@@ -65,7 +65,7 @@ async def test_failure_40_a_dead_workers_lease_ends_when_it_would_have(shard: Sh
 
     left_ms = shard.redis.pttl(shard.keys.lock("leased"))
     assert 0 < left_ms <= 10_000 + shard.same_moment_ms
-    assert abs(shard.place("leased")[1] - shard.now_ms() - left_ms) < 1000
+    assert abs(shard.place("leased")[1] - shard.now_ms() - left_ms) <= shard.same_moment_ms
 
 
 async def test_a_lease_that_its_worker_has_renewed_since_is_not_shortened(shard: Shard):

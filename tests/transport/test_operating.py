@@ -124,7 +124,10 @@ async def test_a_lease_goes_on_in_the_new_tier(shard: Shard):
 
     assert await shard.transport.renew([lease], 300) == []
     tier, deadline = shard.place("group")
-    assert (tier, deadline) == (2, pytest.approx(shard.expiry(shard.keys.lock("group")), abs=500))
+    assert (tier, deadline) == (
+        2,
+        pytest.approx(shard.expiry(shard.keys.lock("group")), abs=shard.same_moment_ms),
+    )
     assert await shard.transport.ack(lease) == 2
     check(shard)
     second = await shard.transport.claim("worker", 30)
