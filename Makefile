@@ -10,7 +10,6 @@ COUNT ?= 40
 SERVER ?= valkey
 EXAMPLES ?= 1000
 TIMES ?= 20
-MARKERS ?= long
 ROUNDS ?= 3
 SESSIONS ?= suite servers drivers
 # Tests wait as often as they compute.
@@ -56,7 +55,7 @@ test-all: $(DEV) ## the same on each server and executor, and all that takes lon
 
 test-long: $(DEV) ## what takes many seconds: soak, killed processes, benchmarks, the README
 	sh scripts/promtool $(VENV)/bin
-	$(PYTEST) -m '$(MARKERS)'
+	$(PYTEST) -m long
 
 test-browser: $(DEV) ## an operator's night in the admin, in Chromium; GROUPQUEUE_TEST_ALL=1 for a large site
 	sh scripts/chromium
