@@ -39,7 +39,7 @@ end
 
 function readers.groups(group, cursor)
   local list = prefix .. ":q:" .. group
-  local unread = tonumber(cursor) or read("LLEN", list)
+  local unread = tonumber(cursor) or read_if_fit("LLEN", list) or 0
   if unread == 0 then return nil end
   local first = math.max(0, unread - PAGE_SIZE)
   local elements = redis.call("LRANGE", list, digits(first), digits(unread - 1))

@@ -150,6 +150,14 @@ def test_nothing_is_pruned_during_resharding(configure: Configure) -> None:
     assert recorded() == {moving}
 
 
+def test_damaged_group_key_does_not_stop_pruning(default_client: redis.Redis) -> None:
+    default_client.set(f"{get_queue().prefix}:q:damaged", "not a list")
+    record(new_id(), "damaged")
+    record(new_id())
+    prune()
+    assert recorded() == set()
+
+
 def test_unavailable_shard_is_skipped(configure: Configure) -> None:
     configure(SHARDS=2)
     record(new_id(), group_in(0, 2))
