@@ -71,7 +71,7 @@ class Layout(NamedTuple):
 
 
 def hash_of(name: str) -> int:
-    """Return the 16 bits that choose a group's shard, as lua/includes/hash_of.lua does.
+    """Return the 16 bits that choose a group's shard, as hash_of in lua/sharding/_routing.lua does.
 
     A message without a group has its id for one, whose end counts as it is: see `id_beside`.
     """

@@ -23,7 +23,10 @@ class MessagesMove(GroupQueueError):
 
 
 def refusal_in(text: str) -> GroupQueueError | None:
-    """Return the refusal that a script's error stands for, if any; see lua/includes/refuse.lua."""
+    """Return the refusal that a script's error stands for, if any.
+
+    See refuse in lua/sharding/_routing.lua.
+    """
     found = _REFUSAL.search(text)
     if found is None:
         return None

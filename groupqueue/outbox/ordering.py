@@ -1,6 +1,7 @@
 """Order a backlog that takes several calls, so that overdue messages join in due order.
 
-This only decides which call gets a row. lua/includes/order_rows.lua orders the rows of one call.
+This only decides which call gets a row.
+order_rows in lua/publish/_outbox.lua orders the rows of one call.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """How does a message come from its row into its queue, exactly once and in order?
 
 Processes send without locks. Each reads all rows of a group in their order, so a message is never
-sent before an earlier one; and the server stores each id once (see lua/includes/leave_relayed.lua),
-so it does not matter how many processes send a row, or where one dies.
+sent before an earlier one; and the server stores each id once
+(see leave_relayed in lua/publish/_outbox.lua), so it does not matter how many processes send
+a row, or where one dies.
 """
 
 from __future__ import annotations

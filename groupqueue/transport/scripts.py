@@ -7,7 +7,11 @@ import re
 from dataclasses import dataclass
 from functools import cache
 from importlib import resources
+from typing import NamedTuple
 
+_FILE_NAME = re.compile(r"\w+\.lua")
+_DEFINE = re.compile(r"^--@define (\w+)\n", re.MULTILINE)
+_INVALID_DIRECTIVE = re.compile(r"^--@(?!(?:include|lazy) \w+\n).*", re.MULTILINE)
 _INCLUDE = re.compile(r"^--@(include|lazy) (\w+)\n", re.MULTILINE)
 _FLAGS = re.compile(r"^-- FLAGS ?([\w, -]*)$", re.MULTILINE)
 _CHECKS = """--@include publish_fault
@@ -27,15 +31,21 @@ class Script:
 
 @cache
 def load(name: str, *, shebang: bool = True) -> Script:
-    """Read `lua/<name>.lua` with its includes; the first line declares its flags.
+    """Read `lua/<area>/<name>.lua` with its includes; the first line declares its flags.
 
     `shebang=False` leaves that line out, for servers that do not know it (fakeredis).
+
+    Raises:
+        FileNotFoundError: If there is no script with this name.
+        ValueError: If the Lua files cannot be assembled.
     """
-    text = _read(f"{name}.lua")
-    flags = _FLAGS.search(text)
+    script = _index().scripts.get(name)
+    if script is None:
+        raise FileNotFoundError(f"unknown Lua script {name!r}: no file lua/<area>/{name}.lua")
+    flags = _FLAGS.search(script.text)
     if flags is None:
-        raise ValueError(f"{name}.lua has no FLAGS line in its header")
-    body = _expanded(text, seen=set(), path=())
+        raise ValueError(f"{script.file} has no FLAGS line in its header")
+    body = _expanded(script, seen=set(), path=())
     source = _without_comments(body)
     if shebang:
         source = f"#!lua flags={flags[1]}\n{source}" if flags[1] else f"#!lua\n{source}"
@@ -45,27 +55,69 @@ def load(name: str, *, shebang: bool = True) -> Script:
 def exported() -> str:
     """Return `publish` for other programs, with the checks that our own calls get in Python."""
     shebang, _, body = load("publish").source.partition("\n")
-    return f"{shebang}\n{_without_comments(_expanded(_CHECKS, seen=set(), path=()))}{body}"
+    checks = _expanded(_Source(__file__, _CHECKS), seen=set(), path=())
+    return f"{shebang}\n{_without_comments(checks)}{body}"
 
 
 def names() -> list[str]:
     """Return the names of all scripts."""
-    folder = resources.files("groupqueue") / "lua"
-    return sorted(
-        path.name.removesuffix(".lua") for path in folder.iterdir() if path.name.endswith(".lua")
-    )
+    return sorted(_index().scripts)
 
 
-def _read(path: str) -> str:
-    return (resources.files("groupqueue") / "lua" / path).read_text("utf-8")
+class _Source(NamedTuple):
+    file: str
+    text: str
 
 
-def _expanded(text: str, *, seen: set[str], path: tuple[str, ...]) -> str:
+class _Index(NamedTuple):
+    scripts: dict[str, _Source]
+    sections: dict[str, _Source]
+
+
+def _read_files() -> dict[str, str]:
+    """Return the text of every Lua file by its path below `lua/`."""
+    return {
+        f"{area.name}/{file.name}": file.read_text("utf-8")
+        for area in (resources.files("groupqueue") / "lua").iterdir()
+        if area.is_dir()
+        for file in area.iterdir()
+        if _FILE_NAME.fullmatch(file.name)
+    }
+
+
+@cache
+def _index() -> _Index:
+    """Index the scripts, and the `--@define` sections of `_<library>.lua` files, by name."""
+    index = _Index(scripts={}, sections={})
+    for file, text in sorted(_read_files().items()):
+        stem = file.rpartition("/")[2].removesuffix(".lua")
+        if not stem.startswith("_"):
+            _register(index.scripts, "script", stem, _Source(file, text))
+            continue
+        preamble, *parts = _DEFINE.split(text)
+        if _without_comments(preamble).strip():
+            raise ValueError(f"{file} has code before its first --@define; move it into a section")
+        for name, body in zip(parts[::2], parts[1::2], strict=True):
+            _register(index.sections, "section", name, _Source(file, body))
+    return index
+
+
+def _register(sources: dict[str, _Source], kind: str, name: str, source: _Source) -> None:
+    if name in sources:
+        raise ValueError(
+            f"duplicate Lua {kind} {name!r} in {sources[name].file} and {source.file}; rename one"
+        )
+    sources[name] = source
+
+
+def _expanded(source: _Source, *, seen: set[str], path: tuple[str, ...]) -> str:
     """Put each include in place of its first mention; a circle is an error.
 
     A server runs the whole text for each call, and each function in it costs. A lazy include
     defines its functions when it is called: what it includes itself is for it alone.
     """
+    if invalid := _INVALID_DIRECTIVE.search(source.text):
+        raise ValueError(f"{source.file} has an invalid directive: {invalid[0]!r}")
 
     def replacement(match: re.Match[str]) -> str:
         kind, name = match.groups()
@@ -73,12 +125,17 @@ def _expanded(text: str, *, seen: set[str], path: tuple[str, ...]) -> str:
             raise ValueError(f"circular include: {' → '.join((*path, name))}")
         if name in seen:
             return ""
+        section = _index().sections.get(name)
+        if section is None:
+            raise ValueError(
+                f"{source.file} includes unknown section {name!r}: no library has --@define {name}"
+            )
         seen.add(name)
         inner = seen if kind == "include" else set(seen)
-        body = _expanded(_read(f"includes/{name}.lua"), seen=inner, path=(*path, name))
+        body = _expanded(section, seen=inner, path=(*path, name))
         return body if kind == "include" else _lazily(name, body)
 
-    return _INCLUDE.sub(replacement, text)
+    return _INCLUDE.sub(replacement, source.text)
 
 
 def _lazily(name: str, body: str) -> str:

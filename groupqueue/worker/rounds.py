@@ -71,7 +71,10 @@ class Round:
                 yield source, True
 
     def news(self, *, is_idle: bool) -> dict[str, str | int]:
-        """Return what a heartbeat in shard 0 tells other workers; see lua/includes/fleet_of.lua."""
+        """Return what a heartbeat in shard 0 tells other workers.
+
+        See fleet_of in lua/worker/_registry.lua.
+        """
         if len(self.served) == 1:
             return {}
         since = time.monotonic() - NEWS_SECONDS

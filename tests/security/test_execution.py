@@ -118,9 +118,9 @@ def test_what_is_looked_for_would_be_found() -> None:
 
 
 def test_no_script_executes_text() -> None:
-    for path in lua_files.paths():
-        words = set(re.findall(r"\w+", lua_files.read_code(path)))
-        assert not words & {"cjson", "cmsgpack", "dofile", "load", "loadfile", "loadstring"}, path
+    for part in lua_files.parts():
+        words = set(re.findall(r"\w+", lua_files.read_code(part)))
+        assert not words & {"cjson", "cmsgpack", "dofile", "load", "loadfile", "loadstring"}, part
 
 
 # Hostile JSON ---------------------------------------------------------------------------------

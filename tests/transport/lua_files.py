@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import resources
 from typing import NamedTuple
+from unittest import mock
+
+from groupqueue.transport import scripts
 
 LUA = resources.files("groupqueue") / "lua"
 
@@ -21,29 +26,46 @@ class Header(NamedTuple):
     text: str
 
 
+@contextmanager
+def override(files: dict[str, str]) -> Iterator[None]:
+    """Make the loader use these files, given by path, instead of the packaged ones."""
+    _clear_caches()
+    try:
+        with mock.patch.object(scripts, "_read_files", return_value=files):
+            yield
+    finally:
+        _clear_caches()
+
+
+def _clear_caches() -> None:
+    scripts._index.cache_clear()
+    scripts.load.cache_clear()
+
+
 def script_names() -> list[str]:
     """Return the names of the scripts."""
-    return sorted(path.name[:-4] for path in LUA.iterdir() if path.name.endswith(".lua"))
+    return scripts.names()
 
 
-def include_names() -> list[str]:
-    """Return the names of the shared functions."""
-    return sorted(path.name[:-4] for path in (LUA / "includes").iterdir())
+def section_names() -> list[str]:
+    """Return the names of the library sections."""
+    return sorted(scripts._index().sections)
 
 
-def paths() -> list[str]:
-    """Return every file: `ack`, …, `includes/claim`, …"""
-    return script_names() + [f"includes/{name}" for name in include_names()]
+def parts() -> list[str]:
+    """Return every script (`claim`) and library section (`@claim`)."""
+    return script_names() + [f"@{name}" for name in section_names()]
 
 
-def read(path: str) -> str:
-    """Return the text of a file."""
-    return (LUA / f"{path}.lua").read_text("utf-8")
+def read(part: str) -> str:
+    """Return the text of a script or section."""
+    index = scripts._index()
+    return (index.sections[part[1:]] if part.startswith("@") else index.scripts[part]).text
 
 
-def read_code(path: str) -> str:
-    """Return the text of a file without its comments."""
-    return re.sub(r"--[^\n]*", "", read(path))
+def read_code(part: str) -> str:
+    """Return the text of a script or section without its comments."""
+    return re.sub(r"--[^\n]*", "", read(part))
 
 
 def header(name: str) -> Header:
@@ -94,16 +116,16 @@ def permissions() -> list[str]:
     return rules.split()
 
 
-def commands_of(path: str) -> set[str]:
-    """Return every command that a file names where it sends one."""
+def commands_of(part: str) -> set[str]:
+    """Return every command that a script or section names where it sends one."""
     sending = r'(?:redis\.p?call|reads?|read_if_fit)\("(\w+)"'
-    return set(re.findall(sending, read_code(path)))
+    return set(re.findall(sending, read_code(part)))
 
 
 def commands() -> set[str]:
     """Return every command that a script sends."""
-    text = "\n".join(map(read_code, paths()))
-    sent = set().union(*map(commands_of, paths()))
+    text = "\n".join(map(read_code, parts()))
+    sent = set().union(*map(commands_of, parts()))
     sizes = re.search(r"SIZE_OF = \{(.*?)\n\}", text, re.DOTALL)
     by_table = set(re.findall(r'= "([A-Z]+)"', sizes[1] if sizes else ""))
     return sent | by_table | set(re.findall(r'SIZE_OF\[\w+\] or "(\w+)"', text))
@@ -111,7 +133,7 @@ def commands() -> set[str]:
 
 def counters() -> set[str]:
     """Return every counter that a script keeps."""
-    text = "\n".join(map(read_code, paths()))
+    text = "\n".join(map(read_code, parts()))
     by_outcome = re.search(r"COUNTERS = \{(.*?)\}", text, re.DOTALL)
     named = set(re.findall(r'tally\(shard, "(\w+)"', text))
     return named | set(re.findall(r'= "(\w+)"', by_outcome[1] if by_outcome else ""))
@@ -126,7 +148,7 @@ def own_keys(script: str) -> list[str]:
 def keys_in_code() -> set[str]:
     """Return every key that the code names, as the README writes them."""
     names = {name for script in script_names() for name in own_keys(script)} - {"minute"}
-    text = "\n".join(map(read_code, paths()))
+    text = "\n".join(map(read_code, parts()))
     names |= set(re.findall(r'":(\w+)"', text))
     names |= {f"{name}:" for name in re.findall(r'"(?::)?(\w+):"', text)}
     return {re.sub(r"^ready:\d?$", "ready:", name) for name in names}

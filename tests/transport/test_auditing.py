@@ -441,14 +441,13 @@ async def test_an_audit_ends_at_its_limit_and_a_repair_lists_no_more(sync_shard:
 
 
 @pytest.fixture
-def _ten_thousand_are_a_hundred(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def _ten_thousand_are_a_hundred() -> Iterator[None]:
     """Have the scripts not count the messages of more than 100 groups, instead of 10,000."""
-    read, most = scripts._read, "MOST_GROUPS_COUNTED = 10000\n"
-    assert most in read("includes/count_messages.lua")
-    monkeypatch.setattr(scripts, "_read", lambda path: read(path).replace(most, most[:-3] + "\n"))
-    scripts.load.cache_clear()
-    yield
-    scripts.load.cache_clear()
+    old, new = "MOST_GROUPS_COUNTED = 10000\n", "MOST_GROUPS_COUNTED = 100\n"
+    assert old in lua_files.read("@count_messages")
+    files = {path: text.replace(old, new) for path, text in scripts._read_files().items()}
+    with lua_files.override(files):
+        yield
 
 
 @pytest.mark.usefixtures("_ten_thousand_are_a_hundred")
@@ -504,7 +503,7 @@ def test_a_rough_count_allows_for_what_came_and_went():
 
 
 def test_every_word_of_the_scripts_has_its_row_and_no_other():
-    code = "\n".join(map(lua_files.read_code, lua_files.paths()))
+    code = "\n".join(map(lua_files.read_code, lua_files.parts()))
     words = set(re.findall(r'(?:fault\(|\{ |name, )"([a-z]+(?:-[a-z]+)+|uncounted)"', code))
 
     assert words == {*KINDS, audits.UNCOUNTED} - {"backlog-apart", "wrong-shard"}
@@ -523,7 +522,7 @@ def test_every_kind_that_is_mendable_is_tried():
 
 
 def test_every_key_of_the_table_is_known_with_its_type_and_no_other():
-    code = lua_files.read_code("includes/kind_of")
+    code = lua_files.read_code("@kind_of")
     own, per = code.split("KEY_TYPES_PER")[:2]
     known = {
         name or quoted: kind

@@ -1,4 +1,4 @@
-"""Do the Lua files keep the rules: true contracts, bounded work, one function each?"""
+"""Do the Lua files keep the rules: true contracts and bounded work?"""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.transport import lua_files
 from tests.transport.shards import Shard, envelope
 from tests.transport.tables import each_row
 
-SCRIPTS, INCLUDES, FILES = lua_files.script_names(), lua_files.include_names(), lua_files.paths()
+SCRIPTS, SECTIONS, PARTS = lua_files.script_names(), lua_files.section_names(), lua_files.parts()
 
 # Contracts, held against the builders ---------------------------------------------------
 
@@ -432,7 +432,7 @@ BUILT: dict[str, tuple[Call[object], dict[str, object], Sequence[dict[str, objec
 
 
 def test_every_script_has_a_builder():
-    assert sorted(BUILT) == SCRIPTS == scripts.names()
+    assert sorted(BUILT) == SCRIPTS
 
 
 def test_a_builders_arguments_are_those_of_the_scripts_header_in_its_order():
@@ -496,22 +496,21 @@ def test_only_what_brings_messages_in_is_refused_when_memory_is_out():
 # Rules for the code ---------------------------------------------------------------------
 
 
-def test_every_file_is_short_and_uses_neither_tostring_nor_another_clock_than_the_servers():
+def test_scripts_avoid_tostring_and_use_only_the_server_clock():
     with each_row() as row:
-        for path in FILES:
-            with row(path):
-                code = lua_files.read_code(path)
+        for part in PARTS:
+            with row(part):
+                code = lua_files.read_code(part)
 
-                assert len([line for line in code.splitlines() if line.strip()]) <= 100
                 assert "tostring" not in code, "it rounds large numbers"
                 assert not re.search(r"\bos\.|math\.random", code)
-                assert code.count('"TIME"') == (path == "includes/begin")
+                assert code.count('"TIME"') == (part == "@begin")
 
 
 def test_only_bounded_commands_are_sent():
-    sent = {path: lua_files.commands_of(path) for path in FILES}
+    sent = {part: lua_files.commands_of(part) for part in PARTS}
     senders = {
-        command: {path for path in FILES if command in sent[path]}
+        command: {part for part in PARTS if command in sent[part]}
         for command in set().union(*sent.values())
     }
 
@@ -530,72 +529,67 @@ def test_only_bounded_commands_are_sent():
         "pack",
         "peek",
         "scan_ids",
-        "includes/lease_more",
-        "includes/recorded",
-        "includes/window_of",
+        "@lease_more",
+        "@recorded",
+        "@window_of",
     }
     assert senders["LRANGE"] <= ranges
-    assert not any(re.search(r'"LRANGE".*, -1', lua_files.read_code(path)) for path in ranges)
+    assert not any(re.search(r'"LRANGE".*, -1', lua_files.read_code(part)) for part in ranges)
     assert senders["HSCAN"] <= {
         *("adopt", "errors", "find", "held", "inspect", "jobs", "locate", "purge", "rank"),
         *("leavers", "move_status", "recover", "survey"),
-        *("includes/count_messages", "includes/unhandled_topics"),
+        *("@count_messages", "@unhandled_topics"),
     }
     # The last: of counters, of which there are few.
-    assert senders["HGETALL"] <= {"inspect", "explain", "trend", "includes/fields_of"}
+    assert senders["HGETALL"] <= {"inspect", "explain", "trend", "@fields_of"}
 
 
 def test_failure_03_leases_begin_and_end_in_one_place_each():
     touched = {
-        (command, path)
-        for path in FILES
+        (command, part)
+        for part in PARTS
         for command, locks in re.findall(
             r'"([A-Z]+)", (prefix \.\. ":lock:"|shard\.prefix \.\. ":lock:"|unpack\(locks\))',
-            lua_files.read_code(path),
+            lua_files.read_code(part),
         )
     }
     reading = {"EXISTS", "GET", "MGET", "PTTL"}
 
-    assert {(command, path) for command, path in touched if command not in reading} == {
-        ("SET", "includes/claim"),
+    assert {(command, part) for command, part in touched if command not in reading} == {
+        ("SET", "@claim"),
         ("PEXPIRE", "renew"),
         # The one way in which a lease ends; and the end of a group, messages and all.
-        ("DEL", "includes/end_leases"),
-        ("DEL", "includes/forget_group"),
+        ("DEL", "@end_leases"),
+        ("DEL", "@forget_group"),
         # To mend what was broken by hand: a lock that would never end, or is no token.
-        ("PEXPIRE", "includes/mend_group"),
-        ("DEL", "includes/mend_group"),
+        ("PEXPIRE", "@mend_group"),
+        ("DEL", "@mend_group"),
     }
 
 
-def test_an_include_is_one_function_of_its_name_for_others_to_use():
-    code = {path: lua_files.read_code(path) for path in FILES}
-    with each_row() as row:
-        for name in INCLUDES:
-            with row(name):
-                own = f"includes/{name}"
-                functions = re.findall(r"^local function (\w+)", code[own], re.MULTILINE)
+def test_lazy_sections_define_the_function_that_their_wrapper_calls():
+    """Otherwise the wrapper would call itself forever and block the server."""
+    text = "\n".join(map(lua_files.read, PARTS))
+    lazy = set(re.findall(r"^--@lazy (\w+)$", text, re.MULTILINE))
 
-                assert functions[-1] == name
-                assert lua_files.read(own).startswith(f"-- {name}: ")
-                for helper in functions[:-1]:
-                    users = {path for path in FILES if re.search(rf"\b{helper}\(", code[path])}
-                    assert users == {own}
+    assert lazy
+    for name in lazy:
+        assert f"local function {name}(" in lua_files.read_code(f"@{name}")
 
 
-def test_a_file_includes_what_it_calls_and_calls_what_it_includes():
+def test_each_part_includes_what_it_calls_and_calls_what_it_includes():
     all_included = set()
     with each_row() as row:
-        for path in FILES:
-            text, code = lua_files.read(path), lua_files.read_code(path)
+        for part in PARTS:
+            text, code = lua_files.read(part), lua_files.read_code(part)
             included = set(re.findall(r"^--@(?:include|lazy) (\w+)$", text, re.MULTILINE))
             all_included |= included
-            others = set(INCLUDES) - {path.removeprefix("includes/") if "/" in path else ""}
+            others = {name for name in SECTIONS if f"@{name}" != part}
             words = set(re.findall(r"(?<![\w.])(\w+)(?:\(|$)", code, re.MULTILINE))
             words |= set(re.findall(r"pcall\((\w+),", code))
-            with row(path):
+            with row(part):
                 assert words & others == included
-    assert all_included == set(INCLUDES) - {"publish_fault"}  # of the exported script alone
+    assert all_included == set(SECTIONS) - {"publish_fault"}  # of the exported script alone
 
 
 # Loading ---------------------------------------------------------------------------------
@@ -626,91 +620,6 @@ def names_taken_twice(source: str) -> list[str]:
     locals_ = re.findall(r"^local (?:function )?([\w, ]+?)(?:\(| =|$)", source, re.MULTILINE)
     names = Counter(part.strip() for found in locals_ for part in found.split(","))
     return [word for word, times in names.items() if times > 1]
-
-
-def given_files(monkeypatch: pytest.MonkeyPatch, files: dict[str, str]) -> None:
-    monkeypatch.setattr(scripts, "_read", files.__getitem__)
-
-
-@pytest.fixture
-def _fresh_loader():
-    scripts.load.cache_clear()
-    yield
-    scripts.load.cache_clear()
-
-
-@pytest.mark.usefixtures("_fresh_loader")
-class TestLoader:
-    def test_a_circular_include_fails_and_shows_the_circle(self, monkeypatch):
-        given_files(
-            monkeypatch,
-            {
-                "x.lua": "-- FLAGS\n--@include a\n",
-                "includes/a.lua": "--@include b\n",
-                "includes/b.lua": "--@include c\n",
-                "includes/c.lua": "--@include a\n",
-            },
-        )
-
-        with pytest.raises(ValueError, match="a → b → c → a"):
-            scripts.load("x")
-
-    def test_an_include_of_itself_is_circular(self, monkeypatch):
-        files = {"x.lua": "-- FLAGS\n--@include a\n", "includes/a.lua": "--@include a\n"}
-        given_files(monkeypatch, files)
-
-        with pytest.raises(ValueError, match="circular"):
-            scripts.load("x")
-
-    def test_what_two_includes_share_is_there_once(self, monkeypatch):
-        given_files(
-            monkeypatch,
-            {
-                "x.lua": "-- FLAGS\n--@include a\n--@include b\n",
-                "includes/a.lua": "--@include c\nA\n",
-                "includes/b.lua": "--@include c\nB\n",
-                "includes/c.lua": "C\n",
-            },
-        )
-
-        assert scripts.load("x").source == "#!lua\nC\nA\nB\n"
-
-    def test_a_lazy_include_has_what_it_includes_for_itself(self, monkeypatch):
-        given_files(
-            monkeypatch,
-            {
-                "x.lua": "-- FLAGS\n--@lazy a\n--@include b\nX\n",
-                "includes/a.lua": "--@include b\nA\n",
-                "includes/b.lua": "B\n",
-            },
-        )
-
-        assert scripts.load("x").source.splitlines() == [
-            "#!lua",
-            "local function a(...)",
-            "  B",
-            "  A",
-            "  return a(...)",
-            "end",
-            "B",
-            "X",
-        ]
-
-    def test_comments_and_blank_lines_are_not_sent(self, monkeypatch):
-        files = {"x.lua": '-- x\n-- FLAGS no-writes\n\n  -- why\nreturn "--@keep -- this"\n'}
-        given_files(monkeypatch, files)
-
-        assert scripts.load("x").source == '#!lua flags=no-writes\nreturn "--@keep -- this"\n'
-
-    def test_a_script_without_flags_is_an_error_naming_it(self, monkeypatch):
-        given_files(monkeypatch, {"x.lua": "return 1\n"})
-
-        with pytest.raises(ValueError, match=r"x\.lua"):
-            scripts.load("x")
-
-    def test_a_script_that_does_not_exist_is_an_error(self):
-        with pytest.raises(FileNotFoundError):
-            scripts.load("no-such-script")
 
 
 # Bounds, at the largest calls that the builders let pass ------------------------------------

@@ -235,7 +235,7 @@ def test_permission_is_asked_for_every_command_of_the_scripts_by_a_complete_exam
     redis_client: redis.Redis,
 ):
     known = redis_client.command()
-    code = "\n".join(map(lua_files.read_code, lua_files.paths()))
+    code = "\n".join(map(lua_files.read_code, lua_files.parts()))
     sent = {word.lower() for word in re.findall(r'"([A-Z]+)"', code)} & set(known)
     assert set(COMMANDS) == sent | {"blpop", "eval", "evalsha", "info", "ping"}
     assert len(COMMANDS) == len(set(COMMANDS))

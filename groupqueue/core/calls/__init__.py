@@ -1,7 +1,7 @@
 """Which operations does a shard offer? Each is described as data: a `Call`.
 
 Nothing here talks to a server: a transport performs the calls. The header of
-`groupqueue/lua/<script>.lua` describes arguments and reply from the script's side.
+`groupqueue/lua/<area>/<script>.lua` describes arguments and reply from the script's side.
 """
 
 from groupqueue.core.calls.audits import *

@@ -11,7 +11,7 @@ ScanSource = Literal["messages", "groups", "dead"]
 
 
 class IdPage(NamedTuple):
-    """One reply of lua/scan_ids.lua."""
+    """One reply of lua/inspection/scan_ids.lua."""
 
     version: bytes
     ids: list[str]

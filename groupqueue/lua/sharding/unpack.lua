@@ -1,0 +1,52 @@
+-- unpack: take in a parcel of another shard, see `pack`.
+-- FLAGS
+-- KEYS[1] prefix  routing key of the shard
+-- ARGV[1] sender  integer  the shard that it is from
+-- ARGV[2] number  integer  of the parcel; 0 for rows that may come twice
+-- then per word: word; a row is how many words it has, its kind, a name and values,
+--   see unpack_row in sharding/_migration.lua
+-- Reply {"ok"} | {"repeated"} | {"later"}: scheduled messages are due, which have to join their groups first
+-- Keeps: a parcel has one effect; a group is not claimed before all of it has arrived; fencing tokens only grow.
+--@include open_shard
+--@include read
+--@include set_flag
+--@include tier_of
+--@include hold_due
+--@include hint
+--@include is_scheduled_due
+--@lazy join_due
+--@include unpack_row
+local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "outages", "errors", "unhandled", "details", "paused",
+  "rates", "doomed", "wide", "meta", "fence", "dead", "scheduled", "scheduled:data", "scheduled:held", "scheduled:dedup",
+  "moving", "move", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
+local prefix, number = shard.prefix, tonumber(ARGV[2])
+if number > 0 and number <= tonumber(redis.call("HGET", prefix .. ":move", ARGV[1]) or "0") then return { "repeated" } end
+
+local rows, at = {}, 3
+while at < #ARGV do
+  local row = { unpack(ARGV, at + 1, at + tonumber(ARGV[at])) }
+  if row[1] == "group" then read("LLEN", prefix .. ":q:" .. row[2]) end
+  if row[1] == "lane" then read("ZCARD", prefix .. ":places:" .. row[3]) end
+  if row[1] == "relayed" then read("ZCARD", prefix .. ":" .. row[2]) end
+  rows[#rows + 1], at = row, at + #row + 1
+end
+if number > 0 and is_scheduled_due(shard) and join_due(shard) then return { "later" } end
+
+shard.due = {}
+for _, row in ipairs(rows) do unpack_row(shard, row) end
+for _, flag in ipairs({ "moving", "rates", "doomed", "wide" }) do
+  set_flag(shard, flag, redis.call("HLEN", prefix .. ":" .. flag) > 0)
+end
+for group, due in pairs(shard.due) do
+  local ready = prefix .. ":ready:" .. tier_of(shard, group)
+  if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then
+    redis.call("ZADD", ready, "+inf", group)
+  else
+    redis.call("ZADD", ready, "NX", hold_due(shard, group, due), group)
+  end
+end
+if number > 0 then
+  redis.call("HSET", prefix .. ":move", ARGV[1], ARGV[2])
+  hint(shard)
+end
+return { "ok" }

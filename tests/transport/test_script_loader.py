@@ -1,0 +1,92 @@
+"""Tests for finding Lua scripts and library sections, and for assembling them."""
+
+from __future__ import annotations
+
+import zipfile
+from types import SimpleNamespace
+
+import pytest
+
+from groupqueue.transport import scripts
+from tests.transport import lua_files
+
+SCRIPT = "-- FLAGS\n--@include a\n"
+
+
+def assemble(script: str, library: str = "") -> str:
+    with lua_files.override({"area/x.lua": script, "common/_library.lua": library}):
+        return scripts.load("x").source
+
+
+def test_only_included_sections_are_sent():
+    library = "-- Summary.\n\n--@define b\nB\n--@define a\nA\n--@define c\nC\n"
+
+    assert assemble(SCRIPT, library) == "#!lua\nA\n"
+
+
+def test_a_shared_section_is_included_once():
+    library = "--@define a\n--@include c\nA\n--@define b\n--@include c\nB\n--@define c\nC\n"
+
+    assert assemble(f"{SCRIPT}--@include b\n", library) == "#!lua\nC\nA\nB\n"
+
+
+def test_the_includes_of_a_lazy_section_are_local_to_it():
+    library = "--@define a\n--@include b\nA\n--@define b\nB\n"
+
+    assert assemble("-- FLAGS\n--@lazy a\n--@include b\nX\n", library) == (
+        "#!lua\nlocal function a(...)\n  B\n  A\n  return a(...)\nend\nB\nX\n"
+    )
+
+
+def test_a_section_can_have_the_name_of_a_script():
+    assert assemble("-- FLAGS\n--@include x\nX\n", "--@define x\nA\n") == "#!lua\nA\nX\n"
+
+
+def test_comments_and_blank_lines_are_not_sent():
+    script = '-- x\n-- FLAGS no-writes\n\n  -- why\nreturn "--@keep -- this"\n'
+
+    assert assemble(script) == '#!lua flags=no-writes\nreturn "--@keep -- this"\n'
+
+
+@pytest.mark.parametrize(
+    ("script", "library", "error"),
+    [
+        ("return 1\n", "", r"area/x\.lua.*FLAGS"),
+        (SCRIPT, "", r"area/x\.lua.*unknown.*'a'"),
+        (SCRIPT, "--@define a\n--@lazy b\n", r"common/_library\.lua.*unknown.*'b'"),
+        (SCRIPT, "--@define a\n--@define a\n", "duplicate.*'a'"),
+        (SCRIPT, "--@define a\n--@include a\n", "circular.*a → a"),
+        (SCRIPT, "--@define a\n--@include b\n--@define b\n--@include a\n", "a → b → a"),
+        (SCRIPT, "local lost = 1\n--@define a\n", r"_library\.lua.*before"),
+        (SCRIPT, "--@define a\nA\n--@defin b\nB\n", r"_library\.lua.*--@defin b"),
+        ("-- FLAGS\n--@define a\n", "", r"x\.lua.*--@define a"),
+    ],
+)
+def test_invalid_sources_are_rejected(script, library, error):
+    with pytest.raises(ValueError, match=error):
+        assemble(script, library)
+
+
+@pytest.mark.parametrize(("file", "text"), [("x.lua", SCRIPT), ("_library.lua", "--@define x\n")])
+def test_a_duplicate_name_is_reported_with_both_files(file, text):
+    with (
+        lua_files.override({f"one/{file}": text, f"two/{file}": text}),
+        pytest.raises(ValueError, match=f"'x'.*one/{file}.*two/{file}"),
+    ):
+        scripts.names()
+
+
+@pytest.mark.parametrize("name", ["no-such-script", "_shard", "open_shard"])
+def test_an_unknown_script_is_reported_by_name(name):
+    with pytest.raises(FileNotFoundError, match=name):
+        scripts.load(name)
+
+
+def test_files_are_read_from_a_zipped_package(tmp_path, monkeypatch):
+    with zipfile.ZipFile(tmp_path / "package.zip", "w") as archive:
+        for path in ("README.md", "area/x.lua", "area/.#x.lua", "area/x.lua~"):
+            archive.writestr(f"lua/{path}", SCRIPT)
+        package = SimpleNamespace(files=lambda _: zipfile.Path(archive))
+        monkeypatch.setattr(scripts, "resources", package)
+
+        assert scripts._read_files() == {"area/x.lua": SCRIPT}
