@@ -22,7 +22,7 @@ from benchmarks.handlers import NOTES_KEY, NOTHING, notes_from
 from benchmarks.light_workers import Fleet
 from benchmarks.server import Meter, Server, own_server
 from groupqueue import Outgoing, publish, publish_many
-from groupqueue.worker.heartbeats import HEARTBEAT_SECONDS
+from groupqueue.worker.services.heartbeats import HEARTBEAT_SECONDS
 
 SHARDS = (1, 4, 16)
 # Looks at shards that are not watched are 15 to 45 seconds apart.

@@ -22,13 +22,13 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.heartbeats import HEARTBEAT_SECONDS, REGISTRY_KEPT_MS
+from groupqueue.worker.dispatch.shard_client import LONGEST_IDLE_SECONDS, Demand, Source
+from groupqueue.worker.dispatch.shard_rotation import Round
 from groupqueue.worker.in_flight import never
 from groupqueue.worker.leases import LeaseKeeper
+from groupqueue.worker.metrics import WorkDone
 from groupqueue.worker.options import ClaimShares, WorkerOptions
-from groupqueue.worker.rounds import Round
-from groupqueue.worker.sources import LONGEST_IDLE_SECONDS, Demand, Source
-from groupqueue.worker.work_done import WorkDone
+from groupqueue.worker.services.heartbeats import HEARTBEAT_SECONDS, REGISTRY_KEPT_MS
 
 # As many fields as a real worker tells.
 ABOUT: dict[str, str | int] = {f"field-{number}": "12345678" for number in range(11)}

@@ -27,9 +27,9 @@ from django.urls import reverse
 from benchmarks.server import Server, add_server_options
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.layouts import Layout
-from groupqueue.core.snapshot import running_text
-from groupqueue.core.work import Figures
+from groupqueue.core.histogram import Figures
+from groupqueue.core.inspection.snapshot import running_text
+from groupqueue.core.topology import Layout
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport, raw_envelope

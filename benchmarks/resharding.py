@@ -13,8 +13,8 @@ from groupqueue import RedisTransport
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope
-from groupqueue.core.resharding import Resharding
-from groupqueue.core.shards import Batch, Shards
+from groupqueue.core.operations.resharding import Resharding
+from groupqueue.core.router import Batch, Shards
 from tests.servers import start_server
 
 GROUPS, MESSAGES_EACH, BODY = 100_000, 10, b"x" * 200

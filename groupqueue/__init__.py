@@ -8,8 +8,30 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from groupqueue import exceptions as exceptions
     from groupqueue.core.delivery import Delivery as Delivery
+    from groupqueue.core.inspection.details import Agenda as Agenda
+    from groupqueue.core.inspection.details import DeadLetter as DeadLetter
+    from groupqueue.core.inspection.details import Explanation as Explanation
+    from groupqueue.core.inspection.details import LetterFilter as LetterFilter
+    from groupqueue.core.inspection.details import Letters as Letters
+    from groupqueue.core.inspection.details import Peeked as Peeked
+    from groupqueue.core.inspection.details import Scheduled as Scheduled
+    from groupqueue.core.inspection.details import StoredMessage as StoredMessage
+    from groupqueue.core.inspection.ranking import RankedGroups as RankedGroups
+    from groupqueue.core.inspection.snapshot import GroupView as GroupView
+    from groupqueue.core.inspection.snapshot import HeldGroups as HeldGroups
+    from groupqueue.core.inspection.snapshot import Snapshot as Snapshot
+    from groupqueue.core.inspection.snapshot import TierView as TierView
+    from groupqueue.core.inspection.snapshot import WorkerView as WorkerView
+    from groupqueue.core.inspection.trends import Trend as Trend
     from groupqueue.core.messages import Message as Message
     from groupqueue.core.messages import Outgoing as Outgoing
+    from groupqueue.core.operations.audit_log import Action as Action
+    from groupqueue.core.operations.bulk_jobs import BulkJob as BulkJob
+    from groupqueue.core.operations.bulk_jobs import JobView as JobView
+    from groupqueue.core.operations.error_summary import ErrorOverview as ErrorOverview
+    from groupqueue.core.operations.halted_groups import HaltFilter as HaltFilter
+    from groupqueue.core.operations.integrity import Audit as Audit
+    from groupqueue.core.operations.integrity import Fault as Fault
     from groupqueue.exceptions import Reject as Reject
     from groupqueue.exceptions import Retry as Retry
     from groupqueue.exceptions import Snooze as Snooze
@@ -18,6 +40,7 @@ if TYPE_CHECKING:
     from groupqueue.publishing import apublish_many as apublish_many
     from groupqueue.publishing import publish as publish
     from groupqueue.publishing import publish_many as publish_many
+    from groupqueue.queues import Queue as Queue
     from groupqueue.queues import get_queue as get_queue
     from groupqueue.transport.async_redis import AsyncRedisTransport as AsyncRedisTransport
     from groupqueue.transport.connections import aclose as aclose
@@ -29,14 +52,37 @@ __version__ = "0.1.0"
 # Where each name lives. Nothing is imported before it is asked for, Django least of all, so
 # that this package can be imported anywhere, in a settings module too.
 _HOMES = {
+    "Action": "groupqueue.core.operations.audit_log",
+    "Agenda": "groupqueue.core.inspection.details",
     "AsyncRedisTransport": "groupqueue.transport.async_redis",
+    "Audit": "groupqueue.core.operations.integrity",
+    "BulkJob": "groupqueue.core.operations.bulk_jobs",
+    "DeadLetter": "groupqueue.core.inspection.details",
     "Delivery": "groupqueue.core.delivery",
+    "ErrorOverview": "groupqueue.core.operations.error_summary",
+    "Explanation": "groupqueue.core.inspection.details",
+    "Fault": "groupqueue.core.operations.integrity",
+    "GroupView": "groupqueue.core.inspection.snapshot",
+    "HaltFilter": "groupqueue.core.operations.halted_groups",
+    "HeldGroups": "groupqueue.core.inspection.snapshot",
+    "JobView": "groupqueue.core.operations.bulk_jobs",
+    "LetterFilter": "groupqueue.core.inspection.details",
+    "Letters": "groupqueue.core.inspection.details",
     "Message": "groupqueue.core.messages",
     "Outgoing": "groupqueue.core.messages",
+    "Peeked": "groupqueue.core.inspection.details",
+    "Queue": "groupqueue.queues",
+    "RankedGroups": "groupqueue.core.inspection.ranking",
     "RedisTransport": "groupqueue.transport.redis",
     "Reject": "groupqueue.exceptions",
     "Retry": "groupqueue.exceptions",
+    "Scheduled": "groupqueue.core.inspection.details",
+    "Snapshot": "groupqueue.core.inspection.snapshot",
     "Snooze": "groupqueue.exceptions",
+    "StoredMessage": "groupqueue.core.inspection.details",
+    "TierView": "groupqueue.core.inspection.snapshot",
+    "Trend": "groupqueue.core.inspection.trends",
+    "WorkerView": "groupqueue.core.inspection.snapshot",
     "aclose": "groupqueue.transport.connections",
     "apublish": "groupqueue.publishing",
     "apublish_many": "groupqueue.publishing",
@@ -48,14 +94,37 @@ _HOMES = {
 }
 
 __all__ = [
+    "Action",
+    "Agenda",
     "AsyncRedisTransport",
+    "Audit",
+    "BulkJob",
+    "DeadLetter",
     "Delivery",
+    "ErrorOverview",
+    "Explanation",
+    "Fault",
+    "GroupView",
+    "HaltFilter",
+    "HeldGroups",
+    "JobView",
+    "LetterFilter",
+    "Letters",
     "Message",
     "Outgoing",
+    "Peeked",
+    "Queue",
+    "RankedGroups",
     "RedisTransport",
     "Reject",
     "Retry",
+    "Scheduled",
+    "Snapshot",
     "Snooze",
+    "StoredMessage",
+    "TierView",
+    "Trend",
+    "WorkerView",
     "__version__",
     "aclose",
     "apublish",

@@ -18,12 +18,12 @@ class GroupQueueConfig(AppConfig):
         from groupqueue import (  # noqa: PLC0415
             checks,  # noqa: F401
             conf,
-            django_runner,
             handlers,
             publishing,  # noqa: F401
+            runner_hooks,
         )
 
-        django_runner.attend()
+        runner_hooks.attend()
         if conf.task_backends():
             from groupqueue.tasks import running  # noqa: F401, PLC0415 - its handlers
 

@@ -14,7 +14,7 @@ from django.core import checks
 from django.core.cache import DEFAULT_CACHE_ALIAS
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, django_runner, handlers
+from groupqueue import conf, handlers, runner_hooks
 from groupqueue.core.payload_types import Misfit
 from groupqueue.core.schedules import tick_payload
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
@@ -29,7 +29,7 @@ Messages = list[checks.CheckMessage]
 @checks.register(TAG)
 def check_settings(**_kwargs: Any) -> Messages:
     """E001: a setting is wrong. W001: leases are so short that a busy worker may lose them."""
-    django_runner.attend()
+    runner_hooks.attend()
     faults = conf.faults()
     if faults:
         return [checks.Error(text, hint=hint, id=f"{TAG}.E001") for text, hint in faults]
@@ -185,12 +185,12 @@ def check_shared_cache(**_kwargs: Any) -> Messages:
 def check_servers(**_kwargs: Any) -> Messages:
     """W004: a server does not answer. E101 to E104, W101 to W103: it could lose messages."""
     # Imported here, as no other check needs it.
-    from groupqueue.transport import servers  # noqa: PLC0415
+    from groupqueue.transport.diagnostics import preflight  # noqa: PLC0415
 
     messages: Messages = []
     for config in _configs():
         try:
-            findings = servers.findings(config.name)
+            findings = preflight.findings(config.name)
         except GroupQueueError as error:
             hint = "Start the server, or correct CONNECTION; then run this check again."
             text = f"the server of queue {config.name!r} could not be checked: {error}"

@@ -20,13 +20,13 @@ from django.utils.timezone import get_default_timezone_name
 
 from groupqueue import conf, signals
 from groupqueue.core.calls import MAX_BATCH
-from groupqueue.core.declarations import CallSite, call_sites, wrapped_callables
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Envelope, Publication, checked_topic
-from groupqueue.core.parameters import further_parameters_of
 from groupqueue.core.payload_types import PayloadType, Reader, payload_type_of
 from groupqueue.core.retries import OnExhausted, RetryPolicy
 from groupqueue.core.schedules import Missed, Overlap, Schedule, schedule_of
+from groupqueue.core.signatures import further_parameters_of
+from groupqueue.core.source_locations import CallSite, call_sites, wrapped_callables
 from groupqueue.exceptions import (
     ConfigurationError,
     HandlerError,

@@ -19,9 +19,9 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
 from groupqueue import conf
-from groupqueue.core import documents
+from groupqueue.core import serializers
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.management.stats import stats as stats_of
+from groupqueue.management.subcommands.stats import stats as stats_of
 from groupqueue.outbox.backlog import Backlog, backlog_of, databases_of
 from groupqueue.queues import Queue, get_queue
 
@@ -122,7 +122,7 @@ def _query_outbox(queue: str) -> _OutboxQuery:
 
 def _document(queue: Queue) -> dict[str, Any]:
     view = queue.partial()
-    trend = documents.trend_document(view.trend())
+    trend = serializers.trend_document(view.trend())
     answer = stats_of(view, {})
     # Monitors that only look for "error" must still notice an unavailable shard.
     return answer.document | {"trend": trend} | ({"error": answer.trouble} if view.skipped else {})

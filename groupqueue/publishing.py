@@ -18,7 +18,7 @@ from groupqueue import handlers, signals, transport
 from groupqueue.conf import QueueConfig, get_config, is_aware
 from groupqueue.core.calls import Call, Duplicates, Flow, arun_flow, run_flow
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.layouts import id_beside
+from groupqueue.core.message_options import envelope_options
 from groupqueue.core.messages import (
     Envelope,
     EnvelopeOptions,
@@ -28,10 +28,10 @@ from groupqueue.core.messages import (
     checked_tier,
     checked_topic,
 )
-from groupqueue.core.options import envelope_options
-from groupqueue.core.parameters import parameters_of
-from groupqueue.core.replica_waits import shared_replica_wait
-from groupqueue.core.shards import Batch, Shards
+from groupqueue.core.replication_timeout import shared_replica_wait
+from groupqueue.core.router import Batch, Shards
+from groupqueue.core.signatures import parameters_of
+from groupqueue.core.topology import id_beside
 from groupqueue.exceptions import (
     GroupQueueError,
     InvalidMessage,
@@ -260,10 +260,10 @@ def _keeper(queue: str, using: str | None) -> str:
 
 
 def _write(keeper: str, queue: str, envelopes: Sequence[Envelope]) -> None:
-    from groupqueue.outbox import rows  # noqa: PLC0415 - its model is there only with its app
+    from groupqueue.outbox import queries  # noqa: PLC0415 - its model is there only with its app
 
     try:
-        rows.write(keeper, queue, envelopes)
+        queries.write(keeper, queue, envelopes)
     except SynchronousOnlyOperation as error:
         raise SynchronousOnlyOperation(
             "the outbox writes to the database, which async code has to await:"
@@ -275,7 +275,7 @@ def _ship(queue: str, envelopes: Sequence[Envelope], keeper: str) -> Duplicates:
     """Send messages that no transaction keeps back any more."""
     if not keeper:
         return _send(queue, envelopes)
-    from groupqueue.outbox.sending import Sender  # noqa: PLC0415 - as above
+    from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - as above
 
     # What was kept is sent, even if messages are captured by now.
     return Sender(queue, keeper, transport.connections.get_transport(queue)).send_own(envelopes)
@@ -564,9 +564,9 @@ def _send_after_commit(
         break
     commit = None
     if keeper and any(envelope.options for envelope in envelopes):
-        from groupqueue.outbox import commits  # noqa: PLC0415 - needs the outbox app
+        from groupqueue.outbox import commit_times  # noqa: PLC0415 - needs the outbox app
 
-        commit = commits.track(transaction, envelopes)
+        commit = commit_times.track(transaction, envelopes)
     owners = (getattr(entry[1], "__self__", None) for entry in reversed(transaction.run_on_commit))
     previous = former or next((owner for owner in owners if isinstance(owner, _CommitHook)), None)
     confirmations = previous.confirmations if previous else _Confirmations()

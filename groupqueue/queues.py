@@ -12,29 +12,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from groupqueue import conf, transport
 from groupqueue.core import calls
-from groupqueue.core.actions import Action, note_action, read_actions
-from groupqueue.core.audits import Audit
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.dead_letters import (
-    newest_entries,
-)
-from groupqueue.core.error_kinds import ErrorOverview
-from groupqueue.core.fates import Fate
-from groupqueue.core.finding import Found, find_alike, find_in_queue
-from groupqueue.core.groups import move_group, purge_group, retry_group
-from groupqueue.core.halts import EVERY_HALT, HaltFilter, resume_halted
-from groupqueue.core.jobs import BulkJob, JobView, read_jobs
-from groupqueue.core.messages import checked_group, checked_tier
-from groupqueue.core.operations import Operations
-from groupqueue.core.options import due_text
-from groupqueue.core.paging import read_agenda, read_held
-from groupqueue.core.partial_reads import Skipped
-from groupqueue.core.ranking import Order, RankedGroups, rank_groups
-from groupqueue.core.shards import Shards
-from groupqueue.core.snapshot import GroupView, HeldGroups, Snapshot
-from groupqueue.core.trends import Trend, read_trend
-from groupqueue.core.views import (
+from groupqueue.core.inspection.details import (
     EVERY_DEAD_LETTER,
     Agenda,
     Explanation,
@@ -42,6 +22,24 @@ from groupqueue.core.views import (
     Letters,
     Peeked,
 )
+from groupqueue.core.inspection.message_status import Fate
+from groupqueue.core.inspection.pagination import read_agenda, read_held
+from groupqueue.core.inspection.partial_reads import Skipped
+from groupqueue.core.inspection.ranking import Order, RankedGroups, rank_groups
+from groupqueue.core.inspection.search import Found, find_alike, find_in_queue
+from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, Snapshot
+from groupqueue.core.inspection.trends import Trend, read_trend
+from groupqueue.core.message_options import due_text
+from groupqueue.core.messages import checked_group, checked_tier
+from groupqueue.core.operations.audit_log import Action, note_action, read_actions
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, read_jobs
+from groupqueue.core.operations.dead_letters import newest_entries
+from groupqueue.core.operations.error_summary import ErrorOverview
+from groupqueue.core.operations.facade import Operations
+from groupqueue.core.operations.groups import move_group, purge_group, retry_group
+from groupqueue.core.operations.halted_groups import EVERY_HALT, HaltFilter, resume_halted
+from groupqueue.core.operations.integrity import Audit
+from groupqueue.core.router import Shards
 
 if TYPE_CHECKING:
     from groupqueue.transport.redis import RedisTransport
@@ -567,7 +565,7 @@ class PartialQueue(Queue):
 
     def __init__(self, name: str, *, patient: bool = True) -> None:
         """Use `Queue.partial`."""
-        from groupqueue.transport.placement import FailedNodes  # noqa: PLC0415 - loads the driver
+        from groupqueue.transport.shard_placement import FailedNodes  # noqa: PLC0415 - loads the driver
 
         super().__init__(name, patient=patient)
         self.skipped: Skipped = {}

@@ -14,8 +14,9 @@ from django_redis.cache import RedisCache
 
 from groupqueue import Delivery, handler, handlers
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.transport import embedded, servers
-from groupqueue.transport.servers import Finding
+from groupqueue.transport import embedded
+from groupqueue.transport.diagnostics import preflight
+from groupqueue.transport.diagnostics.preflight import Finding
 from tests.servers import Server, free_port
 
 if TYPE_CHECKING:
@@ -316,7 +317,7 @@ def test_a_schedule_whose_messages_the_handler_would_refuse_is_a_warning(
 
 @pytest.fixture
 def no_findings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(servers, "findings", lambda queue: [])
+    monkeypatch.setattr(preflight, "findings", lambda queue: [])
 
 
 @pytest.mark.usefixtures("no_findings")
@@ -339,7 +340,7 @@ def test_no_server_is_asked_unless_for_deployment(monkeypatch: pytest.MonkeyPatc
     def connecting(queue: str) -> list[Finding]:
         raise AssertionError(f"asked the server of {queue}")
 
-    monkeypatch.setattr(servers, "findings", connecting)
+    monkeypatch.setattr(preflight, "findings", connecting)
 
     assert checked() == []
 
@@ -355,7 +356,7 @@ def test_what_is_found_at_a_server_becomes_a_message(
             Finding("odd", "warning", "it is odd", "See to it."),
         ],
     }
-    monkeypatch.setattr(servers, "findings", found.__getitem__)
+    monkeypatch.setattr(preflight, "findings", found.__getitem__)
 
     assert checked(deploy=True) == [
         Error("queue 'default': it evicts", hint="Do not evict.", id="groupqueue.E102"),

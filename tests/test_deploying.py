@@ -17,7 +17,7 @@ from django.core.checks import run_checks
 
 from groupqueue import conf
 from groupqueue.management.commands.run_group_workers import Command
-from groupqueue.worker.supervisor import LEAVING_SECONDS
+from groupqueue.worker.supervisor.main import LEAVING_SECONDS
 from tests.documents import DOCS, blocks
 
 if TYPE_CHECKING:

@@ -32,7 +32,7 @@ ALLOWED_IDENTIFIERS = {
     *("create_task", "current_task", "all_tasks", "Task", "TaskGroup", "tasks"),
     *("CONSUMER", "PRODUCER"),
     *("LONGEST_TASK_SECONDS", "TASK_KEYS", "TaskOptions", "UnknownTask", "check_tasks"),
-    *("task_backends", "task_faults", "task_options"),
+    *("task_backends", "task_faults", "task_options", "task_results"),
 }
 
 

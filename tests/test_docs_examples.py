@@ -20,7 +20,7 @@ from groupqueue import AsyncRedisTransport, RedisTransport, get_queue, handlers,
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Envelope, EnvelopeOptions
-from groupqueue.transport import checkup, servers
+from groupqueue.transport.diagnostics import doctor, preflight
 from tests.documents import DOCS, README, ROOT, Block, blocks, coded, rows, section
 from tests.servers import Server, start_server
 
@@ -291,7 +291,7 @@ def test_the_acl_recipe_is_enough_for_everything(redis_client: redis.Redis, serv
     transport = RedisTransport(redis.Redis.from_url(url), "gq:{default:0}")
     try:
         _use_every_script(transport)
-        assert not servers.findings_of(transport)
+        assert not preflight.findings_of(transport)
 
         assert not redis_client.acl_log()
     finally:
@@ -396,7 +396,7 @@ def _examine(transport: RedisTransport) -> None:
         transport.perform(calls.audit(prefix, kind, ["0-1"]))
     for kind in ("group", "message", "key", "queue"):
         transport.perform(calls.repair(prefix, kind, ["d"]))
-    assert not checkup.findings_of(transport)
+    assert not doctor.findings_of(transport)
 
 
 def _operate(transport: RedisTransport) -> None:

@@ -17,8 +17,9 @@ import pytest
 import redis
 
 from groupqueue.exceptions import ConfigurationError, ServerUnavailable
-from groupqueue.transport import embedded, embedded_keeper
+from groupqueue.transport import embedded
 from groupqueue.transport.connections import get_async_transport, get_transport, location
+from groupqueue.transport.embedded import daemon
 from tests.servers import wait_until
 from tests.tables import row
 
@@ -156,17 +157,17 @@ def keeper_pid(directory: Path) -> int:
 
 def is_in_use(directory: Path) -> bool:
     """Return whether any process holds the server."""
-    descriptor = embedded_keeper.open_lock(directory / "users.lock")
+    descriptor = daemon.open_lock(directory / "users.lock")
     try:
-        return not embedded_keeper.try_lock(descriptor)
+        return not daemon.try_lock(descriptor)
     finally:
         os.close(descriptor)
 
 
 def is_gone(directory: Path) -> bool:
     """Return whether neither server nor keeper is left."""
-    answer = embedded_keeper.probe(embedded.socket_path(directory))
-    return answer is embedded_keeper.Answer.ABSENT and not embedded_keeper.is_kept(directory)
+    answer = daemon.probe(embedded.socket_path(directory))
+    return answer is daemon.Answer.ABSENT and not daemon.is_kept(directory)
 
 
 def wait_until_gone(directory: Path) -> None:
@@ -213,11 +214,11 @@ def test_a_server_whose_keeper_was_killed_gets_a_keeper_again(directory):
     embedded.ensure_running(directory)
     ask(directory, "SET", "kept", "yes")
     os.kill(keeper_pid(directory), signal.SIGKILL)
-    wait_until(lambda: not embedded_keeper.is_kept(directory), "the keeper has ended")
+    wait_until(lambda: not daemon.is_kept(directory), "the keeper has ended")
 
     embedded.ensure_running(directory)
 
-    assert embedded_keeper.is_kept(directory)
+    assert daemon.is_kept(directory)
     assert ask(directory, "GET", "kept") == b"yes"
 
 
@@ -274,8 +275,8 @@ def test_a_lock_that_another_process_keeps_is_named(directory, monkeypatch):
     monkeypatch.setattr(embedded, "LOCK_TIMEOUT_SECONDS", 0.1)
     directory.mkdir(mode=0o700)
     for name in ("users.lock", "start.lock"):
-        descriptor = embedded_keeper.open_lock(directory / name)
-        assert embedded_keeper.try_lock(descriptor)
+        descriptor = daemon.open_lock(directory / name)
+        assert daemon.try_lock(descriptor)
         try:
             with pytest.raises(ServerUnavailable, match=name):
                 embedded.ensure_running(directory)
@@ -292,7 +293,7 @@ def test_a_removed_socket_comes_back_with_the_data(directory):
     embedded.ensure_running(directory)
 
     assert ask(directory, "GET", "kept") == b"yes"
-    assert embedded_keeper.is_kept(directory)
+    assert daemon.is_kept(directory)
 
 
 def test_a_server_whose_directory_was_removed_makes_way_for_the_next_one(directory):
@@ -407,14 +408,14 @@ async def test_a_publish_to_a_server_that_cannot_start_stores_nothing_and_says_s
 def test_the_server_keeps_every_write_evicts_nothing_and_cuts_its_log(directory):
     directory.mkdir(mode=0o700)
     with (directory / "valkey.log").open("wb") as log:
-        log.truncate(embedded_keeper.MAX_LOG_BYTES + 1)
+        log.truncate(daemon.MAX_LOG_BYTES + 1)
 
     embedded.ensure_running(directory)
 
     assert option(directory, "appendonly") == "yes"
     assert option(directory, "appendfsync") == "everysec"
     assert option(directory, "maxmemory-policy") == "noeviction"
-    assert (directory / "valkey.log").stat().st_size < embedded_keeper.MAX_LOG_BYTES
+    assert (directory / "valkey.log").stat().st_size < daemon.MAX_LOG_BYTES
 
 
 def test_a_path_too_long_for_a_socket_gets_a_short_private_one(tmp_path, directory):

@@ -21,11 +21,11 @@ from pytest_django import Settings
 from groupqueue import monitoring, publish
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.work import Figures, steps_of
+from groupqueue.core.histogram import Figures, steps_of
 from groupqueue.integrations.prometheus import worker_metrics
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.health import Health
+from groupqueue.worker.supervisor.health import Health
 from tests.documents import DOCS
 from tests.servers import free_port
 

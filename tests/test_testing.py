@@ -52,13 +52,13 @@ from groupqueue.testing import (
     arun_until_empty,
     capture_published,
     fake_redis,
+    fake_server,
     reset_fake_redis,
     run_until_empty,
-    running,
+    runner,
 )
-from groupqueue.testing import server as fake_server
-from groupqueue.transport import servers
 from groupqueue.transport.connections import get_async_transport, get_transport
+from groupqueue.transport.diagnostics import preflight
 from tests.servers import Server
 from tests.tables import row
 
@@ -1052,13 +1052,13 @@ def test_what_comes_due_by_itself_meanwhile_is_handled_too(
     handled: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     identifier = say(1, delay=60)
-    let_time_pass = running._Run._let_time_pass
+    let_time_pass = runner._Run._let_time_pass
 
-    def come_due_before(run: running._Run) -> int:
+    def come_due_before(run: runner._Run) -> int:
         get_transport().client.zadd("gq:{default:0}:scheduled", {identifier: 0}, xx=True)
         return let_time_pass(run)
 
-    monkeypatch.setattr(running._Run, "_let_time_pass", come_due_before)
+    monkeypatch.setattr(runner._Run, "_let_time_pass", come_due_before)
 
     assert run_until_empty(advance_parked=True).processed == 1
     assert handled == [1]
@@ -1325,7 +1325,7 @@ def test_the_server_in_memory_answers_operators() -> None:
 
 
 def test_a_server_that_cannot_tell_of_itself_is_reported_as_such() -> None:
-    [finding] = servers.findings("default")
+    [finding] = preflight.findings("default")
 
     assert (finding.id, finding.level) == ("not-known", "warning")
 

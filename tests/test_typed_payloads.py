@@ -17,7 +17,7 @@ from groupqueue.core.messages import Lease, Leased
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.signals import group_halted
 from groupqueue.testing import reset_fake_redis, run_until_empty
-from groupqueue.worker.executor import advance, call, prepare
+from groupqueue.worker.execution.executor import advance, call, prepare
 from groupqueue.worker.in_flight import InFlight
 
 if TYPE_CHECKING:

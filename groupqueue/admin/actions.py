@@ -9,13 +9,13 @@ from urllib.parse import parse_qsl
 
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import wording
-from groupqueue.admin.selecting import job_name, letter_filter
-from groupqueue.core.actions import Action as Noted
-from groupqueue.core.halts import HaltFilter
-from groupqueue.core.jobs import BulkJob, Kind
-from groupqueue.core.printable import printable
-from groupqueue.core.views import LetterFilter
+from groupqueue.admin import formatting
+from groupqueue.admin.filters import job_name, letter_filter
+from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.operations.audit_log import Action as Noted
+from groupqueue.core.operations.bulk_jobs import BulkJob, Kind
+from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.text import printable
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.periodic import run_now
 from groupqueue.queues import Queue, get_queue
@@ -131,7 +131,7 @@ def release(target: Target) -> Outcome:
 def purge(target: Target) -> Outcome:
     """Throw all messages of the group away."""
     count = target.source.purge(target.group)
-    names = {**target.names, "count": wording.grouped(count)}
+    names = {**target.names, "count": formatting.grouped(count)}
     if count:
         return Outcome(True, _("Threw %(count)s messages of group %(group)s away.") % names)
     return Outcome(False, _("Group %(group)s has no messages.") % names)

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import wording
-from groupqueue.admin.shapes import (
+from groupqueue.admin import formatting
+from groupqueue.admin.components import (
     GRAPH_HEIGHT,
     GRAPH_WIDTH,
     Column,
@@ -18,8 +18,8 @@ from groupqueue.admin.shapes import (
     Table,
     numeric,
 )
-from groupqueue.admin.wording import Cell
-from groupqueue.core.trends import Minute, Trend
+from groupqueue.admin.formatting import Cell
+from groupqueue.core.inspection.trends import Minute, Trend
 
 
 def graph_of(trend: Trend, queue: str, *, number: int = 0) -> Graph:
@@ -42,7 +42,7 @@ def graph_of(trend: Trend, queue: str, *, number: int = 0) -> Graph:
         % {
             "from": _clock(minutes[0]).text,
             "to": _clock(minutes[-1]).text,
-            "most": wording.grouped(highest),
+            "most": formatting.grouped(highest),
         },
         table=_table(name, minutes),
     )
@@ -69,7 +69,7 @@ def _table(name: str, minutes: Sequence[Minute]) -> Table:
         rows=[
             Row(
                 _clock(minute),
-                tuple(map(wording.count, (minute.published, minute.finished, minute.failed))),
+                tuple(map(formatting.count, (minute.published, minute.finished, minute.failed))),
             )
             for minute in reversed(minutes)
         ],
@@ -77,4 +77,4 @@ def _table(name: str, minutes: Sequence[Minute]) -> Table:
 
 
 def _clock(minute: Minute) -> Cell:
-    return Cell(timezone.localtime(minute.at).strftime("%H:%M"), wording.exact_time(minute.at))
+    return Cell(timezone.localtime(minute.at).strftime("%H:%M"), formatting.exact_time(minute.at))

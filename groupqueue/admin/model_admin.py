@@ -28,10 +28,10 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.admin.actions import ACTIONS, QUEUE_ACTIONS, Action, Actions, Target, note
-from groupqueue.admin.page import look_at, surroundings
+from groupqueue.admin.context import Rights, Visit
 from groupqueue.admin.pages import NOW, OVERVIEW, PAGES
-from groupqueue.admin.visits import Rights, Visit
-from groupqueue.core.printable import printable
+from groupqueue.admin.rendering import look_at, surroundings
+from groupqueue.core.text import printable
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.models import GroupQueue
 from groupqueue.queues import PartialQueue

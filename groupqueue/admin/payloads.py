@@ -9,12 +9,12 @@ from typing import Any
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.admin import wording
-from groupqueue.admin.shapes import Text
-from groupqueue.admin.visits import Visit
-from groupqueue.core.documents import writable
-from groupqueue.core.printable import shortened
-from groupqueue.core.views import StoredMessage
+from groupqueue.admin import formatting
+from groupqueue.admin.components import Text
+from groupqueue.admin.context import Visit
+from groupqueue.core.inspection.details import StoredMessage
+from groupqueue.core.serializers import writable
+from groupqueue.core.text import shortened
 
 MOST_CHARACTERS = 20_000
 
@@ -49,4 +49,4 @@ def text_of(message: StoredMessage, visit: Visit) -> list[Text]:
 
 def _written(value: object) -> str:
     text = json.dumps(value, indent=2, ensure_ascii=False, sort_keys=True)
-    return shortened(wording.lines(text), MOST_CHARACTERS)
+    return shortened(formatting.lines(text), MOST_CHARACTERS)

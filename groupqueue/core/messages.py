@@ -10,7 +10,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
-from groupqueue.core.aliases import accept_field_alias
+from groupqueue.core.field_aliases import accept_field_alias
 from groupqueue.exceptions import InvalidMessage
 
 LOWEST_TIER, HIGHEST_TIER = 0, 4
@@ -62,8 +62,8 @@ class Message:
 class Outgoing:
     """One message to publish: `Outgoing("orders.paid", {"id": 17}, group="order-17")`.
 
-    Its fields are all options of a message, for every function that publishes. core.options checks
-    them.
+    Its fields are all options of a message, for every function that publishes. core.message_options
+    checks them.
     """
 
     topic: str
@@ -191,7 +191,7 @@ class Lease(NamedTuple):
     lane: str = ""
     """For a started message of a wide group, its id as it is stored; else empty."""
     outages: int = 0
-    """How many of the failures were trouble outside; see core.outages."""
+    """How many of the failures were trouble outside; see core.transient_errors."""
     outage_since_ms: int = 0
     """When the first of these was reported, on the server's clock; 0 for never."""
 

@@ -1,4 +1,4 @@
-"""What does a shard say to a call that belongs elsewhere? core.shards acts on it."""
+"""What does a shard say to a call that belongs elsewhere? core.router acts on it."""
 
 from __future__ import annotations
 

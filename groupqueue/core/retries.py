@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from groupqueue.core import outages
+from groupqueue.core import transient_errors
 
 OnExhausted = Literal["halt", "dead_letter", "dead_letter_group"]
 EXHAUSTED_POLICIES: tuple[OnExhausted, ...] = ("halt", "dead_letter", "dead_letter_group")
@@ -28,7 +28,7 @@ class RetryPolicy:
     outage_seconds: float | None = OUTAGE_SECONDS
     """How long trouble outside is waited for; None treats it like any other error."""
     outage_errors: tuple[type[BaseException], ...] = ()
-    """Classes that count as trouble outside beside those of core.outages."""
+    """Classes that count as trouble outside beside those of core.transient_errors."""
     on_exhausted: OnExhausted = "halt"
 
     def backoff_seconds(self, failures: int, jitter: float) -> float:
@@ -55,7 +55,9 @@ class RetryPolicy:
 
     def is_outage(self, error: BaseException) -> bool:
         """Say whether an error is trouble outside, which has a count and a patience of its own."""
-        return self.outage_seconds is not None and outages.is_outage(error, self.outage_errors)
+        return self.outage_seconds is not None and transient_errors.is_outage(
+            error, self.outage_errors
+        )
 
     def exhausts(self, failures: int) -> bool:
         """Say whether a message with so many failures is exhausted."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 from zoneinfo import ZoneInfo
 
-from groupqueue.core import values
+from groupqueue.core import validators
 from groupqueue.core.messages import checked_group
 from groupqueue.exceptions import ConfigurationError, InvalidMessage
 
@@ -34,7 +34,7 @@ class Interval:
         return datetime.UTC
 
     def __str__(self) -> str:
-        return f"every {values.length_text(self.length_ms / 1000)}"
+        return f"every {validators.length_text(self.length_ms / 1000)}"
 
     def latest(self, now: datetime.datetime) -> datetime.datetime | None:
         """Return the last tick that is not after a moment."""
@@ -184,18 +184,18 @@ def schedule_of(
     return Schedule(
         times=times,
         group=topic if group is None else group,
-        missed=values.one_of(get_args(Missed))(path("missed"), missed or "once"),
-        overlap=values.one_of(get_args(Overlap))(path("overlap"), overlap or "queue"),
+        missed=validators.one_of(get_args(Missed))(path("missed"), missed or "once"),
+        overlap=validators.one_of(get_args(Overlap))(path("overlap"), overlap or "queue"),
     )
 
 
 def _checked_length(path: str, every: object) -> int:
-    length = values.length_seconds(every) if isinstance(every, str) else every
+    length = validators.length_seconds(every) if isinstance(every, str) else every
     if length is None:
-        raise values.refusal(path, "a length of time such as '90s', '15m' or '2h'", every)
-    seconds = values.long_seconds(path, length)
+        raise validators.refusal(path, "a length of time such as '90s', '15m' or '2h'", every)
+    seconds = validators.long_seconds(path, length)
     if seconds < SHORTEST_SECONDS:
-        raise values.refusal(path, f"{SHORTEST_SECONDS} second or more", every)
+        raise validators.refusal(path, f"{SHORTEST_SECONDS} second or more", every)
     return round(seconds * 1000)
 
 
@@ -205,18 +205,20 @@ def _checked_zone(path: str, name: object) -> ZoneInfo:
             return ZoneInfo(name)
     except (LookupError, ValueError, OSError):  # OSError: it is a folder of the database
         pass
-    raise values.refusal(path, "the name of a time zone such as 'Europe/Berlin'", name)
+    raise validators.refusal(path, "the name of a time zone such as 'Europe/Berlin'", name)
 
 
 def _checked_cron(path: str, expression: object, zone: datetime.tzinfo) -> Cron:
     demand = "a cron expression such as '0 3 * * *'"
     if not isinstance(expression, str):
-        raise values.refusal(path, demand, expression)
+        raise validators.refusal(path, demand, expression)
     library = _library(path)
     try:
         ticks = library.CronSim(expression, _ANY_DAY)
     except library.CronSimError as error:
-        raise ConfigurationError(f"{values.refusal(path, demand, expression)}: {error}") from error
+        raise ConfigurationError(
+            f"{validators.refusal(path, demand, expression)}: {error}"
+        ) from error
     if next(ticks, None) is None:
         raise ConfigurationError(f"{path}: {expression!r} names no day that ever comes")
     return Cron(" ".join(expression.split()), zone)

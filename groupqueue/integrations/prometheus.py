@@ -15,16 +15,16 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from groupqueue.core.snapshot import Snapshot
-from groupqueue.core.sums import totals
-from groupqueue.core.trends import Trend
-from groupqueue.core.work import buckets, total_seconds
+from groupqueue.core.histogram import buckets, total_seconds
+from groupqueue.core.inspection.aggregation import totals
+from groupqueue.core.inspection.snapshot import Snapshot
+from groupqueue.core.inspection.trends import Trend
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
 
 if TYPE_CHECKING:
     from groupqueue.outbox.backlog import Backlog
-    from groupqueue.worker.health import Health
+    from groupqueue.worker.supervisor.health import Health
 
 M = TypeVar("M", GaugeMetricFamily, CounterMetricFamily, HistogramMetricFamily)
 

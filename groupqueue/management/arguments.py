@@ -12,12 +12,12 @@ from django.utils import timezone
 from django.utils.dateparse import parse_date, parse_datetime
 
 from groupqueue.core.calls import MAX_GROUPS_LISTED_PER_CALL
-from groupqueue.core.halts import HaltFilter
+from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.core.rates import parse_rate
-from groupqueue.core.values import length_seconds
-from groupqueue.core.views import LetterFilter
+from groupqueue.core.validators import length_seconds
 from groupqueue.exceptions import InvalidArgument
-from groupqueue.management.verbs import EXIT_USAGE, Options
+from groupqueue.management.base import EXIT_USAGE, Options
 
 N = TypeVar("N", int, float)
 

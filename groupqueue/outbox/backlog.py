@@ -56,7 +56,7 @@ def backlog_of(queue: str, group: str | None = None) -> Backlog | None:
 def has_row(queue: str, message_id: str) -> bool:
     """Say whether a message is still in a database."""
     for using in databases_of(queue):
-        from groupqueue.outbox.rows import existing  # noqa: PLC0415 - needs its app
+        from groupqueue.outbox.queries import existing  # noqa: PLC0415 - needs its app
 
         if existing(using, [message_id]):
             return True
@@ -64,7 +64,7 @@ def has_row(queue: str, message_id: str) -> bool:
 
 
 def _ask(using: str, queue: str, group: str | None) -> Backlog:
-    from groupqueue.outbox.rows import key_of, of_queue  # noqa: PLC0415 - needs its app
+    from groupqueue.outbox.queries import key_of, of_queue  # noqa: PLC0415 - needs its app
 
     waits = Q(refused="")
     was_open = connections[using].connection is not None

@@ -6,7 +6,7 @@ import contextlib
 
 from django.db import Error, connections
 
-from groupqueue.core.outages import is_read_only
+from groupqueue.core.transient_errors import is_read_only
 
 
 def discard_if_broken(using: str, error: BaseException) -> bool:

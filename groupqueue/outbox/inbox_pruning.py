@@ -13,10 +13,10 @@ from django.db.models.functions import Substr
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Call, Flow
+from groupqueue.core.inspection.stored_messages import find_stored
 from groupqueue.core.messages import split_lane
-from groupqueue.core.presence import find_stored
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
-from groupqueue.outbox import inbox, rows
+from groupqueue.outbox import inbox_queries, queries
 from groupqueue.outbox.backlog import databases_of
 from groupqueue.outbox.models import HandledMessages, InboxRecord
 from groupqueue.transport.redis import RedisTransport
@@ -71,7 +71,7 @@ class InboxPruner:
     def full_pass(self) -> Flow[None]:
         """Check every expired row. A pause in this flow only marks where it can be suspended."""
         queue = self._config.name
-        records = InboxRecord.objects.filter(queue_key=inbox.queue_key(queue))
+        records = InboxRecord.objects.filter(queue_key=inbox_queries.queue_key(queue))
         yield from self._prune_table(records, "seen_ms", "group_name", "message_id")
         # Given the plain column, SQLite picks its index and visits all rows in every query.
         is_sqlite = connections[self._using].vendor == "sqlite"
@@ -83,7 +83,7 @@ class InboxPruner:
     def _prune_table(
         self, table: QuerySet[Any], time_field: str, group_field: str, ids_field: str
     ) -> Flow[None]:
-        cutoff_ms = inbox.now_ms() - round(self._retention_seconds * 1000)
+        cutoff_ms = inbox_queries.now_ms() - round(self._retention_seconds * 1000)
         expired = table.using(self._using).filter(**{f"{time_field}__lt": cutoff_ms})
         ordered = expired.order_by(time_field, "pk")
         columns = ordered.values_list(time_field, "pk", group_field, ids_field)
@@ -109,7 +109,7 @@ class InboxPruner:
                 gone = [row.pk for row in chunk if is_stored[row.pk] is False]
                 expired.filter(pk__in=gone)._raw_delete(self._using)
                 kept = [row.pk for row in chunk if is_stored[row.pk]]
-                expired.filter(pk__in=kept).update(**{time_field: inbox.now_ms()})
+                expired.filter(pk__in=kept).update(**{time_field: inbox_queries.now_ms()})
                 yield 0.0
 
     def _check(self, batch: Sequence[_Row]) -> Flow[dict[int, bool | None]]:
@@ -120,7 +120,7 @@ class InboxPruner:
         ids = [message_id for row in batch for message_id in row.message_ids]
         for using in databases_of(self._config.name):
             for chunk in calls.in_chunks(ids, ROWS_PER_QUERY):
-                in_outbox |= rows.existing(using, chunk)
+                in_outbox |= queries.existing(using, chunk)
                 yield 0.0
 
         def check_shard(prefix: str, indexes: list[int]) -> Flow[Sequence[bool | None]]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from groupqueue.outbox.rows import Row
+from groupqueue.outbox.queries import Row
 
 
 def due_ms(row: Row) -> int | None:

@@ -12,15 +12,15 @@ if TYPE_CHECKING:
     from groupqueue.tasks.backends import DummyBackend as DummyBackend
     from groupqueue.tasks.backends import GroupQueueBackend as GroupQueueBackend
     from groupqueue.tasks.backends import ImmediateBackend as ImmediateBackend
-    from groupqueue.tasks.declaring import GroupTask as GroupTask
-    from groupqueue.tasks.declaring import task as task
+    from groupqueue.tasks.decorators import GroupTask as GroupTask
+    from groupqueue.tasks.decorators import task as task
 
 _HOMES = {
     "DummyBackend": "groupqueue.tasks.backends",
     "GroupQueueBackend": "groupqueue.tasks.backends",
-    "GroupTask": "groupqueue.tasks.declaring",
+    "GroupTask": "groupqueue.tasks.decorators",
     "ImmediateBackend": "groupqueue.tasks.backends",
-    "task": "groupqueue.tasks.declaring",
+    "task": "groupqueue.tasks.decorators",
 }
 
 __all__ = ["DummyBackend", "GroupQueueBackend", "GroupTask", "ImmediateBackend", "task"]

@@ -13,16 +13,15 @@ from django.utils import timezone
 
 from groupqueue import conf, publishing, signals
 from groupqueue.core import calls
-from groupqueue.core.presence import find_stored
-from groupqueue.core.records import Record
+from groupqueue.core.inspection.stored_messages import find_stored
+from groupqueue.core.task_results import Record
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox import backlog
 from groupqueue.tasks import (
-    framework,
+    compat,
     running,  # noqa: F401 - its handlers
 )
-from groupqueue.tasks.declaring import GroupTask, check_group, in_group
-from groupqueue.tasks.framework import (
+from groupqueue.tasks.compat import (
     BaseTaskBackend,
     Task,
     TaskResult,
@@ -31,6 +30,7 @@ from groupqueue.tasks.framework import (
     normalize_json,
     task_enqueued,
 )
+from groupqueue.tasks.decorators import GroupTask, check_group, in_group
 from groupqueue.tasks.results import enqueued_at, payload_of, result_from, topic_of
 
 log = logging.getLogger("groupqueue")
@@ -148,7 +148,7 @@ class GroupQueueBackend(_KnowsGroups):
         raise TaskResultDoesNotExist(result_id)
 
 
-class ImmediateBackend(_KnowsGroups, framework.ImmediateBackend):
+class ImmediateBackend(_KnowsGroups, compat.ImmediateBackend):
     """Django's own ImmediateBackend, for tasks with groups: runs a task when it is enqueued."""
 
     def enqueue(
@@ -158,7 +158,7 @@ class ImmediateBackend(_KnowsGroups, framework.ImmediateBackend):
         return super().enqueue(in_group(task, args, kwargs)[0], args, kwargs)
 
 
-class DummyBackend(_KnowsGroups, framework.DummyBackend):
+class DummyBackend(_KnowsGroups, compat.DummyBackend):
     """Django's own DummyBackend, for tasks with groups: only notes what is enqueued."""
 
     def enqueue(

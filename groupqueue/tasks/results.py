@@ -19,16 +19,16 @@ from groupqueue import conf
 from groupqueue.core.codec import Codec
 from groupqueue.core.identifiers import made_at_ms
 from groupqueue.core.messages import moment
-from groupqueue.core.records import Record
+from groupqueue.core.task_results import Record
 from groupqueue.exceptions import GroupQueueError, Reject, UnknownTask
-from groupqueue.tasks.declaring import GroupName, altered, named
-from groupqueue.tasks.framework import (
+from groupqueue.tasks.compat import (
     Task,
     TaskError,
     TaskResult,
     TaskResultDoesNotExist,
     TaskResultStatus,
 )
+from groupqueue.tasks.decorators import GroupName, altered, named
 
 TOPIC, ASYNC_TOPIC = "django.tasks", "django.tasks.async"
 # The end of a traceback tells where it happened.

@@ -11,11 +11,11 @@ from django.dispatch import Signal, receiver
 from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.records import State
+from groupqueue.core.task_results import State
 from groupqueue.exceptions import GroupQueueError, PayloadTooLarge, Reject, StaleLease, UnknownTask
 from groupqueue.handlers import handler
 from groupqueue.queues import get_queue
-from groupqueue.tasks.framework import (
+from groupqueue.tasks.compat import (
     TaskContext,
     TaskResult,
     normalize_json,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from groupqueue.testing.published import PublishedMessage, PublishedMessages, capture_published
-from groupqueue.testing.running import Failure, NotEmpty, Ran, arun_until_empty, run_until_empty
-from groupqueue.testing.server import fake_redis, reset_fake_redis
+from groupqueue.testing.capture import PublishedMessage, PublishedMessages, capture_published
+from groupqueue.testing.fake_server import fake_redis, reset_fake_redis
+from groupqueue.testing.runner import Failure, NotEmpty, Ran, arun_until_empty, run_until_empty
 
 __all__ = [
     "Failure",

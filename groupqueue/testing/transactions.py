@@ -36,7 +36,7 @@ def send_waiting(queue: str) -> int:
     """Send the rows of a queue's outbox that a worker would see; return how many."""
     sent = 0
     for using in databases_of(queue):
-        from groupqueue.outbox.sending import Sender  # noqa: PLC0415 - its app has tables
+        from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - its app has tables
 
         if _only_testcase_is_open(connections[using]) and _is_allowed(connections[using]):
             sent += Sender(queue, using, get_transport(queue)).send_all(math.inf)

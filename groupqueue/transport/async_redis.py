@@ -14,14 +14,15 @@ import redis.asyncio
 from groupqueue import forks
 from groupqueue.core import calls
 from groupqueue.core.calls import Call, Preference, Settlement, Turned
-from groupqueue.core.calls.call import arun_flow
+from groupqueue.core.calls.base import arun_flow
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rates import NO_RATES, Rates
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.transport import arguments
+from groupqueue.transport import validators
 from groupqueue.transport.base import Transport, operands, raw_envelope
-from groupqueue.transport.clients import connection_limit, own_async_client
-from groupqueue.transport.clusters import (
+from groupqueue.transport.driver.client_conversion import async_twin
+from groupqueue.transport.driver.clients import connection_limit, own_async_client
+from groupqueue.transport.driver.clusters import (
     MOST_REDIRECTIONS,
     NO_AGREEMENT,
     SLOTS,
@@ -29,11 +30,10 @@ from groupqueue.transport.clusters import (
     Cluster,
     Search,
 )
-from groupqueue.transport.confirming import Command, Confirmation, Unconfirmed
-from groupqueue.transport.counterparts import async_twin
+from groupqueue.transport.driver.nodes import AsyncNode
+from groupqueue.transport.driver.replication import Command, Confirmation, Unconfirmed
 from groupqueue.transport.errors import ANY, NO_SCRIPT, NotReached, of_publishing, translated
-from groupqueue.transport.nodes import AsyncNode
-from groupqueue.transport.repeating import REFUSALS
+from groupqueue.transport.retry import REFUSALS
 
 T = TypeVar("T")
 
@@ -155,7 +155,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         prefix: str = "",
     ) -> int:
         """See RedisTransport.recover."""
-        arguments.check_recovery(worker_id, after_token, upto_turn)
+        validators.check_recovery(worker_id, after_token, upto_turn)
         released, cursor = 0, "0"
         while True:
             call = calls.recover(

@@ -17,16 +17,17 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, Lease, checked_group, checked_tier
 from groupqueue.core.retries import FAILOVER_SECONDS
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
-from groupqueue.transport import arguments, confirming, scripts
+from groupqueue.transport import scripts, validators
 from groupqueue.transport.call_numbers import CallNumbers
-from groupqueue.transport.clients import LONGEST_WAIT_SECONDS, has_sentinels, is_fake
-from groupqueue.transport.clusters import Address, Cluster, Search, cluster_of, shown
-from groupqueue.transport.confirming import Confirmation
+from groupqueue.transport.driver import replication
+from groupqueue.transport.driver.clients import LONGEST_WAIT_SECONDS, has_sentinels, is_fake
+from groupqueue.transport.driver.clusters import Address, Cluster, Search, cluster_of, shown
+from groupqueue.transport.driver.interrupt_safety import without_numbers
+from groupqueue.transport.driver.node_health import Health
+from groupqueue.transport.driver.nodes import AsyncNode, Node
+from groupqueue.transport.driver.replication import Confirmation
 from groupqueue.transport.errors import ANY, ASK, NotReached, is_silence
-from groupqueue.transport.health import Health
-from groupqueue.transport.nodes import AsyncNode, Node
-from groupqueue.transport.repeating import pauses_until, pauses_within, repeated
-from groupqueue.transport.resynchronising import without_numbers
+from groupqueue.transport.retry import pauses_until, pauses_within, repeated
 
 T = TypeVar("T")
 N = TypeVar("N", bound=Node | AsyncNode)
@@ -84,8 +85,8 @@ class Transport(ABC, Generic[N]):
             self.cluster.client_at(self.cluster.seeds[0]) if self.cluster else client
         )
         """The one server; of a cluster it only shows what connections are like."""
-        arguments.check_shard(prefix, arrival, max_group_depth)
-        arguments.check_failover(failover_patience, confirm)
+        validators.check_shard(prefix, arrival, max_group_depth)
+        validators.check_failover(failover_patience, confirm)
         self.prefix = prefix
         self._arrival = arrival
         self._max_group_depth = max_group_depth
@@ -196,7 +197,7 @@ class Transport(ABC, Generic[N]):
     def _confirmation(self, call: Call[Any]) -> Confirmation | None:
         if call.replicas:
             replicas, patient = call.replicas, True
-        elif self.confirm and call.confirmed and call.script in confirming.SCRIPTS:
+        elif self.confirm and call.confirmed and call.script in replication.SCRIPTS:
             replicas, patient = self.confirm, self._patient and call.patient
         else:
             return None
@@ -237,7 +238,7 @@ class Transport(ABC, Generic[N]):
     def _renew_calls(
         self, leases: Sequence[Lease], visibility: float, prefix: str = ""
     ) -> list[Call[list[Lease]]]:
-        arguments.check_list(leases, Lease, "leases")
+        validators.check_list(leases, Lease, "leases")
         visibility_ms = calls.milliseconds(visibility, "visibility", positive=True)
         return [
             calls.renew(prefix or self.prefix, chunk, visibility_ms=visibility_ms)
@@ -245,7 +246,7 @@ class Transport(ABC, Generic[N]):
         ]
 
     def _wait_command(self, timeout_seconds: float, prefix: str = "") -> tuple[str, str, str]:
-        arguments.check_timeout(timeout_seconds)
+        validators.check_timeout(timeout_seconds)
         # The wait ends well before the socket's own timeout, and 0 would mean for ever.
         bounded = min(max(timeout_seconds, 0.001), LONGEST_WAIT_SECONDS)
         return "BLPOP", f"{prefix or self.prefix}:wake", f"{bounded:.3f}"
@@ -271,7 +272,7 @@ class Transport(ABC, Generic[N]):
     def _claim_call(
         self, worker_id: str, visibility: float, min_priority: int
     ) -> Call[Lease | None]:
-        arguments.check_worker_id(worker_id)
+        validators.check_worker_id(worker_id)
         return calls.claim(
             self.prefix,
             worker_id,
@@ -280,17 +281,17 @@ class Transport(ABC, Generic[N]):
         )
 
     def _ack_call(self, lease: Lease) -> Call[int]:
-        arguments.check_lease(lease)
+        validators.check_lease(lease)
         return calls.ack(self.prefix, lease)
 
     def _nack_call(self, lease: Lease, delay: float, error: str) -> Call[int]:
-        arguments.check_lease(lease)
+        validators.check_lease(lease)
         calls.check_text(error, "error")
         delay_ms = calls.milliseconds(delay, "delay")
         return calls.nack(self.prefix, lease, delay_ms=delay_ms, error=error)
 
     def _settle_call(self, settlement: Settlement) -> Call[int]:
-        arguments.check_settlement(settlement)
+        validators.check_settlement(settlement)
         return calls.settle(self.prefix, settlement)
 
     def _turn_flow(
@@ -303,9 +304,9 @@ class Transport(ABC, Generic[N]):
         hands: int | None,
         **options: Any,
     ) -> Flow[Turned]:
-        arguments.check_worker_id(worker_id)
-        arguments.check_list(settlements, Settlement, "settlements")
-        arguments.check_number(want, "want")
+        validators.check_worker_id(worker_id)
+        validators.check_list(settlements, Settlement, "settlements")
+        validators.check_number(want, "want")
         if hands is not None:
             if options["free_threads"] is not None:
                 raise InvalidArgument("pass either free_threads or its alias hands, not both")
@@ -325,7 +326,7 @@ class Transport(ABC, Generic[N]):
         should_continue: Callable[[], bool] | None = None,
     ) -> Flow[bool]:
         """Poll for a due group from `min_tier` up, without consuming other workers' hints."""
-        arguments.check_timeout(timeout_seconds)
+        validators.check_timeout(timeout_seconds)
         deadline = time.monotonic() + min(timeout_seconds, LONGEST_WAIT_SECONDS)
         poll = calls.turn(
             prefix or self.prefix, "", [], 0, visibility_ms=1, preference=calls.Preference(min_tier)

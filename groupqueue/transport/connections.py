@@ -12,18 +12,15 @@ from django.core.cache import InvalidCacheBackendError
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, forks, suites
+from groupqueue import conf, forks
+from groupqueue.conf import isolation
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from groupqueue.transport.clients import is_fake
-from groupqueue.transport.clusters import Cluster, cluster_of, shown
-from groupqueue.transport.counterparts import async_twin, is_async, kind_of, sync_twin
-from groupqueue.transport.embedded import parse_embedded_url
-from groupqueue.transport.embedded_connections import embedded_client
-from groupqueue.transport.errors import ANY, of_searching
-from groupqueue.transport.health import Health
-from groupqueue.transport.redis import RedisTransport
-from groupqueue.transport.urls import (
+from groupqueue.transport.driver.client_conversion import async_twin, is_async, kind_of, sync_twin
+from groupqueue.transport.driver.clients import is_fake
+from groupqueue.transport.driver.clusters import Cluster, cluster_of, shown
+from groupqueue.transport.driver.node_health import Health
+from groupqueue.transport.driver.urls import (
     CLUSTER_SCHEMES,
     SCHEMES,
     cluster_from_url,
@@ -31,6 +28,10 @@ from groupqueue.transport.urls import (
     refuse_broken,
     with_known_options,
 )
+from groupqueue.transport.embedded import parse_embedded_url
+from groupqueue.transport.embedded.connections import embedded_client
+from groupqueue.transport.errors import ANY, of_searching
+from groupqueue.transport.redis import RedisTransport
 
 _EMBEDDED_SCHEME = "embedded://"
 
@@ -186,10 +187,10 @@ def _comparable(place: str) -> str:
 def _noted_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
     """Return a client of the queue's server, where tests may leave messages from now on."""
     client = _client(config)
-    run = suites.current()
+    run = isolation.current()
     if run and run in config.prefix and (isinstance(client, Cluster) or not is_fake(client)):
         used_in_tests[_place(client), config.prefix.partition(":")[0]] = client
-        suites.note_place(_place(client))
+        isolation.note_place(_place(client))
     return client
 
 

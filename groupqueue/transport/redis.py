@@ -13,14 +13,14 @@ import redis.asyncio
 from groupqueue import forks
 from groupqueue.core import calls
 from groupqueue.core.calls import Call, Preference, Settlement, Turned
-from groupqueue.core.calls.call import run_flow
+from groupqueue.core.calls.base import run_flow
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rates import NO_RATES, Rates
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
-from groupqueue.transport import arguments
+from groupqueue.transport import validators
 from groupqueue.transport.base import Transport, operands, raw_envelope
-from groupqueue.transport.clients import SOCKET_TIMEOUT_SECONDS, own_client
-from groupqueue.transport.clusters import (
+from groupqueue.transport.driver.clients import SOCKET_TIMEOUT_SECONDS, own_client
+from groupqueue.transport.driver.clusters import (
     MOST_REDIRECTIONS,
     NO_AGREEMENT,
     SLOTS,
@@ -28,10 +28,10 @@ from groupqueue.transport.clusters import (
     Cluster,
     Search,
 )
-from groupqueue.transport.confirming import Command, Unconfirmed
+from groupqueue.transport.driver.nodes import Node
+from groupqueue.transport.driver.replication import Command, Unconfirmed
 from groupqueue.transport.errors import ANY, NO_SCRIPT, NotReached, of_publishing, translated
-from groupqueue.transport.nodes import Node
-from groupqueue.transport.repeating import REFUSALS
+from groupqueue.transport.retry import REFUSALS
 
 T = TypeVar("T")
 
@@ -75,7 +75,7 @@ class RedisTransport(Transport[Node]):
 
         Returns the first ids of those that were duplicates and left out, by their place
         in the sequence. Raises DedupConflict and GroupFull. `prefix` and `route` lead to another
-        shard of the queue, see core.shards.
+        shard of the queue, see core.router.
         """
         name, sequence = self._numbers.next_call()
         try:
@@ -175,7 +175,7 @@ class RedisTransport(Transport[Node]):
         Its turns with numbers up to `upto_turn` claim nothing when they come after this. If the
         worker `is_dead`, the deliveries count as crashes.
         """
-        arguments.check_recovery(worker_id, after_token, upto_turn)
+        validators.check_recovery(worker_id, after_token, upto_turn)
         released, cursor = 0, "0"
         while True:
             call = calls.recover(

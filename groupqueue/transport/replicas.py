@@ -13,14 +13,14 @@ from typing import Any, TypeVar
 import redis
 
 from groupqueue.core.calls import Call
-from groupqueue.core.resharding import ReplicasUnavailable
+from groupqueue.core.operations.resharding import ReplicasUnavailable
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
-from groupqueue.transport import confirming
-from groupqueue.transport.clients import has_sentinels, is_fake
-from groupqueue.transport.clusters import Address
+from groupqueue.transport.driver import replication
+from groupqueue.transport.driver.clients import has_sentinels, is_fake
+from groupqueue.transport.driver.clusters import Address
+from groupqueue.transport.driver.sentinels import SentinelMonitor
 from groupqueue.transport.errors import ANY, NOT_TOLD, translated
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.transport.sentinels import SentinelMonitor
 
 T = TypeVar("T")
 
@@ -149,7 +149,7 @@ def _primary_knows_replica(client: redis.Redis, *info_fields: str) -> bool:
     try:
         info = _replication_info(client)
     except NOT_TOLD:  # INFO is an optional permission.
-        return bool(client.wait(1, confirming.WAIT_MS))
+        return bool(client.wait(1, replication.WAIT_MS))
     return any(info.get(field) for field in info_fields)
 
 

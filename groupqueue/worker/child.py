@@ -124,7 +124,7 @@ def _exit_code_after(error: Exception) -> int:
     from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
 
     from groupqueue.exceptions import ConfigurationError  # noqa: PLC0415
-    from groupqueue.worker.exits import EXIT_CONFIGURATION  # noqa: PLC0415
+    from groupqueue.worker.exit_codes import EXIT_CONFIGURATION  # noqa: PLC0415
 
     return (
         EXIT_CONFIGURATION if isinstance(error, (ImproperlyConfigured, ConfigurationError)) else 1

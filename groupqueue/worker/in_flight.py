@@ -12,7 +12,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
 from groupqueue.handlers import Handler
-from groupqueue.worker.work_done import WorkDone
+from groupqueue.worker.metrics import WorkDone
 
 
 def never() -> bool:
@@ -62,7 +62,7 @@ class InFlight:
     error: BaseException | None = None
     """What the last call raised, or what made a call impossible; until the lease is settled."""
     is_handed_back: bool = False
-    """Whether it was settled, not begun, while the pump was busy; see worker.prefetching."""
+    """Whether it was settled, not begun, while the pump was busy; see worker.dispatch.prefetch."""
     is_lost: bool = False
     """Whether the lease is known to be gone."""
     is_uncertain: bool = False

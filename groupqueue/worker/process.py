@@ -23,23 +23,23 @@ from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.transport.connections import new_transport
-from groupqueue.worker import contexts
-from groupqueue.worker.databases import check_pooled_connections, watch_connections
-from groupqueue.worker.exits import EXIT_BROKEN, EXIT_CONFIGURATION, EXIT_OVERDUE
-from groupqueue.worker.heartbeats import Heartbeats
+from groupqueue.worker.dispatch.dispatcher import Pump
+from groupqueue.worker.dispatch.shard_client import Source
+from groupqueue.worker.execution import contexts
+from groupqueue.worker.execution.databases import check_pooled_connections, watch_connections
+from groupqueue.worker.exit_codes import EXIT_BROKEN, EXIT_CONFIGURATION, EXIT_OVERDUE
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.interruptions import naming_interrupted
-from groupqueue.worker.jobs import Jobs
 from groupqueue.worker.leases import LeaseKeeper
 from groupqueue.worker.logs import configure_logging
+from groupqueue.worker.metrics import WorkDone
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import react_to
 from groupqueue.worker.outages import KeeperOutages
-from groupqueue.worker.pulses import Pulse
-from groupqueue.worker.pump import Pump
-from groupqueue.worker.signal_thread import SignalThread
-from groupqueue.worker.sources import Source
-from groupqueue.worker.work_done import WorkDone
+from groupqueue.worker.services.bulk_jobs import Jobs
+from groupqueue.worker.services.heartbeats import Heartbeats
+from groupqueue.worker.services.liveness import Pulse
+from groupqueue.worker.services.signal_thread import SignalThread
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -172,7 +172,7 @@ class WorkerProcess:
     def _begin_relaying(self) -> None:
         """Send what waits in databases, where the project has such tables."""
         if apps.is_installed("groupqueue.outbox"):
-            from groupqueue.outbox.relaying import Relay  # noqa: PLC0415 - its app has tables
+            from groupqueue.outbox.relay import Relay  # noqa: PLC0415 - its app has tables
 
             relay = Relay(self.worker_id)
             relay.start()

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import redis
 from redis.sentinel import Sentinel
 
-from groupqueue.transport.urls import cluster_from_url
+from groupqueue.transport.driver.urls import cluster_from_url
 from proof.soak.plan import current_plan
 from tests.clusters import HOST, Cluster, is_in_step, running_cluster, tell
 from tests.sentinel import NAME, sentinel

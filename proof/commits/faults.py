@@ -17,7 +17,6 @@ import redis
 from django.db import connection
 
 from groupqueue import get_queue
-from groupqueue.core.layouts import Layout
 from groupqueue.outbox.models import OutgoingMessage
 from proof.commits.database import PostgreSQL
 from proof.commits.mishaps import CRASH_REQUESTED
@@ -27,6 +26,11 @@ from proof.commits.workload import count_backlog
 from proof.soak.processes import Actor, Child, Processes
 from tests.clusters import HOST, Cluster, tell
 from tests.servers import Server, wait_until
+
+try:
+    from groupqueue.core.topology import Layout
+except ModuleNotFoundError:  # The harness also runs against earlier releases.
+    from groupqueue.core.layouts import Layout
 
 Fault = Callable[[], bool]
 

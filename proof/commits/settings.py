@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 
-from groupqueue.setting_keys import KEYS
+from groupqueue.conf import KEYS
 from proof.commits.state import PLAN
 
 INBOX_RETENTION_SECONDS = 10

@@ -15,8 +15,8 @@ from typing import Any
 import django
 
 from groupqueue import get_queue
-from groupqueue.core.snapshot import GroupView
-from groupqueue.core.views import LetterFilter
+from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
 from proof.records import Recorder

@@ -14,7 +14,7 @@ from django.db import transaction
 
 from groupqueue import Outgoing, apublish, apublish_many, publish, publish_many, publishing
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.layouts import id_beside
+from groupqueue.core.topology import id_beside
 from groupqueue.exceptions import (
     GroupFull,
     GroupQueueError,

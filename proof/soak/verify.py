@@ -12,8 +12,8 @@ from pathlib import Path
 
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.snapshot import Snapshot, held_groups, snapshot_decoder
-from groupqueue.core.views import agenda_decoder, explanation
+from groupqueue.core.inspection.details import agenda_decoder, explanation
+from groupqueue.core.inspection.snapshot import Snapshot, held_groups, snapshot_decoder
 from groupqueue.transport.redis import RedisTransport
 from proof import history
 from proof.checker import Limits, Verdict, check

@@ -10,13 +10,13 @@ import redis
 from django.test import Client
 
 from groupqueue import publish
-from groupqueue.admin.groups import state_cell
-from groupqueue.admin.pages.now import ROWS_PER_LIST, counters_of, tiers_table
+from groupqueue.admin.group_tables import state_cell
+from groupqueue.admin.pages.dashboard import ROWS_PER_LIST, counters_of, tiers_table
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.snapshot import GroupState
 from groupqueue.core.messages import Envelope, EnvelopeOptions
-from groupqueue.core.snapshot import GroupState
 from groupqueue.queues import get_queue
 from groupqueue.transport import connections
 from groupqueue.transport.redis import RedisTransport, raw_envelope

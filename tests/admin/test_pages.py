@@ -9,11 +9,11 @@ import pytest
 from django.test import Client
 
 from groupqueue import Delivery, handler, handlers, publish
-from groupqueue.admin.pages import find
+from groupqueue.admin.pages import search
 from groupqueue.core.calls import Settlement
-from groupqueue.core.halts import HaltFilter
-from groupqueue.core.jobs import BulkJob
-from groupqueue.core.views import LetterFilter
+from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.operations.bulk_jobs import BulkJob
+from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
 from tests.admin.conftest import Configure, SignIn, look, url_of
@@ -115,7 +115,7 @@ def test_a_search_that_ends_early_does_not_say_that_there_is_nothing(
     last = get_queue().peek(halted).messages[-1].id
     assert look(viewer, url_of("find"), text=last).tables["messages-default"]
 
-    monkeypatch.setattr(find, "MOST_CALLS", 2)
+    monkeypatch.setattr(search, "MOST_CALLS", 2)
     page = look(viewer, url_of("find"), text=last)
 
     assert "not all was looked at" in page.html

@@ -11,7 +11,7 @@ from django.test import Client
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.admin.pages import PAGES
 from groupqueue.core import calls
-from groupqueue.core.views import LetterFilter
+from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.transport import connections
 from tests.admin.conftest import control_url, look, url_of
 from tests.operating.sharded import GROUPS, SHARDS, Sharded, group_in

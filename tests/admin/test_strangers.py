@@ -17,7 +17,7 @@ from django.http import HttpResponse
 from django.test import Client
 from django.urls import reverse
 
-from groupqueue.admin import wording
+from groupqueue.admin import formatting
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
@@ -44,7 +44,7 @@ INVISIBLE = (
 
 def harmless(mark: str) -> str:
     """Return a string that fills as much space."""
-    return "x" * len(wording.printable(mark))
+    return "x" * len(formatting.printable(mark))
 
 
 def publish(shard: RedisTransport, group: str, mark: str, **options: object) -> str:
@@ -123,7 +123,7 @@ def test_the_page_and_its_live_part_stay_what_they_are(
             }
             assert counted == {"waiting": 2, "leased": 2, "held": 3, "parked": 2}
             for table in counted:
-                assert wording.printable(mark) in tables[table][0]["Group"].title
+                assert formatting.printable(mark) in tables[table][0]["Group"].title
 
 
 def test_what_is_said_of_an_action_and_what_is_logged_stay_text(

@@ -7,7 +7,7 @@ import datetime
 from django.test import override_settings
 from django.utils import translation
 
-from groupqueue.admin import wording
+from groupqueue.admin import formatting
 
 
 def test_a_length_of_time_has_two_units_at_most() -> None:
@@ -26,21 +26,21 @@ def test_a_length_of_time_has_two_units_at_most() -> None:
         (86_399, "23 h 59 min"),
         (86_400 * 4 + 3600 * 3 + 59, "4 d 3 h"),
     ]:
-        assert wording.humanised(seconds) == words
+        assert formatting.humanised(seconds) == words
 
 
 def test_numbers_follow_the_language() -> None:
     with translation.override("de"):
-        assert wording.count(1234567).text == "1.234.567"
-        assert wording.length(0.5).text == "0,5 s"
-        assert wording.length(1234.5).title == "1.234,500 s"
+        assert formatting.count(1234567).text == "1.234.567"
+        assert formatting.length(0.5).text == "0,5 s"
+        assert formatting.length(1234.5).title == "1.234,500 s"
 
 
 def test_a_moment_is_exact_and_in_the_current_time_zone() -> None:
     moment = datetime.datetime(2026, 11, 30, 2, 3, 4, 567_000, tzinfo=datetime.UTC)
 
     with override_settings(TIME_ZONE="Europe/Vienna"):
-        cell = wording.clock_time(moment)
+        cell = formatting.clock_time(moment)
 
     assert cell.text == "2026-11-30 03:03:04"
     assert cell.title == "2026-11-30 03:03:04.567+01:00"
@@ -49,7 +49,7 @@ def test_a_moment_is_exact_and_in_the_current_time_zone() -> None:
 def test_a_moment_that_is_not_known_is_a_dash() -> None:
     now = datetime.datetime.now(tz=datetime.UTC)
 
-    assert wording.since(None, now).text == wording.NOTHING
+    assert formatting.since(None, now).text == formatting.NOTHING
 
 
 def test_what_cannot_be_seen_is_written_as_an_escape() -> None:
@@ -61,12 +61,12 @@ def test_what_cannot_be_seen_is_written_as_an_escape() -> None:
         ("\u202egnp.exe", "\\u202egnp.exe"),
         ("\udc80", "\\udc80"),
     ]:
-        assert wording.printable(text) == shown
-    assert wording.identifier(" ").text == "' '", "a link of blanks cannot be clicked"
+        assert formatting.printable(text) == shown
+    assert formatting.identifier(" ").text == "' '", "a link of blanks cannot be clicked"
 
 
 def test_an_error_of_many_lines_is_one_line_and_whole_on_hover() -> None:
-    cell = wording.prose("ValueError: no\n  File x, line 3\x07")
+    cell = formatting.prose("ValueError: no\n  File x, line 3\x07")
 
     assert cell.text == "ValueError: no File x, line 3\\x07"
     assert cell.title == "ValueError: no\n  File x, line 3\\x07"

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from groupqueue.core.message_options import LONGEST_DELAY_MS, due_text, envelope_options
 from groupqueue.core.messages import EnvelopeOptions, Outgoing
-from groupqueue.core.options import LONGEST_DELAY_MS, due_text, envelope_options
 from groupqueue.exceptions import InvalidMessage
 from tests.tables import row
 

@@ -14,7 +14,7 @@ import django.db
 import psycopg
 import redis
 
-from groupqueue.core.outages import is_outage
+from groupqueue.core.transient_errors import is_outage
 from groupqueue.exceptions import ServerUnavailable
 from tests.tables import row
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
 from groupqueue.core.messages import moment
-from groupqueue.core.snapshot import Snapshot, snapshot_decoder
 from tests.core.replies import NOW, group_row, told
 
 

@@ -6,8 +6,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from groupqueue.core.codec import JSONCodec
+from groupqueue.core.inspection.details import (
+    LetterFilter,
+    dead_letters_decoder,
+    explanation,
+    peeked_decoder,
+)
 from groupqueue.core.messages import moment
-from groupqueue.core.views import LetterFilter, dead_letters_decoder, explanation, peeked_decoder
 from tests.core.replies import HEAD, NOW, group_row, told
 
 CODEC = JSONCodec()

@@ -15,13 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from groupqueue import publish
+from groupqueue.management.base import EXIT_EXCEEDED, EXIT_NOT_DONE, EXIT_UNAVAILABLE, EXIT_USAGE
 from groupqueue.management.commands import group_queues, run_group_workers
-from groupqueue.management.verbs import (
-    EXIT_EXCEEDED,
-    EXIT_NOT_DONE,
-    EXIT_UNAVAILABLE,
-    EXIT_USAGE,
-)
 from groupqueue.queues import get_queue
 from tests.fuzz.fuzzing import ASKED_FOR, WORDS, fuzzed, unhurried
 from tests.operating.conftest import Bench

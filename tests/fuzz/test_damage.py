@@ -17,7 +17,7 @@ from pytest_django import Settings
 
 from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.core.messages import Outgoing
-from groupqueue.management.verbs import EXIT_EXCEEDED
+from groupqueue.management.base import EXIT_EXCEEDED
 from groupqueue.publishing import publish_many
 from groupqueue.queues import LONGEST_LIST, get_queue
 from tests.fuzz.fuzzing import ASKED_FOR, fuzzed, unhurried

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from pytest_django import Settings
 
 from groupqueue import publish
-from groupqueue.admin import wording
+from groupqueue.admin import formatting
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import InvalidMessage
 from groupqueue.queues import get_queue
@@ -90,13 +90,13 @@ def test_a_group_goes_all_the_way_through_whatever_its_name(
         page = look(manager, page_url)
         [row] = page.tables["held"]
         # The page's reader folds white space, as browsers do.
-        assert row["Group"].title == wording.identifier(group).title
+        assert row["Group"].title == formatting.identifier(group).title
         resume = page.action("resume", page.actions()[0].fields["group"])
         assert manager.post(resume.action, resume.fields).status_code == 302
         assert get_queue().explain(group).state == "due"
         entry = LogEntry.objects.latest("id").get_admin_url()
         asked = parse_qs(urlsplit(manager.get(entry or "")["Location"]).query)
-        assert asked == {"queue": ["default"], "group": [wording.printable(group)]}
+        assert asked == {"queue": ["default"], "group": [formatting.printable(group)]}
 
         assert get_queue().purge(group) == 2
         assert get_queue().explain(group).state == "empty"

@@ -9,11 +9,11 @@ import pytest
 
 from groupqueue.conf import get_config
 from groupqueue.transport.connections import new_transport
+from groupqueue.worker.dispatch.dispatcher import Pump
+from groupqueue.worker.dispatch.shard_client import Source
 from groupqueue.worker.leases import LeaseKeeper
+from groupqueue.worker.metrics import WorkDone
 from groupqueue.worker.options import ClaimShares, WorkerOptions
-from groupqueue.worker.pump import Pump
-from groupqueue.worker.sources import Source
-from groupqueue.worker.work_done import WorkDone
 
 LEASE_SECONDS = 60.0
 # Only a pump that spins goes on for so long.

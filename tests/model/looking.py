@@ -7,11 +7,11 @@ from typing import Any, TypeVar, cast
 from hypothesis import strategies as st
 
 from groupqueue.core import calls
-from groupqueue.core.audits import audit_queue, repair_queue
 from groupqueue.core.calls import Flow
-from groupqueue.core.finding import find
-from groupqueue.core.ranking import rank_groups
-from groupqueue.core.shards import Shards
+from groupqueue.core.inspection.ranking import rank_groups
+from groupqueue.core.inspection.search import find
+from groupqueue.core.operations.integrity import audit_queue, repair_queue
+from groupqueue.core.router import Shards
 from tests.model.audit import id_of, text
 from tests.model.parts import Group
 from tests.model.steps import Steps, choices, step

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Preference, Settlement, Turned
+from groupqueue.core.histogram import Figures
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Lease
 from groupqueue.core.rates import Rate, Rates
-from groupqueue.core.work import Figures
 from groupqueue.exceptions import OutcomeUnknown, StaleLease
 from tests.model.audit import read_all
 from tests.model.following import Request, follow

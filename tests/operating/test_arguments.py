@@ -8,7 +8,7 @@ import datetime
 import pytest
 from django.utils import timezone
 
-from groupqueue.core.views import LetterFilter
+from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.management import arguments
 from tests.operating.conftest import Bench, operate
 from tests.tables import row

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from groupqueue.core.audits import KINDS
 from groupqueue.core.calls import Settlement
 from groupqueue.core.keys import ShardKeys
+from groupqueue.core.operations.integrity import KINDS
 from tests.documents import DOCS, coded, rows
 from tests.operating.conftest import Bench, everything, operate
 from tests.operating.test_terminal import answering

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from groupqueue.management import verbs
+from groupqueue.management import base
 from groupqueue.management.commands.group_queues import DOCTOR, VERBS, WATCH, Command
 from tests.documents import DOCS, coded, rows, section
 
@@ -43,7 +43,7 @@ def test_every_verb_and_option_has_a_help_text():
 
 
 def test_the_exit_codes_are_those_of_the_code():
-    codes = {value for name, value in vars(verbs).items() if name.startswith("EXIT_")}
+    codes = {value for name, value in vars(base).items() if name.startswith("EXIT_")}
     text = section(OPERATING, HEADING).partition("| exit code |")[2]
 
     listed = {int(line.split("|")[1]) for line in text.splitlines() if line[2:3].isdigit()}

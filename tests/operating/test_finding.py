@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from groupqueue import Outgoing, publish, publish_many
-from groupqueue.core import error_kinds, ranking
 from groupqueue.core.calls import Settlement
-from groupqueue.core.finding import Found
-from groupqueue.core.halts import HaltFilter
-from groupqueue.core.ranking import Order, RankedGroups
+from groupqueue.core.inspection import ranking
+from groupqueue.core.inspection.ranking import Order, RankedGroups
+from groupqueue.core.inspection.search import Found
+from groupqueue.core.operations import error_summary
+from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 from tests.operating.conftest import Bench, operate
 from tests.servers import wait_for_next_ms
@@ -85,7 +86,7 @@ def test_very_many_errors_are_counted_in_part(
 ) -> None:
     prefix = bench.queue.prefix
     bench.client.hset(f"{prefix}:errors", mapping={f"group-{n}": f"boom {n}" for n in range(2000)})
-    monkeypatch.setattr(error_kinds, "GROUPS_PER_CALL", 100)
+    monkeypatch.setattr(error_summary, "GROUPS_PER_CALL", 100)
 
     found = bench.queue.errors()
 

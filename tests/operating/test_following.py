@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from groupqueue import publish
 from groupqueue.core.calls import Settlement
-from groupqueue.core.fates import Fate
+from groupqueue.core.inspection.message_status import Fate
 from tests.operating.conftest import Bench
 
 

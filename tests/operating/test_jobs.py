@@ -12,11 +12,11 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.carrying_out import carry_out
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.halts import EVERY_HALT, HaltFilter
-from groupqueue.core.jobs import BulkJob, JobView
-from groupqueue.core.views import EVERY_DEAD_LETTER, LetterFilter
+from groupqueue.core.inspection.details import EVERY_DEAD_LETTER, LetterFilter
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
+from groupqueue.core.operations.bulk_runner import carry_out
+from groupqueue.core.operations.halted_groups import EVERY_HALT, HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from tests.operating.conftest import Bench, operate
 from tests.tables import row

@@ -5,7 +5,7 @@ from __future__ import annotations
 import getpass
 
 from groupqueue.core import calls
-from groupqueue.core.actions import Action
+from groupqueue.core.operations.audit_log import Action
 from tests.operating.conftest import Bench, operate
 
 

@@ -8,7 +8,7 @@ import re
 from groupqueue import publish
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.snapshot import running_text
+from groupqueue.core.inspection.snapshot import running_text
 from tests.operating.conftest import Bench, everything, operate
 from tests.servers import wait_for_next_ms
 from tests.tables import row

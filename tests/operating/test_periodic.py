@@ -17,8 +17,8 @@ from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.core.calls import Settlement
 from groupqueue.handlers import Handler
 from groupqueue.periodic import upcoming
-from groupqueue.worker import ticking
-from groupqueue.worker.ticking import Ticking
+from groupqueue.worker.services import scheduler
+from groupqueue.worker.services.scheduler import Ticking
 from tests.admin.conftest import look, url_of
 from tests.operating.conftest import Bench, operate
 
@@ -236,14 +236,14 @@ def test_a_failing_schedule_does_not_stop_the_others(
     handler("broken", every="1h")(lambda delivery: None)
     declare(JUST_NOW)
     let_one_pass(bench)
-    message_of = ticking.message_of
+    message_of = scheduler.message_of
 
     def fail_for_one(declared: Handler[None], *args: Any) -> Any:
         if declared.topic == "broken":
             raise LookupError("no tenant")
         return message_of(declared, *args)
 
-    monkeypatch.setattr(ticking, "message_of", fail_for_one)
+    monkeypatch.setattr(scheduler, "message_of", fail_for_one)
     a_worker(bench).look()
 
     assert len(bench.waiting(TOPIC)) == 1

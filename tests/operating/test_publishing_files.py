@@ -10,7 +10,7 @@ import pytest
 
 from groupqueue import Delivery, handler, handlers
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.management import publishing
+from groupqueue.management.subcommands.publish import command
 from tests.operating.conftest import Bench, Said, Terminal, operate
 from tests.tables import row
 
@@ -147,9 +147,9 @@ def test_a_table_that_cannot_be_told_is_refused_with_what_to_do(tmp_path: Path) 
 def test_a_run_that_broke_off_is_repeated_without_doubling_anything(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, send = tmp_path / "orders.csv", publishing.publish_counting
+    path, send = tmp_path / "orders.csv", command.publish_counting
     path.write_text("number,n\n" + "".join(f"17,{n}\n" for n in range(7)))
-    monkeypatch.setattr(publishing, "MESSAGES_AT_ONCE", 3)
+    monkeypatch.setattr(command, "MESSAGES_AT_ONCE", 3)
     sent = []
 
     def lose_the_second_reply(messages: list[Any], **options: Any) -> int:
@@ -158,7 +158,7 @@ def test_a_run_that_broke_off_is_repeated_without_doubling_anything(
             raise ServerUnavailable("no answer")
         return sent[-1]
 
-    monkeypatch.setattr(publishing, "publish_counting", lose_the_second_reply)
+    monkeypatch.setattr(command, "publish_counting", lose_the_second_reply)
 
     broken = publish(path)
     terminal = Terminal()
@@ -253,14 +253,14 @@ def test_a_doubtful_header_is_asked_for_and_wrong_options_are_named(
 def test_a_run_does_not_count_what_another_has_published_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, send = tmp_path / "orders.csv", publishing.publish_counting
+    path, send = tmp_path / "orders.csv", command.publish_counting
     path.write_text(PLAIN)
 
     def come_second(messages: list[Any], **options: Any) -> int:
         send(messages, **options)
         return send(messages, **options)
 
-    monkeypatch.setattr(publishing, "publish_counting", come_second)
+    monkeypatch.setattr(command, "publish_counting", come_second)
 
     assert publish(path).out.startswith("published 0 messages in 2 groups; 3 were published")
 

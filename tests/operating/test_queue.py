@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from groupqueue import get_queue
-from groupqueue.core.audits import Fault
-from groupqueue.core.views import LetterFilter
+from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.operations.integrity import Fault
 from groupqueue.exceptions import InvalidArgument, InvalidMessage
 from groupqueue.queues import Queue
 from groupqueue.transport.connections import get_async_transport

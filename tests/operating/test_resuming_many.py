@@ -8,7 +8,7 @@ import pytest
 
 from groupqueue import publish
 from groupqueue.core.calls import Settlement
-from groupqueue.core.halts import HaltFilter
+from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 from tests.operating.conftest import Bench, answering, operate
 from tests.tables import row

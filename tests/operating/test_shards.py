@@ -11,15 +11,16 @@ import pytest
 import redis
 
 from groupqueue import Outgoing, get_queue, publish, publish_many
-from groupqueue.core import calls, paging
-from groupqueue.core.carrying_out import carry_out
+from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.halts import HaltFilter
-from groupqueue.core.jobs import BulkJob, JobView
+from groupqueue.core.histogram import Figures
+from groupqueue.core.inspection import pagination
+from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.inspection.snapshot import running_text
 from groupqueue.core.messages import moment
-from groupqueue.core.snapshot import running_text
-from groupqueue.core.views import LetterFilter
-from groupqueue.core.work import Figures
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
+from groupqueue.core.operations.bulk_runner import carry_out
+from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable, WrongShards
 from groupqueue.integrations import prometheus
 from groupqueue.transport.connections import get_async_transport
@@ -114,7 +115,7 @@ def test_pages_of_groups_go_over_all_shards(sharded: Sharded) -> None:
 
 
 def test_scheduled_messages_are_one_list(sharded: Sharded, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paging, "MOST_READ_AHEAD", 4)
+    monkeypatch.setattr(pagination, "MOST_READ_AHEAD", 4)
     queue, groups = sharded.queue, random.Random(1).choices(GROUPS, (1, 3, 9), k=60)
     ids = [publish("note", 1, group=each, delay=3600 * n) for n, each in enumerate(groups, 1)]
 

@@ -12,7 +12,7 @@ import pytest
 from groupqueue import publish
 from groupqueue.core import calls
 from groupqueue.management.commands.group_queues import Command
-from groupqueue.management.tables import humanised, printable, table
+from groupqueue.management.output import humanised, printable, table
 from tests.operating.conftest import Bench, answering, everything, operate
 
 HOSTILE = "evil\x1b[2J\x1b]0;title\x07\x9b31m\r\nall  0\u202e\u2066\u200b\u2028\x00\x08\x7f"

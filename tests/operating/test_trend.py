@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.trends import MINUTES_KEPT, Trend
-from groupqueue.core.work import Figures, steps_of
+from groupqueue.core.histogram import Figures, steps_of
+from groupqueue.core.inspection.trends import MINUTES_KEPT, Trend
 from groupqueue.exceptions import InvalidArgument
 from tests.operating.conftest import Bench
 

@@ -12,12 +12,12 @@ from django.test import Client, override_settings
 from redis.crc import key_slot
 
 from groupqueue import get_queue, handler, handlers, publish
-from groupqueue.core.layouts import Layout
-from groupqueue.core.views import LetterFilter
+from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.topology import Layout
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.ticking import Ticking
+from groupqueue.worker.services.scheduler import Ticking
 from tests.admin.conftest import look, url_of
 from tests.clusters import HOST, SLOTS, running_cluster
 from tests.operating.conftest import operate
@@ -75,7 +75,7 @@ def _configure(outage: Outage, settings: Any, monkeypatch: pytest.MonkeyPatch) -
     settings.GROUPQUEUE = {"default": outage.setting}
     monkeypatch.setattr(handlers, "_handlers", {})
     monkeypatch.setattr("groupqueue.transport.base.REPEAT_PAUSES_SECONDS", ())
-    monkeypatch.setattr("groupqueue.transport.clients.IMPATIENT_SECONDS", 30)
+    monkeypatch.setattr("groupqueue.transport.driver.clients.IMPATIENT_SECONDS", 30)
 
 
 def test_commands_report_the_healthy_shards_as_partial(outage: Outage) -> None:

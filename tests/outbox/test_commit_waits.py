@@ -10,8 +10,8 @@ from django.db import transaction
 from groupqueue import publish
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.transport import clients, confirming
 from groupqueue.transport.connections import get_transport
+from groupqueue.transport.driver import clients, replication
 from tests.outbox.conftest import Configure
 from tests.outbox.test_sending import payloads, relay
 from tests.servers import Server
@@ -36,7 +36,7 @@ def commit_with_savepoints() -> None:
 def test_missing_replicas_cost_one_wait_and_no_message(
     configure: Configure, default_server: Server, monkeypatch: pytest.MonkeyPatch, *, outbox: bool
 ) -> None:
-    monkeypatch.setattr(confirming, "WAIT_MS", 1)
+    monkeypatch.setattr(replication, "WAIT_MS", 1)
     configure(SHARDS=4, OUTBOX=outbox)
     commit_with_savepoints()
     configure(SHARDS=4, OUTBOX=outbox, CONFIRM=1)

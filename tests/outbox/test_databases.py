@@ -18,15 +18,15 @@ from django.db import connection, connections, transaction
 
 from groupqueue import Delivery, Outgoing, apublish, handler, handlers, publish, publish_many
 from groupqueue.conf import get_config
-from groupqueue.outbox import rows
+from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import backlog_of
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.executor import prepare
+from groupqueue.worker.execution.executor import prepare
+from groupqueue.worker.execution.pool import EventLoop
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.pool import EventLoop
 from tests.database_servers import program
 from tests.outbox.conftest import Configure
 from tests.worker.databases import (
@@ -60,13 +60,13 @@ def database(
 ) -> Iterator[Database]:
     """A database on a server, with the tables of the outbox."""
     database: Database = request.param()
-    rows._names.clear()
+    queries._names.clear()
     try:
         with django_db_blocker.unblock(), as_default(database):
             call_command("migrate", "groupqueue_outbox", verbosity=0)
             yield database
     finally:
-        rows._names.clear()
+        queries._names.clear()
         database.drop()
 
 

@@ -17,7 +17,7 @@ from django.test.utils import CaptureQueriesContext
 
 from groupqueue import Outgoing, get_queue, publish, publish_many, publishing
 from groupqueue.core.identifiers import made_at_ms, new_id
-from groupqueue.outbox import commits, rows, sending
+from groupqueue.outbox import commit_times, queries, sender
 from groupqueue.outbox.clocks import ClockReading
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
@@ -34,7 +34,7 @@ HOUR_MS = HOUR * 1000
 def unsent() -> Iterator[None]:
     """Leave committed rows in the table, as during an outage."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sending, "MOST_PAGES_AFTER_COMMIT", 0)
+        patch.setattr(sender, "MOST_PAGES_AFTER_COMMIT", 0)
         yield
 
 
@@ -57,7 +57,7 @@ def publish_earlier(payload: object, **options: Any) -> str:
 def relay_elsewhere() -> None:
     """Send rows as another process would, without knowing this one's commit times."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(commits, "_by_message_id", weakref.WeakValueDictionary())
+        patch.setattr(commit_times, "_by_message_id", weakref.WeakValueDictionary())
         relay()
 
 
@@ -69,8 +69,8 @@ def scheduled(client: redis.Redis) -> list[str]:
 
 @pytest.fixture(params=[500, 2], ids=["one call", "several calls"])
 def _page_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rows, "MOST_AT_ONCE", request.param)
-    monkeypatch.setattr(sending, "MOST_LISTED", request.param * 2)
+    monkeypatch.setattr(queries, "MOST_AT_ONCE", request.param)
+    monkeypatch.setattr(sender, "MOST_LISTED", request.param * 2)
 
 
 @pytest.mark.parametrize("sender", ["publisher", "relay later", "relay during an earlier hook"])
@@ -97,15 +97,15 @@ def test_relay_waits_for_the_commit_time_then_uses_the_publish_time(
         publish_earlier(1, expires_in=HOUR)
         record_commit = connection.run_on_commit[0][1]
         connection.run_on_commit.clear()
-    stored_times = rows.stored_times
+    stored_times = queries.stored_times
 
     def poll(*arguments: Any) -> dict[int, int]:
         if is_alive:
             record_commit()
         return stored_times(*arguments)
 
-    monkeypatch.setattr(rows, "stored_times", poll)
-    monkeypatch.setattr(commits, "PUBLISHER_TIMEOUT_SECONDS", 60 if is_alive else 0.02)
+    monkeypatch.setattr(queries, "stored_times", poll)
+    monkeypatch.setattr(commit_times, "PUBLISHER_TIMEOUT_SECONDS", 60 if is_alive else 0.02)
     relay_elsewhere()
 
     assert payloads() == [1]
@@ -113,12 +113,12 @@ def test_relay_waits_for_the_commit_time_then_uses_the_publish_time(
 
 
 def test_short_transaction_needs_no_extra_statement(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commits, "TOLERANCE_MS", HOUR_MS)
-    rows.name_of("default")
-    with CaptureQueriesContext(connection) as queries, transaction.atomic():
+    monkeypatch.setattr(commit_times, "TOLERANCE_MS", HOUR_MS)
+    queries.name_of("default")
+    with CaptureQueriesContext(connection) as captured, transaction.atomic():
         publish("t", 1, group="group", delay=HOUR)
 
-    verbs = [query["sql"].split()[0] for query in queries if "outbox" in query["sql"]]
+    verbs = [query["sql"].split()[0] for query in captured if "outbox" in query["sql"]]
     assert verbs == ["INSERT", "SELECT", "DELETE"]
 
 
@@ -217,6 +217,8 @@ def test_unsent_row_cannot_be_cancelled() -> None:
 @pytest.mark.parametrize("skew_hours", [-2, 0, 2])
 def test_clock_offset_ignores_latency_but_not_skew(skew_hours: int) -> None:
     now = time.monotonic()
-    offset_ms = ClockReading(rows.now_ms() + skew_hours * HOUR_MS, now - 60, now + 60).offset_ms()
+    offset_ms = ClockReading(
+        queries.now_ms() + skew_hours * HOUR_MS, now - 60, now + 60
+    ).offset_ms()
 
     assert offset_ms == pytest.approx(skew_hours * HOUR_MS, rel=0.1)

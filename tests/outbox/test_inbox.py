@@ -19,7 +19,7 @@ from django.db.transaction import TransactionManagementError
 
 from groupqueue import Delivery, get_queue, handler, handlers, publish
 from groupqueue.exceptions import StaleLease
-from groupqueue.outbox import rows
+from groupqueue.outbox import queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord, OutgoingMessage
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.in_flight import InFlight
@@ -52,7 +52,7 @@ def database(
 ) -> Iterator[Database]:
     database: Database = SQLite(tmp_path) if request.param is SQLite else request.param()
     monkeypatch.setattr(handlers, "_handlers", {})
-    monkeypatch.setattr(rows, "_names", {})
+    monkeypatch.setattr(queries, "_names", {})
     try:
         with django_db_blocker.unblock(), as_default(database):
             call_command("migrate", "groupqueue_outbox", verbosity=0)
@@ -68,7 +68,7 @@ def declare(*hooks: Callable[[], object], is_async: bool = False, batch: int | N
     def insert(argument: Any) -> None:
         deliveries: list[Delivery] = argument if batch else [argument]
         while deliveries:
-            rows.change("default", "INSERT INTO notes VALUES (%s)", [deliveries.pop(0).payload])
+            queries.change("default", "INSERT INTO notes VALUES (%s)", [deliveries.pop(0).payload])
         if pending:
             pending.pop(0)()
 
@@ -76,7 +76,7 @@ def declare(*hooks: Callable[[], object], is_async: bool = False, batch: int | N
 
 
 def effects() -> list[int]:
-    return sorted(number for (number,) in rows.select("default", "SELECT n FROM notes", []))
+    return sorted(number for (number,) in queries.select("default", "SELECT n FROM notes", []))
 
 
 def commit_without_ack(*, legacy: bool = False) -> None:

@@ -17,7 +17,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.outbox import inbox, inbox_pruning, rows
+from groupqueue.outbox import inbox_pruning, inbox_queries, queries
 from groupqueue.outbox.inbox_pruning import InboxPruner
 from groupqueue.outbox.models import HandledMessages, InboxRecord
 from groupqueue.testing import run_until_empty
@@ -45,7 +45,7 @@ def prune(before_scan: Callable[[calls.Call[Any]], object] = lambda call: None) 
 def record(message_id: str, group: str = "group", seen_ms: int = 0, queue: str = "default") -> str:
     InboxRecord.objects.create(
         message_id=message_id,
-        queue_key=inbox.queue_key(queue),
+        queue_key=inbox_queries.queue_key(queue),
         group_name=group.encode(),
         seen_ms=seen_ms,
     )
@@ -70,9 +70,9 @@ def test_records_are_kept_wherever_their_message_is(configure: Configure) -> Non
     kept |= {record(ids[index]) for index in (0, 32, 69, 70, 1500, 2999)}
     kept.add(record(publish("t", 0, group="group", delay=3600)))
     unsent = Envelope(new_id(), "group", 0, b"")
-    rows.write("default", "default", [unsent])
+    queries.write("default", "default", [unsent])
     kept |= {record(unsent.id), record(new_id(), queue="Default")}
-    kept.add(record(new_id(), seen_ms=inbox.now_ms() - 3_600_000))
+    kept.add(record(new_id(), seen_ms=inbox_queries.now_ms() - 3_600_000))
     record(new_id())
 
     prune()
@@ -82,8 +82,8 @@ def test_records_are_kept_wherever_their_message_is(configure: Configure) -> Non
 
 def test_retention_is_configurable(configure: Configure) -> None:
     configure(INBOX_RETENTION=3600)
-    kept = record(new_id(), seen_ms=inbox.now_ms() - 600_000)
-    record(new_id(), seen_ms=inbox.now_ms() - 7_200_000)
+    kept = record(new_id(), seen_ms=inbox_queries.now_ms() - 600_000)
+    record(new_id(), seen_ms=inbox_queries.now_ms() - 7_200_000)
     prune()
     assert recorded() == {kept}
 

@@ -17,12 +17,12 @@ from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.conf import get_config
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import HandlerError
-from groupqueue.outbox import inbox, once
+from groupqueue.outbox import exactly_once, inbox_queries
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.executor import handle, prepare
+from groupqueue.worker.execution.executor import handle, prepare
 from groupqueue.worker.in_flight import InFlight
 from tests.outbox.conftest import Configure
 
@@ -111,16 +111,16 @@ def test_a_failed_call_leaves_nothing_and_is_tried_again() -> None:
 def test_a_worker_that_is_late_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     declare()
     publish("add", "a", group="group")
-    late, read = claim(), inbox.read
+    late, read = claim(), inbox_queries.read
 
     def read_before_another_worker(using: str, deliveries: list[Delivery]) -> object:
-        monkeypatch.setattr(inbox, "read", read)
+        monkeypatch.setattr(inbox_queries, "read", read)
         notes = read(using, deliveries)
         hand_back(late)
         assert work(claim()) == "ack"
         return notes
 
-    monkeypatch.setattr(inbox, "read", read_before_another_worker)
+    monkeypatch.setattr(inbox_queries, "read", read_before_another_worker)
     work(late)
 
     assert names() == ["a0"]
@@ -187,5 +187,5 @@ def test_on_sqlite_a_handler_waits_for_the_write_lock_and_begins_with_it(
 
     with contextlib.closing(other), contextlib.closing(connection):
         other.execute("BEGIN IMMEDIATE")
-        once.call_once(write, deliveries[0], "default", is_held=let_go)
+        exactly_once.call_once(write, deliveries[0], "default", is_held=let_go)
         assert names() == ["written"]

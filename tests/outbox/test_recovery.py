@@ -17,11 +17,11 @@ from groupqueue import Outgoing, apublish, get_queue, publish, publish_many
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.outbox import rows, sending
+from groupqueue.outbox import queries, sender
 from groupqueue.outbox.backlog import backlog_of
 from groupqueue.outbox.inbox_pruning import InboxPruner
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.outbox.relaying import Table
+from groupqueue.outbox.relay import Table
 from groupqueue.transport.connections import get_transport, new_transport
 from tests.operating.conftest import operate
 from tests.outbox.conftest import Configure
@@ -78,14 +78,14 @@ def break_connection(how: str) -> None:
 @on_sqlite
 def test_concurrent_senders_reject_a_row_once(monkeypatch: pytest.MonkeyPatch) -> None:
     publish("t", 1, group="group", dedup_key="key")
-    refuse = rows.refuse
+    refuse = queries.refuse
 
     def lose_the_race(*arguments: Any) -> bool:
-        monkeypatch.setattr(rows, "refuse", refuse)
+        monkeypatch.setattr(queries, "refuse", refuse)
         relay()
         return refuse(*arguments)
 
-    monkeypatch.setattr(rows, "refuse", lose_the_race)
+    monkeypatch.setattr(queries, "refuse", lose_the_race)
     publish("t", 2, group="group", dedup_key="key")
 
     assert OutgoingMessage.objects.get().refused
@@ -106,7 +106,7 @@ def test_copies_of_a_row_are_delivered_once() -> None:
 
 @on_sqlite
 def test_writes_send_no_model_signals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rows, "_names", {})
+    monkeypatch.setattr(queries, "_names", {})
     senders = []
 
     def receiver(sender: object, **_: object) -> None:
@@ -117,7 +117,7 @@ def test_writes_send_no_model_signals(monkeypatch: pytest.MonkeyPatch) -> None:
             signal.connect(receiver)
             stack.callback(signal.disconnect, receiver)
         publish_many(Outgoing("t", n, group="group", dedup_key="key") for n in range(2))
-        assert rows.forget_refused("default", "default") == 1
+        assert queries.forget_refused("default", "default") == 1
 
     assert senders == []
 
@@ -132,7 +132,7 @@ def test_worker_without_its_database_gives_up_the_role(
     with unsent():
         publish("t", 1, group="group")
     with monkeypatch.context() as patch:
-        patch.setattr(rows, statement, fail)
+        patch.setattr(queries, statement, fail)
         broken.look()
         broken.look()
 
@@ -159,9 +159,9 @@ def test_unreachable_shard_blocks_only_its_own_rows(
     shard: int, configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     configure(SHARDS=2)
-    monkeypatch.setattr(sending, "MOST_LISTED", 4)
-    monkeypatch.setattr(sending, "MAX_GROUPS_PER_QUERY", 3)
-    monkeypatch.setattr("groupqueue.outbox.relaying.LONGEST_LOOK_SECONDS", 60)
+    monkeypatch.setattr(sender, "MOST_LISTED", 4)
+    monkeypatch.setattr(sender, "MAX_GROUPS_PER_QUERY", 3)
+    monkeypatch.setattr("groupqueue.outbox.relay.LONGEST_LOOK_SECONDS", 60)
     blocked, healthy = groups_on(shard), groups_on(1 - shard)[0]
     publish_many(Outgoing("t", 0, group=group) for group in (blocked[0], healthy))
     with unsent():
@@ -228,7 +228,7 @@ def test_queue_names_are_case_sensitive(settings: Any) -> None:
 
     publish("t", 4, group="group")
 
-    assert (relay(), rows.forget_refused("default", "default"), payloads()) == (0, 0, [4])
+    assert (relay(), queries.forget_refused("default", "default"), payloads()) == (0, 0, [4])
     assert backlog_of("default") == (0, 0, 0, "")
     assert operate("relay", "--queue", "Default", "--refused", "drop").code == 0
     assert [message.payload for message in get_queue("Default").peek("group").messages] == [1, 3]
@@ -237,7 +237,7 @@ def test_queue_names_are_case_sensitive(settings: Any) -> None:
 @on_servers
 @pytest.mark.usefixtures("database")
 def test_commit_times_are_recorded_and_sorted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rows, "MOST_AT_ONCE", 2)
+    monkeypatch.setattr(queries, "MOST_AT_ONCE", 2)
     with unsent(), transaction.atomic():
         for hours in (5, 3, 2, 1):
             publish_earlier(hours, delay=hours * HOUR, dedup_key="é" * 40 * hours)

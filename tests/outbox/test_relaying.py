@@ -6,9 +6,9 @@ import pytest
 import redis
 
 from groupqueue import get_queue, publish
-from groupqueue.outbox import sending
+from groupqueue.outbox import sender
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.outbox.relaying import Table
+from groupqueue.outbox.relay import Table
 from groupqueue.transport.connections import get_transport
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -20,7 +20,7 @@ def test_a_worker_sends_what_was_left_and_forgets_what_is_over(
 ) -> None:
     worker = Table("default", "default", "worker", get_transport())
     with monkeypatch.context() as patch:
-        patch.setattr(sending, "MOST_PAGES_AFTER_COMMIT", 0)
+        patch.setattr(sender, "MOST_PAGES_AFTER_COMMIT", 0)
         identifier = publish("t", 1, group="group")
 
     worker.look()

@@ -12,9 +12,9 @@ from django.db import transaction
 from groupqueue import publish, publish_many
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import InvalidMessage
-from groupqueue.outbox import rows, sending
+from groupqueue.outbox import queries, sender
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.outbox.sending import Sender
+from groupqueue.outbox.sender import Sender
 from groupqueue.queues import get_queue
 from groupqueue.testing import capture_published
 from groupqueue.transport.connections import get_transport
@@ -76,7 +76,7 @@ def test_a_process_that_dies_between_queue_and_table_doubles_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(rows, "delete", lambda *_: None)
+        patch.setattr(queries, "delete", lambda *_: None)
         publish("t", 1, group="group")
         publish("t", 2, group="group")
     assert payloads() == [1, 2]
@@ -110,8 +110,8 @@ def test_a_full_group_and_a_conflict_hold_up_nobody_else(configure: Configure) -
 
 @pytest.mark.usefixtures("configure")
 def test_many_leftover_rows_drain_page_by_page_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rows, "MOST_AT_ONCE", 7)
-    monkeypatch.setattr(sending, "MOST_PAGES_AFTER_COMMIT", 0)  # left to the workers
+    monkeypatch.setattr(queries, "MOST_AT_ONCE", 7)
+    monkeypatch.setattr(sender, "MOST_PAGES_AFTER_COMMIT", 0)  # left to the workers
     publish_many([Outgoing("t", number, group=f"g-{number % 3}") for number in range(50)])
 
     assert relay() == 50

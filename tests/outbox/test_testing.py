@@ -7,7 +7,7 @@ from django.db import transaction
 from django.test import SimpleTestCase
 
 from groupqueue import Delivery, Outgoing, handler, handlers, publish, publish_many
-from groupqueue.outbox import rows
+from groupqueue.outbox import queries
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.testing import capture_published, run_until_empty
 from tests.outbox.conftest import Configure
@@ -30,7 +30,7 @@ def handled(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_what_a_large_commit_or_a_full_group_leaves_in_the_outbox_is_handled(
     configure: Configure, handled: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rows, "MOST_AT_ONCE", 2)
+    monkeypatch.setattr(queries, "MOST_AT_ONCE", 2)
     for options in ({}, {"MAX_GROUP_DEPTH": 1}):
         configure(**options)
         handled.clear()

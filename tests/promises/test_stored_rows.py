@@ -19,7 +19,7 @@ from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 
 from groupqueue import Delivery, get_queue, handler, handlers, publish
-from groupqueue.outbox import rows
+from groupqueue.outbox import queries
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.testing import run_until_empty
 from tests.promises.stored import restore
@@ -65,7 +65,7 @@ def migrated(
 ) -> Iterator[None]:
     """Load the rows into the tables of migration 0001, then apply all later migrations."""
     database = SQLite(tmp_path) if request.param is SQLite else request.param()
-    monkeypatch.setattr(rows, "_names", {})
+    monkeypatch.setattr(queries, "_names", {})
     try:
         with django_db_blocker.unblock(), as_default(database):
             state = MigrationExecutor(connection).migrate([(APP, "0001_initial")])

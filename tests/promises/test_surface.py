@@ -25,6 +25,7 @@ from django.core.management import CommandError, call_command, load_command_clas
 from django.urls import reverse
 
 import groupqueue
+import groupqueue.core.actions
 import groupqueue.core.calls
 import groupqueue.core.codec
 import groupqueue.core.views

@@ -11,8 +11,8 @@ import redis
 
 from groupqueue import get_queue
 from groupqueue.core import calls
-from groupqueue.core.layouts import hash_of
-from groupqueue.core.resharding import Resharding
+from groupqueue.core.operations.resharding import Resharding
+from groupqueue.core.topology import hash_of
 from groupqueue.transport.connections import get_transport
 from tests.servers import Server
 

@@ -17,9 +17,9 @@ from groupqueue import RedisTransport
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
-from groupqueue.core.resharding import Resharding
-from groupqueue.core.shards import Batch, Shards
-from groupqueue.transport.urls import from_url
+from groupqueue.core.operations.resharding import Resharding
+from groupqueue.core.router import Batch, Shards
+from groupqueue.transport.driver.urls import from_url
 from tests.servers import Server, available_kinds, start_server
 from tests.shards.conftest import group_in
 

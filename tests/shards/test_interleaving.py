@@ -19,10 +19,10 @@ from groupqueue import get_queue
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Settlement
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.layouts import id_beside
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
-from groupqueue.core.resharding import Resharding
-from groupqueue.core.shards import Batch, Shards
+from groupqueue.core.operations.resharding import Resharding
+from groupqueue.core.router import Batch, Shards
+from groupqueue.core.topology import id_beside
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import get_transport
 from tests.shards.conftest import Configure

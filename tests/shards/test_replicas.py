@@ -16,8 +16,8 @@ from groupqueue import RedisTransport, get_queue, publish, publish_many
 from groupqueue.core.calls import Call
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import NotConfirmed
-from groupqueue.transport import confirming
 from groupqueue.transport.connections import get_transport
+from groupqueue.transport.driver import replication
 from groupqueue.transport.replicas import ReplicaWaiter
 from tests.clusters import HOST, running_cluster, tell
 from tests.operating.conftest import Said, operate
@@ -32,7 +32,7 @@ Start = Callable[..., Server]
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(confirming, "WAIT_MS", 50)
+    monkeypatch.setattr(replication, "WAIT_MS", 50)
 
 
 @pytest.fixture
@@ -136,7 +136,7 @@ def test_replicas_are_discovered_without_info(
     assert reshard().code == 0
     assert payloads(LEAVES) == [1]
     start(primary)
-    monkeypatch.setattr(confirming, "WAIT_MS", 4000)
+    monkeypatch.setattr(replication, "WAIT_MS", 4000)
     assert ReplicaWaiter(get_transport(), 0, print).has_replicas(SOURCE)
 
 

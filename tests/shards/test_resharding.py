@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from groupqueue import get_queue, publish, publish_many
-from groupqueue.core import calls, shards
+from groupqueue.core import calls, router
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ServerUnavailable, WrongKeyType, WrongShards
 from groupqueue.transport.connections import get_transport
@@ -84,7 +84,7 @@ def test_a_leased_group_moves_when_its_handler_is_done_and_holds_up_no_other() -
 def test_a_large_group_that_is_left_half_way_takes_messages_and_is_not_claimed(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shards, "MOST_REFUSALS", 2)
+    monkeypatch.setattr(router, "MOST_REFUSALS", 2)
     ids = publish_many([Outgoing("t", number, group=LEAVES) for number in range(2500)])
     reshard(2, until="pack")
     reshard(2, until="unpack")
@@ -329,6 +329,6 @@ def test_new_process_learns_the_layout_without_shard_zero() -> None:
             raise ServerUnavailable("down")
         return get_transport().perform(call)
 
-    flow = shards.Shards("default", 2).of_group(LEAVES, calls.move_status)
+    flow = router.Shards("default", 2).of_group(LEAVES, calls.move_status)
 
     assert calls.run_flow(flow, perform, print).layout.phase == "moved"

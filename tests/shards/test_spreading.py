@@ -8,14 +8,14 @@ from django.db import transaction
 
 from groupqueue import Delivery, apublish_many, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core import calls
-from groupqueue.core.layouts import hash_of
 from groupqueue.core.messages import Outgoing
+from groupqueue.core.topology import hash_of
 from groupqueue.exceptions import PartlyPublished, ServerUnavailable, WrongShards
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.periodic import run_now, upcoming
 from groupqueue.testing import capture_published, reset_fake_redis, run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.ticking import Ticking
+from groupqueue.worker.services.scheduler import Ticking
 from tests.operating.conftest import operate
 from tests.shards.conftest import Configure, group_in, payloads, reshard
 

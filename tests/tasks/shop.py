@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from groupqueue import Retry
-from groupqueue.tasks import framework, task
-from groupqueue.tasks.framework import TaskContext
+from groupqueue.tasks import compat, task
+from groupqueue.tasks.compat import TaskContext
 
 ran: list[Any] = []
 """What tasks note that they have done."""
@@ -31,34 +31,34 @@ async def ship(order_id: int) -> str:
     return f"parcel {order_id}"
 
 
-@framework.task
+@compat.task
 def note(what: str) -> None:
     ran.append(what)
 
 
-@framework.task(takes_context=True)
+@compat.task(takes_context=True)
 def come_back(context: TaskContext[Any, Any], times: int) -> int:
     if context.attempt <= times:
         raise Retry(delay=60)
     return context.attempt
 
 
-@framework.task
+@compat.task
 def fail() -> None:
     raise LookupError("no such order")
 
 
-@framework.task
+@compat.task
 async def fail_async() -> None:
     raise LookupError("no such order")
 
 
-@framework.task
+@compat.task
 def return_a_set() -> set[int]:
     return {1}
 
 
-@framework.task(takes_context=True)
+@compat.task(takes_context=True)
 def kill_worker(context: TaskContext[Any, Any], times: int) -> str:
     if context.attempt <= times:
         os.kill(os.getpid(), signal.SIGKILL)

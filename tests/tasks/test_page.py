@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from groupqueue.setting_keys import TASK_KEYS
-from groupqueue.tasks.framework import Task
+from groupqueue.conf.schema import TASK_KEYS
+from groupqueue.tasks.compat import Task
 from tests.documents import DOCS, blocks, coded, rows
 
 PAGE = DOCS / "tasks.md"

@@ -18,8 +18,8 @@ from django.db import transaction
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core.keys import ShardKeys, shard_prefix
 from groupqueue.exceptions import UnknownQueue
-from groupqueue.tasks import DummyBackend, GroupQueueBackend, framework, task
-from groupqueue.tasks.framework import InvalidTask, TaskResultDoesNotExist, task_backends
+from groupqueue.tasks import DummyBackend, GroupQueueBackend, compat, task
+from groupqueue.tasks.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from groupqueue.testing import arun_until_empty, capture_published, run_until_empty
 from tests.shards.conftest import group_in, reshard
 from tests.tables import row
@@ -53,10 +53,10 @@ def told() -> Iterator[list[tuple[str, str]]]:
             heard.append((name, str(task_result.status)))
 
         receivers[name] = hear
-        getattr(framework, name).connect(hear)
+        getattr(compat, name).connect(hear)
     yield heard
     for name, hear in receivers.items():
-        getattr(framework, name).disconnect(hear)
+        getattr(compat, name).disconnect(hear)
 
 
 def test_a_result_is_right_at_every_moment(client: redis.Redis) -> None:
@@ -153,7 +153,7 @@ def test_a_task_that_an_operator_sets_aside_has_failed_until_it_is_put_back() ->
 
 
 def test_groups_come_from_arguments_functions_and_callers() -> None:
-    bare = framework.Task(func=shop.note.func, **_settings_of(shop.note))
+    bare = compat.Task(func=shop.note.func, **_settings_of(shop.note))
     cases = {
         "template": (shop.charge, {"order_id": 17}, "order:17"),
         "function": (shop.ship, {"order_id": 17}, "order:17"),
@@ -194,7 +194,7 @@ def test_a_group_that_can_be_no_name_is_refused_when_the_task_is_declared(
     for group in ("order:{order}", "order:{}", "order:{0}", "order:{order_id", "", 17):
         with row(repr(group)), pytest.raises(InvalidTask, match="group"):
             task(group=group)(shop.charge.func)
-    plain = framework.ImmediateBackend
+    plain = compat.ImmediateBackend
     settings.TASKS = {"default": {"BACKEND": f"{plain.__module__}.{plain.__name__}"}}
     with pytest.raises(InvalidTask, match=r"groupqueue\.tasks\.ImmediateBackend"):
         task(group="order:{order_id}")(shop.charge.func)

@@ -81,7 +81,7 @@ def tireless(monkeypatch: pytest.MonkeyPatch) -> None:
 def long_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a wait for a hint take as long as it is asked to."""
     monkeypatch.setattr("groupqueue.transport.base.LONGEST_WAIT_SECONDS", AN_HOUR)
-    monkeypatch.setattr("groupqueue.transport.clients.SOCKET_TIMEOUT_SECONDS", 2 * AN_HOUR)
+    monkeypatch.setattr("groupqueue.transport.driver.clients.SOCKET_TIMEOUT_SECONDS", 2 * AN_HOUR)
 
 
 @pytest.fixture(params=EXECUTORS)

@@ -9,8 +9,8 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.details import Agenda, agenda_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, split_lane
-from groupqueue.core.views import Agenda, agenda_decoder
 from tests.transport.shards import Shard, until
 
 SOON_MS = 60_000

@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Preference, Settlement
+from groupqueue.core.histogram import Figures
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.details import explanation
+from groupqueue.core.inspection.snapshot import held_groups, snapshot_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
 from groupqueue.core.rates import Rate, Rates
-from groupqueue.core.snapshot import held_groups, snapshot_decoder
-from groupqueue.core.views import explanation
-from groupqueue.core.work import Figures
 from tests.transport.envelopes import expiring, held, keyed, scheduled, send
 from tests.transport.shards import Shard, envelope
 

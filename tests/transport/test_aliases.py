@@ -9,8 +9,8 @@ import pytest
 
 from groupqueue import Outgoing
 from groupqueue.core.calls import RemovedMessage, Turned
+from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.messages import Lease
-from groupqueue.core.views import LetterFilter
 from groupqueue.exceptions import InvalidArgument
 from tests.transport.shards import Shard
 

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from groupqueue.core import audits, calls
-from groupqueue.core.audits import KINDS, Audit, Fault, audit_queue, repair_queue
+from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Settlement
+from groupqueue.core.operations import integrity
+from groupqueue.core.operations.integrity import KINDS, Audit, Fault, audit_queue, repair_queue
 from groupqueue.transport import scripts
 from tests.transport import lua_files
 from tests.transport.breaks import (
@@ -496,7 +497,7 @@ def test_a_rough_count_allows_for_what_came_and_went():
     close = [(5, {5}), (5, set()), (1000, {990, 1010}), (1000, {1020, 1060})]
     apart = [(5, {6}), (1000, {1200, 1210})]
 
-    assert [row for row in close + apart if audits._Count(*row).is_apart] == apart
+    assert [row for row in close + apart if integrity._Count(*row).is_apart] == apart
 
 
 # What is written down -------------------------------------------------------------------------
@@ -506,7 +507,7 @@ def test_every_word_of_the_scripts_has_its_row_and_no_other():
     code = "\n".join(map(lua_files.read_code, lua_files.parts()))
     words = set(re.findall(r'(?:fault\(|\{ |name, )"([a-z]+(?:-[a-z]+)+|uncounted)"', code))
 
-    assert words == {*KINDS, audits.UNCOUNTED} - {"backlog-apart", "wrong-shard"}
+    assert words == {*KINDS, integrity.UNCOUNTED} - {"backlog-apart", "wrong-shard"}
 
 
 def test_every_kind_that_is_mendable_is_tried():

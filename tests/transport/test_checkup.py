@@ -10,9 +10,9 @@ import redis
 
 from groupqueue.core.calls import SCHEMA_VERSION
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.transport.checkup import findings, findings_of
+from groupqueue.transport.diagnostics.doctor import findings, findings_of
+from groupqueue.transport.diagnostics.preflight import Finding
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.transport.servers import Finding
 from tests.servers import free_port
 from tests.transport.shards import row
 

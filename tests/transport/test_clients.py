@@ -12,10 +12,10 @@ import redis.asyncio
 import redis.sentinel
 
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
-from groupqueue.transport import clients
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from groupqueue.transport.clients import own_client
-from groupqueue.transport.counterparts import async_twin
+from groupqueue.transport.driver import clients
+from groupqueue.transport.driver.client_conversion import async_twin
+from groupqueue.transport.driver.clients import own_client
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server
 from tests.transport.conftest import EXECUTORS

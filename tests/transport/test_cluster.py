@@ -18,13 +18,15 @@ import redis.asyncio
 import valkey
 import valkey.asyncio
 
-from groupqueue import AsyncRedisTransport, RedisTransport, apublish, conf, publish, suites
+from groupqueue import AsyncRedisTransport, RedisTransport, apublish, conf, publish
+from groupqueue.conf import isolation
 from groupqueue.core import calls
 from groupqueue.exceptions import ConfigurationError, ServerRefused, ServerUnavailable
-from groupqueue.transport import checkup, connections, leftovers, servers
+from groupqueue.transport import cleanup, connections
 from groupqueue.transport.base import raw_envelope
-from groupqueue.transport.permissions import COMMANDS
-from groupqueue.transport.urls import cluster_from_url
+from groupqueue.transport.diagnostics import doctor, preflight
+from groupqueue.transport.diagnostics.acl import COMMANDS
+from groupqueue.transport.driver.urls import cluster_from_url
 from tests import tls
 from tests.clusters import HOST, Cluster, running_cluster, tell
 from tests.servers import Server, available_kinds, free_port, wait_until
@@ -62,7 +64,7 @@ async def reach(queue_prefix: str) -> AsyncIterator[Reach]:
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let no node count as silent for being slow."""
-    monkeypatch.setattr("groupqueue.transport.clients.IMPATIENT_SECONDS", AN_HOUR)
+    monkeypatch.setattr("groupqueue.transport.driver.clients.IMPATIENT_SECONDS", AN_HOUR)
 
 
 async def done(method: Callable[..., Any], *given: Any, **named: Any) -> Any:
@@ -120,7 +122,7 @@ def test_the_wrong_kind_of_url_says_which_is_right(
 ):
     [other] = set(cluster.nodes) - {cluster.primary_of(queue_prefix)}
     with closing(RedisTransport(redis.Redis.from_url(other.url), queue_prefix)) as plain:
-        for ask in (lambda: plain.publish("group", b"1"), lambda: servers.findings_of(plain)):
+        for ask in (lambda: plain.publish("group", b"1"), lambda: preflight.findings_of(plain)):
             with pytest.raises(ServerRefused, match=r"write redis\+cluster://.*MOVED"):
                 ask()
     with pytest.raises(ServerRefused, match="not part of a cluster: write redis://"):
@@ -239,13 +241,15 @@ def test_each_primary_with_a_shard_is_checked_once_and_named(cluster: Cluster, s
     last = conf.get_config("checked").shards.prefixes[-1]
     tell(cluster.primary_of(last), "HSET", f"{last}:meta", "schema", 999)
 
-    found = {finding.text.partition(": ")[0]: finding.id for finding in servers.findings("checked")}
-    [schema] = [finding for finding in checkup.findings("checked") if finding.id == "schema"]
+    found = {
+        finding.text.partition(": ")[0]: finding.id for finding in preflight.findings("checked")
+    }
+    [schema] = [finding for finding in doctor.findings("checked") if finding.id == "schema"]
 
     assert found == {f"node {HOST}:{node.port}": "few-replicas" for node in cluster.nodes}
     assert schema.text.startswith(f"node {HOST}:{cluster.primary_of(last).port}: shard {last}: ")
     with cluster.moving(last):
-        assert sorted(one.id for one in servers.findings("checked")) == [
+        assert sorted(one.id for one in preflight.findings("checked")) == [
             "few-replicas",
             "no-answer",
         ]
@@ -258,12 +262,12 @@ def test_a_user_needs_to_ask_for_slots_and_with_confirm_to_wait(cluster: Cluster
 
     url = cluster.url.replace("//", "//app:pass@")
     permit("on", ">pass", "~gq:*", *(f"+{name}" for name in COMMANDS))
-    [finding] = servers.findings_of(reach(url))
+    [finding] = preflight.findings_of(reach(url))
     assert "+cluster|slots" in finding.hint
 
     permit("+cluster|slots")
-    assert servers.findings_of(reach(url)) == []
-    [finding] = servers.findings_of(reach(url, confirm=1))
+    assert preflight.findings_of(reach(url)) == []
+    [finding] = preflight.findings_of(reach(url, confirm=1))
     assert "~gq:* +wait." in finding.hint
     with pytest.raises(ServerRefused, match="credentials"):
         reach(url.replace("pass", "wrong")).publish("group", b"1")
@@ -274,9 +278,9 @@ def test_what_a_projects_tests_have_left_goes_from_all_primaries(
 ):
     for key in (f"left:test-{run}:{{q:{shard}}}:meta" for run in "ab" for shard in range(8)):
         tell(cluster.primary_of(key), "SET", key, "")
-    monkeypatch.setattr(suites, "is_over", "test-a".__eq__)
+    monkeypatch.setattr(isolation, "is_over", "test-a".__eq__)
 
-    leftovers._clear(cluster_from_url(cluster.url, "URL"), "left")
+    cleanup._clear(cluster_from_url(cluster.url, "URL"), "left")
 
     left = [key[:11] for node in cluster.nodes for key in tell(node, "KEYS", "left:*")]
     assert left == [b"left:test-b"] * 8
@@ -293,7 +297,7 @@ async def test_calls_leave_a_primary_that_hangs_for_the_replica_that_takes_over(
             return False
 
     with running_cluster(available_kinds()[0], tmp_path, primaries=1, replicas=1) as cluster:
-        monkeypatch.setattr("groupqueue.transport.clients.SOCKET_TIMEOUT_SECONDS", 0.5)
+        monkeypatch.setattr("groupqueue.transport.driver.clients.SOCKET_TIMEOUT_SECONDS", 0.5)
         publishers, worker = [reach(cluster.url, each) for each in EXECUTORS], reach(cluster.url)
         for transport in (*publishers, worker):
             await done(transport.perform, calls.relay(queue_prefix))

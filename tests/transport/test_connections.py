@@ -20,7 +20,7 @@ from groupqueue.transport.connections import (
     location,
     new_transport,
 )
-from groupqueue.transport.permissions import acl_rule
+from groupqueue.transport.diagnostics.acl import acl_rule
 from tests.servers import Server, wait_until
 from tests.transport.shards import row
 

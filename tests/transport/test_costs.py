@@ -18,8 +18,8 @@ import redis
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.snapshot import snapshot_decoder
-from groupqueue.core.views import explanation, peeked_decoder
+from groupqueue.core.inspection.details import explanation, peeked_decoder
+from groupqueue.core.inspection.snapshot import snapshot_decoder
 from tests.servers import Server
 from tests.transport.shards import Shard, look_inside, reach
 

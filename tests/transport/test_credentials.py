@@ -12,10 +12,10 @@ import redis
 import redis.asyncio
 
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.transport import credentials
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from groupqueue.transport.clients import own_async_client, own_client
-from groupqueue.transport.credentials import InThread, NewestCredentials
+from groupqueue.transport.driver import credentials
+from groupqueue.transport.driver.clients import own_async_client, own_client
+from groupqueue.transport.driver.credentials import InThread, NewestCredentials
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server
 from tests.transport.conftest import EXECUTORS

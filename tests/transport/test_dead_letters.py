@@ -12,15 +12,15 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.dead_letters import (
+from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.details import EVERY_DEAD_LETTER, LetterFilter, Letters, explanation
+from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, moment
+from groupqueue.core.operations.dead_letters import (
     drop_dead_letters,
     read_dead_letters,
     redrive_dead_letters,
 )
-from groupqueue.core.halts import HaltFilter
-from groupqueue.core.identifiers import new_id
-from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, moment
-from groupqueue.core.views import EVERY_DEAD_LETTER, LetterFilter, Letters, explanation
+from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerRefused, StaleLease
 from tests.transport.operated import bring_into, check
 from tests.transport.shards import Shard

@@ -6,8 +6,8 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import RemovedMessage, Settlement
+from groupqueue.core.inspection.details import Explanation, explanation
 from groupqueue.core.rates import Rate, Rates
-from groupqueue.core.views import Explanation, explanation
 from groupqueue.exceptions import WrongKeyType
 from tests.transport.envelopes import agenda, audit, bodies, cancel, handle_all, held, send, stat
 from tests.transport.operated import check

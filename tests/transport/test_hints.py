@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from groupqueue.core.calls import Preference, Settlement
-from groupqueue.transport import clients
+from groupqueue.transport.driver import clients
 from tests.transport.shards import Shard, until
 
 HINTS_KEPT = 16

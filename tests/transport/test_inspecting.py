@@ -6,8 +6,8 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.snapshot import GroupView, Snapshot, snapshot_decoder
-from groupqueue.core.views import explanation
+from groupqueue.core.inspection.details import explanation
+from groupqueue.core.inspection.snapshot import GroupView, Snapshot, snapshot_decoder
 from tests.transport.shards import Shard, envelope
 
 

@@ -8,8 +8,8 @@ from contextlib import closing
 from groupqueue import RedisTransport
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.resharding import Resharding
-from groupqueue.core.shards import Shards
+from groupqueue.core.operations.resharding import Resharding
+from groupqueue.core.router import Shards
 from tests.shards.conftest import group_in
 from tests.transport import lua_files
 from tests.transport.envelopes import scheduled, send

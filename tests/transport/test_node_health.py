@@ -15,12 +15,14 @@ import redis
 
 from groupqueue import Outgoing, apublish_many, publish_many
 from groupqueue.core import calls
-from groupqueue.core.replica_waits import shared_replica_wait
+from groupqueue.core.replication_timeout import shared_replica_wait
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
-from groupqueue.transport import base, clients, confirming, connections, health, servers
+from groupqueue.transport import base, connections
 from groupqueue.transport.base import raw_envelope
-from groupqueue.transport.clusters import Search
-from groupqueue.transport.urls import cluster_from_url
+from groupqueue.transport.diagnostics import preflight
+from groupqueue.transport.driver import clients, node_health, replication
+from groupqueue.transport.driver.clusters import Search
+from groupqueue.transport.driver.urls import cluster_from_url
 from tests.clusters import HOST, Cluster, running_cluster, tell
 from tests.sentinel import NAME, sentinel
 from tests.servers import (
@@ -147,8 +149,8 @@ async def test_transports_share_the_patience_behind_sentinel(
 
 
 def test_concurrent_waits_count_once_and_old_outages_expire(monkeypatch: pytest.MonkeyPatch):
-    nodes, now = health.Health(), 10
-    monkeypatch.setattr(health, "time", SimpleNamespace(monotonic=lambda: now))
+    nodes, now = node_health.Health(), 10
+    monkeypatch.setattr(node_health, "time", SimpleNamespace(monotonic=lambda: now))
     nodes.record_wait(None, since=0)
     now = 12
     assert nodes.record_wait(None, since=5).waited_seconds == 12
@@ -212,7 +214,7 @@ async def test_a_frozen_seed_does_not_fail_the_first_call(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", DEADLINE_SECONDS)
-    monkeypatch.setattr("groupqueue.transport.clusters.SEARCH_SECONDS", DEADLINE_SECONDS / 2)
+    monkeypatch.setattr("groupqueue.transport.driver.clusters.SEARCH_SECONDS", DEADLINE_SECONDS / 2)
     seed, other = cluster.nodes
     prefix = shards_on(cluster, other)[0]
     transport = connect(f"{cluster.url},{HOST}:{other.port}")
@@ -269,7 +271,7 @@ def count_waits(server: Server) -> int:
 async def test_missing_replicas_are_awaited_once_per_node_and_never_confirm(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(confirming, "WAIT_MS", 1)
+    monkeypatch.setattr(replication, "WAIT_MS", 1)
     transport = connect(cluster.url, CONFIRM=1)
     for node in cluster.nodes:
         tell(node, "FLUSHALL")
@@ -298,7 +300,7 @@ def test_a_syncing_replica_does_not_satisfy_confirm(
     replica = start_server(own_server.kind, tmp_path / "replica", extra_args=options)
     try:
         wait_until(lambda: b"connected_slaves:1" in tell(own_server, "INFO"), "the replica")
-        findings = servers.findings_of(connections.get_transport())
+        findings = preflight.findings_of(connections.get_transport())
     finally:
         replica.kill()
 
@@ -310,7 +312,7 @@ def test_a_syncing_replica_does_not_satisfy_confirm(
 async def test_publish_many_waits_for_missing_replicas_once(
     publish: Any, default_server: Server, settings: Any, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(confirming, "WAIT_MS", 1)
+    monkeypatch.setattr(replication, "WAIT_MS", 1)
     settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url, "CONFIRM": 1, "SHARDS": 4}}
     count_waits(default_server)
 

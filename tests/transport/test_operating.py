@@ -11,8 +11,8 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
+from groupqueue.core.inspection.details import Explanation, Peeked, explanation, peeked_decoder
 from groupqueue.core.messages import Lease
-from groupqueue.core.views import Explanation, Peeked, explanation, peeked_decoder
 from groupqueue.exceptions import StaleLease
 from tests.transport.operated import STATES, bring_into, check
 from tests.transport.shards import Shard, until

@@ -7,7 +7,7 @@ import redis
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.snapshot import snapshot_decoder
+from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.exceptions import ServerOutOfMemory, ServerUnavailable
 from tests.servers import Server
 from tests.transport.conftest import EXECUTORS

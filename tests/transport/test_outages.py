@@ -50,7 +50,7 @@ async def test_a_server_that_is_not_there_is_unavailable_and_nothing_was_stored(
 async def test_an_impatient_caller_asks_once(
     executor: str, proxy: Proxy, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("groupqueue.transport.clients.IMPATIENT_SECONDS", AN_HOUR)
+    monkeypatch.setattr("groupqueue.transport.driver.clients.IMPATIENT_SECONDS", AN_HOUR)
     async with reach(executor, proxy.url, queue_prefix, patient=False) as transport:
         await transport.publish("group", b"1")
         proxy.commands.clear()

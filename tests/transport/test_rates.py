@@ -9,11 +9,11 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.groups import rate_group
+from groupqueue.core.inspection.details import Explanation, explanation
+from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
 from groupqueue.core.messages import Lease
+from groupqueue.core.operations.groups import rate_group
 from groupqueue.core.rates import NO_RATES, Rate, Rates, parse_rate
-from groupqueue.core.snapshot import Snapshot, snapshot_decoder
-from groupqueue.core.views import Explanation, explanation
 from tests.transport.envelopes import bodies, expiring, held, send, send_expired, wide
 from tests.transport.operated import STATES, bring_into, check
 from tests.transport.shards import Shard

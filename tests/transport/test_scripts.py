@@ -12,10 +12,10 @@ import redis
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Call, Preference, Settlement
+from groupqueue.core.histogram import Figures
+from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased, moment
 from groupqueue.core.rates import Rate, Rates
-from groupqueue.core.snapshot import snapshot_decoder
-from groupqueue.core.work import Figures
 from groupqueue.transport import scripts
 from tests.transport import lua_files
 from tests.transport.shards import Shard, envelope

@@ -11,10 +11,10 @@ import pytest
 import redis
 
 from groupqueue.exceptions import ServerRefused, ServerUnavailable
-from groupqueue.transport import checkup
-from groupqueue.transport.permissions import COMMANDS, EXAMPLES, refused_commands
+from groupqueue.transport.diagnostics import doctor
+from groupqueue.transport.diagnostics.acl import COMMANDS, EXAMPLES, refused_commands
+from groupqueue.transport.diagnostics.preflight import Finding, findings, findings_of
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.transport.servers import Finding, findings, findings_of
 from tests.servers import Kind, Server, available_kinds, free_port, start_server
 from tests.transport import lua_files
 from tests.transport.shards import row
@@ -142,7 +142,7 @@ def test_a_server_that_does_not_let_info_be_asked_is_served_all_the_same(
     try:
         [finding] = found(server.url)
         transport = RedisTransport(redis.Redis.from_url(server.url), "gq:{default:0}")
-        assert [finding.id for finding in checkup.findings_of(transport)] == ["not-known"]
+        assert [finding.id for finding in doctor.findings_of(transport)] == ["not-known"]
         transport.close()
     finally:
         server.stop()

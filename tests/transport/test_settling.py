@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.audits import audit_queue
 from groupqueue.core.calls import Preference, Settlement
 from groupqueue.core.messages import Lease
+from groupqueue.core.operations.integrity import audit_queue
 from groupqueue.exceptions import StaleLease
 from tests.transport.envelopes import stat
 from tests.transport.shards import Shard

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.snapshot import HeldGroups, Snapshot, held_groups, snapshot_decoder
+from groupqueue.core.inspection.snapshot import HeldGroups, Snapshot, held_groups, snapshot_decoder
 from tests.transport.envelopes import let_come, promote, scheduled, send
 from tests.transport.operated import STATES, bring_into, check
 from tests.transport.shards import Shard

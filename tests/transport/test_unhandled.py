@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.snapshot import Snapshot, snapshot_decoder
-from groupqueue.core.views import explanation
+from groupqueue.core.inspection.details import explanation
+from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
 from tests.transport.shards import AN_HOUR, Shard
 
 

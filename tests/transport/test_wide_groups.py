@@ -10,11 +10,11 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.groups import move_group
+from groupqueue.core.inspection.details import Explanation, explanation, peeked_decoder
+from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.core.messages import EnvelopeOptions, Lease
+from groupqueue.core.operations.groups import move_group
 from groupqueue.core.rates import Rate, Rates
-from groupqueue.core.snapshot import snapshot_decoder
-from groupqueue.core.views import Explanation, explanation, peeked_decoder
 from groupqueue.exceptions import WrongKeyType
 from tests.transport.envelopes import (
     audit,

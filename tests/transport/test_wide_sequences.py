@@ -7,10 +7,10 @@ import random
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.audits import audit_queue
 from groupqueue.core.calls import Settlement, Turned
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import LANE_MARK, Envelope, EnvelopeOptions, Lease, split_lane
+from groupqueue.core.operations.integrity import audit_queue
 from groupqueue.core.rates import Rate, Rates
 from groupqueue.exceptions import StaleLease
 from tests.transport.envelopes import Found, audit, left_behind

@@ -11,9 +11,9 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.snapshot import held_groups, snapshot_decoder
-from groupqueue.core.views import explanation
-from groupqueue.core.work import Figures
+from groupqueue.core.histogram import Figures
+from groupqueue.core.inspection.details import explanation
+from groupqueue.core.inspection.snapshot import held_groups, snapshot_decoder
 from groupqueue.exceptions import WrongKeyType
 from groupqueue.transport import scripts
 from tests.transport.envelopes import held, keyed, scheduled, send, wide

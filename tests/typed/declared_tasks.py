@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, assert_type
 
 from groupqueue.tasks import task
-from groupqueue.tasks.framework import TaskContext
+from groupqueue.tasks.compat import TaskContext
 
 
 @task(group="order:{order}")

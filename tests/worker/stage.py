@@ -17,8 +17,8 @@ from typing import IO, Any
 import redis
 
 from groupqueue import Outgoing, publish, publish_many
+from groupqueue.core.inspection.snapshot import GroupView, Snapshot
 from groupqueue.core.keys import ShardKeys, shard_prefix
-from groupqueue.core.snapshot import GroupView, Snapshot
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
 from tests import settings as suite
@@ -28,7 +28,7 @@ from tests.worker.traces import GIVE_UP_SECONDS, Trace, Traces, wait_until
 from tests.worker.warm import WarmProcess
 
 EVERY_GATE = "every"
-PATIENT = {"groupqueue.worker.sources.LONGEST_IDLE_SECONDS": 3600}
+PATIENT = {"groupqueue.worker.dispatch.shard_client.LONGEST_IDLE_SECONDS": 3600}
 """Constants with which only a hint, or a moment that the server named, wakes an idle worker."""
 REPOSITORY = Path(__file__).parents[2]
 

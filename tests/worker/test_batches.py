@@ -16,7 +16,7 @@ from groupqueue.conf import get_config
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.messages import Lease, Leased
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.executor import advance, call, prepare
+from groupqueue.worker.execution.executor import advance, call, prepare
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import mark_lost
 from tests.worker.databases import SQLite
@@ -39,9 +39,9 @@ def at_work(lasting_stage: Stage) -> Stage:
     """A stage with a worker that takes what its batch handlers ask for, and one with --batch."""
     lasting_stage.plan.apps.append(APP)
     lasting_stage.plan.constants |= {
-        "groupqueue.worker.unhandled.SHORTEST_PAUSE_SECONDS": 3600,
-        "groupqueue.worker.unhandled.LONGEST_PAUSE_SECONDS": 3600,
-        "groupqueue.worker.executor.LONGEST_RUN_SECONDS": 3600,
+        "groupqueue.worker.execution.unhandled.SHORTEST_PAUSE_SECONDS": 3600,
+        "groupqueue.worker.execution.unhandled.LONGEST_PAUSE_SECONDS": 3600,
+        "groupqueue.worker.execution.executor.LONGEST_RUN_SECONDS": 3600,
     }
     lasting_stage.add_queue(tens(lasting_stage), ON_EXHAUSTED="dead_letter")
     lasting_stage.work("--concurrency", 2)
@@ -266,7 +266,7 @@ def test_a_payload_of_another_type_ends_the_lease_before_it_and_is_exhausted(
 
 
 def test_a_lease_is_settled_after_some_time_however_much_it_has_left(stage: Stage) -> None:
-    stage.plan.constants["groupqueue.worker.executor.LONGEST_RUN_SECONDS"] = 0
+    stage.plan.constants["groupqueue.worker.execution.executor.LONGEST_RUN_SECONDS"] = 0
     stage.publish_numbered("note", ["g"], 4)
 
     assert stage.work("--batch", 3, "--burst").wait() == 0

@@ -9,7 +9,7 @@ from groupqueue.core.messages import split_element
 from tests.worker.stage import Stage
 
 HOUR_US = 3_600_000_000
-QUICK = {"groupqueue.worker.heartbeats.HEARTBEAT_SECONDS": 0.1}
+QUICK = {"groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1}
 
 
 def test_a_worker_handles_each_group_at_its_rate(stage: Stage) -> None:

@@ -95,7 +95,7 @@ def test_failure_01_no_message_is_lost_or_overtaken_while_processes_are_killed(
 
 def test_processes_that_die_are_replaced_however_they_end(stage: Stage) -> None:
     # None of them has failed to start.
-    stage.plan.constants["groupqueue.worker.supervisor.FAILED_STARTS_TOLERATED"] = 0
+    stage.plan.constants["groupqueue.worker.supervisor.main.FAILED_STARTS_TOLERATED"] = 0
     stage.publish("note")
     worker = stage.work()
     [noted] = stage.wait_for_ended()
@@ -314,7 +314,7 @@ def test_failure_08_a_message_that_kills_every_process_is_poison_and_those_besid
 
 def test_a_suspect_that_waits_is_not_blamed_for_the_death_of_its_process(stage: Stage) -> None:
     stage.configure(MAX_CRASHES=2)
-    stage.plan.constants["groupqueue.worker.suspects.PATIENCE_SECONDS"] = 3600
+    stage.plan.constants["groupqueue.worker.dispatch.quarantine.PATIENCE_SECONDS"] = 3600
     stage.publish_suspect("note", "suspect")
     stage.publish("gate", "long")
     stage.work("--concurrency", 2)
@@ -339,8 +339,8 @@ def test_a_suspect_is_handled_with_nothing_beside_it_and_does_not_idle_its_proce
 ) -> None:
     stage.configure(MAX_CRASHES=2)
     stage.plan.constants |= {
-        "groupqueue.worker.suspects.PATIENCE_SECONDS": 0.1,
-        "groupqueue.worker.suspects.PARKED_SECONDS": 0.5,
+        "groupqueue.worker.dispatch.quarantine.PATIENCE_SECONDS": 0.1,
+        "groupqueue.worker.dispatch.quarantine.PARKED_SECONDS": 0.5,
     }
     stage.publish_suspect("gate", "suspect", gate="second")
     stage.publish("gate", "long")

@@ -9,7 +9,7 @@ import pytest
 from django.core.management import call_command
 from django.db import OperationalError
 
-from groupqueue.core.outages import is_read_only
+from groupqueue.core.transient_errors import is_read_only
 from tests import settings as suite
 from tests.worker.databases import (
     Database,

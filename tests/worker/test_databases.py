@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 from django.db import DataError, connection
 
-from groupqueue.worker.databases import clean_connections
+from groupqueue.worker.execution.databases import clean_connections
 from tests.worker.databases import EACH, Database, PostgreSQL, SQLite, as_default, on_postgresql
 from tests.worker.stage import Stage
 
@@ -121,7 +121,9 @@ def test_a_busy_connection_is_checked_without_a_query_and_still_replaced_when_br
     postgresql: PostgreSQL, django_db_blocker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for trusted_seconds, always, queries in ((3600, False, 1), (0, False, 3), (3600, True, 3)):
-        monkeypatch.setattr("groupqueue.worker.databases.TRUSTED_SECONDS", trusted_seconds)
+        monkeypatch.setattr(
+            "groupqueue.worker.execution.databases.TRUSTED_SECONDS", trusted_seconds
+        )
         with django_db_blocker.unblock(), as_default(postgresql):
             connection.settings_dict.update(PERSISTENT, CONN_HEALTH_CHECKS=always)
             with mock.patch("django.db.backends.postgresql.base.DatabaseWrapper.is_usable") as ask:

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from groupqueue.worker import entry_point
-from groupqueue.worker.entry_point import find_entry_point
+from groupqueue.worker.supervisor import entry_point
+from groupqueue.worker.supervisor.entry_point import find_entry_point
 from tests.tables import row
 from tests.worker.stage import REPOSITORY, Stage
 

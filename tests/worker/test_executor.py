@@ -15,7 +15,7 @@ from asgiref.sync import async_to_sync
 from groupqueue import handler, handlers, publish
 from groupqueue.conf import get_config
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.executor import call, call_async, prepare
+from groupqueue.worker.execution.executor import call, call_async, prepare
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import mark_lost
 from tests.documents import ROOT
@@ -29,7 +29,8 @@ django.setup()
 from groupqueue import handler, publish
 from groupqueue.conf import get_config
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker import executor, os_signals
+from groupqueue.worker import os_signals
+from groupqueue.worker.execution import executor
 
 @handler("fork")
 def fork(delivery):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from groupqueue import get_queue
+from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.keys import ShardKeys, shard_prefix
 from groupqueue.core.messages import split_element
-from groupqueue.core.views import LetterFilter
 from tests.worker.stage import Stage
 from tests.worker.traces import Trace
 
@@ -293,8 +293,8 @@ def test_failure_36_a_topic_without_a_handler_is_put_off_uncounted_until_a_worke
 ) -> None:
     # So long that only the start of the other worker can end it.
     stage.plan.constants |= {
-        "groupqueue.worker.unhandled.SHORTEST_PAUSE_SECONDS": 3600,
-        "groupqueue.worker.unhandled.LONGEST_PAUSE_SECONDS": 3600,
+        "groupqueue.worker.execution.unhandled.SHORTEST_PAUSE_SECONDS": 3600,
+        "groupqueue.worker.execution.unhandled.LONGEST_PAUSE_SECONDS": 3600,
     }
     stage.publish("unheard_of", n=0)
     stage.publish("note", n=1)

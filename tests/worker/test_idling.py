@@ -161,8 +161,8 @@ def test_a_worker_that_leaves_low_tiers_alone_takes_no_hint_from_the_others(
 
 def test_an_idle_worker_sends_few_commands(valkey_stage: Stage, valkey: Server) -> None:
     valkey_stage.plan.constants |= {
-        "groupqueue.worker.sources.LONGEST_IDLE_SECONDS": 0.1,
-        "groupqueue.worker.heartbeats.HEARTBEAT_SECONDS": HOUR,
+        "groupqueue.worker.dispatch.shard_client.LONGEST_IDLE_SECONDS": 0.1,
+        "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": HOUR,
     }
     valkey_stage.work("--concurrency", 4)
     valkey_stage.wait_until_idle()

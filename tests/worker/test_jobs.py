@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from groupqueue.core.halts import HaltFilter
-from groupqueue.core.jobs import BulkJob, JobView
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
+from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.queues import get_queue
 from tests.worker.stage import Stage
 from tests.worker.traces import wait_until
 
 
 def test_a_killed_workers_job_is_taken_over_and_every_group_goes_on_once(stage: Stage) -> None:
-    stage.plan.constants["groupqueue.worker.heartbeats.HEARTBEAT_SECONDS"] = 0.1
+    stage.plan.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 0.1
     stage.configure(MAX_ATTEMPTS=1)
     for number in range(60):
         stage.publish("recover" if number % 6 else "fail", f"group-{number}")

@@ -226,7 +226,7 @@ def test_failure_09_a_result_whose_answer_was_lost_is_told_to_be_unknown(
     stage = valkey_stage
     stage.configure(VISIBILITY_TIMEOUT=60)
     # What the worker sends while its only place is taken is the result.
-    stage.plan.constants["groupqueue.worker.heartbeats.HEARTBEAT_SECONDS"] = 3600
+    stage.plan.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
     stage.publish("gate", n=0)
     stage.publish("note", n=1)
     with Proxy(valkey.port) as proxy:

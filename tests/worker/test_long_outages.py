@@ -11,11 +11,11 @@ import pytest
 
 from groupqueue import conf
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.worker import supervisor
+from groupqueue.worker.dispatch.shard_client import LONGEST_PAUSE_SECONDS, Demand, Source
+from groupqueue.worker.metrics import WorkDone
 from groupqueue.worker.options import ClaimShares, WorkerOptions
-from groupqueue.worker.sources import LONGEST_PAUSE_SECONDS, Demand, Source
-from groupqueue.worker.supervisor import LONGEST_RESTART_SECONDS, Supervisor
-from groupqueue.worker.work_done import WorkDone
+from groupqueue.worker.supervisor import main
+from groupqueue.worker.supervisor.main import LONGEST_RESTART_SECONDS, Supervisor
 
 OPTIONS = WorkerOptions(queues=("default",))
 TIMES = 2000  # 2.0 to that power is no float any more
@@ -63,7 +63,7 @@ def test_a_signal_keeps_further_processes_from_being_started(
         signal.raise_signal(signal.SIGTERM)
         raise OSError("no process is left")
 
-    monkeypatch.setattr(supervisor, "_start_child", start)
+    monkeypatch.setattr(main, "_start_child", start)
     Supervisor(replace(OPTIONS, processes=3)).run(lambda: None)
 
     assert len(starts) == 1

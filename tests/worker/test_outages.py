@@ -71,7 +71,7 @@ def test_a_worker_comes_back_after_every_restart_of_the_server(
 def test_failure_17_an_idle_worker_comes_back_after_a_restart_and_tells_of_the_outage_once(
     valkey_stage: Stage, valkey: Server
 ) -> None:
-    valkey_stage.plan.constants["groupqueue.worker.heartbeats.HEARTBEAT_SECONDS"] = 1
+    valkey_stage.plan.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 1
     valkey_stage.publish("note", "before")
     worker = valkey_stage.work("--concurrency", 2)
     valkey_stage.wait_for_ended(group="before")
@@ -305,8 +305,8 @@ def test_a_server_that_hangs_does_not_hold_up_the_queue_on_another(
 def test_a_suspect_does_not_wait_for_a_server_that_hangs(stage: Stage, valkey: Server) -> None:
     stage.configure(MAX_CRASHES=2)
     stage.plan.constants |= {
-        "groupqueue.worker.suspects.PATIENCE_SECONDS": 0.1,
-        "groupqueue.worker.suspects.PARKED_SECONDS": 0.1,
+        "groupqueue.worker.dispatch.quarantine.PATIENCE_SECONDS": 0.1,
+        "groupqueue.worker.dispatch.quarantine.PARKED_SECONDS": 0.1,
     }
     stage.publish_suspect("note", "suspect")
     worker = work_on_two(stage, valkey)
@@ -341,7 +341,7 @@ def test_failure_10_a_turn_that_comes_late_leases_nothing_and_counts_no_crash(
 ) -> None:
     stage = valkey_stage
     # What the worker sends when it is idle are turns alone.
-    stage.plan.constants["groupqueue.worker.heartbeats.HEARTBEAT_SECONDS"] = 3600
+    stage.plan.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
     with Proxy(valkey.port) as proxy:
         stage.work_through(proxy.url)
         worker = stage.work()
@@ -368,7 +368,7 @@ def test_failure_10_a_claim_whose_reply_was_lost_is_found_and_handed_back_at_onc
     stage = valkey_stage
     stage.configure(VISIBILITY_TIMEOUT=3600)
     stage.plan.constants |= PATIENT
-    stage.plan.constants["groupqueue.worker.heartbeats.HEARTBEAT_SECONDS"] = 3600
+    stage.plan.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
     with Proxy(valkey.port) as proxy:
         stage.work_through(proxy.url)
         worker = stage.work()

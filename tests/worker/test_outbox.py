@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.db import connection
 
-from groupqueue.outbox import rows
+from groupqueue.outbox import queries
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.publishing import publish
 from tests.worker.stage import Stage
@@ -25,7 +25,7 @@ def kept(delivery):
 def test_a_burst_ends_only_when_the_outbox_has_nothing_more_for_it(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rows, "_names", {})
+    monkeypatch.setattr(queries, "_names", {})
     stage.configure(OUTBOX=True, MAX_GROUP_DEPTH=1)
     stage.add_app("keeping", HANDLERS)
     stage.plan.apps.append("groupqueue.outbox")
@@ -33,7 +33,9 @@ def test_a_burst_ends_only_when_the_outbox_has_nothing_more_for_it(
     stage.plan.databases = {"default": shared}
     for number in range(4):
         publish("kept", {"n": number}, group="g", queue=stage.queue)
-    stage.client.set(stage.keys.named(f"relay:{rows.name_of('default')}"), "an earlier one", ex=60)
+    stage.client.set(
+        stage.keys.named(f"relay:{queries.name_of('default')}"), "an earlier one", ex=60
+    )
 
     assert stage.work("--burst").wait() == 0
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 
+from groupqueue.worker.dispatch.prefetch import PrefetchQueue
+from groupqueue.worker.execution.pool import Pool
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.pool import Pool
-from groupqueue.worker.prefetching import PrefetchQueue
 from tests.worker.traces import GIVE_UP_SECONDS, wait_until
 
 THREADS = 8

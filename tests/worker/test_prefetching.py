@@ -8,9 +8,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from groupqueue.worker import prefetching
+from groupqueue.worker.dispatch import prefetch
+from groupqueue.worker.dispatch.prefetch import MOST_PREFETCHED, PrefetchQueue
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.prefetching import MOST_PREFETCHED, PrefetchQueue
 from tests.worker.stage import Stage
 from tests.worker.traces import GIVE_UP_SECONDS, wait_until
 
@@ -31,7 +31,7 @@ def refuse(waiting: Sequence[InFlight]) -> None:
 def handle(queue: PrefetchQueue, monkeypatch, seconds: float) -> None:
     """Let a handler thread be busy for so long, by the queue's clock."""
     moments = iter((0.0, seconds))
-    monkeypatch.setattr(prefetching.time, "monotonic", lambda: next(moments))
+    monkeypatch.setattr(prefetch.time, "monotonic", lambda: next(moments))
     queue.ended(queue.begun())
     monkeypatch.undo()
 
@@ -64,11 +64,11 @@ def test_nothing_is_prefetched_while_all_threads_are_held_up(monkeypatch, busy, 
     for _ in range(30):
         handle(queue, monkeypatch, 0.0001)
     now = 0.0
-    monkeypatch.setattr(prefetching.time, "monotonic", lambda: now)
+    monkeypatch.setattr(prefetch.time, "monotonic", lambda: now)
 
     begun_at = [queue.begun() for _ in range(busy)]
     assert queue.spare == MOST_PREFETCHED
-    now = prefetching.PATIENCE_SECONDS
+    now = prefetch.PATIENCE_SECONDS
     assert queue.spare == spare
 
     for moment in begun_at:
@@ -109,8 +109,8 @@ def test_what_waits_behind_busy_threads_is_handed_back_once_and_in_order():
 THREADS = 3
 SLOW = [f"slow-{number}" for number in range(THREADS)]
 # However busy the machine is, handlers are quick.
-ALWAYS_QUICK = {"groupqueue.worker.prefetching.PREFETCHED_SECONDS": 3600}
-ALWAYS_PATIENT = {"groupqueue.worker.prefetching.PATIENCE_SECONDS": 3600}
+ALWAYS_QUICK = {"groupqueue.worker.dispatch.prefetch.PREFETCHED_SECONDS": 3600}
+ALWAYS_PATIENT = {"groupqueue.worker.dispatch.prefetch.PATIENCE_SECONDS": 3600}
 
 
 def fill(stage: Stage) -> None:

@@ -65,8 +65,8 @@ def test_a_worker_is_alive_without_redis_but_ready_only_while_it_can_claim(
 
 def test_a_process_that_stands_still_makes_the_worker_dead(stage: Stage) -> None:
     stage.plan.constants |= {
-        "groupqueue.worker.health.LONGEST_SILENCE_SECONDS": 1,
-        "groupqueue.worker.pulses.PULSE_SECONDS": 0.05,
+        "groupqueue.worker.supervisor.health.LONGEST_SILENCE_SECONDS": 1,
+        "groupqueue.worker.services.liveness.PULSE_SECONDS": 0.05,
     }
     probed = Probed(stage)
     probed.wait_for("/readyz", 200)
@@ -83,8 +83,8 @@ def test_a_process_that_stands_still_makes_the_worker_dead(stage: Stage) -> None
 
 def test_metrics_add_up_over_processes_that_come_and_go(stage: Stage) -> None:
     stage.plan.constants |= {
-        "groupqueue.worker.heartbeats.HEARTBEAT_SECONDS": 0.1,
-        "groupqueue.worker.pulses.PULSE_SECONDS": 0.05,
+        "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1,
+        "groupqueue.worker.services.liveness.PULSE_SECONDS": 0.05,
     }
     probed = Probed(stage)
     labels = f'{{queue="{stage.queue}",topic="%s"}}'

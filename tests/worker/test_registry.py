@@ -7,14 +7,14 @@ import signal
 import socket
 import time
 
-from groupqueue.core.snapshot import Snapshot
+from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.queues import get_queue
 from tests.worker.stage import Stage
 from tests.worker.traces import wait_until
 
 QUICK = {
-    "groupqueue.worker.heartbeats.HEARTBEAT_SECONDS": 0.1,
-    "groupqueue.worker.heartbeats.REGISTRY_KEPT_MS": 3000,
+    "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1,
+    "groupqueue.worker.services.heartbeats.REGISTRY_KEPT_MS": 3000,
 }
 
 

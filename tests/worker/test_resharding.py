@@ -16,7 +16,7 @@ GROUPS = [f"g{number}" for number in range(20)]
 
 @pytest.mark.long
 def test_each_group_keeps_its_order_there_and_back(stage: Stage) -> None:
-    stage.plan.constants |= {"groupqueue.worker.heartbeats.HEARTBEAT_SECONDS": 0.2}
+    stage.plan.constants |= {"groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.2}
     stage.configure(SHARDS=2)
     worker, is_over = stage.work("--processes", 2, "--concurrency", 2), threading.Event()
 

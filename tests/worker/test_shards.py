@@ -13,14 +13,14 @@ import pytest
 
 from groupqueue import conf
 from groupqueue.core import calls
-from groupqueue.core.layouts import Layout
+from groupqueue.core.topology import Layout
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.watching import Watch
+from groupqueue.worker.dispatch.shard_assignment import Watch
 from tests.worker.stage import PATIENT, Stage
 from tests.worker.traces import by_group, wait_until
 
-QUICK = {"groupqueue.worker.heartbeats.HEARTBEAT_SECONDS": 0.1}
+QUICK = {"groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1}
 # Once a gate is open, shards 0 and 1 fail turns and keep every other caller waiting.
 HANGING = """
 from groupqueue.exceptions import ServerUnavailable
@@ -155,7 +155,7 @@ def test_a_shard_that_is_dropped_is_left_and_its_last_lease_settled(stage: Stage
 
 @pytest.mark.long
 def test_shards_that_hang_cost_the_others_no_lease_heartbeat_or_message(stage: Stage) -> None:
-    stage.plan.constants |= QUICK | {"groupqueue.worker.turns.HANGING_SECONDS": 0}
+    stage.plan.constants |= QUICK | {"groupqueue.worker.dispatch.fetcher.HANGING_SECONDS": 0}
     stage.configure(SHARDS=4)
     stage.add_app("hanging", HANGING)
     stage.publish_numbered("gate", [group_in(0), group_in(2)], 1)
@@ -191,7 +191,7 @@ def test_each_shard_keeps_its_part_of_the_dead_letters(stage: Stage) -> None:
 
 @pytest.mark.long
 def test_a_suspect_waits_uncounted_for_a_message_of_another_shard(stage: Stage) -> None:
-    stage.plan.constants["groupqueue.worker.suspects.PATIENCE_SECONDS"] = 3600
+    stage.plan.constants["groupqueue.worker.dispatch.quarantine.PATIENCE_SECONDS"] = 3600
     stage.configure(SHARDS=4, MAX_CRASHES=2)
     keys, suspect = prefix(stage, 2), group_in(2)
     stage.publish("gate", group_in(1))
@@ -243,7 +243,9 @@ def test_peers_are_the_living_workers_in_the_same_state(stage: Stage) -> None:
 @pytest.mark.long
 def test_a_worker_comes_to_a_shard_where_another_is_behind(valkey_stage: Stage) -> None:
     stage = valkey_stage
-    stage.plan.constants |= QUICK | PATIENT | {"groupqueue.worker.watching.WATCHERS": 0}
+    stage.plan.constants |= (
+        QUICK | PATIENT | {"groupqueue.worker.dispatch.shard_assignment.WATCHERS": 0}
+    )
     stage.configure(SHARDS=4)
     stage.publish("note")
     stage.work()

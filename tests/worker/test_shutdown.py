@@ -311,7 +311,7 @@ def test_a_process_that_dies_while_draining_is_not_replaced(stage: Stage) -> Non
 
 
 def test_a_process_that_can_do_nothing_any_more_is_ended_by_the_supervisor(stage: Stage) -> None:
-    stage.plan.constants["groupqueue.worker.supervisor.LEAVING_SECONDS"] = 0.3
+    stage.plan.constants["groupqueue.worker.supervisor.main.LEAVING_SECONDS"] = 0.3
     worker = stage.work("--shutdown-timeout", 0.2)
     [process] = stage.wait_for_processes()
     os.kill(process, signal.SIGSTOP)

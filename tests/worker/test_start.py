@@ -91,7 +91,7 @@ def test_failure_28_a_worker_waits_for_a_server_that_is_down_and_then_works(
 
 def test_processes_that_never_start_end_the_worker_with_an_error(stage: Stage) -> None:
     stage.plan.broken_children = "exit"
-    stage.plan.constants["groupqueue.worker.supervisor.FAILED_STARTS_TOLERATED"] = 1
+    stage.plan.constants["groupqueue.worker.supervisor.main.FAILED_STARTS_TOLERATED"] = 1
     worker = stage.work()
 
     assert worker.wait() == 1
@@ -101,7 +101,7 @@ def test_processes_that_never_start_end_the_worker_with_an_error(stage: Stage) -
 
 
 def test_processes_that_start_are_drained_when_another_never_does(stage: Stage) -> None:
-    stage.plan.constants["groupqueue.worker.supervisor.FAILED_STARTS_TOLERATED"] = 0
+    stage.plan.constants["groupqueue.worker.supervisor.main.FAILED_STARTS_TOLERATED"] = 0
     stage.publish("gate")
     worker = stage.work("--processes", 2)
     stage.wait_for_processes(2)

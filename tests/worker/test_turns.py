@@ -16,18 +16,18 @@ import pytest
 from groupqueue import conf
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
+from groupqueue.worker.dispatch.dispatcher import Pump
+from groupqueue.worker.dispatch.prefetch import MOST_PREFETCHED, PREFETCHED_SECONDS, PrefetchQueue
+from groupqueue.worker.dispatch.shard_assignment import Watch
+from groupqueue.worker.dispatch.shard_client import Claim, Demand, Source
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.options import WorkerOptions
-from groupqueue.worker.prefetching import MOST_PREFETCHED, PREFETCHED_SECONDS, PrefetchQueue
-from groupqueue.worker.pump import Pump
-from groupqueue.worker.sources import Claim, Demand, Source
-from groupqueue.worker.watching import Watch
 
 
 @pytest.fixture(autouse=True)
 def always_quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let handlers pass for quick however busy the machine is."""
-    monkeypatch.setattr("groupqueue.worker.prefetching.PREFETCHED_SECONDS", 3600)
+    monkeypatch.setattr("groupqueue.worker.dispatch.prefetch.PREFETCHED_SECONDS", 3600)
 
 
 class Queue(Source):
@@ -148,7 +148,7 @@ def test_a_turn_waits_for_more_to_settle_while_many_leases_wait_but_not_for_long
 
 
 def test_the_answer_to_a_turn_is_read_once_no_lease_waits_for_a_thread(monkeypatch) -> None:
-    monkeypatch.setattr("groupqueue.worker.pump.PREFETCHED_SECONDS", 3600)
+    monkeypatch.setattr("groupqueue.worker.dispatch.dispatcher.PREFETCHED_SECONDS", 3600)
     queue = Queue("a", [])
     pump, prefetched = pump_of(queue, concurrency=1)
     in_flight = queue.in_flight(1)

@@ -233,7 +233,7 @@ def _become(request: dict[str, Any]) -> None:
     os.environ.update(request["environment"])
     os.chdir(request["folder"])
     sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-    supervisor = importlib.import_module("groupqueue.worker.supervisor")
+    supervisor = importlib.import_module("groupqueue.worker.supervisor.main")
     supervisor.subprocess = SimpleNamespace(**vars(subprocess) | {"Popen": WarmProcess})  # type: ignore[attr-defined]
     sys.orig_argv = request["command"]
     words = [word for word in request["command"][1:] if not word.startswith(("-W", "-X"))]

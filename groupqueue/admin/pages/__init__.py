@@ -8,22 +8,22 @@ from typing import Any, NamedTuple
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
+from groupqueue.admin.components import Block
+from groupqueue.admin.context import Visit
 from groupqueue.admin.pages import (
-    dead,
+    audit_log,
+    dashboard,
+    dead_letters,
     errors,
-    find,
-    group,
-    groups,
+    group_detail,
+    group_list,
     jobs,
-    log,
-    now,
     overview,
     periodic,
     scheduled,
+    search,
     workers,
 )
-from groupqueue.admin.shapes import Block
-from groupqueue.admin.visits import Visit
 
 
 class Page(NamedTuple):
@@ -42,16 +42,16 @@ class Page(NamedTuple):
 OVERVIEW, NOW, SEARCH = "overview", "now", "find"
 PAGES: Mapping[str, Page] = {
     OVERVIEW: Page(_("All queues"), overview.blocks),
-    NOW: Page(_("Now"), now.blocks),
+    NOW: Page(_("Now"), dashboard.blocks),
     "errors": Page(_("Errors"), errors.blocks),
-    "groups": Page(_("Groups"), groups.blocks),
-    "dead": Page(_("Dead letters"), dead.blocks),
+    "groups": Page(_("Groups"), group_list.blocks),
+    "dead": Page(_("Dead letters"), dead_letters.blocks),
     "scheduled": Page(_("Scheduled"), scheduled.blocks),
     "periodic": Page(_("Periodic"), periodic.blocks),
     "workers": Page(_("Workers"), workers.blocks),
     "jobs": Page(_("Jobs"), jobs.blocks, refresh_seconds=2),
-    "log": Page(_("Log"), log.blocks),
-    SEARCH: Page(_("Search for"), find.blocks, "text"),
-    "group": Page(_("Group"), group.blocks, "group", group.document),
-    "letter": Page(_("Dead letter"), dead.letter_blocks, "entry"),
+    "log": Page(_("Log"), audit_log.blocks),
+    SEARCH: Page(_("Search for"), search.blocks, "text"),
+    "group": Page(_("Group"), group_detail.blocks, "group", group_detail.document),
+    "letter": Page(_("Dead letter"), dead_letters.letter_blocks, "entry"),
 }

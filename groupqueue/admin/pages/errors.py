@@ -8,11 +8,11 @@ from urllib.parse import quote, urlencode
 
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import wording
-from groupqueue.admin.groups import speed_field, why_field
-from groupqueue.admin.shapes import Block, Button, Column, Row, Table, numeric
-from groupqueue.admin.visits import Visit
-from groupqueue.core.error_kinds import ErrorKind
+from groupqueue.admin import formatting
+from groupqueue.admin.components import Block, Button, Column, Row, Table, numeric
+from groupqueue.admin.context import Visit
+from groupqueue.admin.group_tables import speed_field, why_field
+from groupqueue.core.operations.error_summary import ErrorKind
 
 
 def blocks(visit: Visit) -> list[Block]:
@@ -21,8 +21,8 @@ def blocks(visit: Visit) -> list[Block]:
     note = ""
     if not found.is_complete:
         note = _("%(seen)s of %(total)s groups with an error were looked at.") % {
-            "seen": wording.grouped(found.groups_seen),
-            "total": wording.grouped(found.groups),
+            "seen": formatting.grouped(found.groups_seen),
+            "total": formatting.grouped(found.groups),
         }
     table = Table(
         id="errors",
@@ -44,14 +44,16 @@ def blocks(visit: Visit) -> list[Block]:
 
 def _row(kind: ErrorKind, visit: Visit) -> Row:
     cells = (
-        wording.plain(kind.topic),
-        wording.count(kind.halted, alarming=True),
-        wording.count(kind.retried),
-        wording.ago(kind.first_at),
-        wording.ago(kind.last_at),
+        formatting.plain(kind.topic),
+        formatting.count(kind.halted, alarming=True),
+        formatting.count(kind.retried),
+        formatting.ago(kind.first_at),
+        formatting.ago(kind.last_at),
     )
     link = visit.address("group", group=kind.group)
-    return Row(replace(wording.prose(kind.error), link=link), cells, tuple(_buttons(kind, visit)))
+    return Row(
+        replace(formatting.prose(kind.error), link=link), cells, tuple(_buttons(kind, visit))
+    )
 
 
 def _buttons(kind: ErrorKind, visit: Visit) -> Iterator[Button]:
@@ -60,12 +62,12 @@ def _buttons(kind: ErrorKind, visit: Visit) -> Iterator[Button]:
             action="retry",
             label=_("Try one now"),
             description=_("Try group %(group)s now")
-            % {"group": wording.identifier(kind.group).text},
+            % {"group": formatting.identifier(kind.group).text},
             group=quote(kind.group, safe=""),
             hidden={"back": "group"},
         )
     if visit.rights.act_in_bulk and kind.halted:
-        count = {"count": wording.grouped(kind.halted)}
+        count = {"count": formatting.grouped(kind.halted)}
         yield Button(
             action="resume-many",
             label=_("Resume all %(count)s") % count,

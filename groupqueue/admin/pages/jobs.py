@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import wording
-from groupqueue.admin.selecting import job_name
-from groupqueue.admin.shapes import Block, Button, Column, Row, Table, numeric
-from groupqueue.admin.visits import Visit
-from groupqueue.admin.wording import Cell
-from groupqueue.core.jobs import JobView
+from groupqueue.admin import formatting
+from groupqueue.admin.components import Block, Button, Column, Row, Table, numeric
+from groupqueue.admin.context import Visit
+from groupqueue.admin.filters import job_name
+from groupqueue.admin.formatting import Cell
+from groupqueue.core.operations.bulk_jobs import JobView
 
 
 def blocks(visit: Visit) -> list[Block]:
@@ -45,13 +45,13 @@ def _row(job: JobView, visit: Visit) -> Row:
     asked = job.asked
     cells = (
         Cell(states.get(job.state, job.state), badge=f"badge {job.state}"),
-        Cell(f"{wording.grouped(job.done)} / {wording.grouped(job.total)}", style="number"),
-        wording.count(job.handled),
-        wording.count(job.failed_again, alarming=True),
-        wording.count(job.waiting),
-        wording.prose(job.error),
-        wording.plain(asked.who if asked else ""),
-        wording.ago(job.since),
+        Cell(f"{formatting.grouped(job.done)} / {formatting.grouped(job.total)}", style="number"),
+        formatting.count(job.handled),
+        formatting.count(job.failed_again, alarming=True),
+        formatting.count(job.waiting),
+        formatting.prose(job.error),
+        formatting.plain(asked.who if asked else ""),
+        formatting.ago(job.since),
     )
     buttons: tuple[Button, ...] = ()
     if job.ended is None and visit.rights.act_in_bulk:
@@ -63,4 +63,4 @@ def _row(job: JobView, visit: Visit) -> Row:
                 hidden={"job": job.id, "back": "jobs"},
             ),
         )
-    return Row(wording.prose(job_name(asked) if asked else _("unknown")), cells, buttons)
+    return Row(formatting.prose(job_name(asked) if asked else _("unknown")), cells, buttons)

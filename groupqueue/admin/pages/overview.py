@@ -5,15 +5,15 @@ from __future__ import annotations
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.admin import wording
+from groupqueue.admin import formatting
+from groupqueue.admin.components import Block, Column, Row, Table
+from groupqueue.admin.context import Visit
+from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import graph_of
-from groupqueue.admin.pages.now import resharding_notice, stopped_notice, summary
-from groupqueue.admin.shapes import Block, Column, Row, Table
-from groupqueue.admin.visits import Visit
-from groupqueue.admin.wording import Cell
-from groupqueue.core.printable import printable
+from groupqueue.admin.pages.dashboard import resharding_notice, stopped_notice, summary
+from groupqueue.core.text import printable
 from groupqueue.exceptions import GroupQueueError, WrongShards
-from groupqueue.transport.placement import is_on_known_node
+from groupqueue.transport.shard_placement import is_on_known_node
 
 MOST_GRAPHS = 4
 
@@ -34,10 +34,10 @@ def blocks(visit: Visit) -> list[Block]:
         try:
             snapshot, trend = there.source.snapshot(limit=1), there.source.trend()
         except WrongShards as error:  # other queues of its server can be read
-            rows.append(Row(header, [wording.prose(str(error))]))
+            rows.append(Row(header, [formatting.prose(str(error))]))
             continue
         except GroupQueueError as error:
-            reason = wording.prose(printable(str(error)))
+            reason = formatting.prose(printable(str(error)))
             rows.append(Row(header, [reason]))
             if not is_on_known_node(name):  # Other queues of a cluster may be on healthy nodes.
                 unreachable[connection] = reason

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import wording
-from groupqueue.admin.shapes import Block, Button, Column, Notice, Row, Table, numeric
-from groupqueue.admin.visits import Visit
-from groupqueue.admin.wording import Cell
+from groupqueue.admin import formatting
+from groupqueue.admin.components import Block, Button, Column, Notice, Row, Table, numeric
+from groupqueue.admin.context import Visit
+from groupqueue.admin.formatting import Cell
 from groupqueue.core.schedules import Upcoming
 from groupqueue.periodic import upcoming
 
@@ -35,7 +35,7 @@ def blocks(visit: Visit) -> list[Block]:
 
 
 def _halted_notice(status: Upcoming) -> Notice:
-    topic = wording.identifier(status.topic).text
+    topic = formatting.identifier(status.topic).text
     hint = _(
         "Resume the group or skip its first message. To keep a schedule running after a failed run,"
         ' declare its handler with on_exhausted="dead_letter".'
@@ -69,12 +69,12 @@ def _row(each: Upcoming, visit: Visit) -> Row:
             ),
         )
     cells = (
-        wording.moment(each.next_at),
-        wording.plain(each.times),
-        wording.identifier(each.group, link=visit.address("group", group=each.group)),
-        wording.moment(each.last_at),
-        wording.plain(became.get(each.became, each.became)),
+        formatting.moment(each.next_at),
+        formatting.plain(each.times),
+        formatting.identifier(each.group, link=visit.address("group", group=each.group)),
+        formatting.moment(each.last_at),
+        formatting.plain(became.get(each.became, each.became)),
         states[each.state],
-        wording.plain("") if each.backlog is None else wording.count(each.backlog),
+        formatting.plain("") if each.backlog is None else formatting.count(each.backlog),
     )
-    return Row(wording.identifier(each.topic), cells, buttons)
+    return Row(formatting.identifier(each.topic), cells, buttons)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import wording
-from groupqueue.admin.shapes import Block, Column, Row, Table
-from groupqueue.admin.visits import Visit
-from groupqueue.admin.wording import Cell
-from groupqueue.core.views import Scheduled
+from groupqueue.admin import formatting
+from groupqueue.admin.components import Block, Column, Row, Table
+from groupqueue.admin.context import Visit
+from groupqueue.admin.formatting import Cell
+from groupqueue.core.inspection.details import Scheduled
 
 MESSAGES_PER_PAGE = 50
 
@@ -25,7 +25,7 @@ def blocks(visit: Visit) -> list[Block]:
         caption=_("Scheduled messages, soonest first"),
         columns=(Column(_("Due")), Column(_("Message")), Column(_("Topic")), Column(_("Group"))),
         rows=[_row(message, visit) for message in messages],
-        note=_("Messages in all: %(count)s.") % {"count": wording.grouped(total)},
+        note=_("Messages in all: %(count)s.") % {"count": formatting.grouped(total)},
         more=more,
         empty=_("No message is scheduled."),
     )
@@ -33,8 +33,10 @@ def blocks(visit: Visit) -> list[Block]:
 
 
 def _row(scheduled: Scheduled, visit: Visit) -> Row:
-    group = wording.identifier(scheduled.group, link=visit.address("group", group=scheduled.group))
-    topic = wording.plain(scheduled.message.topic if scheduled.message else "")
+    group = formatting.identifier(
+        scheduled.group, link=visit.address("group", group=scheduled.group)
+    )
+    topic = formatting.plain(scheduled.message.topic if scheduled.message else "")
     return Row(
-        wording.clock_time(scheduled.due_at), (wording.identifier(scheduled.id), topic, group)
+        formatting.clock_time(scheduled.due_at), (formatting.identifier(scheduled.id), topic, group)
     )

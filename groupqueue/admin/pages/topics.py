@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import wording
-from groupqueue.admin.shapes import Column, Row, Table, numeric
-from groupqueue.admin.visits import Visit
-from groupqueue.admin.wording import Cell
-from groupqueue.core.snapshot import Running, Snapshot
-from groupqueue.core.trends import TopicWork, Trend
+from groupqueue.admin import formatting
+from groupqueue.admin.components import Column, Row, Table, numeric
+from groupqueue.admin.context import Visit
+from groupqueue.admin.formatting import Cell
+from groupqueue.core.inspection.snapshot import Running, Snapshot
+from groupqueue.core.inspection.trends import TopicWork, Trend
 
 MINUTES = 10
 
@@ -46,21 +46,21 @@ def topics_table(snapshot: Snapshot, trend: Trend, visit: Visit) -> Table:
 def _row(
     topic: str, work: TopicWork | None, running: Running | None, snapshot: Snapshot, visit: Visit
 ) -> Row:
-    nothing = Cell(wording.NOTHING, style="number quiet")
+    nothing = Cell(formatting.NOTHING, style="number quiet")
     at_it = nothing
     if running:
         seconds = (snapshot.taken_at - running.since).total_seconds()
         at_it = Cell(
-            wording.humanised(seconds),
-            wording.identifier(running.group).title,
+            formatting.humanised(seconds),
+            formatting.identifier(running.group).title,
             "number",
             link=visit.address("group", group=running.group),
         )
     cells = (
-        wording.count(work.handled) if work else nothing,
-        wording.count(work.failed, alarming=True) if work else nothing,
-        wording.length(work.median_seconds) if work else nothing,
-        wording.length(work.p95_seconds) if work else nothing,
+        formatting.count(work.handled) if work else nothing,
+        formatting.count(work.failed, alarming=True) if work else nothing,
+        formatting.length(work.median_seconds) if work else nothing,
+        formatting.length(work.p95_seconds) if work else nothing,
         at_it,
     )
-    return Row(wording.plain(topic) if topic else Cell(_("others")), cells)
+    return Row(formatting.plain(topic) if topic else Cell(_("others")), cells)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import wording
-from groupqueue.admin.shapes import Block, Column, Row, Table, numeric
-from groupqueue.admin.visits import Visit
-from groupqueue.admin.wording import Cell
-from groupqueue.core.printable import printable
-from groupqueue.core.snapshot import WorkerView
+from groupqueue.admin import formatting
+from groupqueue.admin.components import Block, Column, Row, Table, numeric
+from groupqueue.admin.context import Visit
+from groupqueue.admin.formatting import Cell
+from groupqueue.core.inspection.snapshot import WorkerView
+from groupqueue.core.text import printable
 
 # Three heartbeats of a worker.
 SILENT_AFTER_SECONDS = 15.0
@@ -21,8 +21,8 @@ def blocks(visit: Visit) -> list[Block]:
     note = ""
     if snapshot.worker_count > len(snapshot.workers):
         note = _("%(shown)s of %(total)s workers are shown, the longest silent first.") % {
-            "shown": wording.grouped(len(snapshot.workers)),
-            "total": wording.grouped(snapshot.worker_count),
+            "shown": formatting.grouped(len(snapshot.workers)),
+            "total": formatting.grouped(snapshot.worker_count),
         }
     empty = _("No worker serves this queue. Start one with: manage.py run_group_workers")
     if not snapshot.has_worker_registry:
@@ -55,27 +55,27 @@ def _worker(worker: WorkerView, visit: Visit) -> Row:
     silent = worker.silent_seconds > SILENT_AFTER_SECONDS
     heard = _("silent for %(time)s") if silent else _("%(time)s ago")
     cells = (
-        wording.plain(fields.get("state", "")),
+        formatting.plain(fields.get("state", "")),
         Cell(
-            heard % {"time": wording.humanised(worker.silent_seconds)},
-            wording.exact_time(worker.seen_at),
+            heard % {"time": formatting.humanised(worker.silent_seconds)},
+            formatting.exact_time(worker.seen_at),
             badge="badge warning" if silent else "",
         ),
         _longest(worker, visit),
         *(_number(fields.get(name, "")) for name in ("processed", "failed", "concurrency")),
-        *(wording.plain(fields.get(name, "")) for name in ("queues", "name", "host", "pid")),
+        *(formatting.plain(fields.get(name, "")) for name in ("queues", "name", "host", "pid")),
     )
-    return Row(wording.identifier(worker.id), cells)
+    return Row(formatting.identifier(worker.id), cells)
 
 
 def _longest(worker: WorkerView, visit: Visit) -> Cell:
     """Return the message that the worker has been at for the longest, when it last told."""
     if not worker.running:
-        return Cell(wording.NOTHING, style="quiet")
+        return Cell(formatting.NOTHING, style="quiet")
     running = worker.running[0]
     seconds = (worker.seen_at - running.since).total_seconds()
     return Cell(
-        f"{wording.identifier(running.topic).text}, {wording.humanised(seconds)}",
+        f"{formatting.identifier(running.topic).text}, {formatting.humanised(seconds)}",
         "\n".join(f"{printable(each.topic)} {printable(each.group)}" for each in worker.running),
         link=visit.address("group", group=running.group),
     )
@@ -83,4 +83,4 @@ def _longest(worker: WorkerView, visit: Visit) -> Cell:
 
 def _number(text: str) -> Cell:
     """Return a worker's number as a cell; a worker of another version may have written text."""
-    return wording.count(int(text)) if text.isdecimal() else wording.plain(text)
+    return formatting.count(int(text)) if text.isdecimal() else formatting.plain(text)

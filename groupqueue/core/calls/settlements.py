@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from groupqueue.core.calls.call import milliseconds, one_line, shortened
+from groupqueue.core.calls.base import milliseconds, one_line, shortened
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import InvalidArgument
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
-from groupqueue.core.aliases import accept_field_alias
-from groupqueue.core.calls.call import (
+from groupqueue.core.calls.base import (
     Argument,
     Call,
     Reply,
@@ -16,6 +15,8 @@ from groupqueue.core.calls.call import (
     shortened,
 )
 from groupqueue.core.calls.settlements import Settled, Settlement
+from groupqueue.core.field_aliases import accept_field_alias
+from groupqueue.core.histogram import Figures, figures_text
 from groupqueue.core.messages import (
     HIGHEST_TIER,
     Lease,
@@ -25,7 +26,6 @@ from groupqueue.core.messages import (
     split_lane,
 )
 from groupqueue.core.rates import MAX_DIGITS, NO_RATES, Rates
-from groupqueue.core.work import Figures, figures_text
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
 Row = list[Any]

@@ -13,20 +13,15 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from groupqueue import conf
-from groupqueue.core.printable import printable
+from groupqueue.core.text import printable
 from groupqueue.exceptions import (
     ConfigurationError,
     GroupQueueError,
     InvalidArgument,
     InvalidMessage,
 )
-from groupqueue.management import arguments, doctor
-from groupqueue.management.acting import ACTING
-from groupqueue.management.broken_pipes import write_into_nothing
-from groupqueue.management.log import note_change
-from groupqueue.management.looking import LOOKING
-from groupqueue.management.stats import stats
-from groupqueue.management.verbs import (
+from groupqueue.management import arguments
+from groupqueue.management.base import (
     EXIT_FAULT,
     EXIT_NOT_DONE,
     EXIT_UNAVAILABLE,
@@ -35,6 +30,12 @@ from groupqueue.management.verbs import (
     Options,
     Verb,
 )
+from groupqueue.management.broken_pipes import write_into_nothing
+from groupqueue.management.subcommands import doctor
+from groupqueue.management.subcommands.control import ACTING
+from groupqueue.management.subcommands.inspection import LOOKING
+from groupqueue.management.subcommands.log import note_change
+from groupqueue.management.subcommands.stats import stats
 from groupqueue.queues import Queue, get_queue
 
 VERBS = {verb.name: verb for verb in (*LOOKING, *ACTING)}

@@ -12,17 +12,18 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from groupqueue import conf
 from groupqueue.core.calls import MAX_BATCH
-from groupqueue.core.values import LONGEST_SECONDS
+from groupqueue.core.validators import LONGEST_SECONDS
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments
 from groupqueue.management.broken_pipes import write_into_nothing
-from groupqueue.worker import child, probes, reloading
-from groupqueue.worker.entry_point import EntryPoint, find_entry_point
+from groupqueue.worker import child
 from groupqueue.worker.logs import configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import on_signals, react_until_exit
-from groupqueue.worker.startup import UnsafeServer, banner, closing_line, server_warnings
-from groupqueue.worker.supervisor import Supervisor
+from groupqueue.worker.supervisor import autoreload, probes
+from groupqueue.worker.supervisor.entry_point import EntryPoint, find_entry_point
+from groupqueue.worker.supervisor.main import Supervisor
+from groupqueue.worker.supervisor.startup import UnsafeServer, banner, closing_line, server_warnings
 
 UNSAFE_HELP = "--unsafe-server runs although the server could lose messages"
 
@@ -145,7 +146,7 @@ class Command(BaseCommand):
             except OSError as error:
                 raise CommandError(f"argument --http: {options.http}: {error.strerror}") from error
         if is_reloading:
-            reloading.watch(supervisor.note_changed_code)
+            autoreload.watch(supervisor.note_changed_code)
         try:
             for warning in server_warnings(options):
                 self._say(options, self.style.WARNING(warning), self.stderr)
@@ -158,7 +159,7 @@ class Command(BaseCommand):
         if summary.gave_up:
             raise CommandError("a worker process died for good; see the log")
         if summary.is_to_start_anew:
-            reloading.start_anew(self._entry_point)
+            autoreload.start_anew(self._entry_point)
 
     def _say(self, options: WorkerOptions, text: str, to: OutputWrapper) -> None:
         if not options.verbosity:

@@ -1,0 +1,32 @@
+"""The call that lists the ids of stored messages."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+from groupqueue.core.calls.base import MAX_LISTED_PER_CALL, Call, Reply, check_number, sent
+
+ScanSource = Literal["messages", "groups", "dead"]
+
+
+class IdPage(NamedTuple):
+    """One reply of lua/inspection/scan_ids.lua."""
+
+    version: bytes
+    ids: list[str]
+    finished: int
+    cursor: str
+
+
+def scan_ids(prefix: str, source: ScanSource, items: Sequence[tuple[str, str]]) -> Call[IdPage]:
+    """Read one page of message ids. Each item is a group and a cursor."""
+    check_number(items, MAX_LISTED_PER_CALL, "items")
+    arguments = (source, len(items), *(sent(part) for item in items for part in item))
+    return Call("scan_ids", prefix, arguments, _decode_page, repeatable=True)
+
+
+def _decode_page(reply: Reply) -> IdPage:
+    version, ids, finished, cursor = reply
+    decoded = [message_id.decode(errors="surrogateescape") for message_id in ids]
+    return IdPage(version, decoded, finished, cursor.decode())

@@ -1,0 +1,41 @@
+"""Read from every shard of a queue, optionally skipping the unavailable ones."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from groupqueue.core.calls import Flow
+from groupqueue.core.router import Make, Shards
+from groupqueue.exceptions import ServerUnavailable
+
+T = TypeVar("T")
+
+Skipped = dict[int, ServerUnavailable]
+"""The shards that are missing from a result, each with its error."""
+
+
+def read_shards(shards: Shards, make: Make[T], skipped: Skipped | None) -> Flow[dict[int, T]]:
+    """Return each shard's result by shard number.
+
+    Args:
+        shards: The queue's shards.
+        make: Describes the read for one shard.
+        skipped: Collects the unavailable shards. None requires all shards to respond.
+
+    Raises:
+        ServerUnavailable: If no shard responds, or if one doesn't and `skipped` is None.
+    """
+    if skipped is None:
+        return dict(enumerate((yield from shards.each(make))))
+    results: dict[int, T] = {}
+    shard = 0
+    while shard < shards.layout.in_use:  # Any call may update the layout.
+        if shard not in skipped:
+            try:
+                results[shard] = yield from shards.at(shard, make)
+            except ServerUnavailable as error:
+                skipped[shard] = error
+        shard += 1
+    if not results:
+        raise skipped[0]
+    return results

@@ -1,0 +1,1 @@
+"""Operator actions that span several calls or shards."""

@@ -1,0 +1,86 @@
+"""How many shards has a queue, and which of them has a group?"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Literal, NamedTuple, cast
+
+from groupqueue.core.messages import split_lane
+from groupqueue.exceptions import ServerUnsupported
+
+MAX_SHARDS = 256
+
+Phase = Literal["", "listing", "moving", "moved"]
+"""How far a change of the number of shards is; see core.operations.resharding."""
+
+_MESSAGE_ID = re.compile(rb"[0-9a-f]{12}7[0-9a-f]{19}")
+_STORED = re.compile(r"(\d{1,15}) ([1-9]\d{0,2})(?: ([1-9]\d{0,2}) (listing|moving|moved))?")
+
+
+class Layout(NamedTuple):
+    """The number of a queue's shards, as each of them notes it."""
+
+    shards: int
+    former: int = 0
+    """The number before a change, until processes that have it are refused."""
+    phase: Phase = ""
+    version: int = 0
+    """Grows with each step of a change; 0 where nothing is stored, or it is not known."""
+
+    @classmethod
+    def read(cls, stored: str) -> Layout:
+        """Return what the key `layout` says; a queue without it has one shard."""
+        found = _STORED.fullmatch(stored or "0 1")
+        if found is None:
+            raise ServerUnsupported(
+                f"the queue's key layout says {stored[:50]!r}, which no known release writes"
+            )
+        version, shards, former, phase = found.groups("")
+        return cls(int(shards), int(former or 0), cast(Phase, phase), int(version))
+
+    @property
+    def text(self) -> str:
+        """What a call says of the layout by which its shard was chosen."""
+        return f"{self.shards} {self.former} {self.phase}" if self.phase else str(self.shards)
+
+    @property
+    def stored(self) -> str:
+        """The value of the key `layout`."""
+        return f"{self.version} {self.text}" if self.version else ""
+
+    @property
+    def is_single(self) -> bool:
+        """Whether it is what a call without a route goes by: one shard, and no change."""
+        return self.shards == 1 and not self.phase
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether groups are still to move."""
+        return self.phase in ("listing", "moving")
+
+    @property
+    def in_use(self) -> int:
+        """How many shards may have groups."""
+        return max(self.shards, self.former) if self.is_changing else self.shards
+
+    def shard_of(self, group: str, *, has_left: bool = False) -> int:
+        """Return which shard to ask for a group: its former one, until that says it has left."""
+        shards = self.former if self.is_changing and not has_left else self.shards
+        return hash_of(group) % shards if shards > 1 else 0
+
+
+def hash_of(name: str) -> int:
+    """Return the 16 bits that choose a group's shard, as hash_of in lua/sharding/_routing.lua does.
+
+    A message without a group has its id for one, whose end counts as it is: see `id_beside`.
+    """
+    whole = split_lane(name.encode(errors="surrogateescape"))[0]
+    if _MESSAGE_ID.fullmatch(whole):
+        return int(whole[-4:], 16)
+    return int.from_bytes(hashlib.sha1(whole, usedforsecurity=False).digest()[-2:])
+
+
+def id_beside(identifier: str, name: str) -> str:
+    """Return an id that leads to the same shard as a name, for 16 of its random bits."""
+    return f"{identifier[:-4]}{hash_of(name):04x}"

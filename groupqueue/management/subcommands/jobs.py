@@ -1,0 +1,85 @@
+"""The verbs for jobs: what do workers carry out for operators, and how is it stopped?"""
+
+from __future__ import annotations
+
+from django.core.management.base import CommandParser
+
+from groupqueue.core import serializers
+from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, Kind
+from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.management import output
+from groupqueue.management.base import Answer, Options, Verb, answered
+from groupqueue.management.output import NOTHING, identifier, note
+from groupqueue.management.subcommands.log import user
+from groupqueue.queues import Queue
+
+_COLUMNS = (
+    *("job", "asked at", "who", "what", "state", "done", "of", "failed"),
+    *("handled", "failed again", "waiting", "error"),
+)
+
+
+def jobs(queue: Queue, _: Options) -> Answer:
+    """List the last hundred jobs, oldest first."""
+    found = queue.jobs()
+    return Answer(
+        document={"jobs": [serializers.job_document(job) for job in found]},
+        text=output.table(_COLUMNS, [_row(job) for job in found], empty="no jobs"),
+    )
+
+
+def _row(job: JobView) -> tuple[str | int, ...]:
+    return (
+        identifier(job.id),
+        output.clock_time(job.since),
+        identifier(job.asked.who if job.asked else "") or NOTHING,
+        job.asked.kind if job.asked else "?",
+        job.state,
+        job.done,
+        job.total,
+        job.failed,
+        job.handled,
+        job.failed_again,
+        job.waiting,
+        note(job.error) or NOTHING,
+    )
+
+
+def stop_job(queue: Queue, options: Options) -> Answer:
+    """End a job."""
+    return answered(
+        "ok" if queue.stop_job(options["id"]) else "ended",
+        {"id": options["id"]},
+        ok="stopped job {id}",
+        ended="job {id} has ended already, or there is none",
+    )
+
+
+def in_background(
+    queue: Queue, options: Options, kind: Kind, wanted: HaltFilter | LetterFilter
+) -> Answer:
+    """Leave what a verb would do to the workers."""
+    speed = options.get("per_second")
+    job = BulkJob(kind=kind, wanted=wanted, per_second=speed, who=user(), why=options["why"])
+    return answered("ok", {"job": queue.submit(job)}, ok="workers carry it out: job {job}")
+
+
+def add_background(parser: CommandParser) -> None:
+    """Add the option that leaves the work to the workers."""
+    parser.add_argument(
+        "--background", action="store_true", help="leave many to the workers, as a job"
+    )
+
+
+def _add_id(parser: CommandParser) -> None:
+    parser.add_argument("id", metavar="ID")
+
+
+JOBS = Verb(name="jobs", help="list what workers carry out for operators", perform=jobs)
+STOP_JOB = Verb(
+    name="stop-job",
+    help="end a job; what it has done stays done",
+    perform=stop_job,
+    add_arguments=_add_id,
+)

@@ -1,0 +1,80 @@
+"""The verb `log`, which shows what operators have done; and how the other verbs write into it."""
+
+from __future__ import annotations
+
+import getpass
+import os
+
+from django.core.management.base import CommandParser
+
+from groupqueue.core import serializers
+from groupqueue.core.operations.audit_log import Action
+from groupqueue.management import arguments, output
+from groupqueue.management.base import Answer, Options, Verb
+from groupqueue.management.output import NOTHING, identifier, note
+from groupqueue.queues import Queue
+
+VIA = "command line"
+CHANGING = ("ok", "interrupted")
+"""With these outcomes a verb has changed something."""
+_SELECTING = ("topic", "error", "reason", "since", "until", "upto")
+_COLUMNS = ("when", "who", "verb", "target", "what was done", "why", "via")
+
+
+def log(queue: Queue, options: Options) -> Answer:
+    """List what operators have done, newest first."""
+    found = queue.actions(group=options["group"] or "", limit=options["limit"])
+    return Answer(
+        document={"actions": [serializers.action_document(action) for action in found]},
+        text=output.table(_COLUMNS, [_row(action) for action in found], empty="nothing was done"),
+    )
+
+
+def note_change(queue: Queue, verb: str, options: Options, answer: Answer) -> None:
+    """Write into the queue's log what a verb has changed, if it has changed anything."""
+    if answer.document.get("outcome") not in CHANGING:
+        return
+    selected = [f"{name} {value}" for name in _SELECTING if (value := options.get(name))]
+    detail = "; ".join(((answer.text or answer.trouble).partition("\n")[0], *selected))
+    target = options.get("group") or options.get("id") or ""
+    queue.note(action(verb, detail, target=target, why=options["why"]))
+
+
+def action(verb: str, detail: str, *, target: str = "", why: str = "") -> Action:
+    """Return what the user of this command line has done, as it is written into the log."""
+    return Action(verb=verb, target=target, detail=detail, who=user(), why=why, via=VIA)
+
+
+def user() -> str:
+    """Return the name of the user of this command line."""
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # a container's user may have no name
+        return str(os.getuid())
+
+
+def _row(action: Action) -> tuple[str, ...]:
+    return (
+        output.clock_time(action.at),
+        identifier(action.who),
+        identifier(action.verb),
+        identifier(action.target) or NOTHING,
+        note(action.detail) or NOTHING,
+        note(action.why) or NOTHING,
+        identifier(action.via) or NOTHING,
+    )
+
+
+def _add_arguments(parser: CommandParser) -> None:
+    parser.add_argument("--group", help="only what was done to this group")
+    parser.add_argument(
+        "--limit", type=arguments.count, default=20, help="entries shown, newest first (20)"
+    )
+
+
+LOG = Verb(
+    name="log",
+    help="list what operators have done, and why",
+    perform=log,
+    add_arguments=_add_arguments,
+)

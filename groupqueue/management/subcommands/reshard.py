@@ -1,0 +1,138 @@
+"""The verb `reshard` of `group_queues`: give a queue another number of shards."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import get_args
+
+from django.core.management.base import CommandParser
+
+from groupqueue import transport
+from groupqueue.core.calls import run_flow
+from groupqueue.core.operations.resharding import Leftovers, ReplicasUnavailable, Resharding
+from groupqueue.core.text import printable
+from groupqueue.core.topology import MAX_SHARDS
+from groupqueue.exceptions import ServerUnavailable
+from groupqueue.management import arguments
+from groupqueue.management.base import EXIT_UNAVAILABLE, Answer, Options, Verb, answered
+from groupqueue.management.output import identifier
+from groupqueue.queues import Queue
+
+TELL_EVERY_SECONDS = 2.0
+REPLICA_TIMEOUT_SECONDS = 10.0
+MAX_GROUPS_SHOWN = 20
+
+
+def reshard(queue: Queue, options: Options) -> Answer:
+    """Move the groups to the shards that they have with another number."""
+    from groupqueue.transport.replicas import ReplicaWaiter  # noqa: PLC0415 - loads the driver
+
+    to, allow_former, told_at = options["to"], options["allow_former"], time.monotonic()
+
+    def tell(text: str) -> None:
+        nonlocal told_at
+        if options["verbosity"] and time.monotonic() - told_at >= TELL_EVERY_SECONDS:
+            told_at = time.monotonic()
+            print(printable(text), file=options.get("stderr") or sys.stderr)
+
+    connected = transport.connections.get_transport(queue.name)
+    waiter = ReplicaWaiter(connected, options["replica_timeout"], tell)
+    if options["ignore_replicas"]:
+        resharding = Resharding(queue.shards, to, tell)
+        perform = waiter.perform_without_waiting
+    else:
+        resharding = Resharding(queue.shards, to, tell, has_replicas=waiter.has_replicas)
+        perform = waiter.perform
+    flow = resharding.flow(allow_former=allow_former, leftovers=options["leftovers"])
+    try:
+        former = run_flow(flow, perform, time.sleep)
+    except ServerUnavailable as error:
+        return _report_failure(queue, resharding, error, options)
+    except KeyboardInterrupt:
+        text = "interrupted: groups that were on their way wait until this command is run again"
+        return answered("interrupted", {"shards": to}, interrupted=text)
+    text = f"queue {queue.name} has {to} shard{'s' * (to > 1)}"
+    if former != to and allow_former:
+        text += f"; set SHARDS to {to} everywhere, then run this again without --allow-former"
+    elif former != to:
+        text += f"; processes whose SHARDS is {former} are refused from now on"
+    return answered("ok", {"shards": to, "former": former}, ok=text)
+
+
+def _report_failure(
+    queue: Queue, resharding: Resharding, error: ServerUnavailable, options: Options
+) -> Answer:
+    paused, unavailable = queue.run(resharding.paused_groups())
+    lines = [printable(f"resharding stopped: {error}")]
+    if paused:
+        names = ", ".join(map(identifier, paused[:MAX_GROUPS_SHOWN]))
+        more = ", ... (--json lists all)" if len(paused) > MAX_GROUPS_SHOWN else ""
+        lines.append(f"Groups paused until it is resumed ({len(paused):,}): {names}{more}")
+    elif not unavailable:
+        lines.append("No groups are paused.")
+    if unavailable:
+        numbers = ", ".join(map(str, unavailable))
+        lines.append(f"Shards that could not be checked for paused groups: {numbers}")
+    command = queue.shards.command_for(options["to"], allow_former=options["allow_former"])
+    if options["ignore_replicas"]:
+        command += " --ignore-replicas"
+    lines.append(f"Resume with `{command}`.")
+    lacks_replicas = isinstance(error, ReplicasUnavailable)
+    if lacks_replicas:
+        lines.append(
+            "To continue without replicas, add --ignore-replicas. It also overrides CONFIRM, and a"
+            " failover can then lose or duplicate messages."
+        )
+    document = {
+        "done": False,
+        "outcome": "replicas unavailable" if lacks_replicas else "unavailable",
+        "shards": options["to"],
+        "paused_groups": paused,
+        "unavailable_shards": unavailable,
+    }
+    return Answer(document=document, text="", trouble="\n".join(lines), exit_code=EXIT_UNAVAILABLE)
+
+
+def _ask(queue: Queue, options: Options) -> str:
+    return (
+        f"Change the shards of queue {queue.name} to {options['to']}? After that, processes with"
+        " another SHARDS can neither publish nor work; with --allow-former they go on."
+    )
+
+
+def _add_arguments(parser: CommandParser) -> None:
+    shards = arguments.number(int, f"a number of shards from 1 to {MAX_SHARDS}", 1, MAX_SHARDS)
+    parser.add_argument("--to", type=shards, required=True, metavar="NUMBER", help="of shards")
+    parser.add_argument(
+        "--allow-former",
+        action="store_true",
+        help="let processes with the former number go on, until this is run without it",
+    )
+    parser.add_argument(
+        "--replica-timeout",
+        type=arguments.seconds,
+        default=REPLICA_TIMEOUT_SECONDS,
+        metavar="SECONDS",
+        help="how long to retry a step that replicas have not acknowledged (%(default)g)",
+    )
+    parser.add_argument(
+        "--ignore-replicas",
+        action="store_true",
+        help="do not wait for replicas, even with CONFIRM; a failover can then lose messages",
+    )
+    parser.add_argument(
+        "--leftovers",
+        choices=get_args(Leftovers),
+        help="what to do with data found on a retired shard that is used again",
+    )
+
+
+RESHARD = Verb(
+    name="reshard",
+    help="change the number of shards, while the queue is in use",
+    perform=reshard,
+    add_arguments=_add_arguments,
+    question=_ask,
+    is_asking=lambda options: not options["allow_former"],
+)

@@ -1,0 +1,112 @@
+"""Track when rows were committed, because delays, expiry and dedup windows count from then.
+
+A row is inserted before its commit time is known, so it holds the time of the publish call. The
+publisher knows better, and writes the commit time to the row only if another process is likely to
+need it: after a long transaction, or when it cannot send the row itself.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import weakref
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, cast
+
+from django.db import Error
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from groupqueue.core.identifiers import made_at_ms
+from groupqueue.core.messages import Envelope
+from groupqueue.outbox import queries
+from groupqueue.outbox.connections import discard_if_broken
+from groupqueue.outbox.queries import Row
+
+log = logging.getLogger("groupqueue")
+
+# For this long after a publish call, its time is close enough to the commit time.
+TOLERANCE_MS = 50
+# A publisher that has neither sent a row nor recorded its commit time by then is presumed dead.
+PUBLISHER_TIMEOUT_SECONDS = 0.5
+POLL_SECONDS = 0.01
+
+_by_message_id: weakref.WeakValueDictionary[str, Commit] = weakref.WeakValueDictionary()
+
+
+class Commit:
+    """The commit time of a transaction's messages."""
+
+    def __init__(self, using: str) -> None:
+        self._using = using
+        self.message_ids: list[str] = []
+        self.time_ms: int | None = None
+
+    def on_commit(self) -> None:
+        """Take the time, and record it at once if the transaction was long."""
+        self.time_ms = queries.commit_time_ms()
+        if self.time_ms - made_at_ms(self.message_ids[0]) > TOLERANCE_MS:
+            record(self._using, self.message_ids, self.time_ms)
+
+
+def track(connection: BaseDatabaseWrapper, envelopes: Iterable[Envelope]) -> Commit | None:
+    """Track the commit of the open transaction for as long as the result is referenced."""
+    message_ids = [envelope.id for envelope in envelopes if is_timed(envelope)]
+    if not message_ids or not connection.commit_on_exit:
+        return None
+    hooks = cast(list[Any], connection.run_on_commit)
+    commit = getattr(hooks[0][1], "__self__", None) if hooks else None
+    if not isinstance(commit, Commit):
+        commit = Commit(connection.alias)
+        # A TestCase never commits, and captureOnCommitCallbacks() relies on the hooks' positions.
+        if not getattr(connection.atomic_blocks[0], "_from_testcase", False):
+            # It runs first because the project's own hooks may be slow, or raise.
+            hooks.insert(0, (set(), commit.on_commit, False))
+    commit.message_ids += message_ids
+    _by_message_id.update(dict.fromkeys(message_ids, commit))
+    return commit
+
+
+def is_timed(envelope: Envelope) -> bool:
+    """Return whether a message has an option that depends on its commit time."""
+    options = envelope.options
+    return bool(options and (options.due or options.dedup_key or options.expires_ms is not None))
+
+
+def local_time_ms(message_id: str) -> int | None:
+    """Return the commit time of a message whose commit hooks this process is running."""
+    commit = _by_message_id.get(message_id)
+    return None if commit is None else commit.time_ms or queries.now_ms()
+
+
+def record(using: str, message_ids: Collection[str], time_ms: int) -> None:
+    """Write a commit time to rows. An error is only logged, since the commit has succeeded."""
+    try:
+        queries.set_commit_time(using, message_ids, time_ms)
+    except Error as error:
+        discard_if_broken(using, error)
+        fields = {"action": "outbox_commit_time_failed", "database": using}
+        log.warning("Could not record the commit time of outbox rows: %s", error, extra=fields)
+
+
+def resolve(using: str, found: Sequence[Row], own: dict[str, int]) -> list[Row]:
+    """Return rows with their commit times, waiting briefly for other publishers to record them.
+
+    `own` has the commit times of the caller's messages, by id.
+    """
+    times: dict[int, int] = {}
+    pending: dict[int, int] = {}
+    for row in found:
+        if not is_timed(row.envelope):
+            continue
+        if time_ms := own.get(row.envelope.id) or local_time_ms(row.envelope.id):
+            times[row.key] = time_ms
+        elif row.is_provisional and queries.now_ms() - row.committed_ms > TOLERANCE_MS:
+            pending[row.key] = row.committed_ms
+    deadline = time.monotonic() + PUBLISHER_TIMEOUT_SECONDS
+    while pending and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+        stored = queries.stored_times(using, pending)
+        times |= stored
+        pending = {key: time_ms for key, time_ms in pending.items() if stored.get(key) == time_ms}
+    queries.keep_publish_time(using, pending)
+    return [row._replace(committed_ms=times[row.key]) if row.key in times else row for row in found]

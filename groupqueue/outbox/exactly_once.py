@@ -1,0 +1,148 @@
+"""Call a handler so that each message affects the database exactly once.
+
+Message ids are looked up in the inbox before the handler runs, and inserted as the last write of
+its transaction. The inbox holds no lock in between, so a stuck worker does not block a redelivery.
+If two workers handle a message at the same time, the second to finish is rolled back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django.db import IntegrityError
+
+from groupqueue import conf
+from groupqueue.core import calls
+from groupqueue.core.delivery import Delivery
+from groupqueue.core.inspection.details import explanation
+from groupqueue.exceptions import StaleLease
+from groupqueue.handlers import once_database
+from groupqueue.outbox import inbox_queries
+from groupqueue.outbox.inbox_transaction import autocommit, handler_transaction
+from groupqueue.queues import get_queue
+
+MAX_TRIES = 3
+
+
+class _Conflict(Exception):
+    """Another worker changed the inbox during the call, which was rolled back."""
+
+
+def call_once(
+    handler: Callable[[Any], object],
+    argument: Delivery | list[Delivery],
+    using: str,
+    *,
+    is_held: Callable[[], bool],
+) -> None:
+    """Call a handler with those of its messages that have not been handled yet.
+
+    Args:
+        handler: The function to call.
+        argument: A delivery, or the list of deliveries for a batch handler.
+        using: Alias of the database.
+        is_held: Returns whether the lease is still valid by the worker's clock.
+
+    Raises:
+        StaleLease: If the lease has ended. Nothing is committed.
+    """
+    for _ in range(MAX_TRIES):
+        with contextlib.suppress(_Conflict), _attempt(argument, using, is_held) as new:
+            if new:
+                handler(new)
+            return
+    raise StaleLease(_as_list(argument)[0].lease)
+
+
+async def acall_once(
+    handler: Callable[[Any], Awaitable[object]],
+    argument: Delivery | list[Delivery],
+    using: str,
+    *,
+    is_held: Callable[[], bool],
+) -> None:
+    """Async version of `call_once`. The transaction is in the thread that runs the queries."""
+    for _ in range(MAX_TRIES):
+        attempt = _attempt(argument, using, is_held)
+        new = await sync_to_async(attempt.__enter__)()
+        end = sync_to_async(attempt.__exit__)
+        with contextlib.suppress(_Conflict):
+            try:
+                if new:
+                    await handler(new)
+            except BaseException as error:
+                await end(type(error), error, error.__traceback__)
+                raise
+            await end(None, None, None)
+            return
+    raise StaleLease(_as_list(argument)[0].lease)
+
+
+@contextlib.contextmanager
+def _attempt(
+    argument: Delivery | list[Delivery], using: str, is_held: Callable[[], bool]
+) -> Iterator[Delivery | list[Delivery] | None]:
+    """Yield the unhandled messages, if any, inside a transaction that records them."""
+    deliveries = _as_list(argument)
+    first = deliveries[0]
+
+    def check_lease() -> None:
+        # A handler that has seen `lease_lost` may have returned with half of its work done.
+        if first.lease_lost or not is_held():
+            raise StaleLease(first.lease)
+
+    with autocommit(using):
+        state = inbox_queries.read(using, deliveries)
+        # A larger token usually means a later lease, but tokens also restart from the clock when
+        # Redis loses its data. Only Redis can tell the two cases apart.
+        if state.fence and state.fence.token > first.fencing_token and not _owns_lock(first):
+            raise StaleLease(first.lease)
+        # A batch can contain an id twice if a publisher sent it again.
+        by_id = {delivery.id: delivery for delivery in deliveries}
+        new = [delivery for delivery in by_id.values() if delivery.id not in state.handled_ids]
+        if repeated := state.handled_ids.intersection(by_id):
+            with handler_transaction(using, is_held):
+                inbox_queries.refresh(using, first.queue, repeated)
+            # If the rest of a batch fails, the error must not count against these.
+            for delivery in deliveries:
+                if delivery.id in repeated:
+                    delivery.acknowledge()
+        if not new:
+            yield None
+            return
+        once_database.set(using)
+        is_recorded = False
+        try:
+            with handler_transaction(using, is_held):
+                # A copy, because a batch handler may consume its list.
+                yield list(new) if isinstance(argument, list) else new[0]
+                check_lease()
+                inbox_queries.record(using, new, state.fence)
+                is_recorded = True
+                check_lease()  # The insert may have waited for another transaction.
+        except BaseException as error:
+            for delivery in new:
+                delivery.take_back()
+            # The handler's own constraints may notice the other worker before ours do.
+            may_conflict = isinstance(error, IntegrityError) and not is_recorded
+            if may_conflict and inbox_queries.read(using, deliveries) != state:
+                raise _Conflict from error
+            raise
+        finally:
+            once_database.set("")
+
+
+def _owns_lock(delivery: Delivery) -> bool:
+    """Ask Redis whether a delivery's lease is the current one."""
+    name = delivery.place.decode(errors="surrogateescape")
+    flow = conf.get_config(delivery.queue).shards.of_group(
+        name, lambda prefix: calls.explain(prefix, name, explanation)
+    )
+    return get_queue(delivery.queue).run(flow).group.token == delivery.fencing_token
+
+
+def _as_list(argument: Delivery | list[Delivery]) -> list[Delivery]:
+    return argument if isinstance(argument, list) else [argument]

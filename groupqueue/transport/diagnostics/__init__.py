@@ -1,0 +1,1 @@
+"""Checks of a server's version, configuration and permissions."""

@@ -1,0 +1,1 @@
+"""Adapters around redis-py: clients, nodes, clusters and credentials."""

@@ -1,0 +1,117 @@
+"""Track unavailable nodes, so that calls don't each wait for the same outage."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from groupqueue.transport.driver.client_conversion import sync_twin
+from groupqueue.transport.driver.clients import own_client, pools
+from groupqueue.transport.driver.clusters import Address
+from groupqueue.transport.errors import ANY, is_silence
+
+# After this long without a failed call, the next failure is treated as a new outage.
+OUTAGE_EXPIRY_SECONDS = 300.0
+PROBE_PAUSE_SECONDS = 0.05
+
+
+@dataclass
+class Outage:
+    """What is known about a node since its last successful call."""
+
+    failed_at: float
+    waited_seconds: float = 0.0
+    """How long calls have waited for the node. Concurrent waits count once."""
+    probe_pid: int = 0
+    """The process in which a probe is running. A forked child doesn't inherit the thread."""
+    trial_shards: dict[str, str] = field(default_factory=dict)
+    """Outside a cluster, the one shard of each queue that is still tried after a timeout."""
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether a call has timed out, and the node hasn't responded to the probe since."""
+        return self.probe_pid == os.getpid()
+
+
+class Health:
+    """The current outages of one CONNECTION, by node address; outside a cluster that is None.
+
+    Threads and event loops share it without a lock. A race costs at most an extra wait or probe.
+    """
+
+    def __init__(self) -> None:
+        self.outages: dict[Address | None, Outage] = {}
+
+    def outage(self, address: Address | None) -> Outage | None:
+        """Return the node's current outage, if any."""
+        outage = self.outages.get(address)
+        if outage and time.monotonic() - outage.failed_at < OUTAGE_EXPIRY_SECONDS:
+            return outage
+        return None
+
+    def is_frozen(self, address: Address | None) -> bool:
+        """Return whether a call to the node can be expected to time out."""
+        outage = self.outage(address)
+        return outage is not None and outage.is_frozen
+
+    def record_success(self, address: Address | None) -> None:
+        """End the node's outage."""
+        self.outages.pop(address, None)
+
+    def record_wait(self, address: Address | None, since: float) -> Outage:
+        """Record that a call has been waiting for the node from `since` until now."""
+        outage = self.outages[address] = self.outage(address) or Outage(since)
+        now = time.monotonic()
+        outage.waited_seconds += now - max(since, outage.failed_at)
+        outage.failed_at = now
+        return outage
+
+    def record_timeout(
+        self, address: Address | None, since: float, client: Any, prefix: str
+    ) -> Outage:
+        """Mark the node as frozen until it responds to a probe in a background thread."""
+        outage = self.record_wait(address, since)
+        if not outage.is_frozen:
+            probe = threading.Thread(
+                target=self._probe,
+                args=(address, outage, client, prefix),
+                name="groupqueue-node-probe",
+                daemon=True,
+            )
+            outage.probe_pid = os.getpid()
+            try:
+                probe.start()
+            except BaseException as error:
+                outage.probe_pid = 0
+                if not isinstance(error, RuntimeError):  # Out of threads, or shutting down.
+                    raise
+        return outage
+
+    def _probe(self, address: Address | None, outage: Outage, client: Any, prefix: str) -> None:
+        # After any outcome but a timeout, real calls are let through and report their own errors.
+        with suppress(Exception):
+            while self.outage(address) is outage:
+                if _responds(client, prefix):
+                    self.record_success(address)
+                    break
+                time.sleep(PROBE_PAUSE_SECONDS)
+        outage.probe_pid = 0
+
+
+def _responds(client: Any, prefix: str) -> bool:
+    """Return False after a timeout; other errors are raised."""
+    probe = own_client(sync_twin(client))
+    try:
+        probe.eval("return 1", 1, prefix)  # Unlike PING, this blocks during CLIENT PAUSE WRITE.
+    except ANY as error:
+        if is_silence(error):
+            return False
+        raise
+    finally:
+        for pool in pools(probe):
+            pool.disconnect()
+    return True

@@ -1,0 +1,85 @@
+"""Find out which cluster node serves which shards."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import replace
+from typing import NamedTuple, TypeVar
+
+from groupqueue import conf
+from groupqueue.core.calls import Call
+from groupqueue.core.topology import MAX_SHARDS
+from groupqueue.exceptions import GroupQueueError, ServerUnavailable
+from groupqueue.transport.connections import new_transport
+from groupqueue.transport.driver.clusters import Address, shown
+from groupqueue.transport.errors import ASK
+from groupqueue.transport.redis import RedisTransport
+
+T = TypeVar("T")
+
+
+class Placement(NamedTuple):
+    """The distribution of a queue's shards over the primaries of a cluster."""
+
+    shards_by_primary: dict[str, list[int]]
+    shards_needed: int | None
+    """The lowest number of shards that uses every primary; None if no number does."""
+
+
+def get_placement(queue: str) -> Placement | None:
+    """Return the placement of a queue's shards, or None if the queue is not on a cluster."""
+    shards = conf.get_config(queue).shards
+    with closing(new_transport(queue, patient=False)) as transport:
+        if (cluster := transport.cluster) is None:
+            return None
+        transport.client_of(shards.prefix(0))  # Refreshes the slot map.
+    owners = [cluster.primary(shards.prefix(shard)) for shard in range(MAX_SHARDS)]
+    primaries = sorted(cluster.primaries())
+    in_use = range(shards.layout.in_use)
+    return Placement(
+        {shown(node): [shard for shard in in_use if owners[shard] == node] for node in primaries},
+        _shards_needed(owners, primaries),
+    )
+
+
+def is_on_known_node(queue: str) -> bool:
+    """Return whether the queue is on a cluster whose slot map has been read."""
+    try:
+        with closing(new_transport(queue, patient=False)) as transport:
+            return bool(transport.cluster and transport.cluster.primaries())
+    except GroupQueueError:
+        return False
+
+
+class FailedNodes:
+    """Limit a series of reads to one timeout per unavailable node, however many shards it has."""
+
+    def __init__(self) -> None:
+        self._errors: dict[Address | None, str] = {}
+
+    def perform(self, transport: RedisTransport, call: Call[T]) -> T:
+        """Perform a call without waiting for a cluster failover, unless its node failed before."""
+        cluster = transport.cluster
+
+        def node() -> Address | None:
+            return cluster.primary(call.prefix) if cluster else None
+
+        if reason := self._errors.get(node()):
+            raise ServerUnavailable(reason)
+        try:
+            return transport.perform(replace(call, patient=False) if cluster else call)
+        except ServerUnavailable as error:
+            if not _is_slot_migration(error):
+                self._errors[node()] = str(error)
+            raise
+
+
+def _shards_needed(owners: Sequence[Address | None], primaries: Sequence[Address]) -> int | None:
+    if not set(primaries) <= set(owners):
+        return None
+    return max(map(owners.index, primaries), default=0) + 1
+
+
+def _is_slot_migration(error: BaseException | None) -> bool:
+    return error is not None and (isinstance(error, ASK) or _is_slot_migration(error.__cause__))

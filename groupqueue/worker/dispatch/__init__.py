@@ -1,0 +1,1 @@
+"""Claim messages from shards and pass them to handler threads."""

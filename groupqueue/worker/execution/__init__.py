@@ -1,0 +1,1 @@
+"""Run handlers and turn their results into settlements."""

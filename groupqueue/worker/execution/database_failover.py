@@ -1,0 +1,68 @@
+"""Replace database connections after a read-only error.
+
+A connection to a demoted primary passes every health check, but only a new one can write.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from groupqueue.core.transient_errors import is_read_only
+
+# Incremented by each read-only error. Connections and pools from before it are replaced.
+_generation = 0
+_pool_generations: dict[str, int] = {}
+_thread = threading.local()
+
+
+def record_error(error: BaseException) -> None:
+    """Make every thread reconnect before its next message if a read-only database was involved."""
+    global _generation  # noqa: PLW0603 - shared by all threads
+    pending: list[BaseException | None] = [error]
+    seen = set()
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in seen:
+            continue
+        if is_read_only(current):
+            _generation += 1
+            return
+        seen.add(id(current))
+        pending += [current.__cause__, current.__context__]
+        if isinstance(current, BaseExceptionGroup):
+            pending += current.exceptions
+
+
+def watch_query(execute: Callable[..., Any], *arguments: Any) -> Any:
+    """Record the errors of queries, even those that a handler catches; an execute wrapper."""
+    try:
+        return execute(*arguments)
+    except Exception as error:
+        record_error(error)
+        raise
+
+
+def should_reconnect() -> bool:
+    """Return whether there has been a read-only error since this thread last asked."""
+    generation = _generation
+    if not generation or getattr(_thread, "generation", 0) == generation:
+        return False
+    _thread.generation = generation
+    return True
+
+
+def discard(connection: BaseDatabaseWrapper) -> None:
+    """Close a connection, and make sure that its pool does not hand it out again."""
+    # The `pool` property would create one.
+    pool: Any = getattr(connection, "_connection_pools", {}).get(connection.alias)
+    if hasattr(pool, "drain"):
+        if _pool_generations.get(connection.alias) != _generation:
+            _pool_generations[connection.alias] = _generation
+            pool.drain()
+    elif pool is not None and connection.connection is not None:
+        connection.connection.close()  # Before psycopg-pool 3.3 they are replaced one by one.
+    connection.close()

@@ -1,0 +1,248 @@
+"""Does each message find usable database connections, and leave none in a transaction?"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import select
+import time
+from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django.core.exceptions import ImproperlyConfigured
+from django.db import Error, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
+from django.db.transaction import TransactionManagementError
+
+from groupqueue.middleware import Call
+from groupqueue.worker.execution import database_failover
+from groupqueue.worker.execution.manual_transactions import TransactionTracker
+
+log = logging.getLogger("groupqueue.worker")
+
+# For so long after PostgreSQL has answered a check, a look at the socket replaces the next ones.
+TRUSTED_SECONDS = 0.1
+_CAN_POLL = hasattr(select, "poll")  # not on Windows
+_middleware_may_commit = ContextVar("middleware_may_commit", default=False)
+
+
+def check_pooled_connections() -> None:
+    """Have Django's connection pools ask the server whether it still knows a connection before
+    they hand it out, whatever CONN_HEALTH_CHECKS says: a worker idles for hours."""
+    for alias in connections:
+        settings = connections.settings[alias]
+        if settings["OPTIONS"].get("pool") and not settings["CONN_HEALTH_CHECKS"]:
+            settings["CONN_HEALTH_CHECKS"] = True
+            if _Use.has_begun:
+                _forget_pool(connections[alias])
+
+
+def watch_connections() -> None:
+    """Watch this process's connections for read-only errors and uncommitted writes."""
+    _Use.has_manual_commits = not all(
+        settings["AUTOCOMMIT"] for settings in connections.settings.values()
+    )
+    connection_created.connect(_install_wrappers)
+    for connection in connections.all(initialized_only=True):
+        if connection.connection is not None:
+            _install_wrappers(connection)
+
+
+def clean_connections() -> None:
+    """Give the next message usable database connections: none that died, grew too old or
+    was left inside a transaction, nor the queries that DEBUG has noted. Never raises: what is
+    wrong, the next query tells."""
+    if not _Use.has_begun:
+        return
+    should_reconnect = database_failover.should_reconnect()
+    for connection in connections.all(initialized_only=True):
+        connection.queries_log.clear()
+        try:
+            _clean(connection, should_reconnect=should_reconnect)
+        except Error:
+            log.exception("a connection cannot be cleaned", extra={"action": "clean_up_failed"})
+
+
+def refuse_open_transactions() -> None:
+    """Raise TransactionManagementError when the handler left a transaction open.
+
+    With AUTOCOMMIT = False only uncommitted work counts, and pending commit hooks are run.
+    """
+    if not _Use.has_begun:
+        return
+    for connection in connections.all(initialized_only=True):
+        if _is_left_open(connection):
+            connection.needs_rollback = True  # A middleware's atomic() must not commit it.
+            raise TransactionManagementError(
+                f"the handler left a transaction of database {connection.alias!r} open, or a"
+                " middleware opened one around it; what it wrote is rolled back"
+            )
+        if tracker := _tracker(connection):
+            tracker.awaits_commit = tracker.has_uncommitted_work()
+            if not tracker.awaits_commit:
+                tracker.run_commit_hooks()
+            elif not _middleware_may_commit.get():
+                raise _uncommitted_error(connection)
+
+
+def with_commit_check(middleware: Sequence[Any]) -> Sequence[Any]:
+    """Let a project's middleware commit for the handler if a database has AUTOCOMMIT = False."""
+    if _Use.has_manual_commits:
+        for index, instance in enumerate(middleware):
+            # Integrations never commit, and should see the failure.
+            is_integration = type(instance).__module__.startswith("groupqueue.integrations.")
+            if not is_integration and getattr(instance, "handling", None):
+                return (*middleware[:index], _CommitCheck(), *middleware[index:])
+    return middleware
+
+
+aclean_connections = sync_to_async(clean_connections)
+arefuse_open_transactions = sync_to_async(refuse_open_transactions)
+
+
+class _CommitCheck:
+    """A middleware that fails the attempt unless those inside it commit what the handler left."""
+
+    required = True
+    uses_database = True
+
+    @contextlib.contextmanager
+    def handling(self, call: Call) -> Iterator[None]:
+        _middleware_may_commit.set(True)  # Each call has its own context.
+        yield
+        for connection in connections.all(initialized_only=True):
+            if call.done and (tracker := _tracker(connection)) and tracker.awaits_commit:
+                raise call.error or _uncommitted_error(connection)
+
+
+def _uncommitted_error(connection: BaseDatabaseWrapper) -> TransactionManagementError:
+    return TransactionManagementError(
+        f"the handler did not commit its work in database {connection.alias!r}, which"
+        " has AUTOCOMMIT = False; call transaction.commit() or use once=True"
+    )
+
+
+class _Use:
+    """Whether any database was used in this process: else there is nothing to look after."""
+
+    has_begun = False
+    has_manual_commits = False
+
+
+def _note_use(**_: object) -> None:
+    _Use.has_begun = True
+
+
+connection_created.connect(_note_use)
+
+
+def _install_wrappers(connection: BaseDatabaseWrapper, **_: object) -> None:
+    wrappers = connection.execute_wrappers
+    if database_failover.watch_query not in wrappers:
+        # At the front, because an enclosing execute_wrapper() block pops the last one.
+        wrappers.insert(0, database_failover.watch_query)
+        if not connection.settings_dict["AUTOCOMMIT"]:
+            wrappers.insert(0, TransactionTracker(connection))
+
+
+def _tracker(connection: BaseDatabaseWrapper) -> TransactionTracker | None:
+    return None if connection.settings_dict["AUTOCOMMIT"] else TransactionTracker.of(connection)
+
+
+def _is_left_open(connection: BaseDatabaseWrapper) -> bool:
+    if connection.in_atomic_block:
+        return True
+    is_manual = connection.connection is not None and not connection.autocommit
+    return is_manual and bool(connection.settings_dict["AUTOCOMMIT"])
+
+
+def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
+    is_left_open = _is_left_open(connection)
+    if tracker := _tracker(connection):
+        is_left_open |= tracker.has_written or bool(connection.run_on_commit)
+    if should_reconnect:
+        database_failover.discard(connection)
+    if is_left_open:
+        _end_transaction(connection)
+        return
+    if connection.connection is None:
+        return
+    if not connection.autocommit:
+        if connection.vendor == "postgresql" and connection.connection.info.transaction_status:
+            # A rollback would also undo SET and RESET, and could restore the previous tenant.
+            connection.close()
+            return
+        try:
+            connection.rollback()  # Release the snapshot and locks of a handler that only read.
+        except Error:
+            connection.close()
+            return
+    # A worker idles for hours: whether the server still knows a connection that was kept is
+    # asked before its next use, whatever CONN_HEALTH_CHECKS says.
+    if connection.vendor == "postgresql" and not isinstance(connection.is_usable, _QuickCheck):
+        connection.is_usable = _QuickCheck(connection)  # type: ignore[method-assign]
+    connection.health_check_enabled = True
+    connection.close_if_unusable_or_obsolete()
+
+
+class _QuickCheck:
+    """Stands in for `is_usable` of a PostgreSQL connection, whose query would add a sixth to the
+    cost of a short transaction. A server that ends a session makes its socket readable."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self._connection = connection
+        self._trusted_until = 0.0
+        self._may_trust = _CAN_POLL and not connection.settings_dict["CONN_HEALTH_CHECKS"]
+
+    def __call__(self) -> bool:
+        now = time.monotonic()
+        if self._may_trust and now < self._trusted_until and self._is_quiet():
+            return True
+        session = self._connection.connection
+        # Without autocommit the query would open a transaction, in which set_autocommit() fails.
+        is_manual = session and not (session.autocommit or session.info.transaction_status)
+        if is_manual:
+            session.autocommit = True
+        is_usable = type(self._connection).is_usable(self._connection)
+        if is_manual and not session.closed:
+            session.autocommit = False
+        self._trusted_until = now + TRUSTED_SECONDS if is_usable else 0.0
+        return is_usable
+
+    def _is_quiet(self) -> bool:
+        """Say whether the session has had no error, is idle, and has nothing to read."""
+        session = self._connection.connection
+        if session is None or self._connection.errors_occurred or session.info.transaction_status:
+            return False
+        events = select.poll()
+        events.register(session, select.POLLIN)
+        return not events.poll(0)
+
+
+def _forget_pool(connection: BaseDatabaseWrapper) -> None:
+    """Close the pool that may have been made while Django was set up; the next use makes one."""
+    connection.close()
+    if close_pool := getattr(connection, "close_pool", None):
+        with contextlib.suppress(ImproperlyConfigured):  # the first query tells
+            close_pool()
+
+
+def _end_transaction(connection: BaseDatabaseWrapper) -> None:
+    log.warning(
+        "a handler left a transaction open; it is rolled back",
+        extra={"action": "transaction_left_open", "database": connection.alias},
+    )
+    try:
+        connection.close()
+    finally:
+        # A wrapper that is closed inside a transaction refuses to connect again.
+        del connections[connection.alias]
+
+
+# What was connected to before this module was there to hear of it.
+_Use.has_begun = any(
+    connection.connection is not None for connection in connections.all(initialized_only=True)
+)

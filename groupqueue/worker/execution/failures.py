@@ -1,0 +1,124 @@
+"""What becomes of a message whose handler raised an error, or that cannot be handled?"""
+
+from __future__ import annotations
+
+import logging
+import random
+import time
+import traceback
+from typing import Any
+
+from groupqueue.core.calls import Settlement
+from groupqueue.core.delivery import Delivery
+from groupqueue.core.error_texts import text_of
+from groupqueue.core.messages import Lease
+from groupqueue.core.retries import RetryPolicy
+from groupqueue.exceptions import Reject, Retry, Snooze
+from groupqueue.handlers import Handler
+from groupqueue.worker.execution import database_failover
+from groupqueue.worker.in_flight import InFlight
+
+log = logging.getLogger("groupqueue.worker")
+
+MOST_FRAMES = 20
+
+
+def exhausted(
+    lease: Lease, policy: RetryPolicy, reason: str, error_text: str, *, done: int = 0
+) -> Settlement:
+    """Return what the policy has in store for a message that is not tried again."""
+    if policy.on_exhausted == "dead_letter":
+        return Settlement.dead(lease, reason, error_text, done=done)
+    if policy.on_exhausted == "dead_letter_group":
+        return Settlement.dead_group(lease, reason, error_text, done=done)
+    return Settlement.halt(lease, reason, error_text, done=done)
+
+
+def _prepared(in_flight: InFlight) -> tuple[Handler[Any], Delivery]:
+    if in_flight.handler is None or in_flight.delivery is None:
+        raise RuntimeError("a message is handled only after prepare() said so")
+    return in_flight.handler, in_flight.delivery
+
+
+def note_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] | None:
+    """Note what becomes of the message whose handler raised; return what to tell of it.
+
+    None when there is nothing to tell: it is to be snoozed, or how it ended is settled.
+    """
+    handler, delivery = _prepared(in_flight)
+    database_failover.record_error(error)  # COMMIT and COPY bypass execute wrappers.
+    if in_flight.settlement is not None:
+        log.error(
+            "an error was raised after a message had been handled; it changes nothing",
+            exc_info=error,
+            extra={"action": "failed_when_done", "group": delivery.group, "topic": delivery.topic},
+        )
+        return None
+    in_flight.error = error
+    if isinstance(error, Snooze):
+        in_flight.settlement = Settlement.release(
+            in_flight.lease, error.delay_seconds, done=in_flight.done
+        )
+        return None
+    now = time.monotonic()
+    policy = handler.policy_after(error, in_flight.queue.policy)
+    is_outage = policy.is_outage(error)
+    reason, retry_seconds = _judged(in_flight, delivery.lease, error, policy, now)
+    text, done = text_of(error), in_flight.done
+    if retry_seconds is None:
+        settlement = exhausted(in_flight.lease, policy, reason, text, done=done)
+    else:
+        settlement = Settlement.retry(
+            in_flight.lease, retry_seconds, text, done=done, is_outage=is_outage
+        )
+    in_flight.settlement = settlement.with_details(delivery.topic, _traceback_of(error))
+    seconds = now - (in_flight.started_at or now)
+    in_flight.work.failed[handler.topic].append(seconds)
+    return {
+        "delivery": delivery,
+        "error": error,
+        "duration_seconds": seconds,
+        "retry_seconds": retry_seconds,
+    }
+
+
+def _judged(
+    in_flight: InFlight, lease: Lease, error: BaseException, policy: RetryPolicy, now: float
+) -> tuple[str, float | None]:
+    """Return the seconds until the next attempt, or None and why the message is given up."""
+    if isinstance(error, Reject):
+        return error.reason, None
+    is_outage = policy.is_outage(error)
+    # Trouble outside and all other errors are counted apart.
+    failures = 1 + (lease.outages if is_outage else lease.failures - lease.outages)
+    if not is_outage and policy.exhausts(failures):
+        return "max_attempts", None
+    left = policy.block_left_seconds(_seconds_since(lease.failing_since_ms, in_flight, now))
+    if left <= 0:
+        return "max_block", None
+    if is_outage:
+        lasted = _seconds_since(lease.outage_since_ms, in_flight, now)
+        left = min(left, policy.outage_left_seconds(lasted))
+        if left <= 0:
+            return "outage", None
+    if isinstance(error, Retry) and error.delay_seconds is not None:
+        return "", min(error.delay_seconds, left)
+    # Jitter spreads retries out; it is no secret.
+    return "", min(policy.backoff_seconds(failures, random.random()), left)  # noqa: S311
+
+
+def _seconds_since(failed_ms: int, in_flight: InFlight, now: float) -> float:
+    """Return how long ago a failure was, by the server's clock; 0 for none."""
+    if not failed_ms:
+        return 0.0
+    # A token is the server's clock in µs when the lease was given, or a little later.
+    until_claimed = in_flight.lease.token / 1_000_000 - failed_ms / 1000
+    return max(0.0, until_claimed) + now - (in_flight.started_at or now)
+
+
+def _traceback_of(error: BaseException) -> str:
+    """Return where an error was raised: the handler's own frames are the last ones."""
+    try:
+        return "".join(traceback.format_exception(error, limit=-MOST_FRAMES))
+    except Exception:  # as in `text_of`
+        return "".join(traceback.format_tb(error.__traceback__, limit=-MOST_FRAMES))

@@ -1,0 +1,255 @@
+"""Publish periodic messages from workers, without a leader.
+
+Every worker submits every tick, in order. The `tick` script publishes the first submission and
+ignores the others. A schedule depends only on the shard of its group, including for the time.
+"""
+
+from __future__ import annotations
+
+import datetime
+import logging
+import math
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeVar
+
+from django.db import connections
+
+from groupqueue import conf, signals
+from groupqueue.core import calls
+from groupqueue.core.messages import Envelope, moment
+from groupqueue.core.schedules import Schedule
+from groupqueue.exceptions import GroupQueueError, ServerUnavailable
+from groupqueue.handlers import Handler, announcements
+from groupqueue.periodic import (
+    ON_TIME_SECONDS,
+    log_halted,
+    message_of,
+    scheduled_handlers,
+    status_flow,
+    tick_flow,
+)
+from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.execution.databases import clean_connections
+from groupqueue.worker.outages import Outage
+from groupqueue.worker.shard_threads import Errands
+
+T = TypeVar("T")
+
+log = logging.getLogger("groupqueue.worker")
+
+RETRY_SECONDS = 5.0
+# The monotonic clock may stop while the machine is suspended.
+CLOCK_SYNC_SECONDS = 60.0
+HALT_CHECK_SECONDS = 60.0
+# Per schedule, so that catching up doesn't delay lease renewals.
+MAX_TICKS_PER_LOOK = 10
+# A schedule's key expires 30 days after the last submission, but it may tick only once a year.
+MAX_IDLE_MS = 24 * 3600 * 1000
+LEFT_OUT = {
+    "late": "no worker ran when it was due",
+    "running": "the message before is not done",
+    "full": "its group is full",
+}
+
+
+class Ticking:
+    """Publishes the messages of one queue's schedules when they are due, by the server's clock."""
+
+    def __init__(self, queue: str, transport: RedisTransport, *, tell: Callable[..., None]) -> None:
+        """`tell` sends a signal without waiting for its receivers."""
+        self._queue = queue
+        self._transport = transport
+        self._tell = tell
+        self._shards = conf.get_config(queue).shards
+        self._started_at = time.monotonic()
+        self._cursors: dict[str, _Cursor] = {}
+        self._clocks: defaultdict[int, _ServerClock] = defaultdict(_ServerClock)
+        self._outages: dict[int, Outage] = {}
+        self._errands = Errands("schedule")
+        self._lock = threading.Lock()
+
+    def look(self, *, wait: bool = True) -> None:
+        """Publish the ticks that are due. Errors are logged, and the tick is retried later.
+
+        With `wait=False`, a slow shard is left to finish in the background.
+        """
+        with self._lock:
+            caller = threading.current_thread()
+            for shard, cursors in self._due_by_shard().items():
+                self._errands.run(self._queue, shard, partial(self._serve, shard, cursors, caller))
+        if wait:
+            self._errands.finish()
+
+    def _due_by_shard(self) -> dict[int, list[_Cursor]]:
+        due = defaultdict(list)
+        for handler, schedule in scheduled_handlers(self._queue):
+            cursor = self._cursors.get(handler.topic)
+            if cursor is None or cursor.handler is not handler:
+                cursor = self._cursors[handler.topic] = _Cursor(handler, schedule)
+            shard = self._shards.layout.shard_of(schedule.group)
+            clock = self._clocks[shard]
+            is_due = clock.is_stale or cursor.is_due(clock.now_ms)
+            if is_due and time.monotonic() >= cursor.retry_at:
+                due[shard].append(cursor)
+        return due
+
+    def _serve(self, shard: int, cursors: Sequence[_Cursor], caller: threading.Thread) -> None:
+        outage = self._outages.setdefault(shard, Outage(self._queue, shard, by="the scheduler"))
+        for cursor in cursors:
+            if time.monotonic() < cursor.retry_at:
+                continue
+            try:
+                self._catch_up(shard, cursor)
+            except ServerUnavailable as error:
+                outage.failed(error)
+                # During resharding the other groups may already be on a different node.
+                for affected in [cursor] if self._shards.layout.is_changing else cursors:
+                    affected.retry_at = time.monotonic() + RETRY_SECONDS
+            except Exception as error:  # A custom codec can raise anything.
+                cursor.retry_at = time.monotonic() + RETRY_SECONDS
+                log.warning(
+                    "the periodic message of topic %r cannot be published: %s",
+                    cursor.handler.topic,
+                    error,
+                    exc_info=not isinstance(error, GroupQueueError),
+                    extra=self._fields("tick_failed", cursor.handler),
+                )
+            else:
+                outage.answered()
+        if threading.current_thread() is not caller:
+            connections.close_all()  # Middleware may have opened some, and this thread ends.
+
+    def _catch_up(self, shard: int, cursor: _Cursor) -> None:
+        clock = self._clocks[shard]
+        if clock.is_stale:
+            clock.sync(self._transport.perform(calls.ticks(self._shards.prefix(shard), [])).now_ms)
+        cursor.since_ms = cursor.since_ms or round(clock.ms_at(self._started_at))
+        for _ in range(MAX_TICKS_PER_LOOK):
+            if not cursor.is_due(clock.now_ms):
+                return
+            tick = cursor.next_tick(moment(clock.now_ms))
+            if tick is None:
+                return
+            outcome, now_ms = self._submit(cursor, tick)
+            clock.sync(now_ms)
+            if outcome == "early":  # The estimate of the server's time was ahead.
+                cursor.due_ms = now_ms
+                return
+            cursor.advance(tick, now_ms)
+            if outcome != "known":
+                self._warn_if_halted(cursor)
+
+    def _submit(self, cursor: _Cursor, tick: datetime.datetime) -> calls.Ticked:
+        handler, schedule = cursor.handler, cursor.schedule
+        envelope = _build_message(handler, schedule, tick)
+        tick_ms = round(tick.timestamp() * 1000)
+        result = self._run(
+            tick_flow(handler, schedule, envelope, tick_ms=tick_ms, since_ms=cursor.since_ms)
+        )
+        if result.word == "published":
+            for sender, arguments in announcements(self._queue, [envelope], ()):
+                self._tell(signals.message_published, sender, **arguments)
+        elif result.word in LEFT_OUT:
+            log.log(
+                logging.WARNING if result.word == "full" else logging.INFO,
+                "the message of topic %r for %s was left out: %s",
+                handler.topic,
+                tick.isoformat(),
+                LEFT_OUT[result.word],
+                extra=self._fields("tick_left_out", handler),
+            )
+        return result
+
+    def _warn_if_halted(self, cursor: _Cursor) -> None:
+        if time.monotonic() < cursor.halt_check_at:
+            return
+        cursor.halt_check_at = time.monotonic() + HALT_CHECK_SECONDS
+        [status] = self._run(status_flow(self._shards, [(cursor.handler, cursor.schedule)]))
+        if status.state == "halted":
+            log_halted(cursor.handler, cursor.schedule)
+
+    def _run(self, flow: calls.Flow[T]) -> T:
+        return calls.run_flow(flow, self._transport.perform, _do_not_wait)
+
+    def _fields(self, action: str, handler: Handler[Any]) -> dict[str, str]:
+        return {"action": action, "topic": handler.topic, "queue": self._queue}
+
+
+@dataclass(slots=True)
+class _Cursor:
+    """This worker's position in a schedule. `_ms` is server time, `_at` is monotonic time."""
+
+    handler: Handler[Any]
+    schedule: Schedule
+    since_ms: int = 0
+    """When the worker started."""
+    last_tick: datetime.datetime | None = None
+    due_ms: float = 0
+    retry_at: float = -math.inf
+    halt_check_at: float = -math.inf
+
+    def is_due(self, now_ms: float) -> bool:
+        """Return whether the next tick is due, or the server's clock was set back."""
+        last_ms = self.last_tick.timestamp() * 1000 if self.last_tick else 0
+        return now_ms >= self.due_ms or now_ms < last_ms - ON_TIME_SECONDS * 1000
+
+    def next_tick(self, now: datetime.datetime) -> datetime.datetime | None:
+        """Return the oldest tick not yet submitted, or the latest one if that was missed."""
+        times = self.schedule.times
+        if self.last_tick is None:
+            pending_since: datetime.datetime | None = moment(self.since_ms)
+        else:
+            pending_since = times.following(self.last_tick)
+        if pending_since and 0 <= (now - pending_since).total_seconds() <= ON_TIME_SECONDS:
+            return times.latest(pending_since)
+        return times.latest(now)
+
+    def advance(self, tick: datetime.datetime, now_ms: int) -> None:
+        """Record that a tick was submitted."""
+        following = self.schedule.times.following(tick)
+        self.last_tick = tick
+        due_ms = following.timestamp() * 1000 if following else math.inf
+        self.due_ms = min(due_ms, now_ms + MAX_IDLE_MS)
+
+
+class _ServerClock:
+    """An estimate of a shard's time, based on its last reply."""
+
+    def __init__(self) -> None:
+        self._offset_ms = 0.0
+        self._synced_at = -math.inf
+
+    @property
+    def is_stale(self) -> bool:
+        return time.monotonic() - self._synced_at >= CLOCK_SYNC_SECONDS
+
+    @property
+    def now_ms(self) -> float:
+        return self.ms_at(time.monotonic())
+
+    def ms_at(self, monotonic: float) -> float:
+        return monotonic * 1000 + self._offset_ms
+
+    def sync(self, now_ms: int) -> None:
+        self._offset_ms = now_ms - time.monotonic() * 1000
+        self._synced_at = time.monotonic()
+
+
+def _build_message(handler: Handler[Any], schedule: Schedule, tick: datetime.datetime) -> Envelope:
+    if not conf.get_config(handler.queue).middleware:
+        return message_of(handler, schedule, tick)
+    clean_connections()  # Middleware may query the database.
+    try:
+        return message_of(handler, schedule, tick)
+    finally:
+        clean_connections()
+
+
+def _do_not_wait(_seconds: float) -> None:
+    """Leave a tick for later: this thread may have leases to renew."""
+    raise GroupQueueError("its group is on its way to another shard")

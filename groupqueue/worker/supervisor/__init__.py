@@ -1,0 +1,1 @@
+"""The parent process that starts, monitors and restarts worker processes."""
