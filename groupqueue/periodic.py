@@ -13,13 +13,13 @@ from typing import Any
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Ticked
-from groupqueue.core.error_texts import text_of
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import GroupView, group_view
 from groupqueue.core.messages import Envelope, Outgoing, moment
 from groupqueue.core.router import Shards
 from groupqueue.core.schedules import Schedule, ScheduleState, Upcoming, tick_payload
+from groupqueue.core.text import text_of
 from groupqueue.exceptions import GroupFull, GroupQueueError, InvalidArgument, ServerUnavailable
 from groupqueue.handlers import Handler, announce, registered
 from groupqueue.middleware import installed, with_headers

@@ -14,8 +14,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Call, Flow
 from groupqueue.core.keys import DEFAULT_PREFIX, shard_prefix
 from groupqueue.core.messages import Envelope
-from groupqueue.core.refusals import GroupMoves, MessagesMove
-from groupqueue.core.topology import Layout
+from groupqueue.core.topology import GroupMoves, Layout, MessagesMove
 from groupqueue.exceptions import (
     GroupQueueError,
     ServerOutOfMemory,

@@ -7,7 +7,7 @@ import re
 from typing import Literal, NamedTuple, cast
 
 from groupqueue.core.messages import split_lane
-from groupqueue.exceptions import ServerUnsupported
+from groupqueue.exceptions import GroupQueueError, ServerUnsupported, WrongShards
 
 MAX_SHARDS = 256
 
@@ -16,6 +16,8 @@ Phase = Literal["", "listing", "moving", "moved"]
 
 _MESSAGE_ID = re.compile(rb"[0-9a-f]{12}7[0-9a-f]{19}")
 _STORED = re.compile(r"(\d{1,15}) ([1-9]\d{0,2})(?: ([1-9]\d{0,2}) (listing|moving|moved))?")
+
+_REFUSAL = re.compile(r"\b(SHARDS|GROUPMOVES|MESSAGESMOVE) (\d+) \[([^]]*)\] ?([^.]*)")
 
 
 class Layout(NamedTuple):
@@ -84,3 +86,41 @@ def hash_of(name: str) -> int:
 def id_beside(identifier: str, name: str) -> str:
     """Return an id that leads to the same shard as a name, for 16 of its random bits."""
     return f"{identifier[:-4]}{hash_of(name):04x}"
+
+
+# Replies to misrouted calls ---------------------------------------------------------------
+
+
+class GroupMoves(GroupQueueError):
+    """The group is on its way to another shard, or has left this one; nothing was done."""
+
+    has_left = False
+
+
+class MessagesMove(GroupQueueError):
+    """Groups of these messages move to other shards; nothing was stored."""
+
+    left: frozenset[str] = frozenset()
+    """The ids of those whose groups have left; without any, one is just leaving."""
+
+
+def refusal_in(text: str) -> GroupQueueError | None:
+    """Return the refusal that a script's error stands for, if any.
+
+    See refuse in lua/sharding/_routing.lua.
+    """
+    found = _REFUSAL.search(text)
+    if found is None:
+        return None
+    word, shard, detail, advice = found.groups()
+    if word == "SHARDS":
+        wrong = WrongShards(advice)
+        wrong.shard, wrong.stored = int(shard), detail
+        return wrong
+    if word == "GROUPMOVES":
+        moves = GroupMoves()
+        moves.has_left = detail == "left"
+        return moves
+    move = MessagesMove()
+    move.left = frozenset(detail.split())
+    return move

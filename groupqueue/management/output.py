@@ -7,8 +7,10 @@ written as escapes.
 from __future__ import annotations
 
 import datetime
+import os
 import unicodedata
 from collections.abc import Sequence
+from typing import Any
 
 from django.utils import timezone
 
@@ -113,3 +115,13 @@ def _width(text: str) -> int:
         else 1 + (unicodedata.east_asian_width(character) in "WF")
         for character in text
     )
+
+
+# Broken pipes -----------------------------------------------------------------------------
+
+
+def write_into_nothing(output: Any) -> None:
+    """Let all that is still written to a stream vanish: Python would complain of it at its exit."""
+    nowhere = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(nowhere, output.fileno())
+    os.close(nowhere)

@@ -19,9 +19,9 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Call, Duplicates, Relayed
 from groupqueue.core.messages import Envelope, EnvelopeOptions
-from groupqueue.core.refusals import MessagesMove
 from groupqueue.core.replication_timeout import shared_replica_wait
 from groupqueue.core.router import Batch
+from groupqueue.core.topology import MessagesMove
 from groupqueue.exceptions import DedupConflict, GroupQueueError, WrongShards
 from groupqueue.handlers import announce
 from groupqueue.outbox import commit_times, ordering, queries

@@ -6,6 +6,7 @@ import math
 import time
 import weakref
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
@@ -18,7 +19,6 @@ from groupqueue.core.messages import Envelope, Lease, checked_group, checked_tie
 from groupqueue.core.retries import FAILOVER_SECONDS
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
 from groupqueue.transport import scripts, validators
-from groupqueue.transport.call_numbers import CallNumbers
 from groupqueue.transport.driver import replication
 from groupqueue.transport.driver.clients import LONGEST_WAIT_SECONDS, has_sentinels, is_fake
 from groupqueue.transport.driver.clusters import Address, Cluster, Search, cluster_of, shown
@@ -356,3 +356,35 @@ def operands(call: Call[Any]) -> list[str | bytes]:
 def _begin_anew_after_fork() -> None:
     for transport in list(_transports):
         transport.begin_anew_after_fork()
+
+
+# Call numbers -----------------------------------------------------------------------------
+
+
+class CallNumbers:
+    """The names under which calls are numbered, so that a repetition is recognised.
+
+    A name has one call under way at a time. A call that ended without an answer keeps
+    its name out of use: its command may still arrive. So does a fork: parent and
+    child must not count under one name.
+    """
+
+    def __init__(self) -> None:
+        self._free: deque[tuple[str, int]] = deque()
+
+    def reset(self) -> None:
+        """Stop using the current names; called in a forked child."""
+        self._free.clear()
+
+    def next_call(self) -> tuple[str, int]:
+        """Return a publisher's name and the number of its next call."""
+        forks.check()
+        try:
+            name, sequence = self._free.pop()
+        except IndexError:
+            return new_id(), 1
+        return name, sequence + 1
+
+    def answered(self, name: str, sequence: int) -> None:
+        """Put the name back into use."""
+        self._free.append((name, sequence))

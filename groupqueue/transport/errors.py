@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from redis import exceptions as driver
 
-from groupqueue.core.refusals import refusal_in
+from groupqueue.core.topology import refusal_in
 from groupqueue.exceptions import (
     GroupQueueError,
     ServerOutOfMemory,

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Call, Flow
-from groupqueue.core.refusals import MessagesMove
+from groupqueue.core.topology import MessagesMove
 from groupqueue.exceptions import (
     DedupConflict,
     GroupFull,

@@ -18,7 +18,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import get_handler
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.outages import Outage, place
+from groupqueue.worker.logs import Outage, place
 from groupqueue.worker.shard_threads import Errands
 
 log = logging.getLogger("groupqueue.worker")

@@ -1,19 +1,28 @@
-"""How a worker's events become log records: receivers of the signals, nothing else."""
+"""Log worker events, outages and interrupted messages."""
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import threading
+import time
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from django.dispatch import Signal
 
-from groupqueue import signals
+from groupqueue import conf, signals
 from groupqueue.core.delivery import Delivery
 from groupqueue.periodic import log_halted, scheduled_handlers
 
 log = logging.getLogger("groupqueue.worker")
 
 _LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
+
+REMIND_SECONDS = 30.0
+
+MOST_NAMED = 20
+LAST_LOGGING_SECONDS = 1.0
 
 
 def configure_logging(verbosity: int) -> None:
@@ -139,3 +148,116 @@ def _worker_stopping(worker_id: str, reason: str, **_: Any) -> None:
         reason,
         extra=fields_of("worker_stopping", None, reason=reason),
     )
+
+
+# Outages ----------------------------------------------------------------------------------
+
+
+def place(queue: str, shard: int | None) -> str:
+    """Name a queue for the log, and its shard if it has several."""
+    if shard is None or (not shard and conf.get_config(queue).shards.layout.in_use == 1):
+        return f"queue {queue!r}"
+    return f"shard {shard} of queue {queue!r}"
+
+
+class Outage:
+    """Tells of one shard's outages: when one begins, now and then while it lasts, at its end.
+
+    The threads that ask the server tell it of every attempt.
+    """
+
+    def __init__(self, queue: str, shard: int | None = None, *, by: str = "") -> None:
+        self._queue = queue
+        self._shard = shard
+        self._by = by and f" by {by}"
+        self._began_at: float | None = None
+        self._remind_at = 0.0
+        self._lock = threading.Lock()
+
+    def failed(self, error: Exception) -> None:
+        """Note an attempt that failed."""
+        now = time.monotonic()
+        with self._lock:
+            if self._began_at is None:
+                self._began_at = now
+            elif now < self._remind_at:
+                return
+            self._remind_at = now + REMIND_SECONDS
+            lasted_seconds = now - self._began_at
+        since = f" for {lasted_seconds:.0f} s" if lasted_seconds else ""
+        log.warning(
+            "%s cannot be reached%s%s; trying again: %s",
+            place(self._queue, self._shard),
+            self._by,
+            since,
+            error,
+            extra=self._fields("queue_unreachable", lasted_seconds),
+        )
+
+    def answered(self) -> None:
+        """Note an attempt that succeeded."""
+        if self._began_at is None:  # nearly always, and not worth a lock
+            return
+        with self._lock:
+            if self._began_at is None:
+                return
+            lasted_seconds = time.monotonic() - self._began_at
+            self._began_at = None
+        log.info(
+            "%s is reached again%s after %.1f s",
+            place(self._queue, self._shard),
+            self._by,
+            lasted_seconds,
+            extra=self._fields("queue_reached_again", lasted_seconds),
+        )
+
+    def _fields(self, action: str, lasted_seconds: float) -> dict[str, object]:
+        return {
+            "action": action,
+            "queue": self._queue,
+            "shard": self._shard or 0,
+            "outage_seconds": round(lasted_seconds, 1),
+        }
+
+
+class KeeperOutages(dict[tuple[str, int], Outage]):
+    """The outages that renewals and heartbeats meet, by queue and shard."""
+
+    def __missing__(self, key: tuple[str, int]) -> Outage:
+        return self.setdefault(key, Outage(*key, by="the lease keeper"))
+
+
+# Interrupted messages ---------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def naming_interrupted(running: Sequence[tuple[Delivery, float]]) -> Iterator[None]:
+    """Log the messages whose handlers are cut off, given how many seconds each has run.
+
+    Their leases are handed back meanwhile: neither a slow log nor a server that does not answer
+    keeps the other waiting.
+    """
+    naming = threading.Thread(target=_name, args=(running,), daemon=True)
+    with contextlib.suppress(RuntimeError):  # the system has no thread left
+        naming.start()
+    yield
+    if naming.ident:
+        naming.join(LAST_LOGGING_SECONDS)
+
+
+def _name(running: Sequence[tuple[Delivery, float]]) -> None:
+    for delivery, seconds in running[:MOST_NAMED]:
+        log.warning(
+            "message interrupted after %.1f s: %s of queue %r; %s",
+            seconds,
+            delivery,
+            delivery.queue,
+            "its lease was lost before" if delivery.lease_lost else "it is handed back, uncounted",
+            extra=fields_of("message_interrupted", delivery, duration_seconds=seconds),
+        )
+    if (more := len(running) - MOST_NAMED) > 0:
+        log.warning(
+            "%s more messages were interrupted",
+            more,
+            extra=fields_of("messages_interrupted", None, messages=len(running)),
+        )

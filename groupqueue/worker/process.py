@@ -29,13 +29,11 @@ from groupqueue.worker.execution import contexts
 from groupqueue.worker.execution.databases import check_pooled_connections, watch_connections
 from groupqueue.worker.exit_codes import EXIT_BROKEN, EXIT_CONFIGURATION, EXIT_OVERDUE
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.interruptions import naming_interrupted
 from groupqueue.worker.leases import LeaseKeeper
-from groupqueue.worker.logs import configure_logging
+from groupqueue.worker.logs import KeeperOutages, configure_logging, naming_interrupted
 from groupqueue.worker.metrics import WorkDone
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import react_to
-from groupqueue.worker.outages import KeeperOutages
 from groupqueue.worker.services.bulk_jobs import Jobs
 from groupqueue.worker.services.heartbeats import Heartbeats
 from groupqueue.worker.services.liveness import Pulse

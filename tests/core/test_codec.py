@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from groupqueue.core import codec as codec_module
-from groupqueue.core.codec import Content, JSONCodec
-from groupqueue.core.plain_values import MOST_LEVELS
+from groupqueue.core.codec import MOST_LEVELS, Content, JSONCodec
 from groupqueue.exceptions import CorruptMessage, InvalidMessage
 from tests.tables import row
 

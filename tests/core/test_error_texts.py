@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from groupqueue import Retry
-from groupqueue.core.error_texts import MOST_ERRORS, text_of
+from groupqueue.core.text import MOST_ERRORS, text_of
 
 
 def raised(error: Exception, cause: Exception) -> Exception:

@@ -18,8 +18,7 @@ from django.utils.dateparse import parse_duration
 from django.utils.functional import SimpleLazyObject
 from django.utils.translation import gettext_lazy, override
 
-from groupqueue.core.codec import JSONCodec
-from groupqueue.core.plain_values import MOST_LEVELS
+from groupqueue.core.codec import MOST_LEVELS, JSONCodec
 from groupqueue.exceptions import InvalidMessage
 from tests.tables import row
 

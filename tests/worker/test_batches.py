@@ -39,8 +39,8 @@ def at_work(lasting_stage: Stage) -> Stage:
     """A stage with a worker that takes what its batch handlers ask for, and one with --batch."""
     lasting_stage.plan.apps.append(APP)
     lasting_stage.plan.constants |= {
-        "groupqueue.worker.execution.unhandled.SHORTEST_PAUSE_SECONDS": 3600,
-        "groupqueue.worker.execution.unhandled.LONGEST_PAUSE_SECONDS": 3600,
+        "groupqueue.worker.execution.failures.SHORTEST_PAUSE_SECONDS": 3600,
+        "groupqueue.worker.execution.failures.LONGEST_PAUSE_SECONDS": 3600,
         "groupqueue.worker.execution.executor.LONGEST_RUN_SECONDS": 3600,
     }
     lasting_stage.add_queue(tens(lasting_stage), ON_EXHAUSTED="dead_letter")

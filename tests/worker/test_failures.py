@@ -293,8 +293,8 @@ def test_failure_36_a_topic_without_a_handler_is_put_off_uncounted_until_a_worke
 ) -> None:
     # So long that only the start of the other worker can end it.
     stage.plan.constants |= {
-        "groupqueue.worker.execution.unhandled.SHORTEST_PAUSE_SECONDS": 3600,
-        "groupqueue.worker.execution.unhandled.LONGEST_PAUSE_SECONDS": 3600,
+        "groupqueue.worker.execution.failures.SHORTEST_PAUSE_SECONDS": 3600,
+        "groupqueue.worker.execution.failures.LONGEST_PAUSE_SECONDS": 3600,
     }
     stage.publish("unheard_of", n=0)
     stage.publish("note", n=1)

@@ -203,7 +203,7 @@ def test_failure_09_a_finished_message_is_acknowledged_after_an_outage_longer_th
     own_stage: Stage, own_server: Server
 ) -> None:
     own_stage.configure(VISIBILITY_TIMEOUT=60)
-    own_stage.plan.constants["groupqueue.worker.outages.REMIND_SECONDS"] = 0
+    own_stage.plan.constants["groupqueue.worker.logs.REMIND_SECONDS"] = 0
     own_stage.publish("gate", n=0)
     own_stage.publish("note", n=1)
     worker = own_stage.work()

@@ -15,7 +15,7 @@ import redis
 
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport import scripts
-from groupqueue.worker.outages import Outage
+from groupqueue.worker.logs import Outage
 from tests.servers import Server, start_server
 from tests.transport.proxy import Proxy
 from tests.worker.stage import PATIENT, Stage, Worker

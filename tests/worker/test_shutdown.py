@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from groupqueue import Delivery
-from groupqueue.worker.interruptions import naming_interrupted
+from groupqueue.worker.logs import naming_interrupted
 from tests.core.test_delivery import CONTENT, LEASE
 from tests.servers import Server
 from tests.worker.stage import Stage, Worker

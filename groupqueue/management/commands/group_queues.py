@@ -30,7 +30,7 @@ from groupqueue.management.base import (
     Options,
     Verb,
 )
-from groupqueue.management.broken_pipes import write_into_nothing
+from groupqueue.management.output import write_into_nothing
 from groupqueue.management.subcommands import doctor
 from groupqueue.management.subcommands.control import ACTING
 from groupqueue.management.subcommands.inspection import LOOKING

@@ -15,7 +15,7 @@ from groupqueue.core.calls import MAX_BATCH
 from groupqueue.core.validators import LONGEST_SECONDS
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments
-from groupqueue.management.broken_pipes import write_into_nothing
+from groupqueue.management.output import write_into_nothing
 from groupqueue.worker import child
 from groupqueue.worker.logs import configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions

@@ -13,7 +13,6 @@ from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import blames_neighbours
 from groupqueue.worker.dispatch.fetcher import Turns
-from groupqueue.worker.dispatch.limits import Limits
 from groupqueue.worker.dispatch.prefetch import PREFETCHED_SECONDS, PrefetchQueue
 from groupqueue.worker.dispatch.quarantine import Suspects
 from groupqueue.worker.dispatch.shard_client import Demand, Source
@@ -367,3 +366,38 @@ class Pump:
             return
         if is_hinted:
             self._take(source)
+
+
+# Process limits ---------------------------------------------------------------------------
+
+
+class Limits:
+    """--max-messages, --max-seconds and --burst, as one process keeps to them."""
+
+    def __init__(self, options: WorkerOptions, on_counted: Callable[[int], None]) -> None:
+        """`on_counted` is told how many messages may still be claimed, whenever that changes."""
+        self.messages_left = options.max_messages
+        """None for any number."""
+        self.ends_at = None
+        """When no more is claimed, monotonic; None for never."""
+        if options.max_seconds is not None:
+            self.ends_at = time.monotonic() + options.max_seconds
+        self.is_burst = options.burst
+        self._on_counted = on_counted
+
+    def count(self, claimed: int) -> None:
+        """Count messages that were claimed; a negative number takes back what was not begun."""
+        if self.messages_left is not None:
+            self.messages_left -= claimed
+            self._on_counted(self.messages_left)
+
+    def reached(self, *, is_idle: bool, is_drained: bool) -> str:
+        """Return which limit is reached, empty for none.
+
+        `is_idle`: whether nothing is in flight; `is_drained`: whether a burst has come to its end.
+        """
+        if self.ends_at is not None and time.monotonic() >= self.ends_at:
+            return "max_seconds"
+        if self.messages_left == 0 and is_idle:
+            return "max_messages"
+        return "burst" if is_drained else ""

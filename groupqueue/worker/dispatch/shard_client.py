@@ -22,9 +22,9 @@ from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.dispatch.shard_assignment import Watch
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseKeeper, mark_lost
+from groupqueue.worker.logs import Outage
 from groupqueue.worker.metrics import WorkDone
 from groupqueue.worker.options import ClaimShares
-from groupqueue.worker.outages import Outage
 
 log = logging.getLogger("groupqueue.worker")
 

@@ -16,11 +16,12 @@ from typing import Any, NoReturn
 from groupqueue import signals
 from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.error_texts import text_of
+from groupqueue.core.payload_types import Misfit
+from groupqueue.core.text import text_of
 from groupqueue.exceptions import CorruptMessage
 from groupqueue.handlers import Handler, get_handler
 from groupqueue.middleware import partition_key
-from groupqueue.worker.execution import unhandled
+from groupqueue.worker.execution import failures
 from groupqueue.worker.execution.contexts import fresh_context
 from groupqueue.worker.execution.databases import (
     aclean_connections,
@@ -30,7 +31,6 @@ from groupqueue.worker.execution.databases import (
 )
 from groupqueue.worker.execution.failures import exhausted, note_failure
 from groupqueue.worker.execution.middleware import surroundings
-from groupqueue.worker.execution.typed_payloads import misfit
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.os_signals import restore_reactions
 
@@ -57,7 +57,7 @@ def prepare(in_flight: InFlight) -> bool:
     in_flight.deliveries.append(Delivery(lease, content, config.name))
     in_flight.handler = get_handler(content.topic)
     if in_flight.handler is None:
-        pause_seconds = unhandled.pause_seconds(content.topic, lease.group, config.name)
+        pause_seconds = failures.pause_seconds(content.topic, lease.group, config.name)
         in_flight.settlement = Settlement.unhandled(lease, pause_seconds, content.topic)
         return False
     policy = in_flight.handler.policy_for(config.policy)
@@ -374,3 +374,20 @@ def _acknowledged(in_flight: InFlight) -> Sequence[dict[str, Any]]:
     if in_flight.at_hand:
         in_flight.settlement = None  # that of the first one which is not acknowledged is to come
     return facts
+
+
+# Typed payloads ---------------------------------------------------------------------------
+
+
+def misfit(handler: Handler[Any], delivery: Delivery) -> str:
+    """Give a delivery's payload the handler's type; return what does not fit, or an empty text.
+
+    For a handler with `read_payload`; callers look first, as most handlers have none.
+    """
+    read = handler.read_payload
+    try:
+        if read is not None:
+            delivery.convert_payload(read)
+    except Misfit as error:
+        return str(error)
+    return ""

@@ -6,13 +6,14 @@ import logging
 import random
 import time
 import traceback
+from dataclasses import dataclass
 from typing import Any
 
 from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.error_texts import text_of
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import RetryPolicy
+from groupqueue.core.text import text_of
 from groupqueue.exceptions import Reject, Retry, Snooze
 from groupqueue.handlers import Handler
 from groupqueue.worker.execution import database_failover
@@ -21,6 +22,10 @@ from groupqueue.worker.in_flight import InFlight
 log = logging.getLogger("groupqueue.worker")
 
 MOST_FRAMES = 20
+
+SHORTEST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 5.0, 300.0
+REMIND_SECONDS = 60.0
+MOST_TOPICS = 1000
 
 
 def exhausted(
@@ -122,3 +127,44 @@ def _traceback_of(error: BaseException) -> str:
         return "".join(traceback.format_exception(error, limit=-MOST_FRAMES))
     except Exception:  # as in `text_of`
         return "".join(traceback.format_tb(error.__traceback__, limit=-MOST_FRAMES))
+
+
+# Topics without a handler -----------------------------------------------------------------
+#
+# A worker that knows the topic lets the group go on when it starts, and with each heartbeat; see
+# `Heartbeats`. So the pause may grow: it only keeps the other workers from looking too often.
+
+
+@dataclass(slots=True)
+class _Topic:
+    since: float
+    remind_at: float = 0.0
+    untold: int = 0
+    """How many deliveries no line of the log has told of."""
+
+
+_topics: dict[str, _Topic] = {}
+
+
+def pause_seconds(topic: str, group: str, queue: str) -> float:
+    """Return how long the group waits, as long again as the topic has been unknown; log it now and
+    then."""
+    now = time.monotonic()
+    # Ids in topics, by mistake, must not fill the memory: the last place is for all further ones.
+    name = topic if topic in _topics or len(_topics) < MOST_TOPICS else ""
+    known = _topics.setdefault(name, _Topic(since=now))
+    known.untold += 1
+    pause = min(max(now - known.since, SHORTEST_PAUSE_SECONDS), LONGEST_PAUSE_SECONDS)
+    if now >= known.remind_at:
+        log.error(
+            "this worker has no handler for topic %r; group %r of queue %r waits for a worker that"
+            " has one (%d deliveries since the last such line)",
+            topic,
+            group,
+            queue,
+            known.untold,
+            extra={"action": "unknown_topic", "topic": topic, "group": group, "queue": queue},
+        )
+        known.remind_at, known.untold = now + REMIND_SECONDS, 0
+    # Groups that were parked together are not looked at together again.
+    return pause * (0.5 + random.random() / 2)  # noqa: S311 - jitter

@@ -25,8 +25,8 @@ from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.leases import LeaseKeeper
+from groupqueue.worker.logs import Outage, place
 from groupqueue.worker.metrics import WorkDone
-from groupqueue.worker.outages import Outage, place
 from groupqueue.worker.services.scheduler import Ticking
 from groupqueue.worker.shard_threads import Errands
 

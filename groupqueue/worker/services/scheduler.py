@@ -35,7 +35,7 @@ from groupqueue.periodic import (
 )
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.execution.databases import clean_connections
-from groupqueue.worker.outages import Outage
+from groupqueue.worker.logs import Outage
 from groupqueue.worker.shard_threads import Errands
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import new_transport
-from groupqueue.worker.outages import place
+from groupqueue.worker.logs import place
 
 log = logging.getLogger("groupqueue.worker")
 
