@@ -90,6 +90,7 @@ lint: $(DEV) ## format, lint, types, layers and templates
 	$(RUN) -m ruff check .
 	$(RUN) -m mypy
 	$(VENV)/bin/lint-imports
+	$(RUN) scripts/check_import_cycles.py
 	$(if $(TEMPLATES),$(RUN) -m djlint --lint --check $(TEMPLATES))
 
 format: $(DEV) ## write the format that lint asks for

@@ -21,7 +21,8 @@ from django.utils.timezone import get_default_timezone_name
 from groupqueue import conf, signals
 from groupqueue.core.calls import MAX_BATCH
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.messages import Envelope, Publication, checked_topic
+from groupqueue.core.message_validation import checked_topic
+from groupqueue.core.messages import Envelope, Publication
 from groupqueue.core.payload_types import PayloadType, Reader, payload_type_of
 from groupqueue.core.retries import OnExhausted, RetryPolicy
 from groupqueue.core.schedules import Missed, Overlap, Schedule, schedule_of

@@ -19,15 +19,8 @@ from groupqueue.conf import QueueConfig, get_config, is_aware
 from groupqueue.core.calls import Call, Duplicates, Flow, arun_flow, run_flow
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_options import envelope_options
-from groupqueue.core.messages import (
-    Envelope,
-    EnvelopeOptions,
-    Outgoing,
-    Publication,
-    checked_group,
-    checked_tier,
-    checked_topic,
-)
+from groupqueue.core.message_validation import checked_group, checked_tier, checked_topic
+from groupqueue.core.messages import Envelope, EnvelopeOptions, Outgoing, Publication
 from groupqueue.core.replication_timeout import shared_replica_wait
 from groupqueue.core.router import Batch, Shards
 from groupqueue.core.signatures import parameters_of

@@ -30,7 +30,7 @@ from groupqueue.core.inspection.search import Found, find_alike, find_in_queue
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, Snapshot
 from groupqueue.core.inspection.trends import Trend, read_trend
 from groupqueue.core.message_options import due_text
-from groupqueue.core.messages import checked_group, checked_tier
+from groupqueue.core.message_validation import checked_group, checked_tier
 from groupqueue.core.operations.audit_log import Action, note_action, read_actions
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, read_jobs
 from groupqueue.core.operations.dead_letters import newest_entries

@@ -10,7 +10,7 @@ from typing import Any, Literal, get_args
 from zoneinfo import ZoneInfo
 
 from groupqueue.core import validators
-from groupqueue.core.messages import checked_group
+from groupqueue.core.message_validation import checked_group
 from groupqueue.exceptions import ConfigurationError, InvalidMessage
 
 Missed = Literal["once", "skip"]

@@ -18,7 +18,7 @@ from groupqueue import __version__
 if TYPE_CHECKING:
     from groupqueue.core.delivery import Delivery
     from groupqueue.core.messages import Outgoing
-    from groupqueue.middleware import Call
+    from groupqueue.handler_call import Call
 
 Attributes = dict[str, str | int]
 

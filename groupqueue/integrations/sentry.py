@@ -15,7 +15,7 @@ from sentry_sdk.scope import add_global_event_processor
 if TYPE_CHECKING:
     from groupqueue.core.delivery import Delivery
     from groupqueue.core.messages import Outgoing
-    from groupqueue.middleware import Call
+    from groupqueue.handler_call import Call
 
 
 class SentryMiddleware:

@@ -15,7 +15,8 @@ from groupqueue import forks
 from groupqueue.core import calls
 from groupqueue.core.calls import Call, Flow, Settlement, Turned
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.messages import Envelope, Lease, checked_group, checked_tier
+from groupqueue.core.message_validation import checked_group, checked_tier
+from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.retries import FAILOVER_SECONDS
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
 from groupqueue.transport import scripts, validators

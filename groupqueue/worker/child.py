@@ -99,7 +99,7 @@ def work() -> int:
 def end_on_signals() -> None:
     """Let signals do what they usually do: what a handler has forked is not drained.
 
-    Where the fork hook does not run, `os_signals.react_to` calls this when a signal arrives.
+    Where the fork hook does not run, `os_signals.react_to` does the same when a signal arrives.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)

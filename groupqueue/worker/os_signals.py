@@ -11,8 +11,6 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from groupqueue.worker.child import end_on_signals
-
 React = Callable[..., Any]
 
 STOPPING = (signal.SIGTERM, signal.SIGINT)
@@ -72,7 +70,8 @@ def react_to(number: signal.Signals, react: React) -> None:
         if os.getpid() == pid:
             react(*arguments)
         else:  # forked by C code, which does not run Python's fork hooks
-            end_on_signals()
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.signal(signal.SIGINT, signal.default_int_handler)
             signal.raise_signal(number)
 
     _reactions[number] = react_unless_forked

@@ -6,16 +6,8 @@ import datetime
 
 import pytest
 
-from groupqueue.core.messages import (
-    HEAD_LENGTH,
-    Message,
-    Outgoing,
-    checked_group,
-    checked_tier,
-    checked_topic,
-    moment,
-    split_element,
-)
+from groupqueue.core.message_validation import checked_group, checked_tier, checked_topic
+from groupqueue.core.messages import HEAD_LENGTH, Message, Outgoing, moment, split_element
 from groupqueue.exceptions import InvalidMessage
 from tests.tables import row
 

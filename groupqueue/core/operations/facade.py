@@ -24,7 +24,7 @@ from groupqueue.core.inspection.details import (
 from groupqueue.core.inspection.message_status import Fate, follow_messages
 from groupqueue.core.inspection.partial_reads import Skipped, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, take_snapshot
-from groupqueue.core.messages import checked_group
+from groupqueue.core.message_validation import checked_group
 from groupqueue.core.operations.bulk_jobs import BulkJob, submit_job
 from groupqueue.core.operations.dead_letters import (
     drop_dead_letters,

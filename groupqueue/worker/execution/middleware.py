@@ -9,7 +9,8 @@ from typing import Any
 
 from groupqueue import signals
 from groupqueue.core.calls import Outcome
-from groupqueue.middleware import Call, Ending, MiddlewareStack, installed
+from groupqueue.handler_call import Ending
+from groupqueue.middleware import Call, MiddlewareStack, installed
 from groupqueue.worker.execution.databases import with_commit_check
 from groupqueue.worker.execution.failures import note_failure
 from groupqueue.worker.in_flight import InFlight

@@ -5,12 +5,10 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from groupqueue.core.histogram import Figures, figures_of
-
-if TYPE_CHECKING:
-    from groupqueue.worker.supervisor.main import ProcessSlot
+from groupqueue.worker.supervisor.process_slot import ProcessSlot
 
 # A process that is silent for so long has lost its leases by default, and so its messages.
 LONGEST_SILENCE_SECONDS = 30.0

@@ -13,8 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, replace
 
 from groupqueue.worker import child
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_OVERDUE, FINISHED
@@ -22,6 +21,7 @@ from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import on_signals
 from groupqueue.worker.supervisor.entry_point import EntryPoint, import_path
 from groupqueue.worker.supervisor.health import Health
+from groupqueue.worker.supervisor.process_slot import ProcessSlot
 from groupqueue.worker.supervisor.reaper import Burials
 
 log = logging.getLogger("groupqueue.worker")
@@ -52,30 +52,6 @@ class Summary:
     """Whether a process died for good."""
     is_to_start_anew: bool = False
     """Whether it ended because its code has changed."""
-
-
-@dataclass(slots=True, eq=False)
-class ProcessSlot:
-    """Where one of the worker's processes runs, and after its death the next one."""
-
-    number: int
-    options: WorkerOptions
-    process: subprocess.Popen[bytes] | None = None
-    report: int | None = None
-    """The file descriptor on which the process tells of its start, and its figures."""
-    unread: bytes = b""
-    """The beginning of a line that has not arrived completely."""
-    told: dict[str, Any] = field(default_factory=dict)
-    """What the process has reported, the latest of each kind."""
-    heard_at: float = 0.0
-    """When it last reported anything, monotonic."""
-    started_at: float = 0.0
-    deaths_in_a_row: int = 0
-    failed_starts_in_a_row: int = 0
-    restart_at: float | None = None
-    entry_point: EntryPoint | None = None
-    """The program that the process runs; None if it only starts Django."""
-    is_done: bool = field(default=False)
 
 
 class Supervisor:
