@@ -48,30 +48,30 @@ AT_ONCE = (
 # to end, and nothing that waits for long.
 SMOKE = (
     "tests/admin/test_actions.py",
-    "tests/admin/test_page.py",
+    "tests/admin/test_dashboard.py",
     "tests/core",
-    "tests/operating/test_acting.py",
-    "tests/operating/test_looking.py",
+    "tests/management/test_control.py",
+    "tests/management/test_inspection.py",
     "tests/security/test_tls.py",
     "tests/shards/test_resharding.py",
     "tests/tasks",
     "tests/test_checks.py",
-    "tests/test_conf.py",
+    "tests/conf/test_settings.py",
     "tests/test_handlers.py",
     "tests/test_models.py",
     "tests/test_on_commit.py",
     "tests/test_publishing.py",
     "tests/test_publishing_options.py",
-    "tests/test_testing.py",
-    "tests/transport/test_claiming.py",
+    "tests/testing/test_helpers.py",
+    "tests/transport/scripts/test_claim.py",
     "tests/transport/test_connections.py",
     "tests/transport/test_errors.py",
     "tests/transport/test_lost_replies.py",
-    "tests/transport/test_publishing.py",
-    "tests/transport/test_settling.py",
-    "tests/worker/test_databases.py::test_failure_34_a_connection_that_died_between_messages_is_replaced",
-    "tests/worker/test_databases.py::test_a_connection_is_kept_where_the_settings_say_so",
-    "tests/worker/test_order.py",
+    "tests/transport/scripts/test_publish.py",
+    "tests/transport/scripts/test_settlements.py",
+    "tests/worker/execution/test_databases.py::test_failure_34_a_connection_that_died_between_messages_is_replaced",
+    "tests/worker/execution/test_databases.py::test_a_connection_is_kept_where_the_settings_say_so",
+    "tests/worker/test_ordering.py",
 )
 
 
@@ -184,7 +184,7 @@ def run(
         wanted.append(WHEELS[server])
     extras = "django-redis,embedded,testing" + (",speed" if parser == "hiredis" else "")
     session.install("--upgrade", "--editable", f".[{extras}]", *wanted)
-    runs_on = str(session.run("python", "-m", "tests.machine", server, silent=True)).strip()
+    runs_on = str(session.run("python", "-m", "tests.environment", server, silent=True)).strip()
     if runs_on.startswith("missing: "):
         session.skip(runs_on)
     session.log(runs_on)

@@ -60,7 +60,7 @@ class Servers:
 
 _servers = pytest.StashKey[Servers]()
 # Of few and slow tests: last, they would leave all but one process idle.
-SLOW = ("proof", "worker", "demo", "benchmarks", "model")
+SLOW = ("tests/proof/", "tests/worker/", "tests/demo/", "tests/benchmarks/", "tests/model/")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -95,7 +95,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if item not in left_out]
     with_long_tests = {item.path for item in items if item.get_closest_marker("long")}
     items.sort(
-        key=lambda item: (item.path not in with_long_tests, item.path.parent.name not in SLOW)
+        key=lambda item: (item.path not in with_long_tests, not item.nodeid.startswith(SLOW))
     )
 
 

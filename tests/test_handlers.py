@@ -23,7 +23,7 @@ from groupqueue.core.codec import Content
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.exceptions import HandlerError, Reject, Retry
-from tests.tables import row
+from tests.table_rows import row
 
 if TYPE_CHECKING:
     from pytest_django import Settings

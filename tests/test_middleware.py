@@ -37,7 +37,7 @@ from groupqueue import (
 from groupqueue.integrations.opentelemetry import OpenTelemetryMiddleware
 from groupqueue.middleware import Call
 from groupqueue.testing import capture_published, run_until_empty
-from tests.documents import DOCS, ROOT, blocks
+from tests.markdown import DOCS, ROOT, blocks
 
 if TYPE_CHECKING:
     from pytest_django import Settings

@@ -26,7 +26,7 @@ from groupqueue.integrations.prometheus import worker_metrics
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.supervisor.health import Health
-from tests.documents import DOCS
+from tests.markdown import DOCS
 from tests.servers import free_port
 
 TOKEN = {"headers": {"Authorization": "Bearer moonlight"}}

@@ -32,7 +32,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.signals import message_published
 from groupqueue.transport.connections import get_async_transport
-from tests.recorder import Recorder, recording
+from tests.recording_transport import Recorder, recording
 from tests.servers import ALL, Server
 from tests.worker.databases import EACH, PostgreSQL, as_default
 

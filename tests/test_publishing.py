@@ -23,9 +23,9 @@ from groupqueue.exceptions import (
 )
 from groupqueue.signals import message_published
 from groupqueue.transport.connections import get_async_transport
-from tests.recorder import Recorder, recording
+from tests.recording_transport import Recorder, recording
 from tests.servers import free_port
-from tests.tables import row
+from tests.table_rows import row
 
 if TYPE_CHECKING:
     from pytest_django import Settings

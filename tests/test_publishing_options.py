@@ -32,8 +32,8 @@ from groupqueue.exceptions import (
 )
 from groupqueue.signals import message_published
 from groupqueue.transport.connections import get_async_transport, get_transport
-from tests.recorder import Recorder, recording
-from tests.tables import row
+from tests.recording_transport import Recorder, recording
+from tests.table_rows import row
 
 if TYPE_CHECKING:
     from pytest_django import Settings

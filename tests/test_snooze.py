@@ -7,7 +7,7 @@ import datetime
 import pytest
 
 from groupqueue.exceptions import InvalidArgument, Snooze
-from tests.tables import row
+from tests.table_rows import row
 
 UTC = datetime.UTC
 

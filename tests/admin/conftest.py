@@ -17,7 +17,7 @@ from groupqueue.core.messages import Lease
 from groupqueue.queues import get_queue
 from groupqueue.transport import connections
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.reading import Page
+from tests.admin.html_parser import Page
 from tests.servers import Server
 
 SignIn = Callable[..., Client]

@@ -11,7 +11,7 @@ from django.test import Client
 
 from groupqueue.transport.redis import RedisTransport
 from tests.admin.conftest import look
-from tests.admin.reading import Page
+from tests.admin.html_parser import Page
 
 pytestmark = pytest.mark.django_db
 

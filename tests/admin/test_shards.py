@@ -14,7 +14,7 @@ from groupqueue.core import calls
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.transport import connections
 from tests.admin.conftest import control_url, look, url_of
-from tests.operating.sharded import GROUPS, SHARDS, Sharded, group_in
+from tests.management.sharded_queue import GROUPS, SHARDS, Sharded, group_in
 
 
 @pytest.fixture

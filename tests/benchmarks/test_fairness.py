@@ -19,7 +19,7 @@ from benchmarks.fairness import (
 from benchmarks.simulation import Scenario, Wait, simulate
 from groupqueue import RedisTransport
 from groupqueue.core.keys import shard_prefix
-from tests.documents import DOCS, coded, rows
+from tests.markdown import DOCS, coded, rows
 
 TURNS = 600
 WORKERS = 4

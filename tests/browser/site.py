@@ -100,7 +100,7 @@ def site_in_trouble(directory: Path, scale: float) -> Iterator[Site]:
     server = start_server(available_kinds()[0], directory / "redis")
     site = Site(directory, server.url)
     try:
-        site.run("tests.browser.fill", str(scale))
+        site.run("tests.browser.seed_data", str(scale))
         site.start("run_group_workers", "--concurrency", "4")
         site.serve()
         wait_until(lambda: site.halted() > 3000 * scale, "workers that have met the trouble")

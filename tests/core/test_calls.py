@@ -28,7 +28,7 @@ from groupqueue.core.calls import (
 )
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased
 from groupqueue.exceptions import InvalidArgument, StaleLease
-from tests.tables import row
+from tests.table_rows import row
 
 LEASE = Lease(
     *("group-1", 7001, "0" * 32, b"secret", 3, 2, 1, 1796007991297, 0),

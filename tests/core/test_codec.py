@@ -12,7 +12,7 @@ import pytest
 from groupqueue.core import codec as codec_module
 from groupqueue.core.codec import MOST_LEVELS, Content, JSONCodec
 from groupqueue.exceptions import CorruptMessage, InvalidMessage
-from tests.tables import row
+from tests.table_rows import row
 
 codec = JSONCodec()
 

@@ -7,7 +7,7 @@ import pytest
 from groupqueue.core.codec import Content
 from groupqueue.core.delivery import Delivery, message_from
 from groupqueue.core.messages import Lease, moment
-from tests.tables import row
+from tests.table_rows import row
 
 LEASE = Lease("group-1", 7001, "0" * 32, b"body", 3, 6, 2, 1796007991297, 1796007999000)
 CONTENT = Content("orders.paid", {"id": 17}, {"trace": "x"})

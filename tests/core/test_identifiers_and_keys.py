@@ -10,7 +10,7 @@ import pytest
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.keys import ShardKeys, shard_prefix
 from groupqueue.exceptions import ConfigurationError
-from tests.tables import row
+from tests.table_rows import row
 
 
 def test_identifiers_are_version_7_in_32_hex_digits():

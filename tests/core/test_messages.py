@@ -9,7 +9,7 @@ import pytest
 from groupqueue.core.message_validation import checked_group, checked_tier, checked_topic
 from groupqueue.core.messages import HEAD_LENGTH, Message, Outgoing, moment, split_element
 from groupqueue.exceptions import InvalidMessage
-from tests.tables import row
+from tests.table_rows import row
 
 ID = "01a22a6b17f97d1a8366acf11c966662"
 

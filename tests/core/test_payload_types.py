@@ -18,7 +18,7 @@ from django.db import models
 from groupqueue import Delivery
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.payload_types import Misfit, payload_type_of
-from tests.tables import row
+from tests.table_rows import row
 
 if TYPE_CHECKING:
     from tests.nowhere import Missing  # type: ignore[import-not-found]

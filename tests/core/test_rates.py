@@ -6,7 +6,7 @@ import pytest
 
 from groupqueue.core.rates import Rate, parse_rate, rate_text
 from groupqueue.exceptions import InvalidArgument
-from tests.tables import row
+from tests.table_rows import row
 
 SECOND, MINUTE = 1_000_000, 60_000_000
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import redis
 
-from tests.operating.conftest import Bench
+from tests.management.conftest import Bench
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from groupqueue.core.codec import Content, JSONCodec
 from groupqueue.core.messages import split_element
 from groupqueue.exceptions import CorruptMessage, InvalidMessage
-from tests.fuzz.fuzzing import UNICODE, fuzzed, unhurried
+from tests.fuzz.strategies import UNICODE, fuzzed, unhurried
 
 pytestmark = unhurried
 

@@ -18,8 +18,8 @@ from groupqueue import publish
 from groupqueue.management.base import EXIT_EXCEEDED, EXIT_NOT_DONE, EXIT_UNAVAILABLE, EXIT_USAGE
 from groupqueue.management.commands import group_queues, run_group_workers
 from groupqueue.queues import get_queue
-from tests.fuzz.fuzzing import ASKED_FOR, WORDS, fuzzed, unhurried
-from tests.operating.conftest import Bench
+from tests.fuzz.strategies import ASKED_FOR, WORDS, fuzzed, unhurried
+from tests.management.conftest import Bench
 
 pytestmark = unhurried
 

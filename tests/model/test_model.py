@@ -14,8 +14,8 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from groupqueue.transport import scripts
-from tests.model.machine import QueueMachine
-from tests.model.transport import BOUNDS, LossyTransport, narrowed
+from tests.model.lossy_transport import BOUNDS, LossyTransport, narrowed
+from tests.model.state_machine import QueueMachine
 from tests.servers import ALL, Server
 
 ASKED_FOR = os.environ.get("MODEL_EXAMPLES")

@@ -22,7 +22,7 @@ from groupqueue.outbox.clocks import ClockReading
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
 from tests.outbox.conftest import Configure
-from tests.outbox.test_sending import payloads, relay
+from tests.outbox.test_sender import payloads, relay
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("configure")]
 

@@ -24,8 +24,8 @@ from groupqueue.outbox.models import HandledMessages, InboxRecord, OutgoingMessa
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import mark_lost
+from tests.outbox.test_exactly_once import claim, hand_back, work
 from tests.outbox.test_inbox_pruning import expire, prune
-from tests.outbox.test_once import claim, hand_back, work
 from tests.worker.databases import (
     Database,
     MariaDB,

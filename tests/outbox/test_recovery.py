@@ -23,11 +23,11 @@ from groupqueue.outbox.inbox_pruning import InboxPruner
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.relay import Table
 from groupqueue.transport.connections import get_transport, new_transport
-from tests.operating.conftest import operate
+from tests.management.conftest import operate
 from tests.outbox.conftest import Configure
 from tests.outbox.test_databases import SERVERS, database  # noqa: F401 - a fixture
 from tests.outbox.test_durations import HOUR, age_rows, publish_earlier, unsent
-from tests.outbox.test_sending import payloads, relay
+from tests.outbox.test_sender import payloads, relay
 
 pytestmark = pytest.mark.usefixtures("configure")
 on_sqlite = pytest.mark.django_db(transaction=True)

@@ -48,7 +48,7 @@ from groupqueue.core.jobs import BulkJob
 from groupqueue.exceptions import DedupConflict, PartlyPublished, StaleLease
 from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.worker import child
-from tests.documents import DOCS, ROOT, coded, rows
+from tests.markdown import DOCS, ROOT, coded, rows
 from tests.promises.stored import SCHEMA_1, handled, keep, restore
 from tests.servers import Server
 

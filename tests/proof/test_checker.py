@@ -7,7 +7,7 @@ from typing import Any
 from proof.checker import Limits, Verdict, check
 from proof.history import ShardState
 from proof.records import Record
-from tests.proof.histories import (
+from tests.proof.history_builder import (
     SECOND_US,
     START_US,
     A,

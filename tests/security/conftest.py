@@ -9,10 +9,10 @@ import pytest
 import redis
 from pytest_django import Settings
 
-from tests.operating.conftest import Bench
+from tests.management.conftest import Bench
 from tests.servers import Server
 from tests.tls import Certificates, Endpoint, endpoint, endpoint_kinds
-from tests.worker.stage import Stage
+from tests.worker.harness import Stage
 
 
 @pytest.fixture(scope="session")

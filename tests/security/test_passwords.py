@@ -26,10 +26,10 @@ from groupqueue.exceptions import ConfigurationError, GroupQueueError, InvalidAr
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import forget_transports, get_transport, location
 from groupqueue.transport.redis import RedisTransport
-from tests.operating.conftest import operate
+from tests.management.conftest import operate
 from tests.servers import Server, free_port, start_server
-from tests.tables import row
-from tests.worker.stage import Stage
+from tests.table_rows import row
+from tests.worker.harness import Stage
 
 PASSWORD = "moonlit harbour/quay:seventeen"
 WRONG = f"{PASSWORD}!"

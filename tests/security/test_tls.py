@@ -15,9 +15,9 @@ from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import forget_transports, get_async_transport, location
 from groupqueue.transport.redis import RedisTransport
-from tests.operating.conftest import operate
+from tests.management.conftest import operate
 from tests.tls import PASSWORD, Certificates, Endpoint, endpoint, endpoint_kinds
-from tests.worker.stage import Stage
+from tests.worker.harness import Stage
 
 QUEUE = "safe"
 NOT_ITS_HOST = r"certificate is not valid for '127\.0\.0\.1'"

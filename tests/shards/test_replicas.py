@@ -20,7 +20,7 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.transport.driver import replication
 from groupqueue.transport.replicas import ReplicaWaiter
 from tests.clusters import HOST, running_cluster, tell
-from tests.operating.conftest import Said, operate
+from tests.management.conftest import Said, operate
 from tests.sentinel import NAME, sentinel
 from tests.servers import Server, available_kinds, start_server, wait_until
 from tests.shards.conftest import Configure, group_in, payloads

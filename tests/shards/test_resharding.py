@@ -11,7 +11,7 @@ from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ServerUnavailable, WrongKeyType, WrongShards
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.scripts import exported
-from tests.operating.conftest import operate
+from tests.management.conftest import operate
 from tests.shards.conftest import Configure, group_in, payloads, reshard
 
 pytestmark = pytest.mark.usefixtures("configure")

@@ -22,7 +22,7 @@ from groupqueue.tasks import DummyBackend, GroupQueueBackend, compat, task
 from groupqueue.tasks.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from groupqueue.testing import arun_until_empty, capture_published, run_until_empty
 from tests.shards.conftest import group_in, reshard
-from tests.tables import row
+from tests.table_rows import row
 from tests.tasks import shop
 
 if TYPE_CHECKING:

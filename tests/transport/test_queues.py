@@ -15,7 +15,7 @@ from groupqueue.queues import Queue
 from groupqueue.transport.connections import get_async_transport, get_transport
 from tests.servers import wait_until
 from tests.transport.shards import envelope
-from tests.transport.tables import each_row
+from tests.transport.table_cases import each_row
 
 Ask = Callable[..., Awaitable[Any]]
 

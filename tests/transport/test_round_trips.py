@@ -6,7 +6,7 @@ from groupqueue.transport import scripts
 from tests.transport.operations import OPERATIONS
 from tests.transport.proxy import Proxy
 from tests.transport.shards import Shard
-from tests.transport.tables import each_row
+from tests.transport.table_cases import each_row
 
 
 async def test_every_operation_is_one_command(proxied_shard: Shard, proxy: Proxy):

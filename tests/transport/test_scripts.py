@@ -19,7 +19,7 @@ from groupqueue.core.rates import Rate, Rates
 from groupqueue.transport import scripts
 from tests.transport import lua_files
 from tests.transport.shards import Shard, envelope
-from tests.transport.tables import each_row
+from tests.transport.table_cases import each_row
 
 SCRIPTS, SECTIONS, PARTS = lua_files.script_names(), lua_files.section_names(), lua_files.parts()
 

@@ -14,7 +14,7 @@ from pytest_django import Settings
 
 from tests.conftest import Servers
 from tests.servers import Server, start_server
-from tests.worker.stage import Stage
+from tests.worker.harness import Stage
 
 
 @pytest.fixture

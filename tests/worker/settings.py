@@ -8,7 +8,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from groupqueue.worker.child import is_worker_process
 from tests import settings as suite
-from tests.worker.plan import current_plan
+from tests.worker.process_config import current_plan
 
 PLAN = current_plan()
 SECRET_KEY = suite.SECRET_KEY

@@ -5,7 +5,7 @@ from __future__ import annotations
 from groupqueue import get_queue
 from tests.servers import Server
 from tests.transport.proxy import Proxy
-from tests.worker.stage import Stage
+from tests.worker.harness import Stage
 
 
 def test_handlers_keep_their_groups_for_longer_than_a_lease_lasts(stage: Stage) -> None:

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.figures import fill
 from benchmarks.memory import resident_bytes
 from groupqueue.transport.connections import get_transport
-from tests.worker.stage import Stage
+from tests.worker.harness import Stage
 from tests.worker.traces import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]

@@ -12,7 +12,7 @@ from groupqueue.conf import get_config
 from groupqueue.core.calls import Preference
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from tests.servers import Server
-from tests.worker.stage import Stage
+from tests.worker.harness import Stage
 
 
 def test_a_burst_ends_when_no_group_is_due_and_waits_for_none(stage: Stage) -> None:

@@ -18,7 +18,7 @@ from groupqueue.transport import scripts
 from groupqueue.worker.logs import Outage
 from tests.servers import Server, start_server
 from tests.transport.proxy import Proxy
-from tests.worker.stage import PATIENT, Stage, Worker
+from tests.worker.harness import PATIENT, Stage, Worker
 from tests.worker.traces import by_group, wait_until, without_repeats
 
 GROUPS = [f"g{number}" for number in range(10)]

@@ -8,7 +8,7 @@ from django.db import connection
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.publishing import publish
-from tests.worker.stage import Stage
+from tests.worker.harness import Stage
 
 HANDLERS = """
 from groupqueue import handler

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.operating.conftest import operate
-from tests.worker.stage import Stage
+from tests.management.conftest import operate
+from tests.worker.harness import Stage
 from tests.worker.traces import by_group
 
 GROUPS = [f"g{number}" for number in range(20)]

@@ -18,7 +18,7 @@ from groupqueue import Delivery
 from groupqueue.worker.logs import naming_interrupted
 from tests.core.test_delivery import CONTENT, LEASE
 from tests.servers import Server
-from tests.worker.stage import Stage, Worker
+from tests.worker.harness import Stage, Worker
 from tests.worker.traces import wait_until
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)

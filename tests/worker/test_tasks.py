@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests import settings
-from tests.worker.stage import Stage
+from tests.worker.harness import Stage
 from tests.worker.traces import wait_until
 
 if not hasattr(settings, "TASKS"):

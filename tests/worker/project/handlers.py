@@ -24,7 +24,7 @@ from django.db import connection, transaction
 
 from groupqueue import Delivery, Reject, Retry, handler, publish, signals
 from groupqueue.exceptions import Snooze
-from tests.worker.plan import current_plan
+from tests.worker.process_config import current_plan
 from tests.worker.project.connections import one_connection
 from tests.worker.traces import Traces, wait_until
 

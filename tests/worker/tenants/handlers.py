@@ -7,7 +7,7 @@ from django.conf import settings
 from django.db import connection
 
 from groupqueue import Delivery, apublish, handler, publish
-from tests.worker.plan import current_plan
+from tests.worker.process_config import current_plan
 
 [QUEUE] = current_plan().queues
 

@@ -1,7 +1,7 @@
 """The documented tenant middleware, and one that breaks a schedule."""
 
 from groupqueue import Outgoing
-from tests.documents import DOCS, blocks, section
+from tests.markdown import DOCS, blocks, section
 
 exec(blocks(section(DOCS / "middleware.md", "Tenants"), "python")[0].text)
 

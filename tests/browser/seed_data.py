@@ -1,0 +1,58 @@
+"""What has happened on the site before the operator looks?
+
+`python -m tests.browser.seed_data SCALE`.
+
+
+At scale 1 there are 20,000 groups with 200,000 messages, of which 3,000 groups are to halt, and 500
+messages whose receipts cannot be sent.
+"""
+
+from __future__ import annotations
+
+import sys
+
+import django
+
+django.setup()
+
+from django.contrib.auth.models import Permission, User  # noqa: E402 - needs the setup
+from django.core.management import call_command  # noqa: E402
+
+from groupqueue import Outgoing, publish, publish_many  # noqa: E402
+
+
+def fill(scale: float) -> None:
+    """Make the users, and publish what the workers are to meet."""
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    User.objects.create_superuser("root", password="root")
+    support = User.objects.create_user("support", password="support", is_staff=True)
+    support.user_permissions.set(Permission.objects.filter(codename="view_groupqueue"))
+    # What is in trouble comes first: workers meet it at once, and the backlog stays behind it.
+    broken = range(int(3000 * scale))
+    publish_many(
+        Outgoing(
+            "orders.paid", {"trouble": "invoice", "vat": "2027", "n": n}, group=f"order-{number}"
+        )
+        for n in range(3)
+        for number in broken
+    )
+    publish_many(
+        (
+            Outgoing("mail.receipt", {"to": f"customer-{number}@example.com"}, group=f"c-{number}")
+            for number in range(int(500 * scale))
+        ),
+        queue="mail",
+    )
+    publish("orders.paid", {"trouble": "Smith", "vat": "1"}, group="order-of-Smith")
+    publish("stock.sync", {"seconds": 3600}, group="partner-7", priority=4)
+    publish("stock.sync", {"seconds": 0}, group="partner-7")
+    backlog = int(17_000 * scale)
+    publish_many(
+        Outgoing("stock.sync", {"seconds": 0.01}, group=f"shelf-{number}", priority=0)
+        for _ in range(11)
+        for number in range(backlog)
+    )
+
+
+if __name__ == "__main__":
+    fill(float(sys.argv[1]))

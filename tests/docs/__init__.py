@@ -1,0 +1,1 @@
+"""Check the documentation against the code."""

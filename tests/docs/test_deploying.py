@@ -1,0 +1,94 @@
+"""Do the files that people copy start a worker as it is now, and leave it time to stop?"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import yaml
+from django.core.checks import run_checks
+
+from groupqueue import conf
+from groupqueue.management.commands.run_group_workers import Command
+from groupqueue.worker.supervisor.main import LEAVING_SECONDS
+from tests.markdown import DOCS, blocks
+
+if TYPE_CHECKING:
+    from pytest_django import Settings
+
+FILES = DOCS / "deploy"
+UNIT = FILES / "groupqueue.service"
+
+
+def docker() -> tuple[list[str], float]:
+    text = (FILES / "Dockerfile").read_text()
+    [command] = re.findall(r"^CMD (.+)", text, re.MULTILINE)
+    [seconds] = re.findall(r"docker run --stop-timeout (\d+)", text)
+    return json.loads(command), float(seconds)
+
+
+def systemd() -> tuple[list[str], float]:
+    values = dict(re.findall(r"^(\w+)=(.+)", UNIT.read_text(), re.MULTILINE))
+    return shlex.split(values["ExecStart"]), float(values["TimeoutStopSec"])
+
+
+def kubernetes() -> tuple[list[str], float]:
+    deployment: Any = yaml.safe_load((FILES / "kubernetes.yaml").read_text())
+    pod = deployment["spec"]["template"]["spec"]
+    [container] = pod["containers"]
+    return container["command"], float(pod["terminationGracePeriodSeconds"])
+
+
+@pytest.mark.parametrize("read", [docker, systemd, kubernetes])
+def test_the_worker_is_started_without_a_shell_and_has_time_to_stop(
+    read: Callable[[], tuple[list[str], float]],
+) -> None:
+    (python, *program), patience = read()
+    options = Command().create_parser("manage.py", "run_group_workers").parse_args(program[2:])
+
+    assert Path(python).name == "python"
+    assert program[:2] == ["manage.py", "run_group_workers"]
+    assert not options.queues
+    assert patience > options.shutdown_timeout + LEAVING_SECONDS
+
+
+def test_probes_ask_at_the_port_where_the_worker_answers() -> None:
+    for pattern in ("*.yaml", "*.service"):
+        text = "".join(path.read_text() for path in FILES.glob(pattern))
+        [answers] = re.findall(r"--http[= ](?:127\.0\.0\.1:)?(\d+)\n", text)
+        [asks] = re.findall(r"containerPort: (\d+)|http://127\.0\.0\.1:(\d+)/healthz", text)
+
+        assert answers in asks
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
+def test_systemd_has_nothing_to_say_about_the_units(tmp_path: Path) -> None:
+    units = []
+    for unit in [*FILES.glob("*.service"), *FILES.glob("*.timer")]:
+        text = unit.read_text().replace("/srv/mysite/.venv/bin/python", "/usr/bin/env python")
+        units.append(tmp_path / unit.name)
+        units[-1].write_text(text)
+
+    said = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, check=True)
+
+    assert (said.stdout, said.stderr) == (b"", b"")
+
+
+def test_the_first_settings_for_production_leave_room_below_normal_work(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REDIS_URL", "redis://127.0.0.1:6379/0")
+    [example] = blocks((DOCS / "deploying.md").read_text(), "python")
+    namespace: dict[str, Any] = {}
+    exec(example.text, namespace)
+    settings.GROUPQUEUE = namespace["GROUPQUEUE"]
+
+    assert run_checks(tags=["groupqueue"]) == []
+    assert 0 < conf.get_config("default").default_priority < 4

@@ -1,0 +1,69 @@
+"""Can a program without groupqueue publish as docs/wire-format.md says, here by redis-cli?"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import redis
+
+from groupqueue.queues import get_queue
+from groupqueue.transport.scripts import exported
+from tests.markdown import DOCS, ROOT, blocks
+from tests.servers import Server
+from tests.table_rows import row
+
+
+@pytest.mark.skipif(shutil.which("redis-cli") is None, reason="there is no redis-cli here")
+def test_a_shell_publishes_with_redis_cli_alone(
+    default_server: Server, default_client: redis.Redis, tmp_path: Path
+) -> None:
+    [block] = blocks((DOCS / "wire-format.md").read_text(), "sh")
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin" / "python").symlink_to(sys.executable)
+    environment = os.environ | {
+        "PATH": f"{tmp_path / 'bin'}:{os.environ['PATH']}",
+        "PYTHONPATH": os.pathsep.join([str(ROOT), *filter(None, sys.path)]),
+        "REDIS_URL": default_server.url,
+    }
+
+    for number in (1, 2):
+        ran = subprocess.run(
+            ["sh", "-euc", block.text],
+            cwd=tmp_path,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=True,
+        )
+        assert ran.stdout.split() == ["ok", "1" if number == 1 else "0"]
+
+    first, second = get_queue().peek("order-17").messages
+    assert first.topic == second.topic == "orders.paid"
+    assert first.payload == second.payload == {"order": 17}
+    assert first.id < second.id
+    assert get_queue().audit().faults == ()
+
+
+def test_a_wrong_call_is_an_error_and_stores_nothing(default_client: redis.Redis) -> None:
+    body = '["t",1]'
+    right = ["me", "1", "fair", "04", "g", "a" * 32, body, "", "b" * 32, body, "h", "c" * 32, body]
+    wrong = {
+        0: [""],
+        1: ["", "one", "1.5", "9" * 19],
+        2: ["back"],
+        3: ["", "0", "05", "000"],
+        4: ["", "h", "g" * 513],
+        8: ["019b5a3c-0000-7000-8000-000000000000", "z" * 32, "a" * 32],
+    }
+    changed = [[*right[:at], each, *right[at + 1 :]] for at in wrong for each in wrong[at]]
+    for arguments in [[], right[:4], right[:-1], *changed]:
+        with row(str(arguments)), pytest.raises(redis.ResponseError, match=r"^ARGUMENTS "):
+            default_client.eval(exported(), 1, "gq:{default:0}", *arguments)
+
+    assert default_client.keys("*") == []
+    assert default_client.eval(exported(), 1, "gq:{default:0}", *right) == [b"ok", 2]

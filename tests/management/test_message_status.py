@@ -1,0 +1,63 @@
+"""Is an operator told what has become of a message?"""
+
+from __future__ import annotations
+
+from groupqueue import publish
+from groupqueue.core.calls import Settlement
+from groupqueue.core.inspection.message_status import Fate
+from tests.management.conftest import Bench
+
+
+def test_a_message_is_followed_from_its_group_to_its_end(bench: Bench) -> None:
+    first, second = bench.publish("a", 1, 2)
+    told = []
+
+    def look() -> None:
+        told.append([(fate.state, fate.error) for fate in follow([("a", first), ("a", second)])])
+
+    follow = bench.queue.follow_many
+    look()
+    lease = bench.claim()
+    look()
+    bench.transport.nack(lease, 0, error="boom")
+    look()
+    bench.transport.settle(Settlement.halt(bench.claim(), "max_attempts", "bang"))
+    look()
+    bench.queue.resume("a")
+    look()
+    bench.transport.settle(Settlement.dead(bench.claim(), "rejected", "no"))
+    bench.transport.ack(bench.claim())
+    bench.bury("b", *range(150))
+    look()
+
+    waiting = ("waiting", "")
+    assert told == [
+        [waiting, waiting],
+        [("trying", ""), waiting],
+        [("retried", "boom"), waiting],
+        [("halted", "bang"), waiting],
+        [waiting, waiting],
+        [("dead", "no"), ("handled", "")],
+    ]
+
+
+def test_thousands_are_followed_whatever_their_groups_hold(bench: Bench) -> None:
+    deep = bench.publish("deep", *range(1200))
+    wide = [publish("note", n, group="wide", width=2, on_commit=False) for n in range(3)]
+    later = publish("note", 1, group="later", delay=60, on_commit=False)
+    bench.claim()
+    bench.transport.nack(bench.claim(), 60, error="boom")
+
+    messages = [("deep", identifier) for identifier in deep]
+    messages += [("wide", identifier) for identifier in wide]
+    fates = bench.queue.follow_many([*messages, ("later", later), ("never", "0" * 32)])
+
+    states = ["trying", *["waiting"] * 1199, "retried", "waiting", "waiting", "waiting", "handled"]
+    assert [fate.state for fate in fates] == states
+    assert bench.queue.follow_many([]) == ()
+
+
+async def test_coroutines_follow(bench: Bench) -> None:
+    [identifier] = bench.publish("a")
+
+    assert await bench.queue.afollow("a", identifier) == Fate(state="waiting")

@@ -1,0 +1,160 @@
+"""Do publishing, outboxes, periodic messages and tests work over shards as with one?"""
+
+from __future__ import annotations
+
+import pytest
+import redis
+from django.db import transaction
+
+from groupqueue import Delivery, apublish_many, get_queue, handler, handlers, publish, publish_many
+from groupqueue.core import calls
+from groupqueue.core.messages import Outgoing
+from groupqueue.core.topology import hash_of
+from groupqueue.exceptions import PartlyPublished, ServerUnavailable, WrongShards
+from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.periodic import run_now, upcoming
+from groupqueue.testing import capture_published, reset_fake_redis, run_until_empty
+from groupqueue.transport.connections import get_transport
+from groupqueue.worker.services.scheduler import Ticking
+from tests.management.conftest import operate
+from tests.shards.conftest import Configure, group_in, payloads, reshard
+
+GROUPS = [group_in(shard, 4) for shard in range(4)]
+MESSAGES = [Outgoing("t", number, group=GROUPS[number % 4]) for number in range(8)]
+
+
+@pytest.fixture(autouse=True)
+def _four_shards(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handlers, "_handlers", {})
+    configure(4)
+
+
+def test_the_hash_of_a_name_never_changes() -> None:
+    assert hash_of("abc") == 0xD89D  # the end of FIPS 180's example for SHA-1
+    assert hash_of("0123456789ab7def0123456789abcdef") == 0xCDEF
+
+
+async def test_each_group_is_in_its_shard_in_order(default_client: redis.Redis) -> None:
+    ids = await apublish_many(MESSAGES)
+
+    for shard, group in enumerate(GROUPS):
+        elements = default_client.lrange(f"gq:{{default:{shard}}}:q:{group}", 0, -1)
+        assert [element[:32].decode() for element in elements] == ids[shard::4]
+
+
+def test_a_queue_in_use_keeps_its_number_whatever_the_setting_says(
+    configure: Configure, default_client: redis.Redis
+) -> None:
+    for stored, setting in ((1, 4), (4, 1), (4, 2), (2, 4)):
+        default_client.flushdb()
+        configure(stored)
+        publish("t", 1, group=GROUPS[3])
+        configure(setting)
+        for group in GROUPS:
+            with pytest.raises(WrongShards, match=f"set it to {stored} .*reshard --to {setting}"):
+                publish("t", 1, group=group)
+        assert len(default_client.keys("*:q:*")) == 1
+
+
+def test_a_dedup_key_is_one_of_its_group_and_without_one_of_the_queue() -> None:
+    groups = [GROUPS[0], group_in(0, 4, "beside"), GROUPS[1], None]
+    messages = [Outgoing("t", 1, group=group, dedup_key="key") for group in groups]
+
+    firsts = publish_many(messages)
+
+    assert len(set(firsts)) == 4
+    assert publish_many(messages * 10) == firsts * 10
+    assert payloads(firsts[3]) == [1]
+
+
+def test_a_call_that_one_shard_refuses_tells_what_others_have_stored(configure: Configure) -> None:
+    configure(4, MAX_GROUP_DEPTH=2)
+    publish("t", "before", group=GROUPS[1])
+
+    with pytest.raises(PartlyPublished, match="2 of 8 messages were stored") as raised:
+        publish_many(MESSAGES)
+
+    first, fifth = (message.id for message in get_queue().peek(GROUPS[0]).messages)
+    assert (raised.value.published_ids, raised.value.stored) == ([first], {0: first, 4: fifth})
+
+
+def test_each_shard_has_its_part_of_the_queues_rate() -> None:
+    publish_many([Outgoing("t", 1, group=str(number)) for number in range(40)])
+    get_queue().set_rate("1/h:8")
+
+    for prefix in get_queue().shards.prefixes:
+        turned = get_transport().perform(calls.turn(prefix, "w", [], 40, visibility_ms=60_000))
+        assert (len(turned.leases), round(turned.wait_ms / 3_600_000)) == (2, 4)
+
+
+def test_a_projects_tests_capture_in_order_and_let_time_pass_in_all_shards(
+    configure: Configure,
+) -> None:
+    configure(4, CONNECTION="groupqueue.testing.fake_redis")
+    reset_fake_redis()
+    seen = []
+
+    @handler("t")
+    def note(delivery: Delivery) -> None:
+        seen.append(delivery.payload)
+
+    with capture_published() as captured:
+        publish_many(MESSAGES)
+    for group, minutes in zip(GROUPS, (3, 1, 4, 2), strict=True):
+        publish("t", minutes, group=group, delay=minutes * 60)
+    run_until_empty(advance_parked=True)
+    reset_fake_redis()
+
+    assert [message.payload for message in captured] == list(range(8))
+    assert seen == [1, 2, 3, 4]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_an_outbox_keeps_the_rows_of_a_shard_that_is_away_and_sends_the_others(
+    configure: Configure, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    configure(4, OUTBOX=True)
+    perform = get_transport().perform
+
+    def without_one(call):
+        if call.script == "publish_with" and call.prefix.endswith(":1}"):
+            raise ServerUnavailable
+        return perform(call)
+
+    with monkeypatch.context() as patch, transaction.atomic():
+        patch.setattr(get_transport(), "perform", without_one)
+        publish_many(MESSAGES)
+
+    assert [payloads(group) for group in GROUPS] == [[0, 4], [], [2, 6], [3, 7]]
+    assert operate("relay").code == 0
+    assert (payloads(GROUPS[1]), OutgoingMessage.objects.count()) == ([1, 5], 0)
+
+
+def test_a_schedule_lives_with_its_group_and_moves_with_it() -> None:
+    @handler("report", every="300d", group=GROUPS[3])
+    def report(delivery: Delivery) -> None: ...
+
+    Ticking("default", get_transport(), tell=print).look()
+    before = upcoming(get_queue())
+
+    reshard(2)
+    run_now(get_queue(), "report")
+
+    assert before[0].became == "new"
+    assert upcoming(get_queue()) == before
+    assert len(payloads(GROUPS[3])) == 1
+
+
+def test_a_file_is_known_again_after_a_change_of_shards(configure: Configure, tmp_path) -> None:
+    configure(1)
+    for shards in (4, 1):
+        file = tmp_path / f"{shards}.jsonl"
+        file.write_text("".join(f'{{"n": {shards * 100 + number}}}\n' for number in range(20)))
+        runs = [("publish", "t", "--file", file, how) for how in ("--group={n}", "--no-group")]
+        assert [operate(*run).code for run in runs] == [0, 0]
+
+        reshard(shards)
+
+        for run in runs:
+            assert "20 were published before" in operate(*run, "--dry-run").out
+            assert "published 0 messages" in operate(*run).out

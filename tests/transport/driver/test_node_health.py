@@ -1,0 +1,323 @@
+"""An unavailable node or replica is waited for once, and affects no other node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import redis
+
+from groupqueue import Outgoing, apublish_many, publish_many
+from groupqueue.core import calls
+from groupqueue.core.replication_timeout import shared_replica_wait
+from groupqueue.exceptions import NotConfirmed, ServerUnavailable
+from groupqueue.transport import base, connections
+from groupqueue.transport.base import raw_envelope
+from groupqueue.transport.diagnostics import preflight
+from groupqueue.transport.driver import clients, node_health, replication
+from groupqueue.transport.driver.clusters import Search
+from groupqueue.transport.driver.urls import cluster_from_url
+from tests.clusters import HOST, Cluster, running_cluster, tell
+from tests.sentinel import NAME, sentinel
+from tests.servers import (
+    DEADLINE_SECONDS,
+    Server,
+    available_kinds,
+    free_port,
+    start_server,
+    wait_until,
+)
+from tests.transport.driver.test_clusters import done
+
+Connect = Callable[..., Any]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Two primaries without replicas."""
+    directory = tmp_path_factory.mktemp("cluster")
+    with running_cluster(available_kinds()[0], directory, primaries=2) as cluster:
+        yield cluster
+
+
+@pytest.fixture(params=["sync", "async"])
+async def connect(request: pytest.FixtureRequest, settings: Any) -> AsyncIterator[Connect]:
+    """Configure the default queue and return its transport."""
+
+    def configure(connection: object, **options: Any) -> Any:
+        settings.GROUPQUEUE = {"default": {"CONNECTION": connection, **options}}
+        is_sync = request.param == "sync"
+        return connections.get_transport() if is_sync else connections.get_async_transport()
+
+    yield configure
+    await connections.aclose()
+
+
+def shards_on(cluster: Cluster, node: Server) -> list[str]:
+    """Return the prefixes of several shards on a node."""
+    prefixes = (f"gq:{{health:{shard}}}" for shard in range(8))
+    return [prefix for prefix in prefixes if cluster.primary_of(prefix) is node]
+
+
+async def send(transport: Any, prefix: str = "") -> None:
+    """Publish one message."""
+    await done(transport.publish_envelopes, [raw_envelope("group", b"1", 0)], prefix=prefix)
+
+
+async def send_eventually(transport: Any, prefix: str = "") -> None:
+    """Publish until it succeeds."""
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while True:
+            try:
+                return await send(transport, prefix)
+            except ServerUnavailable:
+                await asyncio.sleep(0.01)
+
+
+def record_attempts(transport: Any) -> list[object]:
+    """Return a list that gets an entry for each attempt of a call."""
+    attempts, attempt = [], transport._attempt
+    transport._attempt = lambda call: (attempts.append(call), attempt(call))[1]
+    return attempts
+
+
+@contextmanager
+def frozen(server: Server) -> Iterator[None]:
+    """Suspend a server."""
+    server.pause()
+    try:
+        yield
+    finally:
+        server.resume()
+
+
+@contextmanager
+def rejecting_writes(server: Server) -> Iterator[None]:
+    """Make a server unavailable to publishers without the cost of a restart."""
+    tell(server, "CONFIG", "SET", "min-replicas-to-write", 1)
+    try:
+        yield
+    finally:
+        tell(server, "CONFIG", "SET", "min-replicas-to-write", 0)
+
+
+@pytest.mark.long
+async def test_patience_is_spent_once_per_node_and_restored_on_recovery(
+    cluster: Cluster, connect: Connect
+):
+    (first, *others), (healthy, *_) = (shards_on(cluster, node) for node in cluster.nodes)
+    transport = connect(cluster.url, FAILOVER_PATIENCE=0.2)
+    attempts = record_attempts(transport)
+
+    with rejecting_writes(cluster.nodes[0]):
+        with pytest.raises(ServerUnavailable):
+            await send(transport, first)
+        await send(transport, healthy)
+        attempts.clear()
+        for prefix in others:
+            with pytest.raises(ServerUnavailable, match="nothing was stored"):
+                await send(transport, prefix)
+        # A failed call is always retried once, without a pause.
+        assert len(attempts) == 2 * len(others) > 0
+
+    await send(transport, first)
+    assert not transport._health.outages
+
+
+async def test_transports_share_the_patience_behind_sentinel(
+    spare_server: Server, connect: Connect, tmp_path: Path
+):
+    with sentinel(spare_server, tmp_path / "sentinel") as port:
+        transport = connect(
+            lambda: redis.Sentinel([(HOST, port)]).master_for(NAME), FAILOVER_PATIENCE=0.1
+        )
+        attempts, other = record_attempts(transport), connections.new_transport("default")
+        with rejecting_writes(spare_server):
+            for publisher in (other, transport):
+                with pytest.raises(ServerUnavailable):
+                    await send(publisher)
+        other.close()
+
+        assert len(attempts) == 2
+        await send(transport)
+
+
+def test_concurrent_waits_count_once_and_old_outages_expire(monkeypatch: pytest.MonkeyPatch):
+    nodes, now = node_health.Health(), 10
+    monkeypatch.setattr(node_health, "time", SimpleNamespace(monotonic=lambda: now))
+    nodes.record_wait(None, since=0)
+    now = 12
+    assert nodes.record_wait(None, since=5).waited_seconds == 12
+    now = 100
+    assert nodes.record_wait(None, since=99).waited_seconds == 13
+    now = 1000
+    assert nodes.record_wait(None, since=999).waited_seconds == 1
+
+
+async def test_outbox_calls_pause_only_once_for_a_dead_server(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(base, "REPEAT_PAUSES_SECONDS", (0.0, 0.02, 0.02))
+    monkeypatch.setattr(base, "BRIEF_OUTAGE_SECONDS", 0.03)
+    transport = connect(f"redis://{HOST}:{free_port()}")
+    attempts = record_attempts(transport)
+
+    for shard in range(2):
+        attempts.clear()
+        with pytest.raises(ServerUnavailable):
+            await done(transport.perform, calls.relay(f"gq:{{health:{shard}}}"))
+
+    assert len(attempts) == 2
+
+
+async def test_a_frozen_server_costs_one_timeout_for_all_shards(
+    spare_server: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", 0.2)
+    transport = connect(spare_server.url)
+
+    with frozen(spare_server):
+        for shard, message in enumerate(["Timeout", "does not answer", "does not answer"]):
+            with pytest.raises(ServerUnavailable, match=message):
+                await done(transport.perform, calls.relay(f"gq:{{health:{shard}}}"))
+
+    wait_until(lambda: not transport._health.is_frozen(None), "the probe to notice the recovery")
+
+
+@pytest.mark.long
+async def test_a_frozen_node_is_skipped_by_all_transports_until_it_responds(
+    cluster: Cluster, connect: Connect
+):
+    affected, (healthy, *_) = (shards_on(cluster, node) for node in cluster.nodes)
+    transport = connect(cluster.url, FAILOVER_PATIENCE=0.01)
+    await send(transport, healthy)
+
+    with frozen(cluster.nodes[0]):
+        with pytest.raises(ServerUnavailable, match="did not answer within"):
+            await connections.get_async_transport().perform_within(calls.relay(affected[0]), 0.05)
+        for prefix in affected:
+            with pytest.raises(ServerUnavailable, match="does not answer; nothing was stored"):
+                await send(transport, prefix)
+        await send(transport, healthy)
+
+    await send_eventually(transport, affected[0])
+
+
+@pytest.mark.long
+async def test_a_frozen_seed_does_not_fail_the_first_call(
+    cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", DEADLINE_SECONDS)
+    monkeypatch.setattr("groupqueue.transport.driver.clusters.SEARCH_SECONDS", DEADLINE_SECONDS / 2)
+    seed, other = cluster.nodes
+    prefix = shards_on(cluster, other)[0]
+    transport = connect(f"{cluster.url},{HOST}:{other.port}")
+    # The healthy node is listed repeatedly, as a slow machine may miss the discovery timeout.
+    transport.cluster.informants = lambda: [(HOST, seed.port), *[(HOST, other.port)] * 100]
+
+    with frozen(seed):
+        assert await done(transport.perform, calls.relay(prefix))
+
+
+def test_discovery_falls_back_to_the_normal_timeout():
+    search = Search(cluster_from_url("redis+cluster://a,b", "URL"), "gq:{a:0}", lambda _: False)
+    timeouts = []
+    for address, is_quick in search:
+        timeouts.append("short" if is_quick else "normal")
+        with search.asking(address):
+            raise redis.TimeoutError
+
+    assert (timeouts[0], timeouts[-1]) == ("short", "normal")
+
+
+@pytest.mark.long
+async def test_an_unknown_endpoint_is_not_taken_for_the_asked_host(
+    cluster: Cluster, connect: Connect
+):
+    def prefer(endpoint_type: str) -> None:
+        for node in cluster.nodes:
+            tell(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", endpoint_type)
+
+    prefix = shards_on(cluster, cluster.nodes[1])[0]
+    transport = connect(cluster.url, FAILOVER_PATIENCE=0.01)
+    transport.cluster._primaries[prefix] = (HOST, cluster.nodes[0].port)  # Provokes MOVED.
+    try:
+        prefer("hostname")
+        with pytest.raises(
+            ServerUnavailable, match=r"cluster-announce-hostname.*nothing was stored"
+        ):
+            await send(transport, prefix)
+        prefer("unknown-endpoint")  # This does mean the asked host.
+        await send(transport, prefix)
+    finally:
+        prefer("ip")
+
+
+def count_waits(server: Server) -> int:
+    """Return how many WAIT commands a server has run since this was last called."""
+    with redis.Redis.from_url(server.url) as client:
+        count = client.info("commandstats").get("cmdstat_wait", {"calls": 0})["calls"]
+        client.config_resetstat()
+    return count
+
+
+@pytest.mark.long
+async def test_missing_replicas_are_awaited_once_per_node_and_never_confirm(
+    cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(replication, "WAIT_MS", 1)
+    transport = connect(cluster.url, CONFIRM=1)
+    for node in cluster.nodes:
+        tell(node, "FLUSHALL")
+        tell(node, "SCRIPT", "FLUSH")
+        count_waits(node)
+
+    with shared_replica_wait():
+        for node in cluster.nodes:
+            for prefix in shards_on(cluster, node):
+                with pytest.raises(NotConfirmed):
+                    await send(transport, prefix)
+                assert tell(node, "LLEN", f"{prefix}:q:group") == 1
+            assert count_waits(node) == 1
+        with pytest.raises(NotConfirmed, match="within 1 ms"):
+            await done(transport.perform, replace(calls.relay(prefix), replicas=1))
+    with pytest.raises(NotConfirmed, match="within 1 ms"):
+        await send(transport, prefix)
+
+
+def test_a_syncing_replica_does_not_satisfy_confirm(
+    own_server: Server, settings: Any, tmp_path: Path
+):
+    settings.GROUPQUEUE = {"default": {"CONNECTION": own_server.url, "CONFIRM": 1}}
+    tell(own_server, "CONFIG", "SET", "repl-diskless-sync", "yes", "repl-diskless-sync-delay", 3600)
+    options = ("--replicaof", HOST, str(own_server.port))
+    replica = start_server(own_server.kind, tmp_path / "replica", extra_args=options)
+    try:
+        wait_until(lambda: b"connected_slaves:1" in tell(own_server, "INFO"), "the replica")
+        findings = preflight.findings_of(connections.get_transport())
+    finally:
+        replica.kill()
+
+    assert "few-replicas" in [finding.id for finding in findings]
+
+
+@pytest.mark.usefixtures("default_client")
+@pytest.mark.parametrize("publish", [publish_many, apublish_many])
+async def test_publish_many_waits_for_missing_replicas_once(
+    publish: Any, default_server: Server, settings: Any, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(replication, "WAIT_MS", 1)
+    settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url, "CONFIRM": 1, "SHARDS": 4}}
+    count_waits(default_server)
+
+    with pytest.raises(NotConfirmed) as error:
+        await done(publish, [Outgoing("topic", 1, group=f"group-{number}") for number in range(16)])
+
+    assert len(error.value.ids) == 16
+    assert count_waits(default_server) == 1

@@ -1,0 +1,65 @@
+"""Do calls follow what Sentinel says, and wait while it knows no primary?"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from pathlib import Path
+
+import pytest
+import redis.asyncio.sentinel
+import redis.sentinel
+
+from groupqueue import AsyncRedisTransport, RedisTransport
+from groupqueue.exceptions import ServerUnavailable
+from tests.clusters import HOST, tell
+from tests.sentinel import NAME, sentinel
+from tests.servers import Server, free_port
+from tests.transport.driver.test_clusters import done, tell_of_waiting
+
+
+async def test_publishers_leave_a_former_primary_that_still_serves_and_wait_for_a_new_one(
+    default_server: Server,
+    own_server: Server,
+    tmp_path: Path,
+    queue_prefix: str,
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr("groupqueue.transport.driver.nodes.ASK_SENTINEL_SECONDS", 0)
+    monkeypatch.setattr("groupqueue.transport.driver.nodes.WITHOUT_SENTINEL_SECONDS", 0)
+    monkeypatch.setattr("groupqueue.transport.base.REPEAT_PAUSES_SECONDS", ())
+    key, waiting = f"{queue_prefix}:q:group", threading.Semaphore(0)
+
+    def publish() -> asyncio.Future[list[str]]:
+        return asyncio.gather(*(done(each.publish, "group", b"1") for each in both))
+
+    with sentinel(default_server, tmp_path / "sentinel") as port, redis.Redis(HOST, port) as inside:
+        client = redis.sentinel.Sentinel([(HOST, port)]).master_for(NAME)
+        async_client = redis.asyncio.sentinel.Sentinel([(HOST, port)]).master_for(NAME)
+        both = (
+            RedisTransport(client, queue_prefix),
+            AsyncRedisTransport(async_client, queue_prefix),
+        )
+        hasty = RedisTransport(client, queue_prefix, failover_patience=0.01)
+        await publish()
+
+        inside.sentinel_remove(NAME)
+        await publish()  # by the connections that there are
+        with pytest.raises(ServerUnavailable, match="nothing was stored"):
+            hasty.publish("group", b"1")
+
+        inside.sentinel_monitor(NAME, HOST, own_server.port, 1)
+        await publish()
+
+        tell(own_server, "REPLICAOF", HOST, free_port())
+        for each in both:
+            tell_of_waiting(each, waiting.release)
+        sent = publish()
+        for _ in both:
+            await asyncio.to_thread(waiting.acquire)
+        tell(own_server, "REPLICAOF", "NO", "ONE")
+        await sent
+
+        for each in (*both, hasty):
+            await done(each.close)
+    assert [tell(server, "LLEN", key) for server in (default_server, own_server)] == [4, 4]

@@ -1,0 +1,1 @@
+"""Behaviour of the Lua scripts on a real server."""

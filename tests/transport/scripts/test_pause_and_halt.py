@@ -1,0 +1,226 @@
+"""Does a paused or halted group hold still, whatever state it was in, until it is resumed?"""
+
+from __future__ import annotations
+
+from groupqueue.core import calls
+from groupqueue.core.calls import Settlement
+from groupqueue.core.messages import Lease
+from tests.transport.group_states import STATES, bring_into
+from tests.transport.shards import AN_HOUR, Shard
+
+INFINITY = float("inf")
+
+
+async def pause(shard: Shard, why: str = "why") -> bool:
+    return await shard.perform(calls.pause, "group", why)
+
+
+async def resume(shard: Shard) -> bool:
+    return await shard.perform(calls.resume, "group")
+
+
+async def skip(shard: Shard, message_id: str, group: str = "group") -> str:
+    return await shard.perform(calls.skip, group, message_id)
+
+
+async def halt(shard: Shard, lease: Lease) -> None:
+    await shard.transport.settle(Settlement.halt(lease, "max_attempts", "boom"))
+
+
+async def test_a_paused_group_is_not_claimed_until_it_is_resumed(shard: Shard):
+    for arrival in ("empty", "front", "fair"):
+        with shard.row(arrival):
+            shard.bare._arrival = "front" if arrival == "front" else "fair"
+            if arrival == "fair":
+                await shard.publish("group", b"1", priority=2)
+            assert await pause(shard) is True
+            if arrival != "fair":
+                assert shard.places("group") == []
+                await shard.publish("group", b"1", priority=2)
+            assert shard.place("group") == (2, INFINITY)
+            assert await shard.claim() is None
+
+            assert await resume(shard) is True
+
+            assert (await shard.claim()).payload == b"1"
+            assert not shard.redis.exists(shard.named("paused"))
+
+
+async def test_pausing_what_is_held_and_resuming_what_is_not_change_nothing(shard: Shard):
+    await shard.publish("group")
+    before = shard.dump()
+    assert await resume(shard) is False
+    assert shard.dump() == before
+
+    earliest = shard.now_ms()
+    await pause(shard, "data fix: 12 rows, ü")
+    kind, since, why = shard.redis.hget(shard.named("paused"), "group").decode().split(" ", 2)
+    assert (kind, why) == ("paused", "data fix: 12 rows, ü")
+    assert int(earliest) <= int(since) <= shard.now_ms()
+
+    before = shard.dump()
+    assert await pause(shard, "second") is False
+    assert shard.dump() == before
+
+
+async def test_however_a_lease_ends_its_paused_group_stays_paused(shard: Shard):
+    for name, end in {
+        "ack": Settlement.ack,
+        "retry": lambda lease: Settlement.retry(lease, 0),
+        "release": Settlement.release,
+        "dead": lambda lease: Settlement.dead(lease, "why"),
+        "halt": lambda lease: Settlement.halt(lease, "why"),
+        "recover": None,
+    }.items():
+        with shard.row(name):
+            await shard.publish("group", b"1", b"2")
+            lease = await shard.claim()
+            await pause(shard)
+            assert shard.place("group") == (0, INFINITY)
+            assert shard.redis.exists(shard.keys.lock("group"))
+
+            if end:
+                await shard.transport.settle(end(lease))
+            else:
+                assert await shard.transport.recover("worker", 0) == 1
+
+            assert not shard.redis.exists(shard.keys.lock("group"))
+            assert shard.place("group") == (0, INFINITY)
+            assert await shard.claim() is None
+
+
+async def test_a_worker_that_dies_in_a_paused_group_does_not_open_it(shard: Shard):
+    await shard.publish("group")
+    first = await shard.claim()
+    await pause(shard)
+    shard.redis.delete(shard.keys.lock("group"))
+
+    assert await shard.claim() is None
+    await resume(shard)
+
+    second = await shard.claim()
+    assert (second.id, second.crashes) == (first.id, 1)
+
+
+async def test_a_drained_group_stays_paused_for_what_comes_later(shard: Shard):
+    await shard.publish("group")
+    lease = await shard.claim()
+    await pause(shard)
+    await shard.transport.ack(lease)
+    assert shard.places("group") == []
+
+    await shard.publish("group")
+
+    assert shard.place("group") == (0, INFINITY)
+
+
+async def test_a_lease_lasts_through_pause_renewal_and_resumption(shard: Shard):
+    await shard.publish("group", b"1", b"2")
+    lease = await shard.transport.claim("worker", AN_HOUR)
+    await pause(shard)
+
+    assert await shard.transport.renew([lease], 2 * AN_HOUR) == []
+    assert shard.place("group") == (0, INFINITY)
+    deadline = shard.expiry(shard.keys.lock("group"))
+    assert deadline > shard.now_ms() + 1500 * AN_HOUR
+
+    await resume(shard)
+
+    # The lease's deadline again, before any claim looks at it.
+    assert abs(shard.place("group")[1] - deadline) <= shard.same_moment_ms
+    assert await shard.claim() is None
+    assert await shard.transport.ack(lease) == 1
+
+
+async def test_a_resumed_group_has_new_attempts_after_a_halt_and_the_old_after_a_pause(
+    shard: Shard,
+):
+    await shard.publish("group", b"1", b"2")
+    await shard.transport.nack(await shard.claim(), error="boom")
+    await pause(shard)
+    await resume(shard)
+    lease = await shard.claim()
+    assert (lease.deliveries, lease.failures) == (2, 1)
+    assert shard.redis.hget(shard.named("errors"), "group") == b"boom"
+
+    await halt(shard, lease)
+    assert await resume(shard) is True
+
+    lease = await shard.claim()
+    assert (lease.payload, lease.deliveries, lease.failures, lease.crashes) == (b"1", 1, 0, 0)
+    assert not shard.redis.exists(shard.named("errors"), shard.named("failures"))
+
+
+# Skipping --------------------------------------------------------------------------------
+
+
+async def test_skip_sets_the_head_aside_and_the_group_goes_on(shard: Shard):
+    first, second = await shard.publish("group", b"1", b"2", priority=1)
+    await shard.transport.nack(await shard.claim(), 600, error="boom")
+
+    assert await skip(shard, first) == "ok"
+
+    [(_, letter)] = shard.redis.xrange(shard.named("dead"))
+    assert letter[b"element"][:32].decode() == first
+    assert (letter[b"group"], letter[b"tier"], letter[b"reason"]) == (b"group", b"1", b"skipped")
+    assert (letter[b"error"], letter[b"deliveries"], letter[b"failures"]) == (b"boom", b"1", b"1")
+    assert shard.redis.hgetall(shard.named("backlog")) == {b"1": b"1"}
+    lease = await shard.claim()
+    assert (lease.payload, lease.deliveries, lease.failures) == (b"2", 1, 0)
+
+    # What a dead worker held, and is the last, leaves no record of it.
+    shard.let_lease_run_out("group")
+    assert await skip(shard, second) == "ok"
+    assert shard.places("group") == []
+    records = map(shard.named, ("prio", "holders", "attempts", "q:group"))
+    assert not shard.redis.exists(*records)
+
+
+async def test_a_skip_ends_a_halt_and_leaves_a_pause_and_a_lease(shard: Shard):
+    for state in STATES:
+        with shard.row(state):
+            first, _ = await bring_into(shard, state, messages=2)
+            before = shard.dump()
+
+            word = await skip(shard, first)
+
+            if "leased" in state:
+                assert (word, shard.dump()) == ("leased", before)
+                continue
+            assert (word, shard.depth("group")) == ("ok", 1)
+            assert (shard.place("group")[1] == INFINITY) == (state == "paused")
+            assert shard.redis.exists(shard.named("paused")) == (state == "paused")
+            assert bool(await shard.claim()) == (state != "paused")
+
+
+async def test_skip_of_a_message_that_is_not_the_head_changes_nothing(shard: Shard):
+    first, second = await shard.publish("group", b"1", b"2")
+    assert await skip(shard, first) == "ok"
+    before = shard.dump()
+
+    assert await skip(shard, first) == "moved"
+    assert await skip(shard, "0" * 32) == "moved"
+    assert await skip(shard, second, group="unknown") == "moved"
+    assert shard.dump() == before
+
+
+async def test_a_pause_that_came_before_a_halt_outlasts_its_end_with_its_own_reason(shard: Shard):
+    for is_paused in (False, True):
+        for end in ("skip", "purge"):
+            with shard.row((is_paused, end)):
+                await shard.publish("group", b"1", b"2")
+                lease = await shard.claim()
+                if is_paused:
+                    await pause(shard, "by\nalice")
+                await shard.transport.settle(Settlement.halt(lease, "no such\norder\r\n17", "boom"))
+
+                if end == "skip":
+                    assert await skip(shard, lease.id) == "ok"
+                    assert (shard.place("group")[1] == INFINITY) == is_paused
+                else:
+                    await shard.perform(calls.purge, ["group"])
+
+                noted = shard.redis.hget(shard.named("paused"), "group")
+                assert (noted and noted.split(b" ", 2)[2]) == (b"by alice" if is_paused else None)
+                assert await resume(shard) is is_paused
+                assert bool(await shard.claim()) == (end == "skip")

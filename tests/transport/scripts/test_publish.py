@@ -1,0 +1,208 @@
+"""Does publishing append in order, all or nothing, and leave running groups alone?"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+import pytest
+
+from groupqueue.core import calls
+from groupqueue.core.messages import HEAD_LENGTH, EnvelopeOptions
+from groupqueue.exceptions import InvalidArgument, InvalidMessage, WrongKeyType
+from tests.transport.group_states import STATES, bring_into
+from tests.transport.shards import Shard, envelope
+
+GROUPS = (
+    *("a b\nc", "ÅÄÖ-日本-🚀", "{tag}:with:colons", "*?[x]\\", "\0", "q:x", "-1", "1e15"),
+    *("x" * 512, "ü" * 256),
+)
+NO_MESSAGES = (
+    ("", b"", 0, "''"),
+    ("x" * 513, b"", 0, "513"),
+    ("ü" * 257, b"", 0, "514"),
+    ("\ud800", b"", 0, "ud800"),
+    (None, b"", 0, "None"),
+    (17, b"", 0, "17"),
+    (b"bytes", b"", 0, "bytes"),
+    ("g", "text", 0, "str"),
+    ("g", None, 0, "NoneType"),
+    ("g", b"", 1.5, "1.5"),
+    ("g", b"", "high", "'high'"),
+    ("g", b"", True, "True"),
+    ("g", b"", None, "None"),
+)
+
+
+async def test_a_message_comes_back_as_it_was_published(shard: Shard):
+    before = shard.now_ms()
+    [identifier] = await shard.publish("order-17", b'["paid",{"id":17}]', priority=3)
+    after = shard.now_ms()
+
+    lease = await shard.claim()
+
+    assert (lease.group, lease.id, lease.payload) == ("order-17", identifier, b'["paid",{"id":17}]')
+    assert (lease.priority, lease.deliveries, lease.failures, lease.crashes) == (3, 1, 0, 0)
+    assert int(before) <= lease.published_ms <= after
+    assert lease.expires_ms == 0
+
+
+async def test_any_text_of_512_bytes_is_a_group_and_any_bytes_are_a_payload(shard: Shard):
+    for group in GROUPS:
+        with shard.row(group):
+            await shard.publish(group, b"first", b"second")
+            lease = await shard.claim()
+            assert (lease.group, await shard.transport.ack(lease)) == (group, 1)
+            lease = await shard.claim()
+            assert (lease.payload, await shard.transport.ack(lease)) == (b"second", 0)
+    for payload in (b"", b"\0\r\n\xff", bytes(range(256)) * 4096):
+        with shard.row(payload[:10]):
+            await shard.publish("group", payload)
+            assert (await shard.claim()).payload == payload
+
+
+async def test_what_is_no_message_is_refused_by_name_and_not_stored(shard: Shard):
+    for group, payload, priority, named in NO_MESSAGES:
+        with shard.row(named):
+            with pytest.raises(InvalidMessage, match=named):
+                await shard.transport.publish(group, payload, priority)
+            assert shard.names() == set()
+
+    special = envelope("")._replace(options=EnvelopeOptions())
+    for envelopes in ([envelope("")], [envelope("group"), envelope("")], [special]):
+        with pytest.raises(InvalidMessage, match="empty group"):
+            await shard.transport.publish_envelopes(envelopes)
+    for count in (0, 1001):
+        with pytest.raises(InvalidArgument, match=str(count)):
+            await shard.transport.publish_envelopes([envelope("group")] * count)
+    assert shard.names() == set()
+
+
+async def test_a_call_takes_a_thousand_messages_of_one_group_or_of_as_many(shard: Shard):
+    sent = [envelope("group", str(number).encode()) for number in range(1000)]
+    await shard.transport.publish_envelopes(sent)
+
+    stored = shard.redis.lrange(shard.keys.fifo("group"), 0, -1)
+    assert [element[:32].decode() for element in stored] == [each.id for each in sent]
+    assert [element[HEAD_LENGTH:] for element in stored] == [each.body for each in sent]
+
+    shard.redis.flushdb()
+    await shard.transport.publish_envelopes(
+        [envelope(f"group-{number}", tier=number % 5) for number in range(1000)]
+    )
+    assert [shard.redis.zcard(shard.keys.ready(tier)) for tier in range(5)] == [200] * 5
+
+
+async def test_new_groups_queue_up_in_the_order_of_their_first_messages(shard: Shard):
+    sent = [envelope(group) for group in ("b", "a", "c", "a", "b", "d")]
+    await shard.transport.publish_envelopes(sent)
+    one_by_one = [f"group-{number * 7 % 30}" for number in range(30)]
+    for group in one_by_one:
+        await shard.publish(group)
+
+    assert [lease.group for lease in await shard.claim_all()] == ["b", "a", "c", "d", *one_by_one]
+
+
+async def test_fresh_groups_stand_in_front_when_the_queue_is_set_so(shard: Shard):
+    await shard.publish("old", b"1", b"2")
+    shard.bare._arrival = "front"
+    await shard.publish("fresh", b"1", b"2")
+
+    fresh = await shard.claim()
+    await shard.transport.ack(fresh)
+
+    # Only the arrival is in front: once served, it waits its turn.
+    assert (fresh.group, (await shard.claim()).group) == ("fresh", "old")
+
+
+async def test_messages_of_a_group_are_delivered_in_the_order_of_their_publishing(shard: Shard):
+    await shard.publish("group", b"1", b"2")
+    await shard.transport.publish_envelopes([envelope("group", b"3"), envelope("group", b"4")])
+    seen = []
+    while lease := await shard.claim():
+        seen.append(lease.payload)
+        if lease.payload == b"2":
+            await shard.publish("group", b"later")
+        await shard.transport.ack(lease)
+
+    assert seen == [b"1", b"2", b"3", b"4", b"later"]
+
+
+async def test_publishing_leaves_a_group_in_its_state(shard: Shard):
+    for state in STATES:
+        with shard.row(state):
+            await bring_into(shard, state, tier=1)
+            place = shard.place("group")
+
+            await shard.publish("group", b"2", priority=4)
+
+            assert shard.place("group") == place
+            assert bool(await shard.claim()) == (state == "due")
+
+
+async def test_a_leased_group_that_lost_its_place_is_leased_again_once_it_is_settled(shard: Shard):
+    await shard.publish("group", b"1")
+    lease = await shard.claim()
+    shard.redis.zrem(shard.keys.ready(0), "group")
+
+    await shard.publish("group", b"2", priority=4)
+
+    assert await shard.claim() is None
+    await shard.transport.ack(lease)
+    found = await shard.claim()
+    assert (found.payload, found.priority) == (b"2", 0)
+
+
+async def test_twenty_publishers_at_once_lose_nothing_and_keep_each_ones_order(shard: Shard):
+    async def publisher(number: int) -> None:
+        for step in range(10):
+            await shard.publish("shared", f"{number}:{step}".encode())
+
+    await asyncio.gather(*(publisher(number) for number in range(20)))
+
+    elements = shard.redis.lrange(shard.keys.fifo("shared"), 0, -1)
+    bodies = [element[HEAD_LENGTH:].decode().split(":") for element in elements]
+    assert len({element[:32] for element in elements}) == 200
+    for number in range(20):
+        assert [int(step) for sender, step in bodies if sender == str(number)] == [*range(10)]
+
+
+# Keys of another type --------------------------------------------------------------------
+
+
+async def test_one_key_of_the_wrong_type_and_no_message_of_the_call_is_stored(shard: Shard):
+    same = b"the same twice"
+    for wrong, lost in (
+        ("q:broken", ""),
+        ("ready:2", ""),
+        ("ready:4", "known"),  # where the place of a group without a tier is looked for
+        ("prio", ""),
+        ("paused", ""),
+    ):
+        with shard.row(wrong):
+            await shard.publish("known", same, same)
+            shard.redis.hdel(shard.named("prio"), lost)
+            name = shard.named(wrong)
+            shard.redis.delete(name)
+            shard.redis.set(name, "foreign")
+            before = shard.dump()
+            envelopes = [
+                *(
+                    envelope(group, one)
+                    for group in ("known", "first")
+                    for one in (same, b"", same)
+                ),
+                envelope("broken", tier=2),
+                envelope("last"),
+            ]
+            call = calls.publish(shard.prefix, envelopes, publisher="me", sequence=7)
+
+            for _ in range(2):
+                with pytest.raises(WrongKeyType, match=re.escape(name)):
+                    await shard.transport.perform(call)
+                assert shard.dump() == before
+
+            # What was refused is no call that had taken effect.
+            shard.redis.delete(name)
+            await shard.transport.perform(call)
+            assert [shard.depth(group) for group in ("known", "first", "last")] == [5, 3, 1]

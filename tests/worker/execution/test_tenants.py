@@ -1,0 +1,71 @@
+"""Test the documented tenant middleware with django-tenants on PostgreSQL."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests import settings as suite
+from tests.worker.databases import PostgreSQL, _postgresql_url, on_postgresql
+from tests.worker.harness import REPOSITORY, Stage, Worker
+from tests.worker.traces import wait_until
+
+pytestmark = [on_postgresql, pytest.mark.long]
+PROJECT = "tests.worker.tenants"
+
+
+@pytest.fixture
+def database() -> Iterator[tuple[dict[str, Any], Any]]:
+    """The settings of a database with its own public schema, and a connection to it."""
+    import psycopg
+
+    server, name = PostgreSQL(), f"tenants_{uuid.uuid4().hex}"
+    server._connection.execute(f"CREATE DATABASE {name}")
+    engine = "django_tenants.postgresql_backend"
+    with psycopg.connect(_postgresql_url(), dbname=name, autocommit=True) as session:
+        yield server.settings(ENGINE=engine, NAME=name, OPTIONS={}, CONN_MAX_AGE=None), session
+    server._connection.execute(f"DROP DATABASE {name} WITH (FORCE)")
+    server.drop()
+
+
+def test_every_kind_of_handler_writes_to_the_publishers_schema(database, stage: Stage) -> None:
+    stage.plan.databases["default"], session = database
+    stage.publish("plain", "no header")
+    stage.plan.queues[stage.queue] = stage.plan.queues[stage.queue] | {
+        "MIDDLEWARE": [
+            f"{PROJECT}.middleware.{name}" for name in ("TenantMiddleware", "BrokenSchedule")
+        ],
+        "OUTBOX": True,
+        "MAX_ATTEMPTS": 1,
+        "ON_EXHAUSTED": "dead_letter",
+    }
+    environment = stage.environment() | {"DJANGO_SETTINGS_MODULE": f"{PROJECT}.settings"}
+    subprocess.run(
+        [sys.executable, "-m", PROJECT], env=os.environ | environment, cwd=REPOSITORY, check=True
+    )
+    stage.publish("abatch", "no header")
+
+    def notes(schema: str) -> Counter[str]:
+        return Counter(text for (text,) in session.execute(f"SELECT text FROM {schema}.notes"))
+
+    worker = Worker([stage.queue, "--concurrency", 4, "--batch", 10], environment)
+    stage.workers.append(worker)
+    wait_until(lambda: "tick" in notes("public"), "a periodic message")
+    worker.wait_for_logged("no headers for this schedule")
+    stage.wait_until_drained()
+
+    kinds = ["plain", "batch", "abatch", "once", "aonce", "once child", "aonce child"]
+    if hasattr(suite, "TASKS"):
+        kinds += ["task", "atask"]
+    for schema in "ab":
+        assert notes(schema) == {f"{schema} {kind}": 4 for kind in kinds}
+    assert set(notes("public")) == {"tick"}
+    reasons = Counter(letter["reason"] for letter in stage.dead_letters())
+    assert reasons == {"no_tenant": 2, "max_attempts": 2}
