@@ -1,6 +1,6 @@
 """`python -m benchmarks.fairness`: how long do groups wait beside groups with more messages?
 
-It simulates floods, new groups and tiers on its own server; see benchmarks/simulation.py.
+It simulates floods, new groups and tiers on its own server; see benchmarks/fairness_simulation.py.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from contextlib import closing
 from typing import Any
 
 from benchmarks import report
+from benchmarks.fairness_simulation import Arrivals, Scenario, Wait, simulate
 from benchmarks.server import Server, add_server_options, own_server
-from benchmarks.simulation import Arrivals, Scenario, Wait, simulate
 from groupqueue.core.keys import shard_prefix
 from groupqueue.core.messages import TIERS
 from groupqueue.transport.redis import RedisTransport

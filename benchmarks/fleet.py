@@ -17,10 +17,10 @@ from typing import cast
 import redis
 from django.test import override_settings
 
-from benchmarks.figures import GROUPS, PAYLOAD
 from benchmarks.handlers import NOTES_KEY, NOTHING, notes_from
-from benchmarks.light_workers import Fleet
+from benchmarks.metrics import GROUPS, PAYLOAD
 from benchmarks.server import Meter, Server, own_server
+from benchmarks.simulated_workers import Fleet
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.worker.services.heartbeats import HEARTBEAT_SECONDS
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from django.dispatch import receiver
 
-from benchmarks.peers import program
+from benchmarks.peers import base_program
 from groupqueue import Delivery, handler, signals
 from groupqueue.transport.connections import get_transport
 
@@ -51,7 +51,7 @@ def forgotten(delivery: Delivery) -> None:
 @handler(PEERS)
 def as_the_peers_do(delivery: Delivery) -> None:
     """Do the same as the handlers of the peers."""
-    program.handle(delivery.payload)
+    base_program.handle(delivery.payload)
 
 
 @receiver(signals.worker_stopped)

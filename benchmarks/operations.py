@@ -9,7 +9,8 @@ from itertools import islice
 from typing import Any
 
 import groupqueue
-from benchmarks.figures import (
+from benchmarks.handlers import NOTHING
+from benchmarks.metrics import (
     BODY,
     GROUPS,
     MESSAGES_PER_SECOND,
@@ -25,7 +26,6 @@ from benchmarks.figures import (
     smallest_call,
     turn_call,
 )
-from benchmarks.handlers import NOTHING
 
 MESSAGES = 4_000
 MESSAGES_IN_BULK = 40_000

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import redis
 
 import groupqueue
-from benchmarks.figures import MILLISECONDS, Reading
+from benchmarks.metrics import MILLISECONDS, Reading
 
 Report = dict[str, Any]
 

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks import crowds, operations, report, workers
-from benchmarks.figures import Bench, Figure, bare_round_trips, new_bench
+from benchmarks import group_scaling, operations, report, workers
+from benchmarks.metrics import Bench, Figure, bare_round_trips, new_bench
 from benchmarks.report import Round
 from benchmarks.server import Server, add_server_options, own_server
 
@@ -44,15 +44,15 @@ def parser() -> argparse.ArgumentParser:
 
 def measure(server: Server, options: argparse.Namespace) -> None:
     """Measure on a running server, print the table and write the file."""
-    compared = crowds.by_groups(options.groups)
-    known = [*operations.figures(), *workers.figures(), *crowds.figures("groups", compared)]
+    compared = group_scaling.by_groups(options.groups)
+    known = [*operations.figures(), *workers.figures(), *group_scaling.figures("groups", compared)]
     figures = [figure for figure in known if fnmatch.fnmatch(figure.name, options.only)]
     if not figures:
         names = ", ".join(figure.name for figure in known)
         raise SystemExit(f"--only {options.only}: no such figure; there are {names}")
     bench = new_bench(server, scale=options.scale)
     rounds = measure_all(bench, figures, times=options.rounds)
-    comparisons = [*workers.SECOND_PROCESS, *crowds.comparisons(compared)]
+    comparisons = [*workers.SECOND_PROCESS, *group_scaling.comparisons(compared)]
     found = report.build(rounds, comparisons, server=server.describe(), scale=options.scale)
     report.write(found, options.output)
     print(report.headline(found), report.table(found), report.LEGEND, sep="\n\n")

@@ -10,9 +10,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks import backlogs, crowds, goals, report
-from benchmarks.figures import new_bench
+from benchmarks import backlog_memory, goals, group_scaling, report
 from benchmarks.goals import Goal
+from benchmarks.metrics import new_bench
 from benchmarks.report import Report
 from benchmarks.run import measure_all
 from benchmarks.server import Server, add_server_options, own_server
@@ -26,9 +26,9 @@ COST_RATIO = 1.3
 MEMORY = [
     Goal("memory_per_message_beyond_payload", 90),
     Goal("memory_per_group_beyond_payload", 450),
-    *(Goal(f"keys_left_by_{unit}s", 0) for unit in backlogs.GROUPS),
+    *(Goal(f"keys_left_by_{unit}s", 0) for unit in backlog_memory.GROUPS),
     # Less than a pointer per message, so the worker keeps nothing of it.
-    *(Goal(f"worker_growth_per_{unit}", 5) for unit in backlogs.GROUPS),
+    *(Goal(f"worker_growth_per_{unit}", 5) for unit in backlog_memory.GROUPS),
 ]
 
 
@@ -55,13 +55,16 @@ def parser() -> argparse.ArgumentParser:
 def measure(server: Server, scale: float) -> Report:
     """Return what was found, the goals included, ready for JSON."""
     bench = new_bench(server, scale=scale)
-    by_groups = crowds.by_groups([bench.scaled(count) for count in GROUP_COUNTS])
-    by_depth = crowds.by_depth([bench.scaled(count) for count in DEPTHS])
-    compared = [*crowds.figures("groups", by_groups), *crowds.figures("depth", by_depth)]
-    comparisons = [*crowds.comparisons(by_groups), *crowds.comparisons(by_depth)]
+    by_groups = group_scaling.by_groups([bench.scaled(count) for count in GROUP_COUNTS])
+    by_depth = group_scaling.by_depth([bench.scaled(count) for count in DEPTHS])
+    compared = [
+        *group_scaling.figures("groups", by_groups),
+        *group_scaling.figures("depth", by_depth),
+    ]
+    comparisons = [*group_scaling.comparisons(by_groups), *group_scaling.comparisons(by_depth)]
     # The backlogs first: the crowds stay in the server, which would still be busy with them.
     rounds = [
-        *measure_all(bench, backlogs.figures(), times=1),
+        *measure_all(bench, backlog_memory.figures(), times=1),
         *measure_all(bench, compared, times=ROUNDS),
     ]
     found = report.build(rounds, comparisons, server=server.describe(), scale=scale)

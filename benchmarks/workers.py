@@ -20,7 +20,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import groupqueue
-from benchmarks.figures import (
+from benchmarks.handlers import COMPUTE, NOTES_KEY, NOTHING, WAKE, notes_from
+from benchmarks.memory import resident_bytes
+from benchmarks.metrics import (
     GROUPS,
     MESSAGES_PER_SECOND,
     MILLISECONDS,
@@ -31,8 +33,6 @@ from benchmarks.figures import (
     publish_call,
     turn_call,
 )
-from benchmarks.handlers import COMPUTE, NOTES_KEY, NOTHING, WAKE, notes_from
-from benchmarks.memory import resident_bytes
 from benchmarks.report import Comparison
 from groupqueue import Outgoing, get_queue
 

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from groupqueue.core.messages import split_lane
-from proof.findings import Findings, shown
+from proof.event_log import Record
 from proof.history import Operation, ShardState, id_of
-from proof.judge import Judge
-from proof.leases import InFlight
-from proof.places import DONE, SCHEDULED, WAITING, Known
-from proof.records import Record
+from proof.lease_model import InFlight
+from proof.message_states import DONE, SCHEDULED, WAITING, Known
+from proof.operation_checker import Judge
+from proof.violations import Findings, shown
 
 CLAIMABLE_WITHIN_US = 1_000_000
 """Beyond the visibility timeout, after a worker was killed."""

@@ -12,7 +12,7 @@ import redis
 from groupqueue.core import calls
 from groupqueue.core.calls import Turned
 from groupqueue.core.messages import ID_LENGTH, Envelope, EnvelopeOptions, Lease
-from proof.stamps import history_key
+from proof.script_tracing import history_key
 
 _PAGE = 1000
 

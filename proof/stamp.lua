@@ -1,5 +1,5 @@
 -- stamp: run a script and write down what it did, as the last thing it does.
--- @NAME@ and @BODY@ are filled in, see stamps.py. The record, packed, goes to the end of the list
+-- @NAME@ and @BODY@ are filled in, see script_tracing.py. The record, packed, goes to the end of the list
 -- `history:{<queue>:<shard>}`:
 --   number, script, µs of the server's clock as the script read it, commands called, ARGV,
 --   whether it failed, its reply or its error's text, effects

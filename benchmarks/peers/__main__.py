@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks import report
-from benchmarks.figures import new_bench
+from benchmarks.metrics import new_bench
 from benchmarks.peers import chart, results
 from benchmarks.peers.catalogue import OURS, PEERS, Peer
 from benchmarks.peers.environments import Environment, Unavailable, prepare
-from benchmarks.peers.measuring import measure
+from benchmarks.peers.measurement import measure
 from benchmarks.server import add_server_options, own_server
 
 FOLDER = Path(__file__).parents[1]

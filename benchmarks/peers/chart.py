@@ -7,7 +7,7 @@ from typing import NamedTuple
 from xml.sax.saxutils import escape
 
 from benchmarks.peers.catalogue import OURS
-from benchmarks.peers.measuring import FIGURES, PAYLOADS
+from benchmarks.peers.measurement import FIGURES, PAYLOADS
 from benchmarks.peers.results import TITLES
 from benchmarks.report import Report
 

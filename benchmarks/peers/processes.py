@@ -13,8 +13,8 @@ import threading
 from collections.abc import Iterator
 from typing import IO, Any, NamedTuple
 
+from benchmarks.peers.base_program import JOB_VARIABLE
 from benchmarks.peers.environments import ROOT, Environment
-from benchmarks.peers.program import JOB_VARIABLE
 
 STOP_SECONDS = 5.0
 

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from benchmarks import report, workers
-from benchmarks.figures import MESSAGES_PER_SECOND
+from benchmarks.metrics import MESSAGES_PER_SECOND
 from benchmarks.peers.catalogue import OURS, Peer
 from benchmarks.peers.environments import Environment
-from benchmarks.peers.measuring import FIGURES, PAYLOADS, Failure, Measured, Reading
+from benchmarks.peers.measurement import FIGURES, PAYLOADS, Failure, Measured, Reading
 from benchmarks.report import Report
 
 TITLES = {

@@ -16,8 +16,8 @@ from pathlib import Path
 from benchmarks.peers.catalogue import OURS, Peer
 from benchmarks.peers.environments import ROOT, Environment, Unavailable, prepare
 from benchmarks.work.catalogue import CONTENDERS
-from benchmarks.work.job import Job
-from benchmarks.work.measuring import Figures, measure
+from benchmarks.work.measurement import Figures, measure
+from benchmarks.work.workload import Job
 from proof.commits.database import PostgreSQL
 from tests.servers import available_kinds, start_server
 

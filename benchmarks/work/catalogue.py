@@ -27,7 +27,7 @@ def _contender(name: str, program: str, *requirements: str, **options: int) -> P
 
 
 CONTENDERS = (
-    _contender("no queue", "alone"),
+    _contender("no queue", "baseline"),
     _contender(OURS, "groupqueue"),
     _contender("groupqueue, once", "groupqueue", once=True),
     _contender("groupqueue, batches", "groupqueue", batch=25),

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from benchmarks.work.job import job
 from benchmarks.work.models import book
+from benchmarks.work.workload import job
 from groupqueue import Delivery, handler
 
 OPTIONS = dict(job().options)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import redis
 
-from benchmarks.work.job import job
 from benchmarks.work.models import book
+from benchmarks.work.workload import job
 
 client = redis.Redis.from_url(job().url)
 

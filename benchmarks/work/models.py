@@ -6,8 +6,8 @@ import time
 
 from django.db import models, transaction
 
-from benchmarks.work import journal
-from benchmarks.work.job import job
+from benchmarks.work import handler_log
+from benchmarks.work.workload import job
 
 
 class Account(models.Model):
@@ -30,5 +30,7 @@ def book(account: int, *numbers: int) -> None:
         row.highest = max(row.highest, *numbers)
         row.save()
     cpu_seconds = time.thread_time() - cpu_before
-    entry = journal.Entry(account, begun_at, time.monotonic(), cpu_seconds, len(numbers), is_late)
-    journal.write(job().journal, entry)
+    entry = handler_log.Entry(
+        account, begun_at, time.monotonic(), cpu_seconds, len(numbers), is_late
+    )
+    handler_log.write(job().journal, entry)

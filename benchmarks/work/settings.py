@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.work.job import job
+from benchmarks.work.workload import job
 
 _APPS = {
     "groupqueue": ["groupqueue", "groupqueue.outbox"],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from demo.flights import trouble
+from demo.flights import fault_injection
 from demo.flights.models import Flight
 from groupqueue import Delivery, handler
 
@@ -14,7 +14,7 @@ def enter_flights(deliveries: list[Delivery]) -> None:
     A worker may die after the commit and before the queue knows of it. Then the same
     messages are delivered again; their ids are in the table already, and are ignored.
     """
-    trouble.strike(deliveries)
+    fault_injection.strike(deliveries)
     Flight.objects.bulk_create(
         [
             Flight(message=delivery.id, aircraft=delivery.group, details=delivery.payload)

@@ -19,13 +19,13 @@ from typing import Any
 
 from groupqueue.core.router import Shards
 from groupqueue.transport.redis import RedisTransport
-from proof import history, stamps
+from proof import history, script_tracing
 from proof.checker import Limits, check
-from proof.cluster.losses import without_losses
-from proof.cluster.stages import Fault, Stage, behind_sentinel, on_cluster
-from proof.records import Record, has_succeeded, read_records
+from proof.cluster.replication_loss import without_losses
+from proof.cluster.topologies import Fault, Stage, behind_sentinel, on_cluster
+from proof.event_log import Record, has_succeeded, read_records
 from proof.soak import settings, verify
-from proof.soak.plan import Plan
+from proof.soak.config import Plan
 from proof.soak.processes import PUBLISHERS, Processes
 from proof.soak.run import MOST_SHOWN, RATE
 from tests.servers import KINDS, guardian, wait_until
@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the parts that the command line asks for, a line of JSON each; return the exit code."""
     options = _parser().parse_args(arguments)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    stamps.install()
+    script_tracing.install()
     folder, is_ok = Path(tempfile.mkdtemp(prefix="groupqueue-cluster-")), False
     try:
         parts = list(itertools.product(options.server, options.on, options.confirm))

@@ -19,7 +19,7 @@ from django.db import connection
 from groupqueue import get_queue
 from groupqueue.outbox.models import OutgoingMessage
 from proof.commits.database import PostgreSQL
-from proof.commits.mishaps import CRASH_REQUESTED
+from proof.commits.handler_faults import CRASH_REQUESTED
 from proof.commits.resharder import MAX_SHARDS, Resharder
 from proof.commits.state import PUBLISHING_PAUSED, record, seeded_random
 from proof.commits.workload import count_backlog

@@ -10,8 +10,8 @@ from asgiref.sync import sync_to_async
 from groupqueue import Delivery, handler
 from groupqueue.exceptions import Snooze
 from groupqueue.tasks import task
-from proof.commits.kinds import FORWARDED, Payload
-from proof.commits.mishaps import InjectedHalt, inject
+from proof.commits.handler_faults import InjectedHalt, inject
+from proof.commits.message_kinds import FORWARDED, Payload
 from proof.commits.models import Effect
 from proof.commits.state import PUBLISHING_PAUSED, is_first_time, record
 

@@ -14,7 +14,7 @@ from groupqueue.core.snapshot import GroupView
 from groupqueue.core.views import LetterFilter
 from groupqueue.exceptions import GroupQueueError
 from proof.commits.state import DRAINING, record, record_crash, seeded_random
-from proof.soak.plan import Ending
+from proof.soak.config import Ending
 
 ROUND_SECONDS = 0.2
 ACTIONS = (

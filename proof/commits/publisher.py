@@ -7,7 +7,7 @@ import sys
 import django
 
 from proof.commits.state import record_crash, seeded_random
-from proof.soak.plan import Ending
+from proof.soak.config import Ending
 
 if __name__ == "__main__":
     ending = Ending()

@@ -21,14 +21,14 @@ from django.apps import apps
 from django.db.models import Count
 
 from proof.commits import oracle
-from proof.commits.kinds import FORWARDED, KINDS
-from proof.commits.mishaps import MISHAPS
+from proof.commits.handler_faults import MISHAPS
+from proof.commits.message_kinds import FORWARDED, KINDS
 from proof.commits.models import Effect, Publication
 from proof.commits.operator import ACTIONS
 from proof.commits.settings import INBOX_RETENTION_SECONDS, PRUNES_INBOX
 from proof.commits.state import PLAN
 from proof.commits.verdict import summarize
-from proof.records import read_records
+from proof.event_log import read_records
 
 
 def count_exercised(faults: Iterable[str]) -> dict[str, int]:

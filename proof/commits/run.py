@@ -16,7 +16,7 @@ import django
 from django.core.management import call_command
 
 from proof.commits.database import PostgreSQL
-from proof.soak.plan import VARIABLE, Plan
+from proof.soak.config import VARIABLE, Plan
 from tests.clusters import HOST, running_cluster
 from tests.servers import available_kinds
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from proof.records import Recorder
-from proof.soak.plan import current_plan
+from proof.event_log import Recorder
+from proof.soak.config import current_plan
 
 _plan = current_plan()
 assert _plan is not None, "this module needs the plan that `python -m proof.commits` writes"

@@ -11,11 +11,11 @@ from typing import TypeVar
 from django.db import Error, connection, transaction
 from django.db.models import Exists, Max, OuterRef
 
-from proof.commits.kinds import KINDS
-from proof.commits.mishaps import MISHAPS
+from proof.commits.handler_faults import MISHAPS
+from proof.commits.message_kinds import KINDS
 from proof.commits.models import Effect, Publication
 from proof.commits.state import PLAN, PUBLISHING_PAUSED, record
-from proof.soak.plan import Ending
+from proof.soak.config import Ending
 
 T = TypeVar("T")
 

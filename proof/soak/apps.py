@@ -7,7 +7,7 @@ import signal
 
 from django.apps import AppConfig
 
-from proof import stamps
+from proof import script_tracing
 
 
 class SoakConfig(AppConfig):
@@ -17,6 +17,6 @@ class SoakConfig(AppConfig):
 
     def ready(self) -> None:
         """Let scripts write down what they do."""
-        stamps.install()
+        script_tracing.install()
         # A process that does not end is asked what it is doing.
         faulthandler.register(signal.SIGUSR1)

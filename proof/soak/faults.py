@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import redis
 
-from proof.records import Recorder
+from proof.event_log import Recorder
 from proof.soak.proxy import Direction
 from proof.soak.system import System
 from tests.servers import guardian

@@ -15,8 +15,8 @@ from typing import NoReturn
 
 from groupqueue import Delivery, Reject, Retry, handler
 from groupqueue.exceptions import Snooze
-from proof.records import Recorder
-from proof.soak.plan import Plan, current_plan
+from proof.event_log import Recorder
+from proof.soak.config import Plan, current_plan
 from proof.soak.settings import HANDLER_TIMEOUT_SECONDS, VISIBILITY_SECONDS
 
 SLOW_SECONDS = 0.1

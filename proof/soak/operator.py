@@ -19,9 +19,9 @@ from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
-from proof.records import Recorder
-from proof.soak.messages import GROUPS, WIDE_GROUPS
-from proof.soak.plan import Ending, Plan, current_plan
+from proof.event_log import Recorder
+from proof.soak.config import Ending, Plan, current_plan
+from proof.soak.workload import GROUPS, WIDE_GROUPS
 
 ROUND_SECONDS = 0.4
 STOP_SECONDS = 0.5

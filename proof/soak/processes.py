@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Literal
 
-from proof.soak.plan import VARIABLE, Plan
+from proof.soak.config import VARIABLE, Plan
 from tests.servers import guardian
 
 Part = Literal["worker", "publisher", "operator"]

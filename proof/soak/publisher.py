@@ -23,9 +23,9 @@ from groupqueue.exceptions import (
     ServerOutOfMemory,
 )
 from groupqueue.transport.errors import NotReached
-from proof.records import Recorder
-from proof.soak.messages import Call, Message, calls, steady
-from proof.soak.plan import Ending, Plan, current_plan
+from proof.event_log import Recorder
+from proof.soak.config import Ending, Plan, current_plan
+from proof.soak.workload import Call, Message, calls, steady
 
 # What was refused in so many words, so that nothing is stored.
 REFUSED = (GroupFull, InvalidMessage, ServerOutOfMemory)

@@ -16,15 +16,15 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from proof import stamps
+from proof import script_tracing
 from proof.checker import Verdict
-from proof.records import Recorder
+from proof.event_log import Recorder
 from proof.soak import verify
+from proof.soak.config import Plan
 from proof.soak.faults import EVERYDAY, Breaker, plan
-from proof.soak.messages import FATES
-from proof.soak.plan import Plan
 from proof.soak.processes import PUBLISHERS
 from proof.soak.system import System
+from proof.soak.workload import FATES
 from tests.servers import guardian
 
 EXIT_BROKEN = 1
@@ -127,7 +127,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             parser.error(f"--seconds {options.seconds:g} does not do: {error}")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     # What is resumed from here while the queue drains belongs to its history as well.
-    stamps.install()
+    script_tracing.install()
     folder = Path(tempfile.mkdtemp(prefix="groupqueue-soak-"))
     exit_code = EXIT_BROKEN
     try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proof.soak.plan import current_plan
+from proof.soak.config import current_plan
 
 PLAN = current_plan()
 SECRET_KEY = "of no use outside the proof"  # noqa: S105

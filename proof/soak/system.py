@@ -12,8 +12,8 @@ import redis
 
 from groupqueue.core.keys import shard_prefix
 from groupqueue.transport.redis import RedisTransport
-from proof.records import has_succeeded
-from proof.soak.plan import Plan
+from proof.event_log import has_succeeded
+from proof.soak.config import Plan
 from proof.soak.processes import Processes
 from proof.soak.proxy import Proxy
 from tests.servers import Kind, Server, start_server, wait_until

@@ -17,12 +17,12 @@ from groupqueue.core.inspection.snapshot import Snapshot, held_groups, snapshot_
 from groupqueue.transport.redis import RedisTransport
 from proof import history
 from proof.checker import Limits, Verdict, check
-from proof.records import Record, has_succeeded, read_records
+from proof.event_log import Record, has_succeeded, read_records
 from proof.soak import settings
-from proof.soak.messages import FATES
-from proof.soak.plan import Plan
+from proof.soak.config import Plan
 from proof.soak.processes import REPOSITORY, environment
 from proof.soak.system import System
+from proof.soak.workload import FATES
 
 LOOK_SECONDS, AUDIT_SECONDS = 0.25, 300.0
 MOST_TOLD = 20

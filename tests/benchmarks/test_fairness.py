@@ -16,7 +16,7 @@ from benchmarks.fairness import (
     scenarios,
     tiers,
 )
-from benchmarks.simulation import Scenario, Wait, simulate
+from benchmarks.fairness_simulation import Scenario, Wait, simulate
 from groupqueue import RedisTransport
 from groupqueue.core.keys import shard_prefix
 from tests.markdown import DOCS, coded, rows

@@ -13,7 +13,7 @@ import pytest
 
 from benchmarks import fairness
 from benchmarks.peers.catalogue import OURS
-from benchmarks.work.journal import Entry, overlapping
+from benchmarks.work.handler_log import Entry, overlapping
 
 ROOT = Path(__file__).parents[2]
 

@@ -12,7 +12,7 @@ from benchmarks.goals import Goal
 from benchmarks.memory import names_left
 from benchmarks.peers import results
 from benchmarks.peers.catalogue import OURS, Peer
-from benchmarks.peers.measuring import Measured, Reading
+from benchmarks.peers.measurement import Measured, Reading
 
 
 def compared() -> tuple[list[str], list[str]]:

@@ -20,21 +20,21 @@ from urllib.request import urlopen
 import django
 django.setup()
 from django.core.management import call_command
-from demo.flights import month
+from demo.flights import replay
 from demo.flights.handlers import enter_flights
 from demo.flights.models import Flight
-from demo.flights.site import start_site
-from demo.flights.timetable import read_rows
+from demo.flights.live_site import start_site
+from demo.flights.dataset import read_rows
 
 call_command("demo_flights", rows=100)
 
 flight = Flight.objects.first()
 enter_flights([SimpleNamespace(id=flight.message, group=flight.aircraft, payload={})])
-print(json.dumps(asdict(month.check(list(read_rows(100)), seconds=1))))
+print(json.dumps(asdict(replay.check(list(read_rows(100)), seconds=1))))
 
 flight.delete()
 Flight.objects.filter(id=2).update(details={"tail_number": "N14228", "flight": 0})
-print(json.dumps(asdict(month.check(list(read_rows(100)), seconds=1))))
+print(json.dumps(asdict(replay.check(list(read_rows(100)), seconds=1))))
 
 sites = [start_site(8000), start_site(8000)]
 for site in sites:

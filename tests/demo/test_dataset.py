@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from demo.flights.timetable import Row, departures, out_of_order, read_rows
+from demo.flights.dataset import Row, departures, out_of_order, read_rows
 
 
 def test_a_row_is_a_message_of_its_aircraft_if_it_names_one() -> None:

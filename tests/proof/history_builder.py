@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from proof.checker import Limits, Verdict, check
+from proof.event_log import Record
 from proof.history import Effect, Operation, ShardState
-from proof.records import Record
 
 PREFIX = "gq:{orders:0}"
 START_US = 1_700_000_000_000_000

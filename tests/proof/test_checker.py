@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from proof.checker import Limits, Verdict, check
+from proof.event_log import Record
 from proof.history import ShardState
-from proof.records import Record
 from tests.proof.history_builder import (
     SECOND_US,
     START_US,

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from proof.cluster.losses import without_losses
-from proof.records import Record
+from proof.cluster.replication_loss import without_losses
+from proof.event_log import Record
 from proof.soak.processes import REPOSITORY
 from tests.servers import available_kinds
 

@@ -17,8 +17,8 @@ from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
 from groupqueue.transport.redis import RedisTransport
 from proof import history
 from proof.checker import Limits, Verdict, check
-from proof.records import Recorder, read_records
-from proof.stamps import stamped
+from proof.event_log import Recorder, read_records
+from proof.script_tracing import stamped
 from tests.servers import wait_until
 
 GROUPS = ("a", "b", "c", "wide")

@@ -19,15 +19,15 @@ import redis
 
 from groupqueue.core.keys import ShardKeys
 from proof.checker import Verdict
-from proof.records import Recorder, read_records
+from proof.event_log import Recorder, read_records
+from proof.script_tracing import stamped
 from proof.soak import verify
+from proof.soak.config import Plan
 from proof.soak.faults import EVERYDAY, FAULTS, plan
-from proof.soak.messages import FATES, calls
-from proof.soak.plan import Plan
 from proof.soak.processes import REPOSITORY
 from proof.soak.run import STRICT, Outcome, parts_of
 from proof.soak.system import System
-from proof.stamps import stamped
+from proof.soak.workload import FATES, calls
 from tests.servers import wait_until
 
 FATE_NAMES = tuple(f"handler_{fate.name}" for fate in FATES)

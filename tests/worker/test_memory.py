@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.figures import fill
 from benchmarks.memory import resident_bytes
+from benchmarks.metrics import fill
 from groupqueue.transport.connections import get_transport
 from tests.worker.harness import Stage
 from tests.worker.traces import wait_until

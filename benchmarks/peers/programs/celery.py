@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from celery import Celery
 
-from benchmarks.peers import program
+from benchmarks.peers import base_program
 
 SETTINGS = (
     "task_acks_late: acknowledged after handling",
@@ -15,7 +15,7 @@ SETTINGS = (
     "by 100: apply_async on one producer held for all",
 )
 
-app = Celery("peers", broker=program.job().url)
+app = Celery("peers", broker=base_program.job().url)
 app.conf.update(
     broker_connection_retry_on_startup=True,
     task_acks_late=True,
@@ -25,22 +25,22 @@ app.conf.update(
     worker_prefetch_multiplier=128,
     worker_send_task_events=False,
 )
-nothing = app.task(name="nothing")(program.handle)
+nothing = app.task(name="nothing")(base_program.handle)
 
 
 def publish() -> None:
-    if program.job().by == 1:
-        for _, payload in program.one_by_one():
+    if base_program.job().by == 1:
+        for _, payload in base_program.one_by_one():
             nothing.delay(payload)
         return
     with app.producer_pool.acquire(block=True) as producer:
-        for messages in program.at_once():
+        for messages in base_program.at_once():
             for _, payload in messages:
                 nothing.apply_async((payload,), producer=producer)
 
 
 def work() -> None:
-    concurrency = program.job().concurrency
+    concurrency = base_program.job().concurrency
     pool = "solo" if concurrency == 1 else "threads"
     app.worker_main(
         [
@@ -56,4 +56,4 @@ def work() -> None:
 
 
 if __name__ == "__main__":
-    program.run(publish=publish, work=work, settings=SETTINGS)
+    base_program.run(publish=publish, work=work, settings=SETTINGS)

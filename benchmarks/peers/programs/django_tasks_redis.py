@@ -11,7 +11,7 @@ from django.conf import settings  # noqa: TID251
 from django.core.management import call_command
 from django.tasks import task
 
-from benchmarks.peers import program
+from benchmarks.peers import base_program
 
 SETTINGS = (
     "run_redis_tasks --continuous: waits on the streams; one task at a time (no concurrency)",
@@ -26,7 +26,7 @@ settings.configure(
     TASKS={
         "default": {
             "BACKEND": "django_tasks_redis.RedisTaskBackend",
-            "OPTIONS": {"REDIS_URL": program.job().url},
+            "OPTIONS": {"REDIS_URL": base_program.job().url},
         }
     },
     USE_TZ=True,
@@ -37,11 +37,11 @@ django.setup()
 @task
 def nothing(payload: Any) -> None:
     """Count the message; the framework only takes a function of this module."""
-    program.handle(payload)
+    base_program.handle(payload)
 
 
 def publish() -> None:
-    for _, payload in program.one_by_one():
+    for _, payload in base_program.one_by_one():
         nothing.enqueue(payload)
 
 
@@ -52,4 +52,4 @@ def work() -> None:
 
 
 if __name__ == "__main__":
-    program.run(publish=publish, work=work, settings=SETTINGS)
+    base_program.run(publish=publish, work=work, settings=SETTINGS)

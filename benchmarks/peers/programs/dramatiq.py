@@ -9,7 +9,7 @@ import dramatiq
 from dramatiq import worker as dramatiq_worker
 from dramatiq.brokers.redis import RedisBroker
 
-from benchmarks.peers import program
+from benchmarks.peers import base_program
 
 PREFETCH = 1000
 SETTINGS = (
@@ -20,22 +20,22 @@ SETTINGS = (
     "by 100: not offered; groups enqueue their messages one by one",
 )
 
-broker = RedisBroker(url=program.job().url)
+broker = RedisBroker(url=base_program.job().url)
 dramatiq.set_broker(broker)
-nothing = dramatiq.actor(program.handle, actor_name="nothing")
+nothing = dramatiq.actor(base_program.handle, actor_name="nothing")
 
 
 def publish() -> None:
-    for _, payload in program.one_by_one():
+    for _, payload in base_program.one_by_one():
         nothing.send(payload)
 
 
 def work() -> None:
     logging.getLogger("dramatiq").setLevel(logging.ERROR)
     dramatiq_worker.QUEUE_PREFETCH = PREFETCH  # what the environment's variable sets
-    dramatiq.Worker(broker, worker_threads=program.job().concurrency).start()
+    dramatiq.Worker(broker, worker_threads=base_program.job().concurrency).start()
     threading.Event().wait()
 
 
 if __name__ == "__main__":
-    program.run(publish=publish, work=work, settings=SETTINGS)
+    base_program.run(publish=publish, work=work, settings=SETTINGS)

@@ -8,7 +8,7 @@ import django
 from django.core.management import call_command
 
 import groupqueue
-from benchmarks.peers import program
+from benchmarks.peers import base_program
 
 TOPIC = "benchmark.peers"
 
@@ -20,16 +20,16 @@ SETTINGS = (
 )
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "benchmarks.settings"
-os.environ["GROUPQUEUE_BENCHMARK_URL"] = program.job().url
+os.environ["GROUPQUEUE_BENCHMARK_URL"] = base_program.job().url
 django.setup()
 
 
 def publish() -> None:
-    if program.job().by == 1:
-        for group, payload in program.one_by_one():
+    if base_program.job().by == 1:
+        for group, payload in base_program.one_by_one():
             groupqueue.publish(TOPIC, payload, group=group)
         return
-    for messages in program.at_once():
+    for messages in base_program.at_once():
         groupqueue.publish_many(
             groupqueue.Outgoing(TOPIC, payload, group=group) for group, payload in messages
         )
@@ -40,10 +40,10 @@ def work() -> None:
         "run_group_workers",
         verbosity=0,
         processes=1,
-        concurrency=program.job().concurrency,
-        **dict(program.job().options),
+        concurrency=base_program.job().concurrency,
+        **dict(base_program.job().options),
     )
 
 
 if __name__ == "__main__":
-    program.run(publish=publish, work=work, settings=SETTINGS)
+    base_program.run(publish=publish, work=work, settings=SETTINGS)

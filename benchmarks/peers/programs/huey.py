@@ -6,7 +6,7 @@ import logging
 
 from huey import RedisHuey
 
-from benchmarks.peers import program
+from benchmarks.peers import base_program
 
 SETTINGS = (
     "RedisHuey with blocking reads and results=False",
@@ -16,19 +16,19 @@ SETTINGS = (
     "by 100: not offered",
 )
 
-huey = RedisHuey("peers", url=program.job().url, results=False, blocking=True)
-nothing = huey.task(name="nothing")(program.handle)
+huey = RedisHuey("peers", url=base_program.job().url, results=False, blocking=True)
+nothing = huey.task(name="nothing")(base_program.handle)
 
 
 def publish() -> None:
-    for _, payload in program.one_by_one():
+    for _, payload in base_program.one_by_one():
         nothing(payload)
 
 
 def work() -> None:
     logging.getLogger("huey").setLevel(logging.ERROR)
     huey.create_consumer(
-        workers=program.job().concurrency,
+        workers=base_program.job().concurrency,
         worker_type="thread",
         periodic=False,
         check_worker_health=False,
@@ -36,4 +36,4 @@ def work() -> None:
 
 
 if __name__ == "__main__":
-    program.run(publish=publish, work=work, settings=SETTINGS)
+    base_program.run(publish=publish, work=work, settings=SETTINGS)

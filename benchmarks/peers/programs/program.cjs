@@ -1,4 +1,4 @@
-// What do the programs of the peers on Node have in common? The same as benchmarks/peers/program.py.
+// What do the programs of the peers on Node have in common? The same as benchmarks/peers/base_program.py.
 "use strict";
 
 const fs = require("node:fs");

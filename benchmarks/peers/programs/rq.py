@@ -6,7 +6,7 @@ from redis import Redis
 from rq import Queue, SimpleWorker
 from rq.serializers import JSONSerializer
 
-from benchmarks.peers import program
+from benchmarks.peers import base_program
 
 SETTINGS = (
     "SimpleWorker: no fork per job, one job at a time (RQ has no concurrency in a process)",
@@ -19,14 +19,14 @@ SETTINGS = (
 
 def publish() -> None:
     queue = _queue()
-    if program.job().by == 1:
-        for _, payload in program.one_by_one():
-            queue.enqueue(program.handle, payload, result_ttl=0, description="")
+    if base_program.job().by == 1:
+        for _, payload in base_program.one_by_one():
+            queue.enqueue(base_program.handle, payload, result_ttl=0, description="")
         return
-    for messages in program.at_once():
+    for messages in base_program.at_once():
         queue.enqueue_many(
             [
-                Queue.prepare_data(program.handle, (payload,), result_ttl=0, description="")
+                Queue.prepare_data(base_program.handle, (payload,), result_ttl=0, description="")
                 for _, payload in messages
             ]
         )
@@ -44,8 +44,8 @@ def work() -> None:
 
 
 def _queue() -> Queue:
-    return Queue(connection=Redis.from_url(program.job().url), serializer=JSONSerializer)
+    return Queue(connection=Redis.from_url(base_program.job().url), serializer=JSONSerializer)
 
 
 if __name__ == "__main__":
-    program.run(publish=publish, work=work, settings=SETTINGS)
+    base_program.run(publish=publish, work=work, settings=SETTINGS)

@@ -10,7 +10,7 @@ import orjson
 import uvloop
 from saq import Queue, Worker
 
-from benchmarks.peers import program
+from benchmarks.peers import base_program
 
 SETTINGS = (
     "uvloop, orjson as dump and load",
@@ -21,17 +21,17 @@ SETTINGS = (
 
 
 async def nothing(_: Any, *, payload: Any) -> None:
-    program.handle(payload)
+    base_program.handle(payload)
 
 
 async def publish() -> None:
     queue = _queue()
     await queue.connect()
-    if program.job().by == 1:
-        for _, payload in program.one_by_one():
+    if base_program.job().by == 1:
+        for _, payload in base_program.one_by_one():
             await queue.enqueue("nothing", payload=payload, ttl=-1)
         return
-    for messages in program.at_once():
+    for messages in base_program.at_once():
         await asyncio.gather(
             *(queue.enqueue("nothing", payload=payload, ttl=-1) for _, payload in messages)
         )
@@ -41,16 +41,16 @@ async def work() -> None:
     logging.getLogger("saq").setLevel(logging.ERROR)
     queue = _queue()
     await queue.connect()
-    worker = Worker(queue, functions=[nothing], concurrency=program.job().concurrency)
+    worker = Worker(queue, functions=[nothing], concurrency=base_program.job().concurrency)
     await worker.start()
 
 
 def _queue() -> Queue:
-    return Queue.from_url(program.job().url, dump=orjson.dumps, load=orjson.loads)
+    return Queue.from_url(base_program.job().url, dump=orjson.dumps, load=orjson.loads)
 
 
 if __name__ == "__main__":
-    program.run(
+    base_program.run(
         publish=lambda: uvloop.run(publish()),
         work=lambda: uvloop.run(work()),
         settings=SETTINGS,

@@ -12,7 +12,7 @@ from taskiq.api import run_receiver_task
 from taskiq.serializers import ORJSONSerializer
 from taskiq_redis import RedisStreamBroker
 
-from benchmarks.peers import program
+from benchmarks.peers import base_program
 
 PREFETCH = 100
 SETTINGS = (
@@ -24,21 +24,23 @@ SETTINGS = (
 )
 
 # A group that began at the end would not see the backlog if the worker came first.
-broker = RedisStreamBroker(program.job().url, consumer_id="0").with_serializer(ORJSONSerializer())
+broker = RedisStreamBroker(base_program.job().url, consumer_id="0").with_serializer(
+    ORJSONSerializer()
+)
 
 
 @broker.task(task_name="nothing")
 async def nothing(payload: Any) -> None:
-    program.handle(payload)
+    base_program.handle(payload)
 
 
 async def publish() -> None:
     await broker.startup()
-    if program.job().by == 1:
-        for _, payload in program.one_by_one():
+    if base_program.job().by == 1:
+        for _, payload in base_program.one_by_one():
             await nothing.kiq(payload)
         return
-    for messages in program.at_once():
+    for messages in base_program.at_once():
         await asyncio.gather(*(nothing.kiq(payload) for _, payload in messages))
 
 
@@ -46,7 +48,7 @@ async def work() -> None:
     logging.getLogger("taskiq").setLevel(logging.ERROR)
     await run_receiver_task(
         broker,
-        max_async_tasks=program.job().concurrency,
+        max_async_tasks=base_program.job().concurrency,
         max_prefetch=PREFETCH,
         validate_params=False,
         ack_time=AcknowledgeType.WHEN_EXECUTED,
@@ -55,7 +57,7 @@ async def work() -> None:
 
 
 if __name__ == "__main__":
-    program.run(
+    base_program.run(
         publish=lambda: uvloop.run(publish()),
         work=lambda: uvloop.run(work()),
         settings=SETTINGS,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from celery import Celery
 
-from benchmarks.work.job import THREADS, job, run
 from benchmarks.work.locking import book_under_lock
+from benchmarks.work.workload import THREADS, job, run
 
 app = Celery("work", broker=job().url)
 app.conf.update(

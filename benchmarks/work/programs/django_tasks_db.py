@@ -7,7 +7,7 @@ from django.db import transaction
 from django_tasks import task
 
 from benchmarks.work import models
-from benchmarks.work.job import job, run
+from benchmarks.work.workload import job, run
 
 
 @task

@@ -8,8 +8,8 @@ import dramatiq
 from dramatiq import worker as dramatiq_worker
 from dramatiq.brokers.redis import RedisBroker
 
-from benchmarks.work.job import THREADS, job, run
 from benchmarks.work.locking import book_under_lock
+from benchmarks.work.workload import THREADS, job, run
 
 broker = RedisBroker(url=job().url)
 dramatiq.set_broker(broker)

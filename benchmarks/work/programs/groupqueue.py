@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.core.management import call_command
 
-from benchmarks.work.job import THREADS, job, run
+from benchmarks.work.workload import THREADS, job, run
 from groupqueue import Outgoing, publish_many
 
 

@@ -7,7 +7,7 @@ from django.db import transaction
 from procrastinate.contrib.django import app
 
 from benchmarks.work import models
-from benchmarks.work.job import THREADS, job, run
+from benchmarks.work.workload import THREADS, job, run
 
 
 @app.task(name="book")

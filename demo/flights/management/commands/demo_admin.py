@@ -6,7 +6,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
-from demo.flights import site
+from demo.flights import live_site
 
 
 class Command(BaseCommand):
@@ -24,6 +24,6 @@ class Command(BaseCommand):
     def handle(self, *, port: int, seconds: float | None, **_: Any) -> None:
         """Run the site."""
         try:
-            site.run(port, seconds)
+            live_site.run(port, seconds)
         except KeyboardInterrupt:
             self.stdout.write("The site and the workers have ended.")

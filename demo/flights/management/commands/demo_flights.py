@@ -9,7 +9,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from demo.flights import month
+from demo.flights import replay
 from groupqueue.exceptions import GroupQueueError
 
 
@@ -27,7 +27,7 @@ class Command(BaseCommand):
         if rows is not None and rows < 1:
             raise CommandError("--rows takes a whole number from 1 up")
         try:
-            result = month.run(rows)
+            result = replay.run(rows)
         except GroupQueueError as error:
             raise CommandError(str(error)) from error
         except KeyboardInterrupt:

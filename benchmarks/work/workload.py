@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 from django.apps import apps
 from django.core.management import call_command
 
-from benchmarks.peers.program import JOB_VARIABLE, end_with_stdin, tell
+from benchmarks.peers.base_program import JOB_VARIABLE, end_with_stdin, tell
 
 PROCESSES = 2
 THREADS = 4

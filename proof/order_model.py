@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from proof.findings import Findings, shown
 from proof.history import Effect, id_of
+from proof.violations import Findings, shown
 
 
 class Move(NamedTuple):

@@ -7,8 +7,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from groupqueue.core.messages import Lease, split_lane
-from proof.findings import Findings, shown
 from proof.history import Effect, Operation, Settlement
+from proof.violations import Findings, shown
 
 SLACK_US = 5_000
 """How far a script's reading of the clock may be from the moment by which keys expire."""

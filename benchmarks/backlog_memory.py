@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from benchmarks.figures import BACKLOG_BULK, Bench, Figure, Reading, fill, smallest_call
 from benchmarks.handlers import FORGOTTEN
 from benchmarks.memory import names_left, used_bytes
+from benchmarks.metrics import BACKLOG_BULK, Bench, Figure, Reading, fill, smallest_call
 from benchmarks.workers import drain_watched
 
 BODY = b'["%s",{"flight":1545,"delay_minutes":11}]' % FORGOTTEN.encode()

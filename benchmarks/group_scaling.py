@@ -9,7 +9,7 @@ from functools import partial
 from itertools import product
 from typing import NamedTuple
 
-from benchmarks.figures import (
+from benchmarks.metrics import (
     BODY,
     VISIBILITY_SECONDS,
     Bench,

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from proof import history
+from proof.event_log import Record
 from proof.history import Operation
-from proof.records import Record
 
 
 def without_losses(

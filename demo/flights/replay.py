@@ -9,9 +9,9 @@ from itertools import islice
 
 from django.core.management import CommandError
 
+from demo.flights.dataset import Row, departures, out_of_order, read_rows
 from demo.flights.models import Flight
 from demo.flights.progress import Progress
-from demo.flights.timetable import Row, departures, out_of_order, read_rows
 from demo.flights.workers import LOG, PROCESSES, fresh_workers
 from groupqueue import get_queue, publish_many
 

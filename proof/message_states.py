@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 from groupqueue.core.messages import split_element, split_lane
 from proof import history
-from proof.findings import Findings, shown
 from proof.history import Operation, Sent, id_of
-from proof.leases import Leases
-from proof.lists import Changes, Lists, Move, Order
+from proof.lease_model import Leases
+from proof.order_model import Changes, Lists, Move, Order
+from proof.violations import Findings, shown
 
 WAITING, SCHEDULED, DEAD, DONE, LOST = "waiting", "scheduled", "dead", "done", "lost"
 CLOCKS_US = 1_000_000

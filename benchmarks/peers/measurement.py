@@ -18,12 +18,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from benchmarks import report, workers
-from benchmarks.figures import Bench, bare_round_trips, smallest_call
-from benchmarks.peers import program
+from benchmarks.metrics import Bench, bare_round_trips, smallest_call
+from benchmarks.peers import base_program
+from benchmarks.peers.base_program import Job
 from benchmarks.peers.catalogue import Peer
 from benchmarks.peers.environments import Environment
 from benchmarks.peers.processes import ProgramFailed, running
-from benchmarks.peers.program import Job
 from benchmarks.run import measure_figure
 
 PAYLOADS = ("flights", "small")
@@ -202,4 +202,6 @@ class _Turn(NamedTuple):
 
 def is_payload(handled: Any, payload: str) -> bool:
     """Return whether a handler was given what was published."""
-    return bool(handled == program.SMALL if payload == "small" else handled in program.rows())
+    return bool(
+        handled == base_program.SMALL if payload == "small" else handled in base_program.rows()
+    )

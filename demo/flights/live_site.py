@@ -14,7 +14,7 @@ from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
 from django.core.wsgi import get_wsgi_application
 from django.urls import reverse
 
-from demo.flights.timetable import departures, read_rows
+from demo.flights.dataset import departures, read_rows
 from demo.flights.workers import LOG, fresh_workers
 from groupqueue import Outgoing, get_queue, publish_many
 from groupqueue.exceptions import ServerUnavailable

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
-from benchmarks.work.job import PROCESSES, THREADS, job, run
 from benchmarks.work.models import book
+from benchmarks.work.workload import PROCESSES, THREADS, job, run
 
 
 def book_share(thread: int) -> None:

@@ -13,7 +13,7 @@ import redis
 from redis.sentinel import Sentinel
 
 from groupqueue.transport.driver.urls import cluster_from_url
-from proof.soak.plan import current_plan
+from proof.soak.config import current_plan
 from tests.clusters import HOST, Cluster, is_in_step, running_cluster, tell
 from tests.sentinel import NAME, sentinel
 from tests.servers import Kind, Server, start_server, wait_until

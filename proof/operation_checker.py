@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 from groupqueue.core.messages import Lease, split_lane
 from proof import history
-from proof.bounds import most_commands
-from proof.findings import Findings, shown
+from proof.command_limits import most_commands
 from proof.history import Operation, Settlement
-from proof.leases import InFlight, Leases, MayEnd
-from proof.places import DEAD, DONE, Places, Placing
+from proof.lease_model import InFlight, Leases, MayEnd
+from proof.message_states import DEAD, DONE, Places, Placing
+from proof.violations import Findings, shown
 
 REMEMBERED_US = 590_000_000
 """How long the server knows a publisher's last call at least."""

@@ -16,8 +16,8 @@ import redis
 from benchmarks.peers.catalogue import Peer
 from benchmarks.peers.environments import Environment
 from benchmarks.peers.processes import Program, ProgramFailed, running
-from benchmarks.work import journal
-from benchmarks.work.job import PROCESSES, Job
+from benchmarks.work import handler_log
+from benchmarks.work.workload import PROCESSES, Job
 
 PATIENCE_SECONDS = 120.0
 MEASURED_SECONDS = 4.0
@@ -55,7 +55,7 @@ def measure(
         "busy_cores": total / seconds,
         "load": os.getloadavg()[0],
         "handled": end.messages,
-        "overlapping": journal.overlapping(watch.entries),
+        "overlapping": handler_log.overlapping(watch.entries),
         "out_of_order": sum(entry.is_late for entry in watch.entries),
     }
 
@@ -85,7 +85,7 @@ class _Watch:
     def __init__(
         self, file: IO[bytes], workers: Sequence[Program], servers: Mapping[str, int]
     ) -> None:
-        self.entries: list[journal.Entry] = []
+        self.entries: list[handler_log.Entry] = []
         self._file = file
         self._workers = workers
         self._servers = servers
@@ -96,7 +96,7 @@ class _Watch:
         before, deadline = self._messages, time.monotonic() + seconds
         while self._messages < messages and time.monotonic() < deadline:
             time.sleep(0.02)
-            entries = journal.read(self._file)
+            entries = handler_log.read(self._file)
             self.entries += entries
             self._messages += sum(entry.messages for entry in entries)
         if self._messages == before:
