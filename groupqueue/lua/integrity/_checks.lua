@@ -24,7 +24,7 @@ end
 
 --@define group_faults
 -- group_faults: what is wrong with a group, given what see_group saw: {{word, detail}, …}.
--- Each rule returns a detail, perhaps "", if it finds its fault, and nil if not. core/audits.py says
+-- Each rule returns a detail, perhaps "", if it finds its fault, and nil if not. core/operations/integrity.py says
 -- what the words mean, and whether repair mends them.
 --@include digits
 --@include is_due_moment

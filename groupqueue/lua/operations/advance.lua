@@ -4,7 +4,7 @@
 -- ARGV[1] job       string  its id
 -- ARGV[2] worker    string  "" for an operator
 -- ARGV[3] state     waiting | running | stopped | done | failed | ""   "" leaves it as it is
--- ARGV[4] progress  string  see core/jobs.py; "" leaves it as it is
+-- ARGV[4] progress  string  see core/operations/bulk_jobs.py; "" leaves it as it is
 -- ARGV[5] error     string  the last one; "" for none
 -- then per message: id, group
 -- Reply {"ok"} | {"taken"} | {"ended", state}

@@ -2,8 +2,8 @@
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] job     string   its id
--- ARGV[2] asked   string   what to do, see core/jobs.py
--- ARGV[3] upto    string   an entry id for each of several shards, see core/entries.py; or ""
+-- ARGV[2] asked   string   what to do, see core/operations/bulk_jobs.py
+-- ARGV[3] upto    string   an entry id for each of several shards, see core/inspection/dead_letter_ids.py; or ""
 -- Reply {"ok"} | {"full"}
 -- Keeps: a hundred jobs, without those that ended first; a repeated call has no second effect. `upto` is the
 -- newest dead letter: later ones are not the job's.

@@ -126,14 +126,14 @@ local function whereabouts(shard, group)
 end
 
 --@define hash_of
--- hash_of: the 16 bits that choose a group's shard, as in core/layouts.py.
+-- hash_of: the 16 bits that choose a group's shard, as in core/topology.py.
 local function hash_of(group)
   local is_id = #group == 32 and string.sub(group, 13, 13) == "7" and not string.find(group, "[^0-9a-f]")
   return tonumber(string.sub(is_id and group or redis.sha1hex(group), -4), 16)
 end
 
 --@define refuse
--- refuse: end a script whose call belongs elsewhere, before its first write; core/refusals.py reads the error.
+-- refuse: end a script whose call belongs elsewhere, before its first write; core/topology.py reads the error.
 local function refuse(shard, word, detail, advice)
   error(string.format("%s %d [", word, shard.number) .. detail .. "] " .. advice .. ".", 0)
 end

@@ -4,7 +4,7 @@
 -- ARGV[1] count   integer  topics, 1..100
 -- then per topic: topic, figures
 -- Reply {"ok"}
--- Keeps: figures are "<name>=<number> …", see core/work.py, and those of the same name are added up. A minute
+-- Keeps: figures are "<name>=<number> …", see core/histogram.py, and those of the same name are added up. A minute
 -- has 100 topics at most; what comes after them is counted together under the empty name.
 --@include begin
 --@include digits
