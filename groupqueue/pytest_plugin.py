@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from groupqueue.conf import isolation
+from groupqueue import key_isolation
 
 if TYPE_CHECKING:
     from fakeredis import FakeRedis
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 def pytest_addoption() -> None:
     """Keep the messages of tests apart from the first moment on: this hook is called before all
     others, and before pytest-django sets Django up."""
-    isolation.begin(os.environ.get("PYTEST_XDIST_WORKER", ""))
+    key_isolation.begin(os.environ.get("PYTEST_XDIST_WORKER", ""))
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_unconfigure() -> None:
     """Delete what tests have left in Redis, if they have used it at all."""
-    if isolation.has_to_tidy():
+    if key_isolation.has_to_tidy():
         from groupqueue.transport import cleanup  # noqa: PLC0415 - see above
 
         cleanup.clear()

@@ -10,8 +10,7 @@ import atexit
 import importlib
 from typing import Any
 
-from groupqueue import conf
-from groupqueue.conf import isolation
+from groupqueue import conf, key_isolation
 
 
 def attend() -> None:
@@ -19,7 +18,7 @@ def attend() -> None:
 
     Nothing happens when no tests run, and from the second call on.
     """
-    if not isolation.are_run_by_django() or not isolation.current():
+    if not key_isolation.are_run_by_django() or not key_isolation.current():
         return
     runner: Any = importlib.import_module("django.test.runner")
     if runner.ParallelTestSuite.init_worker is not runner._init_worker:
@@ -36,14 +35,14 @@ def begin_parallel_process(*arguments: Any) -> None:
 
     runner: Any = importlib.import_module("django.test.runner")
     runner._init_worker(*arguments)
-    isolation.begin(str(runner._worker_id))
+    key_isolation.begin(str(runner._worker_id))
     conf.forget()
     # Such a process ends without atexit.
     Finalize(None, _clear_leftovers, exitpriority=1)
 
 
 def _clear_leftovers() -> None:
-    if isolation.has_to_tidy():
+    if key_isolation.has_to_tidy():
         from groupqueue.transport import cleanup  # noqa: PLC0415 - loads the driver
 
         cleanup.clear()

@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 from django.conf import settings
 from django.core.signals import setting_changed
 
-from groupqueue.conf import isolation
+from groupqueue import key_isolation
 from groupqueue.conf.schema import KEYS, REQUIRED, TASK_KEYS, Connection, Retention
 from groupqueue.core import validators
 from groupqueue.core.codec import Codec
@@ -363,7 +363,7 @@ def _config(name: str, given: Mapping[str, Any], said: Collection[str]) -> Queue
 
 def _key_prefix(given: Mapping[str, Any]) -> str:
     """Return what keys begin with: in tests a name that no site and no other run uses."""
-    run = isolation.current()
+    run = key_isolation.current()
     if not run:
         return str(given["PREFIX"])
     # It begins as the site's does, so that the same ACL rule permits it.

@@ -10,8 +10,7 @@ from typing import Any
 
 import redis
 
-from groupqueue import conf
-from groupqueue.conf import isolation
+from groupqueue import conf, key_isolation
 from groupqueue.transport import connections
 from groupqueue.transport.driver.clients import own_client
 from groupqueue.transport.driver.clusters import Cluster
@@ -28,16 +27,16 @@ def clear() -> None:
     A parallel process of a run leaves to the first one what that one finds by its settings. Raises
     nothing: the tests are over, and have their result.
     """
-    if isolation.is_parallel():
+    if key_isolation.is_parallel():
         with contextlib.suppress(Exception):
             _clear_what_only_this_process_reaches()
         return
     with contextlib.suppress(Exception):
-        _use_what_other_processes_used(isolation.noted_places())
+        _use_what_other_processes_used(key_isolation.noted_places())
     for (_, prefix), client in list(connections.used_in_tests.items()):
         with contextlib.suppress(Exception):
             _clear(client, prefix)
-    isolation.forget_places()
+    key_isolation.forget_places()
 
 
 def _clear_what_only_this_process_reaches() -> None:
@@ -84,7 +83,7 @@ def _left(client: Any, prefix: str) -> Iterator[list[bytes]]:
     cursor = None
     while cursor != 0 and time.monotonic() < until:
         cursor, keys = client.scan(cursor or 0, match=f"{prefix}:test-*", count=5000)
-        if gone := [key for key in keys if isolation.is_over(_run_of(key))]:
+        if gone := [key for key in keys if key_isolation.is_over(_run_of(key))]:
             yield gone
 
 

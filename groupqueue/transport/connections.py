@@ -12,8 +12,7 @@ from django.core.cache import InvalidCacheBackendError
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, forks
-from groupqueue.conf import isolation
+from groupqueue import conf, forks, key_isolation
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.driver.client_conversion import async_twin, is_async, kind_of, sync_twin
@@ -187,10 +186,10 @@ def _comparable(place: str) -> str:
 def _noted_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
     """Return a client of the queue's server, where tests may leave messages from now on."""
     client = _client(config)
-    run = isolation.current()
+    run = key_isolation.current()
     if run and run in config.prefix and (isinstance(client, Cluster) or not is_fake(client)):
         used_in_tests[_place(client), config.prefix.partition(":")[0]] = client
-        isolation.note_place(_place(client))
+        key_isolation.note_place(_place(client))
     return client
 
 

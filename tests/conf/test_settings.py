@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.core.signals import setting_changed
 
-from groupqueue import Outgoing, conf
-from groupqueue.conf import get_config, isolation
+from groupqueue import Outgoing, conf, key_isolation
+from groupqueue.conf import get_config
 from groupqueue.core.codec import Content, JSONCodec
 from groupqueue.core.rates import Rate, Rates
 from groupqueue.core.retries import RetryPolicy
@@ -166,7 +166,7 @@ def test_every_key_arrives_in_its_field(
     assert config.handler_timeout == 0.5
     assert config.prefix == "shop-staging:{default:0}"
 
-    monkeypatch.setenv(isolation.VARIABLE, "test-1798124916-5f3a9c01")
+    monkeypatch.setenv(key_isolation.VARIABLE, "test-1798124916-5f3a9c01")
     conf.forget()
     assert get_config().prefix == "shop-tests:{default:0}"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from groupqueue.conf import isolation
+from groupqueue import key_isolation
 from tests.markdown import DOCS, ROOT, blocks
 
 # Only a test that hangs takes so long, also on a busy machine.
@@ -88,7 +88,9 @@ def project(tmp_path: Path) -> Path:
 
 def passed_tests(project: Path, settings: str) -> int:
     """Run the project's tests as its owner would; return how many there are, all passed."""
-    environment = {name: text for name, text in os.environ.items() if name != isolation.VARIABLE}
+    environment = {
+        name: text for name, text in os.environ.items() if name != key_isolation.VARIABLE
+    }
     run = subprocess.run(
         [
             *(sys.executable, "-m", "pytest", "-W", "error", f"--ds={settings}"),

@@ -18,8 +18,7 @@ import redis.asyncio
 import valkey
 import valkey.asyncio
 
-from groupqueue import AsyncRedisTransport, RedisTransport, apublish, conf, publish
-from groupqueue.conf import isolation
+from groupqueue import AsyncRedisTransport, RedisTransport, apublish, conf, key_isolation, publish
 from groupqueue.core import calls
 from groupqueue.exceptions import ConfigurationError, ServerRefused, ServerUnavailable
 from groupqueue.transport import cleanup, connections
@@ -278,7 +277,7 @@ def test_what_a_projects_tests_have_left_goes_from_all_primaries(
 ):
     for key in (f"left:test-{run}:{{q:{shard}}}:meta" for run in "ab" for shard in range(8)):
         tell(cluster.primary_of(key), "SET", key, "")
-    monkeypatch.setattr(isolation, "is_over", "test-a".__eq__)
+    monkeypatch.setattr(key_isolation, "is_over", "test-a".__eq__)
 
     cleanup._clear(cluster_from_url(cluster.url, "URL"), "left")
 

@@ -13,8 +13,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from groupqueue import conf, get_queue, publish
-from groupqueue.conf import isolation
+from groupqueue import conf, get_queue, key_isolation, publish
 from groupqueue.transport import cleanup, connections
 from tests.markdown import ROOT
 from tests.servers import Server
@@ -110,7 +109,7 @@ class Project:
             "DJANGO_SETTINGS_MODULE": "mysite",
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         }
-        del environment[isolation.VARIABLE]
+        del environment[key_isolation.VARIABLE]
         run = subprocess.run(
             [sys.executable, "-W", "error", "-m", *command],
             cwd=self.directory,
@@ -133,9 +132,9 @@ def project(tmp_path: Path, default_server: Server) -> Project:
 @pytest.fixture
 def _run_of_tests(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Let this process be the first of a run, as it is in other projects."""
-    monkeypatch.delenv(isolation.VARIABLE)
-    monkeypatch.setattr(isolation, "_name", None)
-    isolation.begin()
+    monkeypatch.delenv(key_isolation.VARIABLE)
+    monkeypatch.setattr(key_isolation, "_name", None)
+    key_isolation.begin()
     yield
     monkeypatch.undo()
     conf.forget()
@@ -145,10 +144,10 @@ def test_only_an_empty_variable_gives_the_sites_messages_to_tests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for value, begins in {"1": "test-", "test": "test-", "": ""}.items():
-        monkeypatch.setattr(isolation, "_name", None)
-        monkeypatch.setenv(isolation.VARIABLE, value)
-        isolation.begin()
-        assert isolation.current()[:5] == begins, value
+        monkeypatch.setattr(key_isolation, "_name", None)
+        monkeypatch.setenv(key_isolation.VARIABLE, value)
+        key_isolation.begin()
+        assert key_isolation.current()[:5] == begins, value
 
 
 @pytest.mark.usefixtures("_run_of_tests")
@@ -156,13 +155,13 @@ def test_a_server_that_is_gone_when_tests_end_is_left_alone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     gone, place = redis.Redis(port=1), "redis://127.0.0.1:1/0"
-    isolation.note_place(place)
+    key_isolation.note_place(place)
     monkeypatch.setattr(connections, "used_in_tests", {(place, "gq"): gone})
-    assert isolation.noted_places() == {place}
+    assert key_isolation.noted_places() == {place}
 
     cleanup.clear()
 
-    assert isolation.noted_places() == set()
+    assert key_isolation.noted_places() == set()
 
 
 PLUGINS = ("-p", "xdist.plugin", "-p", "pytest_django.plugin", "-p", "groupqueue.pytest_plugin")
