@@ -140,7 +140,7 @@ def own_server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Serve
     try:
         yield server
     finally:
-        server.stop()
+        server.kill()  # Redis ignores SIGTERM while it writes its first append-only file.
 
 
 @pytest.fixture

@@ -111,7 +111,7 @@ def spare_server(
     try:
         yield server
     finally:
-        server.stop()
+        server.kill()  # Redis ignores SIGTERM while it writes its first append-only file.
 
 
 @pytest.fixture
