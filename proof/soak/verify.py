@@ -178,8 +178,9 @@ def _fates_in(folder: Path) -> set[str]:
 
 
 def _is_empty(transport: RedisTransport) -> bool:
-    snapshot = _snapshot(transport)
+    # Read the schedule first, or a message that joins its group in between is missed.
     scheduled = transport.perform(calls.agenda(transport.prefix, 0, 1, agenda_decoder(JSONCodec())))
+    snapshot = _snapshot(transport)
     return not (sum(tier.groups + tier.messages for tier in snapshot.tiers) or scheduled.total)
 
 
