@@ -54,7 +54,8 @@ def handled(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def install(settings: Settings, *middleware: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"MIDDLEWARE": middleware}}
+    options = {"MIDDLEWARE": middleware, "BACKOFF": (3600, 3600)}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
 
 
 class Probe:
@@ -96,7 +97,6 @@ def test_error_on_entering_skips_the_handler(
     outer, inner = Probe(), Probe()
     failing = Probe({"enter": error}, required=True, uses_database=uses_database)
     install(settings, outer, failing, inner)
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"BACKOFF": (3600, 3600)}}
     publish("t", 1, group="g")
 
     [failure] = run_until_empty(raise_errors=False).failures

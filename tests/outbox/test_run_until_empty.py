@@ -52,7 +52,7 @@ def test_rows_of_a_transaction_that_the_test_has_open_stay_where_they_are() -> N
 
 @pytest.mark.django_db
 def test_what_a_handler_with_once_publishes_is_captured_unless_it_fails() -> None:
-    @handler("first", once=True)
+    @handler("first", once=True, backoff=(60, 60))
     def first(delivery: Delivery) -> None:
         publish("t", delivery.payload, group="follows")
         assert delivery.payload == "works"

@@ -33,8 +33,9 @@ BACKEND = "groupqueue.tasks.GroupQueueBackend"
 
 
 @pytest.fixture(autouse=True)
-def client(default_client: redis.Redis) -> Iterator[redis.Redis]:
-    """Begin with an empty queue, and with nothing done."""
+def client(default_client: redis.Redis, settings: Settings) -> Iterator[redis.Redis]:
+    """Start with an empty queue, whose retries do not become due during a test."""
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"BACKOFF": (60, 300)}}
     yield default_client
     shop.ran.clear()
     shop.meanwhile.clear()

@@ -65,7 +65,8 @@ from tests.table_rows import row
 if TYPE_CHECKING:
     from pytest_django import Settings
 
-IN_MEMORY = {"CONNECTION": "groupqueue.testing.fake_redis"}
+# With the default backoff, a retry can become due while a slow machine is still running the test.
+IN_MEMORY = {"CONNECTION": "groupqueue.testing.fake_redis", "BACKOFF": (60, 300)}
 NOWHERE = {"CONNECTION": "redis://localhost:1/0"}
 
 

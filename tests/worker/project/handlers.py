@@ -210,7 +210,8 @@ def fork(delivery: Delivery) -> Callable[[], int | None]:
 
     def idle() -> None:
         traces.leave("child", delivery)
-        time.sleep(PATIENCE_SECONDS)
+        for _ in range(int(PATIENCE_SECONDS * 10)):  # See start_program().
+            time.sleep(0.1)
 
     process = multiprocessing.get_context("fork").Process(target=idle)
     process.start()
@@ -224,7 +225,9 @@ def fork(delivery: Delivery) -> Callable[[], int | None]:
 
 def start_program(delivery: Delivery) -> Callable[[], int]:
     """Start a program that idles; return what waits for its end."""
-    program = f"import time; print(flush=True); time.sleep({PATIENCE_SECONDS})"
+    # A signal that arrives just before a sleep starts is only handled when that sleep ends.
+    steps = int(PATIENCE_SECONDS * 10)
+    program = f"import time\nprint(flush=True)\nfor _ in range({steps}): time.sleep(0.1)"
     process = subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE)
     assert process.stdout is not None
     process.stdout.readline()
