@@ -222,7 +222,7 @@ def test_middleware_that_raises_changes_nothing_and_is_logged(
 def test_the_example_of_the_page_takes_a_request_id_to_the_handler(
     settings: Settings, caplog: pytest.LogCaptureFixture
 ) -> None:
-    example, *_ = blocks((DOCS / "middleware.md").read_text(), "python")
+    example, *_ = blocks((DOCS / "how-to/middleware.md").read_text(), "python")
     shop: dict[str, Any] = {"__name__": "shop.middleware"}
     exec(example.text, shop)
     install(settings, shop["RequestIdMiddleware"])

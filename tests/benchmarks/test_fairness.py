@@ -86,10 +86,10 @@ def test_the_figures_of_the_guide_come_out(default_client: redis.Redis):
         transport.close()
         fared |= {f"{scenario.name} {kind}": found for kind, found in by_class(waits).items()}
 
-    for _, label, share, mean, p99 in rows(DOCS / "workers.md", "Fairness"):
+    for _, label, share, mean, p99 in rows(DOCS / "concepts/priorities.md", "Simulated waits"):
         found = fared[coded(label)[0]]
         assert f"{found['share']:.1%}" == share, label
         if found["longest_is_over"]:
             assert (mean, p99) == (f"{found['mean_claims']:.0f}", f"{found['p99_claims']}"), label
         else:
-            assert (mean, p99) == ("for ever", "for ever"), label
+            assert (mean, p99) == ("starved", "starved"), label

@@ -1,4 +1,4 @@
-"""Do the examples of docs/coming-from.md do what the queues did that they replace?"""
+"""Do the examples of docs/reference/other-queues.md do what the queues did that they replace?"""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from groupqueue import handlers
 from groupqueue.testing import run_until_empty
 from tests.markdown import DOCS, blocks, section
 
-PAGE = DOCS / "coming-from.md"
+PAGE = DOCS / "reference/other-queues.md"
 PAYLOADS = ({"number": 17, "lines": [1, 2.5, None]}, "text", None)
 
 

@@ -21,10 +21,10 @@ from groupqueue.management.commands.run_group_workers import Command
 from groupqueue.transport import scripts
 from tests.markdown import DOCS, PAGES, README, ROOT, anchors, blocks, coded, links, rows
 
-LIFECYCLE = DOCS / "lifecycle.md"
-GLOSSARY = DOCS / "glossary.md"
-OPERATING = DOCS / "operating.md"
-SETTINGS = DOCS / "settings.md"
+LIFECYCLE = DOCS / "internals/state-transitions.md"
+GLOSSARY = DOCS / "reference/glossary.md"
+OPERATING = DOCS / "operations/groups.md"
+SETTINGS = DOCS / "reference/settings.md"
 PACKAGE = ROOT / "groupqueue"
 
 # Names that Python, Django and OpenTelemetry gave, not we. The package `tasks` is full of them.
@@ -107,7 +107,7 @@ def test_the_options_table_has_every_option_with_its_default():
 def test_the_signals_table_has_every_signal_with_its_arguments():
     table = {
         coded(name)[0]: set(coded(arguments))
-        for name, arguments, _ in rows(DOCS / "handlers.md", "Signals")
+        for name, arguments, _ in rows(DOCS / "how-to/handlers.md", "Signals")
     }
 
     assert table == _declared_signals()

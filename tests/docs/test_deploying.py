@@ -85,7 +85,7 @@ def test_the_first_settings_for_production_leave_room_below_normal_work(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("REDIS_URL", "redis://127.0.0.1:6379/0")
-    [example] = blocks((DOCS / "deploying.md").read_text(), "python")
+    [example] = blocks((DOCS / "operations/deployment.md").read_text(), "python")
     namespace: dict[str, Any] = {}
     exec(example.text, namespace)
     settings.GROUPQUEUE = namespace["GROUPQUEUE"]

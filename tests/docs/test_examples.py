@@ -28,8 +28,8 @@ from tests.servers import Server, start_server
 pytestmark = pytest.mark.timeout(600)
 
 FIVE_MINUTES = "Five minutes in your own project"
-HANDLERS = DOCS / "handlers.md"
-TRANSPORTS = DOCS / "transports.md"
+HANDLERS = DOCS / "how-to/handlers.md"
+TRANSPORTS = DOCS / "how-to/without-django.md"
 
 # What the README leaves to the reader's hands, and how the test does it.
 BY_HAND = ("mkdir", "python3 -m venv", "pip install", "python manage.py runserver", "curl")
@@ -220,7 +220,7 @@ def test_the_table_of_the_transports_has_their_signatures_and_its_example_uses_e
 def test_the_publishing_examples_publish_what_they_say(
     transactional_db: None, default_client: redis.Redis
 ):
-    _run(blocks((DOCS / "publishing.md").read_text(), "python"))
+    _run(blocks((DOCS / "how-to/publishing.md").read_text(), "python"))
 
     def topics(group: str) -> list[str]:
         elements = default_client.lrange(f"gq:{{default:0}}:q:{group}", 0, -1)
@@ -264,7 +264,7 @@ def test_the_operating_examples_run(
     transport.settle(Settlement.dead(lease, "rejected", "Reject: no"))
     transport.close()
 
-    _run(blocks((DOCS / "operating.md").read_text(), "python"))
+    _run(blocks((DOCS / "operations/groups.md").read_text(), "python"))
 
     held, explained, kind, job, noted, stopped, letter, audited = (
         capsys.readouterr().out.splitlines()
@@ -282,7 +282,7 @@ def test_the_operating_examples_run(
 
 
 def test_the_acl_recipe_is_enough_for_everything(redis_client: redis.Redis, server: Server):
-    [recipe] = blocks((DOCS / "operating.md").read_text(), "text")
+    [recipe] = blocks((DOCS / "operations/security.md").read_text(), "text")
     user = f"user-{uuid.uuid4().hex}"
     words = recipe.text.replace("SETUSER groupqueue", f"SETUSER {user}").split()
     redis_client.execute_command(*words)

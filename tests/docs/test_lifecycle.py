@@ -1,4 +1,4 @@
-"""Are the diagrams of docs/lifecycle.md what the scripts do, edge by edge?
+"""Are the diagrams of docs/internals/state-transitions.md what the scripts do, edge by edge?
 
 Each operation is carried out in each state of a group, and what became of the group
 and of its head is held against the diagrams: no edge is missing, none is made up.
@@ -260,7 +260,8 @@ def observed(redis_client: redis.Redis) -> tuple[Edges, Edges]:
 def test_the_diagrams_show_what_the_scripts_do(observed: tuple[Edges, Edges]):
     of_groups, of_heads = observed
     group_diagram, message_diagram, _ = (
-        block.text for block in blocks((DOCS / "lifecycle.md").read_text(), "mermaid")
+        block.text
+        for block in blocks((DOCS / "internals/state-transitions.md").read_text(), "mermaid")
     )
 
     assert of_groups == _changes(group_diagram)

@@ -1,4 +1,4 @@
-"""Is the diagram of messages with options in docs/lifecycle.md what the scripts do?"""
+"""Is the diagram of messages with options in docs/internals/state-transitions.md what the scripts do?"""
 
 from __future__ import annotations
 
@@ -122,7 +122,10 @@ def observed(redis_client: redis.Redis) -> set[tuple[str, str, str]]:
 
 
 def test_the_diagram_shows_what_the_scripts_do(observed: set[tuple[str, str, str]]):
-    *_, diagram = (block.text for block in blocks((DOCS / "lifecycle.md").read_text(), "mermaid"))
+    *_, diagram = (
+        block.text
+        for block in blocks((DOCS / "internals/state-transitions.md").read_text(), "mermaid")
+    )
     shown = re.findall(r"^\s*(\S+) --> (\S+): (.+)$", diagram, re.MULTILINE)
 
     assert observed == {

@@ -7,7 +7,7 @@ from collections import Counter
 
 from tests.markdown import DOCS, ROOT, rows
 
-PAGE = DOCS / "reliability.md"
+PAGE = DOCS / "reference/failure-modes.md"
 
 
 def names_of_tests() -> list[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""Does everything that docs/testing.md shows work as it says, and do the fixtures of pytest?"""
+"""Does everything that docs/how-to/testing.md shows work as it says, and do the fixtures of pytest?"""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.markdown import DOCS, ROOT, blocks
 # Only a test that hangs takes so long, also on a busy machine.
 pytestmark = pytest.mark.timeout(600)
 
-GUIDE = DOCS / "testing.md"
+GUIDE = DOCS / "how-to/testing.md"
 
 SETTINGS = """
 SECRET_KEY = "of no use outside the test"

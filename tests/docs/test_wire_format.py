@@ -1,4 +1,4 @@
-"""Can a program without groupqueue publish as docs/wire-format.md says, here by redis-cli?"""
+"""Can a program without groupqueue publish as docs/how-to/other-languages.md says, here by redis-cli?"""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.table_rows import row
 def test_a_shell_publishes_with_redis_cli_alone(
     default_server: Server, default_client: redis.Redis, tmp_path: Path
 ) -> None:
-    [block] = blocks((DOCS / "wire-format.md").read_text(), "sh")
+    [block] = blocks((DOCS / "how-to/other-languages.md").read_text(), "sh")
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "python").symlink_to(sys.executable)
     environment = os.environ | {

@@ -270,7 +270,7 @@ def test_a_repaired_queue_keeps_what_a_holder_does(bench: Bench) -> None:
 def test_the_documentation_lists_every_fault_with_its_level() -> None:
     listed = {
         coded(row[0])[0]: (row[1], not row[3].startswith("no"))
-        for row in rows(DOCS / "operating.md", "Doctor")
+        for row in rows(DOCS / "reference/integrity-faults.md", "Faults")
     }
 
     assert listed == {word: (kind.level, kind.is_mendable) for word, kind in KINDS.items()}

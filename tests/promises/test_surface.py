@@ -226,7 +226,7 @@ def test_a_project_refers_to_the_same_names(request: pytest.FixtureRequest) -> N
             *dict(model.permissions),
         )
     }
-    checks = {coded(row[0])[0] for row in rows(DOCS / "operating.md", "System checks")}
+    checks = {coded(row[0])[0] for row in rows(DOCS / "reference/checks.md", "Checks")}
     extras = importlib.metadata.metadata("groupqueue").get_all("Provides-Extra", [])
 
     assert set(SURFACE["permissions"]) <= permissions

@@ -22,7 +22,7 @@ QUEUE = "minimal"
 def minimal(stage: Stage, server: Server, redis_client: redis.Redis) -> Iterator[redis.Redis]:
     """The queue "minimal", reached as the user of the documentation's recipe; gives a client of
     a user who may do everything."""
-    [recipe] = blocks((DOCS / "operating.md").read_text(), "text")
+    [recipe] = blocks((DOCS / "operations/security.md").read_text(), "text")
     user = f"user-{uuid.uuid4().hex}"
     redis_client.execute_command(
         *recipe.text.replace("SETUSER groupqueue", f"SETUSER {user}").split()

@@ -1,4 +1,4 @@
-"""Does docs/tasks.md say what is so?"""
+"""Does docs/how-to/tasks.md say what is so?"""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from groupqueue.conf.schema import TASK_KEYS
 from groupqueue.tasks.compat import Task
 from tests.markdown import DOCS, blocks, coded, rows
 
-PAGE = DOCS / "tasks.md"
+PAGE = DOCS / "how-to/tasks.md"
 
 
 def test_the_table_of_options_has_every_option_with_its_default() -> None:

@@ -28,7 +28,7 @@ class Kind(NamedTuple):
     """Whether repair mends it."""
 
 
-# All faults by the word that the scripts have for them, in the order of docs/operating.md.
+# All faults by the word that the scripts have for them, as in docs/reference/integrity-faults.md.
 KINDS = {
     "not-ready": Kind("error", "has messages and stands in no tier: no worker is given them"),
     "several-tiers": Kind("error", "stands in several tiers: {detail}"),

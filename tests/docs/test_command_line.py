@@ -1,4 +1,4 @@
-"""Does docs/operating.md describe the command as it is?"""
+"""Does docs/operations/groups.md describe the command as it is?"""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from groupqueue.management import base
 from groupqueue.management.commands.group_queues import DOCTOR, VERBS, WATCH, Command
 from tests.markdown import DOCS, coded, rows, section
 
-OPERATING = DOCS / "operating.md"
+OPERATING = DOCS / "operations/groups.md"
 HEADING = "The command line"
 
 
