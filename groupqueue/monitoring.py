@@ -125,7 +125,7 @@ def _document(queue: Queue) -> dict[str, Any]:
     trend = serializers.trend_document(view.trend())
     answer = stats_of(view, {})
     # Monitors that only look for "error" must still notice an unavailable shard.
-    return answer.document | {"trend": trend} | ({"error": answer.trouble} if view.skipped else {})
+    return answer.document | {"trend": trend} | ({"error": answer.error} if view.skipped else {})
 
 
 def _read_each(read: Callable[[Queue], T]) -> dict[str, T | GroupQueueError]:

@@ -25,24 +25,24 @@ EXIT_FAULT = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Answer:
+class Output:
     """The output of a verb, for people and for scripts."""
 
     document: dict[str, Any]
     """For `--json`; the queue's name is added to it."""
     text: str
-    trouble: str = ""
+    error: str = ""
     """Why the exit code is not 0."""
     exit_code: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Verb:
+class Subcommand:
     """One verb: its arguments, what it does, and the question that it asks first."""
 
     name: str
     help: str
-    perform: Callable[[Queue, Options], Answer]
+    perform: Callable[[Queue, Options], Output]
     add_arguments: Callable[[CommandParser], None] = field(default=lambda _: None)
     question: Callable[[Queue, Options], str] | None = None
     """Asks for confirmation before messages are lost, a queue stops or many groups go on; None if
@@ -51,11 +51,11 @@ class Verb:
     """Whether the options make that question necessary."""
 
 
-def allow_partial(read: Callable[[Queue, Options], Answer]) -> Callable[[Queue, Options], Answer]:
+def allow_partial(read: Callable[[Queue, Options], Output]) -> Callable[[Queue, Options], Output]:
     """Make a read-only subcommand skip unavailable shards and mark its output as partial."""
 
     @functools.wraps(read)
-    def perform(queue: Queue, options: Options) -> Answer:
+    def perform(queue: Queue, options: Options) -> Output:
         view = queue.partial()
         answer = read(view, options)
         if not view.skipped:
@@ -66,7 +66,7 @@ def allow_partial(read: Callable[[Queue, Options], Answer]) -> Callable[[Queue, 
             document=answer.document
             | {"partial": True, "unavailable_shards": sorted(view.skipped)},
             text=f"{warning}\n\n{answer.text}",
-            trouble="; ".join(filter(None, (warning, answer.trouble))),
+            error="; ".join(filter(None, (warning, answer.error))),
             exit_code=EXIT_UNAVAILABLE,
         )
 
@@ -79,7 +79,7 @@ def describe_skipped(skipped: Skipped) -> str:
     return printable(f"partial result; unavailable shards: {numbers} ({skipped[min(skipped)]})")
 
 
-def answered(outcome: str, details: dict[str, Any], **texts: str) -> Answer:
+def answered(outcome: str, details: dict[str, Any], **texts: str) -> Output:
     """Return the answer for an outcome; `texts` has the text for each possible one."""
     shown = {
         name: identifier(value) if isinstance(value, str) else value
@@ -87,9 +87,9 @@ def answered(outcome: str, details: dict[str, Any], **texts: str) -> Answer:
     }
     text = texts[outcome.replace(" ", "_")].format(**shown)
     is_done = outcome == "ok"
-    return Answer(
+    return Output(
         document={"done": is_done, "outcome": outcome, **details},
         text=text if is_done else "",
-        trouble="" if is_done else text,
+        error="" if is_done else text,
         exit_code=0 if is_done else EXIT_NOT_DONE,
     )

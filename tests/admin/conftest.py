@@ -130,14 +130,14 @@ def publish_and_claim(shard: RedisTransport, group: str, tier: int, *, messages:
     return lease
 
 
-def look(client: Client, url: str, **query: str) -> Page:
+def get_page(client: Client, url: str, **query: str) -> Page:
     """Open a page that is expected to be there, and read it."""
     response = client.get(url, query)
     assert response.status_code == 200
     return Page(response)
 
 
-def url_of(page: str) -> str:
+def admin_url(page: str) -> str:
     """Return where another page of a queue is."""
     return reverse("admin:groupqueue_groupqueue_page", args=[page])
 

@@ -15,7 +15,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.text import printable
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.conftest import Configure, act_url, control_url, look, url_of
+from tests.admin.conftest import Configure, act_url, admin_url, control_url, get_page
 from tests.servers import Server, free_port
 
 pytestmark = pytest.mark.django_db
@@ -42,7 +42,7 @@ def test_pause_holds_the_group_and_says_who_did_it(
     manager: Client, shard: RedisTransport, page_url: str
 ) -> None:
     shard.publish("order-17", b"")
-    form = look(manager, page_url).action("pause", "order-17")
+    form = get_page(manager, page_url).action("pause", "order-17")
 
     response = manager.post(form.action, form.fields, follow=True)
 
@@ -57,7 +57,7 @@ def test_resume_lets_a_halted_group_try_its_head_again(
     manager: Client, shard: RedisTransport, page_url: str
 ) -> None:
     head = halt(shard, "order-17", messages=2)
-    form = look(manager, page_url).action("resume", "order-17")
+    form = get_page(manager, page_url).action("resume", "order-17")
 
     response = manager.post(form.action, form.fields, follow=True)
 
@@ -71,7 +71,7 @@ def test_skip_sets_the_head_aside_and_the_group_goes_on(
     manager: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     head = halt(shard, "order-17", messages=2)
-    form = look(manager, page_url).action("skip", "order-17")
+    form = get_page(manager, page_url).action("skip", "order-17")
     assert form.fields["message"] == head
 
     response = manager.post(form.action, form.fields, follow=True)
@@ -90,7 +90,7 @@ def test_a_head_that_is_no_message_can_be_skipped_whatever_its_bytes(
 ) -> None:
     default_client.rpush(f"{shard.prefix}:q:order-17", b"\xff\n junk")
     halt(shard, "order-17", messages=1)
-    form = look(manager, page_url).action("skip", "order-17")
+    form = get_page(manager, page_url).action("skip", "order-17")
 
     response = manager.post(form.action, form.fields, follow=True)
 
@@ -104,7 +104,7 @@ def test_the_same_skip_twice_skips_one_message(
     manager: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     halt(shard, "order-17", messages=3)
-    form = look(manager, page_url).action("skip", "order-17")
+    form = get_page(manager, page_url).action("skip", "order-17")
 
     manager.post(form.action, form.fields)
     response = manager.post(form.action, form.fields, follow=True)
@@ -151,7 +151,7 @@ def test_what_is_done_is_logged_with_group_and_operator(
     manager: Client, shard: RedisTransport, page_url: str
 ) -> None:
     head = halt(shard, "order-17", messages=2)
-    form = look(manager, page_url).action("skip", "order-17")
+    form = get_page(manager, page_url).action("skip", "order-17")
 
     manager.post(form.action, form.fields)
 
@@ -169,7 +169,9 @@ def test_all_that_the_page_of_a_group_offers_is_done_noted_and_followed(
     queue, shown, followed = get_queue(), printable(STRANGE), list[bool]()
 
     def press(action: str, **said: str) -> str:
-        form = look(manager, url_of("group"), group=STRANGE).action(action, quote(STRANGE, safe=""))
+        form = get_page(manager, admin_url("group"), group=STRANGE).action(
+            action, quote(STRANGE, safe="")
+        )
         assert set(said) <= set(form.fields)
         response = manager.post(form.action, form.fields | said, follow=True)
         [(level, text)] = messages_of(response)
@@ -178,7 +180,7 @@ def test_all_that_the_page_of_a_group_offers_is_done_noted_and_followed(
         return f"{level}: {text}"
 
     assert press("retry") == f"success: Group {shown} is tried now."
-    page = look(manager, url_of("group"), group=STRANGE, follow=head)
+    page = get_page(manager, admin_url("group"), group=STRANGE, follow=head)
     assert "The message waits for a worker" in page.html
     lease = shard.claim("worker-1", visibility=300)
     assert lease is not None
@@ -202,7 +204,7 @@ def test_a_queue_is_stopped_and_started_and_both_are_logged(
     manager: Client, shard: RedisTransport, page_url: str
 ) -> None:
     shard.publish("order-17", b"")
-    (form,) = look(manager, page_url).controls()
+    (form,) = get_page(manager, page_url).controls()
     assert form.name() == "stop"
 
     response = manager.post(form.action, form.fields, follow=True)
@@ -210,7 +212,7 @@ def test_a_queue_is_stopped_and_started_and_both_are_logged(
     assert messages_of(response) == [("success", "Stopped queue default.")]
     assert get_queue().snapshot().stopped_reason == "by operator-0"
     assert shard.claim("worker-1", visibility=30) is None
-    (form,) = look(manager, page_url).controls()
+    (form,) = get_page(manager, page_url).controls()
     assert form.name() == "start"
     response = manager.post(form.action, form.fields, follow=True)
     assert messages_of(response) == [("success", "Started queue default.")]
@@ -247,14 +249,14 @@ def test_a_log_entry_leads_to_the_page_of_its_group(manager: Client, shard: Redi
 
     response = manager.get(url)
 
-    assert response["Location"] == f"{url_of('group')}?queue=default&group=order%2F17"
+    assert response["Location"] == f"{admin_url('group')}?queue=default&group=order%2F17"
 
 
 def test_a_strange_group_id_survives_the_way_through_a_browser(
     manager: Client, shard: RedisTransport, page_url: str
 ) -> None:
     shard.publish(STRANGE, b"")
-    (form,) = look(manager, page_url).actions()
+    (form,) = get_page(manager, page_url).actions()
     # Browsers change line ends and drop NULs: the form's value has neither.
     assert form.fields["group"].isascii()
     assert form.fields["group"].isprintable()

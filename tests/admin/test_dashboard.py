@@ -20,7 +20,7 @@ from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.queues import get_queue
 from groupqueue.transport import connections
 from groupqueue.transport.redis import RedisTransport, raw_envelope
-from tests.admin.conftest import Configure, look, publish_and_claim, url_of
+from tests.admin.conftest import Configure, admin_url, get_page, publish_and_claim
 from tests.servers import Server
 from tests.transport import lua_files
 
@@ -33,7 +33,7 @@ HOSTILE_SHOWN = "<script>alert('x')</script>\"&\\x00\\n\\u202e"
 def test_each_tier_is_counted_most_urgent_first(
     viewer: Client, busy_shard: RedisTransport, page_url: str
 ) -> None:
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     counted = [
         [
@@ -64,7 +64,7 @@ def test_the_longest_wait_is_given_in_words_and_exactly(
 ) -> None:
     default_client.zincrby(f"{busy_shard.prefix}:ready:0", -3_605_000, "due-2")
 
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     lowest = page.tables["tiers"][-1]["Longest wait"]
     assert lowest.text == "1 h 0 min"
@@ -81,7 +81,7 @@ def test_a_leased_group_names_its_holder_token_and_time_left(
 ) -> None:
     token = default_client.get(f"{busy_shard.prefix}:lock:leased-1")
 
-    (row,) = look(viewer, page_url).tables["leased"]
+    (row,) = get_page(viewer, page_url).tables["leased"]
 
     assert row["Group"].text == "leased-1"
     assert row["State"].text == "leased"
@@ -93,7 +93,7 @@ def test_a_leased_group_names_its_holder_token_and_time_left(
 def test_a_halted_group_says_why_and_shows_its_error(
     viewer: Client, busy_shard: RedisTransport, page_url: str
 ) -> None:
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     rows = {row["Group"].text: row for row in page.tables["held"]}
     assert rows.keys() == {"halted-1", "paused-1"}
@@ -110,7 +110,7 @@ def test_a_halted_group_says_why_and_shows_its_error(
 def test_a_parked_group_says_when_it_is_due_and_what_failed(
     viewer: Client, busy_shard: RedisTransport, page_url: str
 ) -> None:
-    (row,) = look(viewer, page_url).tables["parked"]
+    (row,) = get_page(viewer, page_url).tables["parked"]
 
     assert row["Group"].text == "parked-1"
     assert row["State"].text == "parked"
@@ -124,7 +124,7 @@ def test_a_group_paused_while_leased_says_both(
     publish_and_claim(shard, "order-17", 1, messages=2)
     get_queue().pause("order-17")
 
-    page = look(manager, page_url)
+    page = get_page(manager, page_url)
 
     assert page.tables["leased"][0]["State"].text == "leased, then paused"
     # Its head belongs to the lease, so there is nothing to skip.
@@ -143,7 +143,7 @@ def test_a_group_that_waits_for_its_rate_or_its_moment_says_so(
     assert shard.claim("worker-1", visibility=300) is None
     publish("note", 1, group="held", delay=7200, hold=True, on_commit=False)
 
-    first, second = look(viewer, page_url).tables["parked"]
+    first, second = get_page(viewer, page_url).tables["parked"]
 
     assert (first["Group"].text, first["State"].text) == ("limited", "rate-limited, rate 1/h")
     assert first["Due in"].text.startswith(("59 min", "1 h 0 min"))
@@ -163,11 +163,11 @@ def test_a_stopped_queue_says_since_when_and_why(
     viewer: Client, shard: RedisTransport, page_url: str, live_url: str
 ) -> None:
     shard.publish("order-17", b"")
-    assert "has been stopped" not in look(viewer, page_url).html
+    assert "has been stopped" not in get_page(viewer, page_url).html
     get_queue().stop(f"moving {HOSTILE}")
 
     for url in (page_url, live_url):
-        page = look(viewer, url)
+        page = get_page(viewer, url)
 
         assert "Queue “default” has been stopped since 20" in page.html
         assert "moving &lt;script&gt;" in page.html
@@ -178,11 +178,11 @@ def test_a_stopped_queue_says_since_when_and_why(
 
 
 def test_the_queues_own_rate_is_shown(viewer: Client, shard: RedisTransport, page_url: str) -> None:
-    assert "Rate of the whole queue" not in look(viewer, page_url).html
+    assert "Rate of the whole queue" not in get_page(viewer, page_url).html
 
     get_queue().set_rate("100/s")
 
-    assert "Rate of the whole queue: 100/s" in look(viewer, page_url).html
+    assert "Rate of the whole queue: 100/s" in get_page(viewer, page_url).html
 
 
 def test_rates_of_the_settings_are_shown(
@@ -191,8 +191,8 @@ def test_rates_of_the_settings_are_shown(
     rates = {"queue": "5/s", "group": "10/m"}
     configure({"default": {"CONNECTION": default_server.url, "RATE": rates}})
 
-    assert look(viewer, url_of("now")).counters["Rate"] == "5/s"
-    assert look(viewer, url_of("group"), group=" ").counters["Rate"] == "10/m"
+    assert get_page(viewer, admin_url("now")).counters["Rate"] == "5/s"
+    assert get_page(viewer, admin_url("group"), group=" ").counters["Rate"] == "10/m"
 
 
 def test_a_queue_that_stands_still_is_not_said_to_grow(
@@ -202,7 +202,7 @@ def test_a_queue_that_stands_still_is_not_said_to_grow(
     # It was long ago.
     default_client.delete(*default_client.keys("*:stats:*"))
 
-    assert look(viewer, page_url).counters["Empty in"] == "never"
+    assert get_page(viewer, page_url).counters["Empty in"] == "never"
 
 
 def test_workers_are_listed_and_a_silent_one_is_marked(
@@ -222,7 +222,9 @@ def test_workers_are_listed_and_a_silent_one_is_marked(
         shard.perform(calls.heartbeat(shard.prefix, worker, fields, kept_ms=600_000))
     default_client.zincrby(f"{shard.prefix}:workers", -60_000, "web-1:b")
 
-    rows = {row["Worker"].text: row for row in look(viewer, url_of("workers")).tables["workers"]}
+    rows = {
+        row["Worker"].text: row for row in get_page(viewer, admin_url("workers")).tables["workers"]
+    }
 
     alive = {column: cell.text for column, cell in rows["web-1:a"].items()}
     assert alive["Name"] == "mail"
@@ -242,7 +244,7 @@ def test_a_worker_that_says_little_is_listed_all_the_same(
 ) -> None:
     shard.perform(calls.heartbeat(shard.prefix, "w", {"processed": "many"}, kept_ms=60_000))
 
-    (row,) = look(viewer, url_of("workers")).tables["workers"]
+    (row,) = get_page(viewer, admin_url("workers")).tables["workers"]
 
     assert row["Processed"].text == "many"
     assert row["Host"].text == row["Failed"].text == "—"
@@ -264,7 +266,7 @@ def test_every_counter_has_a_label_of_its_own() -> None:
 
 
 def test_counters_are_shown(viewer: Client, busy_shard: RedisTransport, page_url: str) -> None:
-    counters = look(viewer, page_url).counters
+    counters = get_page(viewer, page_url).counters
 
     assert counters.items() >= {
         "Published": "13", "Delivered": "3", "Retried": "1", "Halted": "1", "Messages": "13",
@@ -274,14 +276,14 @@ def test_counters_are_shown(viewer: Client, busy_shard: RedisTransport, page_url
 def test_an_empty_queue_says_so_in_sentences(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     assert "waiting" not in page.tables
     assert "No group is waiting." in page.texts["waiting"]
     assert "No group is leased" in page.texts["leased"]
     assert "No group is halted or paused." in page.texts["held"]
     assert "No group is parked." in page.texts["parked"]
-    assert "run_group_workers" in look(viewer, url_of("workers")).texts["workers"]
+    assert "run_group_workers" in get_page(viewer, admin_url("workers")).texts["workers"]
     assert "Nothing has been published yet." in page.texts["counters"]
     assert page.totals["tiers"]["Longest wait"].text == "—"
 
@@ -292,7 +294,7 @@ def test_strangers_strings_are_escaped_and_made_visible(
     lease = publish_and_claim(shard, HOSTILE, 1, messages=2)
     shard.settle(Settlement.halt(lease, "<i>reason</i>", f"<b>{HOSTILE}</b>"))
 
-    page = look(manager, page_url)
+    page = get_page(manager, page_url)
 
     (row,) = page.tables["held"]
     assert row["Group"].text == row["Group"].title == HOSTILE_SHOWN
@@ -307,7 +309,7 @@ def test_a_worker_cannot_write_into_the_page(viewer: Client, shard: RedisTranspo
     fields: dict[str, str | int] = {"host": HOSTILE, "state": "<b>", "processed": "<i>"}
     shard.perform(calls.heartbeat(shard.prefix, HOSTILE, fields, kept_ms=60_000))
 
-    page = look(viewer, url_of("workers"))
+    page = get_page(viewer, admin_url("workers"))
 
     assert page.tables["workers"][0]["Worker"].title == HOSTILE_SHOWN
     assert "<script>alert" not in page.html
@@ -320,7 +322,7 @@ def test_long_strings_are_cut_and_whole_on_hover(
     lease = publish_and_claim(shard, "g" * 512, 0, messages=1)
     shard.settle(Settlement.halt(lease, "max_attempts", "e" * 900))
 
-    (row,) = look(viewer, page_url).tables["held"]
+    (row,) = get_page(viewer, page_url).tables["held"]
 
     assert row["Group"].text.endswith("…")
     assert len(row["Group"].text) < 60
@@ -336,7 +338,7 @@ def test_a_list_says_how_many_it_leaves_out(
         [raw_envelope(f"order-{number}", b"", 0) for number in range(ROWS_PER_LIST + 5)]
     )
 
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     assert len(page.tables["waiting"]) == ROWS_PER_LIST
     assert f"{ROWS_PER_LIST} of {ROWS_PER_LIST + 5} groups are shown." in page.texts["waiting"]
@@ -359,7 +361,7 @@ def test_failure_30_a_hundred_thousand_groups_take_no_more_calls_than_one(
         )
     calls_made.clear()
 
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     assert calls_made == ["inspect", "trend", "trend"]
     assert page.totals["tiers"]["Groups"].text == "100,000"
@@ -376,7 +378,7 @@ def test_several_queues_have_a_link_each_and_only_one_is_read(
     connections.get_transport("invoices").publish("invoice-9", b"")
     calls_made.clear()
 
-    page = look(viewer, page_url, queue="invoices")
+    page = get_page(viewer, page_url, queue="invoices")
 
     assert calls_made == ["inspect", "trend", "trend"]
     assert page.groups("waiting") == ["invoice-9"]
@@ -404,7 +406,7 @@ def test_a_wide_group_and_its_started_messages_are_told_apart(
         if number == 0:
             shard.settle(Settlement.halt(lease, "max_attempts", "boom"))
 
-    page = look(manager, page_url)
+    page = get_page(manager, page_url)
 
     assert [row["Group"].text for row in page.tables["waiting"]] == ["wide (1 of 3 in flight)"]
     assert [row["Group"].text for row in page.tables["leased"]] == [f"wide {ids[1]}"]
@@ -412,7 +414,7 @@ def test_a_wide_group_and_its_started_messages_are_told_apart(
     assert page.groups("held") == page.groups("leased") == ["wide"]
     skip = page.action("skip", "wide")
     manager.post(skip.action, skip.fields)
-    assert look(manager, page_url).groups("held") == []
+    assert get_page(manager, page_url).groups("held") == []
     assert get_queue().dead_letters().letters[0].message.id == ids[0]
 
 
@@ -421,17 +423,17 @@ def test_without_a_name_all_queues_are_shown(
 ) -> None:
     connections.get_transport("default").publish("order-17", b"")
 
-    rows = {row["Queue"].text: row for row in look(viewer, page_url).tables["queues"]}
+    rows = {row["Queue"].text: row for row in get_page(viewer, page_url).tables["queues"]}
 
     assert {name: row["Messages"].text for name, row in rows.items()} == {
         "default": "1",
         "invoices": "0",
     }
     get_queue("invoices").stop("a refund")
-    assert "Queue “invoices” has been stopped" in look(viewer, page_url).html
+    assert "Queue “invoices” has been stopped" in get_page(viewer, page_url).html
     # Links to the pages of one queue would not say which.
-    assert 'class="tabs pages"' not in look(viewer, page_url).html
-    assert 'class="tabs pages"' in look(viewer, page_url, queue="default").html
+    assert 'class="tabs pages"' not in get_page(viewer, page_url).html
+    assert 'class="tabs pages"' in get_page(viewer, page_url, queue="default").html
 
 
 def test_an_unknown_queue_is_not_found(

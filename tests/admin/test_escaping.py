@@ -97,14 +97,14 @@ def compare(
     shard: RedisTransport,
     client: redis.Redis,
     mark: str,
-    look: Callable[[str], HttpResponse],
+    get_page: Callable[[str], HttpResponse],
 ) -> str:
     """Hold that a page is made of the same with the mark as without; return its text with it."""
     pages = []
     for written in (harmless(mark), mark):
         client.flushdb()
         fill(shard, client, written)
-        pages.append(look(written))
+        pages.append(get_page(written))
     assert made_of(pages[1]) == made_of(pages[0])
     return pages[1].content.decode()
 

@@ -10,7 +10,7 @@ from django.contrib.staticfiles import finders
 from django.test import Client
 
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.conftest import look
+from tests.admin.conftest import get_page
 from tests.admin.html_parser import Page
 
 pytestmark = pytest.mark.django_db
@@ -19,10 +19,10 @@ pytestmark = pytest.mark.django_db
 def test_the_live_part_is_what_the_page_shows(
     manager: Client, busy_shard: RedisTransport, page_url: str, live_url: str, calls_made: list[str]
 ) -> None:
-    page = look(manager, page_url)
+    page = get_page(manager, page_url)
     calls_made.clear()
 
-    live = look(manager, live_url)
+    live = get_page(manager, live_url)
 
     assert calls_made == ["inspect", "trend", "trend"]
     assert live.groups("waiting") == page.groups("waiting") == ["due-1", "due-2"]
@@ -35,7 +35,7 @@ def test_the_live_part_is_what_the_page_shows(
 def test_the_page_names_the_address_of_its_live_part(
     viewer: Client, two_queues: None, page_url: str
 ) -> None:
-    page = look(viewer, page_url, queue="invoices")
+    page = get_page(viewer, page_url, queue="invoices")
 
     (region,) = [given for _, given in page.tags if given.get("id") == "groupqueue-live"]
     assert region["data-url"] == f"{page_url}?queue=invoices&part=live"
@@ -45,7 +45,7 @@ def test_the_page_names_the_address_of_its_live_part(
 def test_the_page_needs_no_script_to_be_reloaded(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     links = [given.get("href") for tag, given in page.tags if tag == "a"]
     assert f"{page_url}?queue=default" in links
@@ -56,7 +56,7 @@ def test_the_page_needs_no_script_to_be_reloaded(
 def test_nothing_in_the_page_is_inline(
     manager: Client, busy_shard: RedisTransport, page_url: str
 ) -> None:
-    page = look(manager, page_url)
+    page = get_page(manager, page_url)
 
     assert page.inline == []
     for tag, given in page.tags:
@@ -68,7 +68,7 @@ def test_nothing_in_the_page_is_inline(
 def test_the_static_files_are_there_and_use_no_colour_of_their_own(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     linked = {given.get("src") or given.get("href") for _, given in page.tags}
     for name in ("groupqueue/admin.css", "groupqueue/refresh.js"):
@@ -85,7 +85,7 @@ def test_the_static_files_are_there_and_use_no_colour_of_their_own(
 def test_every_table_has_a_caption_and_scopes(
     manager: Client, busy_shard: RedisTransport, page_url: str
 ) -> None:
-    page = look(manager, page_url)
+    page = get_page(manager, page_url)
 
     assert page.captions.keys() == page.tables.keys()
     assert all(page.captions.values())
@@ -97,7 +97,7 @@ def test_every_table_has_a_caption_and_scopes(
 def test_state_changes_of_the_refresh_are_announced(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     (note,) = [given for _, given in page.tags if given.get("id") == "groupqueue-note"]
     assert note["role"] == "status"

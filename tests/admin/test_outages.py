@@ -15,7 +15,7 @@ import redis
 from django.test import Client
 
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.conftest import Configure, look
+from tests.admin.conftest import Configure, get_page
 from tests.servers import Server, free_port
 
 pytestmark = pytest.mark.django_db
@@ -28,7 +28,7 @@ def test_failure_37_redis_down_is_a_message_without_the_password(
     url = f"redis://someone:the-password@127.0.0.1:{port}/3"
     configure({"default": {"CONNECTION": url}})
 
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     assert f"redis://127.0.0.1:{port}/3" in page.html
     assert "Redis is not available" in page.html
@@ -46,7 +46,7 @@ def test_failure_37_a_server_that_hangs_is_given_up_on(
     configure({"default": {"CONNECTION": own_server.url}})
     own_server.pause()
     try:
-        page = look(viewer, page_url)
+        page = get_page(viewer, page_url)
     finally:
         own_server.resume()
 
@@ -100,7 +100,7 @@ def test_failure_37_nobody_is_waited_for_longer_than_two_seconds_in_all(
 
     monkeypatch.setattr(socket.socket, "settimeout", settimeout)
     try:
-        page = look(viewer, page_url)
+        page = get_page(viewer, page_url)
         assert 0 < sum(patience) < 2
         patience.clear()
         live = viewer.get(live_url)
@@ -119,7 +119,7 @@ def test_an_embedded_server_that_cannot_start_is_a_message(
     url = f"embedded://{tmp_path}/file"
     configure({"default": {"CONNECTION": url}})
 
-    assert url in look(viewer, page_url).html
+    assert url in get_page(viewer, page_url).html
 
 
 def test_a_foreign_value_at_a_key_is_a_message(
@@ -127,7 +127,7 @@ def test_a_foreign_value_at_a_key_is_a_message(
 ) -> None:
     default_client.set(f"{shard.prefix}:ready:2", "not a sorted set")
 
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     assert "another type" in page.html
     assert page.tables == {}
@@ -138,7 +138,7 @@ def test_a_connection_that_leads_nowhere_is_a_message(
 ) -> None:
     configure({"default": {"CONNECTION": "no.such.module.client"}})
 
-    assert "cannot be imported" in look(viewer, page_url).html
+    assert "cannot be imported" in get_page(viewer, page_url).html
 
 
 def test_a_wrong_setting_is_a_message(
@@ -146,5 +146,5 @@ def test_a_wrong_setting_is_a_message(
 ) -> None:
     configure({"default": {"CONNECTION": "redis://localhost", "COLOUR": "blue"}})
 
-    assert "COLOUR" in look(viewer, page_url).html
+    assert "COLOUR" in get_page(viewer, page_url).html
     assert viewer.get(live_url).status_code == 404

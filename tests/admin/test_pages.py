@@ -16,7 +16,7 @@ from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.conftest import Configure, SignIn, look, url_of
+from tests.admin.conftest import Configure, SignIn, admin_url, get_page
 from tests.servers import Server
 
 pytestmark = pytest.mark.django_db
@@ -42,11 +42,11 @@ def test_a_group_has_a_page_that_says_why_it_stands_still(
 ) -> None:
     link = next(
         given["href"] or ""
-        for tag, given in look(admin_client, url_of("now")).tags
+        for tag, given in get_page(admin_client, admin_url("now")).tags
         if tag == "a" and "group=" in (given.get("href") or "")
     )
 
-    page = look(admin_client, link)
+    page = get_page(admin_client, link)
 
     notices = page.html.partition('class="buttons')[0]
     assert "its head was given up (max_attempts)" in notices
@@ -60,7 +60,7 @@ def test_a_group_has_a_page_that_says_why_it_stands_still(
 def test_a_group_is_handed_on_as_json(sign_in: SignIn, halted: str) -> None:
     def told(*permissions: str) -> dict[str, Any]:
         asked = {"group": halted, "format": "json"}
-        answer: dict[str, Any] = sign_in(*permissions).get(url_of("group"), asked).json()
+        answer: dict[str, Any] = sign_in(*permissions).get(admin_url("group"), asked).json()
         return answer
 
     facts = told("view_groupqueue", "see_payloads")
@@ -72,7 +72,7 @@ def test_a_group_is_handed_on_as_json(sign_in: SignIn, halted: str) -> None:
 def test_errors_are_counted_and_have_their_groups_resumed(
     manager: Client, halted: str, shard: RedisTransport
 ) -> None:
-    page = look(manager, url_of("errors"))
+    page = get_page(manager, admin_url("errors"))
     [row] = page.tables["errors"]
     assert (row["Error"].text, row["Halted"].text) == ("ValueError: no rate", "1")
     [resume] = page.controls()
@@ -89,7 +89,7 @@ def test_errors_are_counted_and_have_their_groups_resumed(
         who="operator-0",
         why="mended",
     )
-    jobs = look(manager, url_of("jobs"))
+    jobs = get_page(manager, admin_url("jobs"))
     what = "Resume halted groups: topic orders.paid, error ValueError: no rate"
     assert jobs.tables["jobs"][0]["Job"].text == what
     [noted] = get_queue().actions()
@@ -102,21 +102,26 @@ def test_errors_are_counted_and_have_their_groups_resumed(
 def test_what_a_search_finds_leads_to_its_page(admin_client: Client, halted: str) -> None:
     [head, *_] = get_queue().peek(halted).messages
 
-    assert look(admin_client, url_of("find"), text="A/B").groups("groups-default")
-    [row] = look(admin_client, url_of("find"), text=head.id[:20]).tables["messages-default"][:1]
+    assert get_page(admin_client, admin_url("find"), text="A/B").groups("groups-default")
+    [row] = get_page(admin_client, admin_url("find"), text=head.id[:20]).tables["messages-default"][
+        :1
+    ]
     assert (row["Message"].text, row["Where"].text) == (head.id, "the next one of its group")
-    assert "never published, or all handled" in look(admin_client, url_of("find"), text="x").html
-    assert "Search for a part" in look(admin_client, url_of("find"), text=" ").html
+    assert (
+        "never published, or all handled"
+        in get_page(admin_client, admin_url("find"), text="x").html
+    )
+    assert "Search for a part" in get_page(admin_client, admin_url("find"), text=" ").html
 
 
 def test_a_search_that_ends_early_does_not_say_that_there_is_nothing(
     viewer: Client, halted: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last = get_queue().peek(halted).messages[-1].id
-    assert look(viewer, url_of("find"), text=last).tables["messages-default"]
+    assert get_page(viewer, admin_url("find"), text=last).tables["messages-default"]
 
     monkeypatch.setattr(search, "MOST_CALLS", 2)
-    page = look(viewer, url_of("find"), text=last)
+    page = get_page(viewer, admin_url("find"), text=last)
 
     assert "not all was looked at" in page.html
     assert "never published" not in page.html
@@ -126,14 +131,14 @@ def test_an_address_that_asks_for_nonsense_does_not_blame_redis(
     viewer: Client, shard: RedisTransport
 ) -> None:
     for page, asked in [("groups", {"cursor": "zzz"}), ("group", {"group": "x" * 600})]:
-        assert "Workers wait for the server" not in look(viewer, url_of(page), **asked).html
+        assert "Workers wait for the server" not in get_page(viewer, admin_url(page), **asked).html
 
 
 def test_payloads_are_for_those_who_may_see_them(
     sign_in: SignIn, configure: Configure, default_server: Server, halted: str
 ) -> None:
     def shown(*permissions: str) -> str:
-        return look(sign_in(*permissions), url_of("group"), group=halted).texts["payload"]
+        return get_page(sign_in(*permissions), admin_url("group"), group=halted).texts["payload"]
 
     assert "4111" in shown("view_groupqueue", "see_payloads")
     assert "4111" not in shown("manage_groupqueue")
@@ -155,16 +160,16 @@ def test_dead_letters_are_filtered_and_opened(admin_client: Client, shard: Redis
     today = datetime.datetime.now(datetime.UTC).date().isoformat()
 
     def groups(**asked: str) -> list[str]:
-        return look(admin_client, url_of("dead"), **asked).groups("dead")
+        return get_page(admin_client, admin_url("dead"), **asked).groups("dead")
 
     assert groups() == ["g-2", "g-1", "g-0"]
     assert groups(topic=" mail ", since=today, until=today) == ["g-1", "g-0"]
     assert groups(error="mailbox 1") == ["g-1"]
     assert groups(until="2026-01-31") == groups(topic="Mail") == []
     for nonsense in ("31.1.2026", "2026-02-31"):
-        assert "is no day" in look(admin_client, url_of("dead"), since=nonsense).html
+        assert "is no day" in get_page(admin_client, admin_url("dead"), since=nonsense).html
     [letter] = get_queue().dead_letters(limit=1).letters
-    page = look(admin_client, url_of("letter"), entry=letter.entry)
+    page = get_page(admin_client, admin_url("letter"), entry=letter.entry)
     assert "OSError: mailbox 2 is full" in page.html
     assert '"n": 2' in page.texts["payload"]
     put_back, _ = page.controls()
@@ -172,7 +177,7 @@ def test_dead_letters_are_filtered_and_opened(admin_client: Client, shard: Redis
     [job] = get_queue().jobs()
     assert job.asked is not None
     assert job.asked.wanted == LetterFilter(entries=(letter.entry,))
-    _, drop = look(admin_client, url_of("dead"), topic="stock").controls()
+    _, drop = get_page(admin_client, admin_url("dead"), topic="stock").controls()
     admin_client.post(drop.action, drop.fields)
     [*_, job] = get_queue().jobs()
     assert job.asked is not None
@@ -180,7 +185,7 @@ def test_dead_letters_are_filtered_and_opened(admin_client: Client, shard: Redis
     until = letter.died_at + datetime.timedelta(milliseconds=1)
     assert job.asked.wanted == LetterFilter(topic="stock", until=until)
     for entry, status in [("1-1", 200), ("nonsense", 404), ("", 404)]:
-        assert admin_client.get(url_of("letter"), {"entry": entry}).status_code == status
+        assert admin_client.get(admin_url("letter"), {"entry": entry}).status_code == status
 
 
 def test_scheduled_messages_are_listed_page_by_page(
@@ -189,8 +194,8 @@ def test_scheduled_messages_are_listed_page_by_page(
     for number in range(51):
         publish("later", None, group=f"g-{number}", delay=3600 + number, on_commit=False)
 
-    first = look(admin_client, url_of("scheduled"))
-    rest = look(admin_client, url_of("scheduled"), start="50")
+    first = get_page(admin_client, admin_url("scheduled"))
+    rest = get_page(admin_client, admin_url("scheduled"), start="50")
 
     assert len(first.tables["scheduled"]) == 50
     assert [row["Group"].text for row in rest.tables["scheduled"]] == ["g-50"]
@@ -207,8 +212,8 @@ def test_periodic_messages_are_listed_and_published_by_those_who_may_act(
 
     looking, acting = sign_in("view_groupqueue"), sign_in("act_on_groups")
 
-    assert look(looking, url_of("periodic")).controls() == []
-    page = look(acting, url_of("periodic"))
+    assert get_page(looking, admin_url("periodic")).controls() == []
+    page = get_page(acting, admin_url("periodic"))
     [row] = page.tables["periodic"]
     assert (row["Topic"].text, row["Schedule"].text) == ("reports.daily", "every 1d")
     [run] = page.controls()

@@ -12,7 +12,7 @@ from django.urls import NoReverseMatch, reverse
 from groupqueue.admin.actions import ACTIONS, QUEUE_ACTIONS
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.conftest import SignIn, act_url, control_url, look
+from tests.admin.conftest import SignIn, act_url, control_url, get_page
 
 pytestmark = pytest.mark.django_db
 
@@ -68,7 +68,7 @@ def test_a_viewer_sees_groups_but_no_buttons(
 ) -> None:
     shard.publish("order-17", b"")
 
-    page = look(viewer, page_url)
+    page = get_page(viewer, page_url)
 
     assert page.groups("waiting") == ["order-17"]
     assert page.actions() == []
@@ -89,7 +89,7 @@ def test_a_viewer_who_acts_is_refused(viewer: Client, shard: RedisTransport) -> 
 def test_a_manager_has_buttons(manager: Client, shard: RedisTransport, page_url: str) -> None:
     shard.publish("order-17", b"")
 
-    page = look(manager, page_url)
+    page = get_page(manager, page_url)
 
     assert [form.name() for form in page.actions()] == ["pause"]
     assert page.action("pause", "order-17").method == "post"
@@ -114,7 +114,7 @@ def test_an_action_without_the_csrf_token_is_refused(
 ) -> None:
     shard.publish("order-17", b"")
     client = sign_in("manage_groupqueue", enforce_csrf_checks=True)
-    form = look(client, page_url).action("pause", "order-17")
+    form = get_page(client, page_url).action("pause", "order-17")
 
     without = {name: value for name, value in form.fields.items() if "csrf" not in name}
     assert client.post(form.action, without).status_code == 403
@@ -155,7 +155,7 @@ def test_nobody_but_a_manager_stops_or_starts_a_queue(
     for permission in ("view_user", "view_groupqueue"):
         response = sign_in(permission).post(control_url(action), {"queue": "default"})
         assert response.status_code == 403
-    assert look(sign_in("view_groupqueue"), page_url).controls() == []
+    assert get_page(sign_in("view_groupqueue"), page_url).controls() == []
     manager = sign_in("manage_groupqueue", enforce_csrf_checks=True)
     assert manager.get(control_url(action), {"queue": "default"}).status_code == 405
     assert manager.post(control_url(action), {"queue": "default"}).status_code == 403

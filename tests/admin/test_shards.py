@@ -13,7 +13,7 @@ from groupqueue.admin.pages import PAGES
 from groupqueue.core import calls
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.transport import connections
-from tests.admin.conftest import control_url, look, url_of
+from tests.admin.conftest import admin_url, control_url, get_page
 from tests.management.sharded_queue import GROUPS, SHARDS, Sharded, group_in
 
 
@@ -42,9 +42,9 @@ def test_each_page_takes_a_few_round_trips_per_shard_and_few_connections(
     monkeypatch.setattr(connections, "new_transport", counting)
     for name, page in PAGES.items():
         del calls_made[:], opened[:]
-        look(
+        get_page(
             manager,
-            url_of(name),
+            admin_url(name),
             part="live",
             **({page.needs: needed[page.needs]} if page.needs else {}),
         )
@@ -55,10 +55,10 @@ def test_each_page_takes_a_few_round_trips_per_shard_and_few_connections(
 def test_a_hot_shard_shows_and_a_group_names_its_own(sharded: Sharded, viewer: Client) -> None:
     publish_many([Outgoing("note", 1, group=GROUPS[2])] * 7, on_commit=False)
 
-    rows = look(viewer, url_of("now")).tables["shards"]
+    rows = get_page(viewer, admin_url("now")).tables["shards"]
 
     assert [row["Messages"].text for row in rows] == ["0", "0", "7"]
-    assert look(viewer, url_of("group"), group=GROUPS[2]).counters["Shard"] == "2"
+    assert get_page(viewer, admin_url("group"), group=GROUPS[2]).counters["Shard"] == "2"
 
 
 def test_a_queue_that_is_stopped_in_part_can_be_stopped_or_started(
@@ -66,7 +66,7 @@ def test_a_queue_that_is_stopped_in_part_can_be_stopped_or_started(
 ) -> None:
     sharded.queue.run(sharded.queue.shards.at(1, lambda prefix: calls.stop(prefix, "")))
 
-    page = look(manager, url_of("now"))
+    page = get_page(manager, admin_url("now"))
 
     assert "stopped only in shards 1" in page.html
     assert [form.name() for form in page.controls()] == ["start", "stop"]
@@ -75,7 +75,7 @@ def test_a_queue_that_is_stopped_in_part_can_be_stopped_or_started(
 def test_a_job_takes_the_dead_letters_that_were_seen(sharded: Sharded, manager: Client) -> None:
     sharded.bury(0, "900-0")
     sharded.bury(1, "5-0")
-    form = look(manager, url_of("dead")).controls()[-1]
+    form = get_page(manager, admin_url("dead")).controls()[-1]
     sharded.bury(1, "6-0")
 
     manager.post(control_url("drop"), form.fields)
@@ -88,18 +88,18 @@ def test_a_job_takes_the_dead_letters_that_were_seen(sharded: Sharded, manager: 
 def test_workers_beyond_the_list_are_counted(sharded: Sharded, viewer: Client) -> None:
     sharded.client.zadd(sharded.key(0, "workers"), {f"w-{n}": n for n in range(1000)})
 
-    assert "200 of 1,000 workers" in look(viewer, url_of("workers")).html
+    assert "200 of 1,000 workers" in get_page(viewer, admin_url("workers")).html
 
 
 def test_a_change_and_a_wrong_setting_are_said(
     sharded: Sharded, viewer: Client, settings: Any
 ) -> None:
     sharded.lay_out("3 4 3 moving")
-    assert "from 3 to 4 shards" in look(viewer, url_of("now")).html
+    assert "from 3 to 4 shards" in get_page(viewer, admin_url("now")).html
 
     sharded.configure(1)
     settings.GROUPQUEUE = settings.GROUPQUEUE | {"mail": settings.GROUPQUEUE["default"]}
-    assert "set it to 4" in look(viewer, url_of("now")).html
-    overview = viewer.get(url_of("overview")).content.decode()
+    assert "set it to 4" in get_page(viewer, admin_url("now")).html
+    overview = viewer.get(admin_url("overview")).content.decode()
     assert "set it to 4" in overview
     assert "Longest wait" in overview  # of the other queue

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import redis
 
-from tests.management.conftest import Bench
+from tests.management.conftest import QueueHelper
 
 
 @pytest.fixture
-def bench(default_client: redis.Redis) -> Bench:
+def helper(default_client: redis.Redis) -> QueueHelper:
     """The default queue, empty."""
-    return Bench(default_client)
+    return QueueHelper(default_client)

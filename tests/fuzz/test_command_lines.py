@@ -19,11 +19,11 @@ from groupqueue.management.base import EXIT_EXCEEDED, EXIT_NOT_DONE, EXIT_UNAVAI
 from groupqueue.management.commands import group_queues, run_group_workers
 from groupqueue.queues import get_queue
 from tests.fuzz.strategies import ASKED_FOR, WORDS, fuzzed, unhurried
-from tests.management.conftest import Bench
+from tests.management.conftest import QueueHelper
 
 pytestmark = unhurried
 
-VERBS = (*group_queues.VERBS, group_queues.DOCTOR, group_queues.WATCH)
+SUBCOMMANDS = (*group_queues.SUBCOMMANDS, group_queues.DOCTOR, group_queues.WATCH)
 # Those that open Django's own doors: a module to import, a folder to import from, a traceback.
 NOT_OURS = ("--settings", "--pythonpath", "--traceback")
 # Those of which a line says little that is about queues.
@@ -146,12 +146,12 @@ def command_lines(
     )
 
 
-def fill(bench: Bench) -> None:
+def fill(helper: QueueHelper) -> None:
     """Have something in the queue that each verb can find."""
-    bench.client.flushdb()
-    bench.halt("halted")
-    bench.bury("dead")
-    bench.publish("g", 1, 2, 3)
+    helper.client.flushdb()
+    helper.halt("halted")
+    helper.dead_letter("dead")
+    helper.publish("g", 1, 2, 3)
     publish("note", 1, group="later", delay=3600)
 
 
@@ -179,13 +179,13 @@ def codes_of(verb: str) -> set[int]:
 
 
 def test_every_verb_ends_with_one_of_its_exit_codes(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_queues.Command, "sleep", staticmethod(lambda _: None))
     codes = set()
 
-    for verb in VERBS if ASKED_FOR else VERBS[::3]:
-        fill(bench)
+    for verb in SUBCOMMANDS if ASKED_FOR else SUBCOMMANDS[::3]:
+        fill(helper)
         codes |= codes_of(verb)
         assert get_queue().audit().faults == (), verb
 

@@ -22,7 +22,7 @@ from groupqueue.publishing import publish_many
 from groupqueue.queues import LONGEST_LIST, get_queue
 from tests.fuzz.inline_worker import work_off
 from tests.fuzz.strategies import ASKED_FOR, fuzzed, unhurried
-from tests.management.conftest import operate
+from tests.management.conftest import run_cli
 from tests.servers import Server
 
 pytestmark = unhurried
@@ -229,14 +229,14 @@ def test_operators_can_look_at_damaged_messages_and_put_them_back(
     verbs = [["stats"], ["groups", "--limit", "200"], ["doctor"], *groups]
 
     for verb in (*verbs, *([*verb, "--json"] for verb in verbs)):
-        said = operate(*verb)
-        assert said.code in (0, EXIT_EXCEEDED), said.trouble
-        assert all(line.isprintable() for line in said.out.split("\n"))
+        said = run_cli(*verb)
+        assert said.code in (0, EXIT_EXCEEDED), said.error
+        assert all(line.isprintable() for line in said.stdout.split("\n"))
     with caplog.at_level(logging.CRITICAL):
         work_off()
         before = assert_dealt_with(client, handled, elements)
-        assert operate("dead", "--limit", "1000").out.replace("\n", "").isprintable()
-        assert operate("redrive", "--all").code == 0
+        assert run_cli("dead", "--limit", "1000").stdout.replace("\n", "").isprintable()
+        assert run_cli("redrive", "--all").code == 0
         assert get_queue().dead_letters().total == 0
         work_off()
 

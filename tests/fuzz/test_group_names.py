@@ -21,9 +21,9 @@ from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import InvalidMessage
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
-from tests.admin.conftest import look
+from tests.admin.conftest import get_page
 from tests.fuzz.strategies import ASKED_FOR, GROUPS, fuzzed, unhurried
-from tests.management.conftest import operate
+from tests.management.conftest import run_cli
 from tests.servers import Server
 
 pytestmark = unhurried
@@ -83,11 +83,11 @@ def test_a_group_goes_all_the_way_through_whatever_its_name(
         assert get_queue().explain(group).state == "leased"
         get_transport().settle(Settlement.halt(lease, group, group))
 
-        said = operate("explain", "--json", "--", group)
+        said = run_cli("explain", "--json", "--", group)
         assert (said.code, said.document["group"], said.document["state"]) == (0, group, "halted")
-        assert operate("explain", "--", group).out.replace("\n", "").isprintable()
+        assert run_cli("explain", "--", group).stdout.replace("\n", "").isprintable()
 
-        page = look(manager, page_url)
+        page = get_page(manager, page_url)
         [row] = page.tables["held"]
         # The page's reader folds white space, as browsers do.
         assert row["Group"].title == formatting.identifier(group).title
@@ -142,4 +142,4 @@ def test_everything_that_a_group_can_have_goes_with_it(
 def test_what_is_no_name_of_a_group_is_refused(group: str) -> None:
     with pytest.raises(InvalidMessage):
         publish("note", 1, group=group, on_commit=False)
-    assert operate("explain", "--", group).code == 2
+    assert run_cli("explain", "--", group).code == 2

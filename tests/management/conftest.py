@@ -23,18 +23,18 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport
 
 
-class Said(NamedTuple):
+class CommandResult(NamedTuple):
     """What a verb printed and asked, and the exit code that goes with it."""
 
     code: int
-    out: str
-    trouble: str
-    asked: str
+    stdout: str
+    error: str
+    stderr: str
 
     @property
     def document(self) -> Any:
         """What was printed, read as the one JSON document that it should be."""
-        return json.loads(self.out)
+        return json.loads(self.stdout)
 
 
 class QuickCommand(Command):
@@ -46,7 +46,7 @@ class QuickCommand(Command):
 COMMAND = QuickCommand()
 
 
-def operate(*arguments: object) -> Said:
+def run_cli(*arguments: object) -> CommandResult:
     """Run a verb in this process."""
     out, asked = io.StringIO(), io.StringIO()
     code, trouble = 0, ""
@@ -54,10 +54,10 @@ def operate(*arguments: object) -> Said:
         call_command(COMMAND, *map(str, arguments), stdout=out, stderr=asked)
     except CommandError as error:
         code, trouble = error.returncode, str(error)
-    return Said(code, out.getvalue(), trouble, asked.getvalue())
+    return CommandResult(code, out.getvalue(), trouble, asked.getvalue())
 
 
-class Bench:
+class QueueHelper:
     """The default queue, and how to bring its groups into each state."""
 
     def __init__(self, client: redis.Redis) -> None:
@@ -97,7 +97,9 @@ class Bench:
         self.publish(group)
         self.transport.settle(Settlement.halt(self.claim(), "max_attempts", "RuntimeError: boom"))
 
-    def bury(self, group: str, *payloads: Any, topic: str = "note", reason: str = "why") -> None:
+    def dead_letter(
+        self, group: str, *payloads: Any, topic: str = "note", reason: str = "why"
+    ) -> None:
         """Make dead letters of new messages, one after the other."""
         self.publish(group, *payloads, topic=topic)
         for _ in payloads or (1,):
@@ -120,12 +122,12 @@ def answering(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal(text))
 
 
-def everything(bench: Bench) -> dict[bytes, bytes]:
+def everything(helper: QueueHelper) -> dict[bytes, bytes]:
     """Return all that the server holds."""
-    return {key: bench.client.dump(key) for key in bench.client.keys("*")}
+    return {key: helper.client.dump(key) for key in helper.client.keys("*")}
 
 
 @pytest.fixture
-def bench(default_client: redis.Redis) -> Bench:
+def helper(default_client: redis.Redis) -> QueueHelper:
     """The default queue, empty."""
-    return Bench(default_client)
+    return QueueHelper(default_client)

@@ -53,7 +53,7 @@ class Sharded:
         self.client.hset(self.key(shard, "paused"), group, f"halted {at_ms} max_attempts")
         self.client.hset(self.key(shard, "errors"), group, "RuntimeError: boom")
 
-    def bury(self, shard: int, entry: str, **fields: Any) -> str:
+    def dead_letter(self, shard: int, entry: str, **fields: Any) -> str:
         """Make a dead letter with an entry id; return the id of its message."""
         message_id = new_id()
         element = f"{message_id}{1:013}{0:013}".encode() + JSONCodec().encode("note", entry, None)

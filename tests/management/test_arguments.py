@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.management import arguments
-from tests.management.conftest import Bench, operate
+from tests.management.conftest import QueueHelper, run_cli
 from tests.table_rows import row
 
 UTC = datetime.UTC
@@ -102,8 +102,8 @@ def test_a_selection_in_words() -> None:
     assert arguments.selection_in_words(LetterFilter()) == "all"
 
 
-def test_two_dashes_are_no_number_moment_or_choice(bench: Bench) -> None:
-    bench.bury("group")
+def test_two_dashes_are_no_number_moment_or_choice(helper: QueueHelper) -> None:
+    helper.dead_letter("group")
     for given in [
         ("stats", "--max-lag=--"),
         ("stats", "--max-dead=--"),
@@ -113,17 +113,17 @@ def test_two_dashes_are_no_number_moment_or_choice(bench: Bench) -> None:
         ("doctor", "--fail-level=--"),
         ("watch", "--count=--"),
     ]:
-        said = operate(*given)
+        said = run_cli(*given)
 
         assert said.code in (1, 2), given
-        assert "argument" in said.trouble
-    assert bench.queue.dead_letters().total == 1
+        assert "argument" in said.error
+    assert helper.queue.dead_letters().total == 1
 
 
-def test_two_dashes_are_taken_as_text_or_refused(bench: Bench) -> None:
+def test_two_dashes_are_taken_as_text_or_refused(helper: QueueHelper) -> None:
     """Which of the two depends on the version of argparse."""
-    bench.bury("other")
-    bench.publish("group")
+    helper.dead_letter("other")
+    helper.publish("group")
     for given in [
         ("pause", "--why=--", "group"),
         ("stop", "--yes", "--why=--"),
@@ -133,18 +133,18 @@ def test_two_dashes_are_taken_as_text_or_refused(bench: Bench) -> None:
         ("purge", "--yes", "--queue=--", "group"),
         ("rate", "--group=--", "5/s"),
     ]:
-        said = operate(*given)
+        said = run_cli(*given)
 
         assert said.code in (0, 1, 2), given
-        assert bool(said.code) == bool(said.trouble), given
-    assert bench.waiting("group") == [1]
-    assert bench.queue.dead_letters().total == 1
-    assert bench.queue.snapshot().rate == "", "a group's rate is not taken for the queue's"
+        assert bool(said.code) == bool(said.error), given
+    assert helper.waiting("group") == [1]
+    assert helper.queue.dead_letters().total == 1
+    assert helper.queue.snapshot().rate == "", "a group's rate is not taken for the queue's"
 
 
-def test_a_message_may_be_named_by_bytes_that_are_no_text(bench: Bench) -> None:
+def test_a_message_may_be_named_by_bytes_that_are_no_text(helper: QueueHelper) -> None:
     for verb in [("cancel", "--yes"), ("reschedule", "--delay", "5")]:
-        said = operate(*verb, "--", "\udcff")
+        said = run_cli(*verb, "--", "\udcff")
 
         assert said.code == 1
-        assert "Traceback" not in said.trouble
+        assert "Traceback" not in said.error

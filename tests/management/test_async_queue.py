@@ -16,21 +16,21 @@ from groupqueue.core.operations.integrity import Fault
 from groupqueue.exceptions import InvalidArgument, InvalidMessage
 from groupqueue.queues import Queue
 from groupqueue.transport.connections import get_async_transport
-from tests.management.conftest import Bench
+from tests.management.conftest import QueueHelper
 from tests.management.test_doctor import break_order
 from tests.table_rows import row
 
 
 @pytest.fixture
-async def queue(bench: Bench) -> AsyncIterator[Queue]:
+async def queue(helper: QueueHelper) -> AsyncIterator[Queue]:
     """The default queue, empty."""
     yield get_queue()
     await get_async_transport().close()
 
 
-async def test_a_group_is_moved_released_and_purged(bench: Bench, queue: Queue) -> None:
-    bench.publish("group", 1, 2)
-    bench.claim()
+async def test_a_group_is_moved_released_and_purged(helper: QueueHelper, queue: Queue) -> None:
+    helper.publish("group", 1, 2)
+    helper.claim()
 
     assert await queue.aset_tier("group", 9) is True
     view = await queue.aexplain("group")
@@ -43,9 +43,9 @@ async def test_a_group_is_moved_released_and_purged(bench: Bench, queue: Queue) 
 
 
 async def test_a_group_is_paused_and_resumed_and_its_head_skipped(
-    bench: Bench, queue: Queue
+    helper: QueueHelper, queue: Queue
 ) -> None:
-    [head] = bench.publish("group")
+    [head] = helper.publish("group")
 
     assert await queue.apause("group", "why") is True
     assert await queue.apause("group") is False
@@ -55,7 +55,7 @@ async def test_a_group_is_paused_and_resumed_and_its_head_skipped(
     assert await queue.aresume("group") is False
 
 
-async def test_a_queue_is_stopped_and_started(bench: Bench, queue: Queue) -> None:
+async def test_a_queue_is_stopped_and_started(helper: QueueHelper, queue: Queue) -> None:
     assert await queue.astop("moving house") is True
     assert await queue.astop() is False
     assert (await queue.asnapshot()).stopped_reason == "moving house"
@@ -64,8 +64,8 @@ async def test_a_queue_is_stopped_and_started(bench: Bench, queue: Queue) -> Non
     assert (await queue.asnapshot()).stopped_since is None
 
 
-async def test_setting_a_rate_returns_the_former_one(bench: Bench, queue: Queue) -> None:
-    bench.publish("group")
+async def test_setting_a_rate_returns_the_former_one(helper: QueueHelper, queue: Queue) -> None:
+    helper.publish("group")
 
     assert await queue.aset_rate("10/m:2", "group") == ""
     assert await queue.aset_rate("5/s") == ""
@@ -77,8 +77,8 @@ async def test_setting_a_rate_returns_the_former_one(bench: Bench, queue: Queue)
     assert (await queue.aexplain("group")).group.rate == ""
 
 
-async def test_a_group_can_be_looked_into_from_any_place(bench: Bench, queue: Queue) -> None:
-    bench.publish("group", *range(5))
+async def test_a_group_can_be_looked_into_from_any_place(helper: QueueHelper, queue: Queue) -> None:
+    helper.publish("group", *range(5))
 
     depth, messages = await queue.apeek("group", start=1, limit=2)
 
@@ -87,11 +87,11 @@ async def test_a_group_can_be_looked_into_from_any_place(bench: Bench, queue: Qu
     assert [message.payload for message in last.messages] == [4]
 
 
-async def test_every_held_group_can_be_had_page_by_page(bench: Bench, queue: Queue) -> None:
+async def test_every_held_group_can_be_had_page_by_page(helper: QueueHelper, queue: Queue) -> None:
     names = [f"group-{number}" for number in range(1000)]
     for name in names:
-        bench.queue.pause(name, "why")
-    bench.publish(names[0])
+        helper.queue.pause(name, "why")
+    helper.publish(names[0])
 
     pages = [await queue.aheld()]
     while cursor := pages[-1].cursor:
@@ -104,22 +104,22 @@ async def test_every_held_group_can_be_had_page_by_page(bench: Bench, queue: Que
     assert [view.depth for view in found.values() if view.depth] == [1]
 
 
-async def test_dead_letters_go_back_or_are_dropped(bench: Bench, queue: Queue) -> None:
-    bench.bury("a", 1, 2, 3)
-    bench.bury("b", 1)
+async def test_dead_letters_go_back_or_are_dropped(helper: QueueHelper, queue: Queue) -> None:
+    helper.dead_letter("a", 1, 2, 3)
+    helper.dead_letter("b", 1)
 
     total, letters = await queue.adead_letters(limit=2)
     assert (total, [letter.group for letter in letters]) == (4, ["b", "a"])
     assert await queue.aredrive(LetterFilter(entries=[letters[1].entry])) == 1
     assert await queue.aredrive(LetterFilter(group="a"), to_tail=True) == 2
-    assert bench.waiting("a") == [3, 1, 2]
+    assert helper.waiting("a") == [3, 1, 2]
     assert await queue.adrop(LetterFilter()) == 1
     assert await queue.aredrive() == 0
 
 
-async def test_a_queue_is_audited_and_repaired(bench: Bench, queue: Queue) -> None:
-    bench.publish("sound", 1)
-    break_order(bench, "a", "b", "c")
+async def test_a_queue_is_audited_and_repaired(helper: QueueHelper, queue: Queue) -> None:
+    helper.publish("sound", 1)
+    break_order(helper, "a", "b", "c")
 
     looked = await queue.aaudit()
     assert sorted(looked.faults) == [Fault("group", name, "not-ready", "") for name in "abc"]

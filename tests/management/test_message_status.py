@@ -5,29 +5,29 @@ from __future__ import annotations
 from groupqueue import publish
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.message_status import Fate
-from tests.management.conftest import Bench
+from tests.management.conftest import QueueHelper
 
 
-def test_a_message_is_followed_from_its_group_to_its_end(bench: Bench) -> None:
-    first, second = bench.publish("a", 1, 2)
+def test_a_message_is_followed_from_its_group_to_its_end(helper: QueueHelper) -> None:
+    first, second = helper.publish("a", 1, 2)
     told = []
 
     def look() -> None:
         told.append([(fate.state, fate.error) for fate in follow([("a", first), ("a", second)])])
 
-    follow = bench.queue.follow_many
+    follow = helper.queue.follow_many
     look()
-    lease = bench.claim()
+    lease = helper.claim()
     look()
-    bench.transport.nack(lease, 0, error="boom")
+    helper.transport.nack(lease, 0, error="boom")
     look()
-    bench.transport.settle(Settlement.halt(bench.claim(), "max_attempts", "bang"))
+    helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "bang"))
     look()
-    bench.queue.resume("a")
+    helper.queue.resume("a")
     look()
-    bench.transport.settle(Settlement.dead(bench.claim(), "rejected", "no"))
-    bench.transport.ack(bench.claim())
-    bench.bury("b", *range(150))
+    helper.transport.settle(Settlement.dead(helper.claim(), "rejected", "no"))
+    helper.transport.ack(helper.claim())
+    helper.dead_letter("b", *range(150))
     look()
 
     waiting = ("waiting", "")
@@ -41,23 +41,23 @@ def test_a_message_is_followed_from_its_group_to_its_end(bench: Bench) -> None:
     ]
 
 
-def test_thousands_are_followed_whatever_their_groups_hold(bench: Bench) -> None:
-    deep = bench.publish("deep", *range(1200))
+def test_thousands_are_followed_whatever_their_groups_hold(helper: QueueHelper) -> None:
+    deep = helper.publish("deep", *range(1200))
     wide = [publish("note", n, group="wide", width=2, on_commit=False) for n in range(3)]
     later = publish("note", 1, group="later", delay=60, on_commit=False)
-    bench.claim()
-    bench.transport.nack(bench.claim(), 60, error="boom")
+    helper.claim()
+    helper.transport.nack(helper.claim(), 60, error="boom")
 
     messages = [("deep", identifier) for identifier in deep]
     messages += [("wide", identifier) for identifier in wide]
-    fates = bench.queue.follow_many([*messages, ("later", later), ("never", "0" * 32)])
+    fates = helper.queue.follow_many([*messages, ("later", later), ("never", "0" * 32)])
 
     states = ["trying", *["waiting"] * 1199, "retried", "waiting", "waiting", "waiting", "handled"]
     assert [fate.state for fate in fates] == states
-    assert bench.queue.follow_many([]) == ()
+    assert helper.queue.follow_many([]) == ()
 
 
-async def test_coroutines_follow(bench: Bench) -> None:
-    [identifier] = bench.publish("a")
+async def test_coroutines_follow(helper: QueueHelper) -> None:
+    [identifier] = helper.publish("a")
 
-    assert await bench.queue.afollow("a", identifier) == Fate(state="waiting")
+    assert await helper.queue.afollow("a", identifier) == Fate(state="waiting")

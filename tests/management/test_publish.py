@@ -11,7 +11,7 @@ import pytest
 from groupqueue import Delivery, handler, handlers
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management.subcommands.publish import command
-from tests.management.conftest import Bench, Said, Terminal, operate
+from tests.management.conftest import CommandResult, QueueHelper, Terminal, run_cli
 from tests.table_rows import row
 
 ORDERS = ("number,customer,total\n", "17,Jörg,9.50\n", '18,"Ann, Lee",12\n', "17,Jörg,3\n")
@@ -24,16 +24,16 @@ PLAIN = "".join(ORDERS)
 SEMICOLONS = PLAIN.replace('"Ann, Lee"', "Ann# Lee").replace(",", ";").replace("#", ",")
 
 
-def publish(path: Path, *options: str) -> Said:
-    return operate("publish", "orders", "--group", "order-{number}", "--file", path, *options)
+def publish(path: Path, *options: str) -> CommandResult:
+    return run_cli("publish", "orders", "--group", "order-{number}", "--file", path, *options)
 
 
-def stored(bench: Bench) -> list[tuple[str, Any]]:
+def stored(helper: QueueHelper) -> list[tuple[str, Any]]:
     """Return group and payload of all messages, by group."""
-    return [(f"order-{n}", each) for n in (17, 18) for each in bench.waiting(f"order-{n}")]
+    return [(f"order-{n}", each) for n in (17, 18) for each in helper.waiting(f"order-{n}")]
 
 
-def test_a_table_is_read_however_people_have_saved_it(bench: Bench, tmp_path: Path) -> None:
+def test_a_table_is_read_however_people_have_saved_it(helper: QueueHelper, tmp_path: Path) -> None:
     saved: dict[str, bytes | tuple[bytes, str, str]] = {
         "plain": PLAIN.encode(),
         "by Excel in UTF-8": PLAIN.replace("\n", "\r\n").encode("utf-8-sig"),
@@ -57,17 +57,17 @@ def test_a_table_is_read_however_people_have_saved_it(bench: Bench, tmp_path: Pa
     for way, written in saved.items():
         content, *options = written if isinstance(written, tuple) else (written,)
         with row(way):
-            bench.client.flushdb()
+            helper.client.flushdb()
             path.write_bytes(content)
 
             said = publish(path, *options)
 
-            assert said.out == "published 3 messages in 2 groups\n"
-            assert stored(bench) == [READ[0], READ[2], READ[1]]
+            assert said.stdout == "published 3 messages in 2 groups\n"
+            assert stored(helper) == [READ[0], READ[2], READ[1]]
 
 
 def test_json_lines_keep_their_values_and_columns_can_have_them_too(
-    bench: Bench, tmp_path: Path
+    helper: QueueHelper, tmp_path: Path
 ) -> None:
     lines, table = tmp_path / "orders.jsonl", tmp_path / "orders.csv"
     lines.write_text('{"number": 17, "paid": true}\n\n{"number": 18, "paid": null}\n')
@@ -76,14 +76,14 @@ def test_json_lines_keep_their_values_and_columns_can_have_them_too(
     assert publish(lines).code == 0
     assert publish(table, "--as-json", "number", "--as-json", "paid").code == 0
 
-    assert stored(bench) == [
+    assert stored(helper) == [
         *[("order-17", {"number": 17, "paid": True})] * 2,
         *[("order-18", {"number": 18, "paid": None})] * 2,
     ]
 
 
 def test_lines_that_cannot_be_published_are_named_before_any_other_is(
-    bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    helper: QueueHelper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("msgspec")
     monkeypatch.setattr(handlers, "_handlers", {})
@@ -97,27 +97,27 @@ def test_lines_that_cannot_be_published_are_named_before_any_other_is(
     said = publish(path)
 
     assert said.code == 1
-    assert stored(bench) == []
-    refused = said.trouble.splitlines()
+    assert stored(helper) == []
+    refused = said.error.splitlines()
     assert [line.partition(": ")[0] for line in refused[:-1]] == [f"line {n}" for n in (2, 3, 4, 5)]
     assert "cannot be named after ''" in refused[0]
     assert "it is no JSON" in refused[1]
     assert "cannot be filled in" in refused[2]
     assert "Expected `str`, got `int`" in refused[3]
-    assert publish(path, "--skip-refused").out.endswith("; 4 lines were refused\n")
-    assert stored(bench) == [("order-17", {"number": "17"})]
+    assert publish(path, "--skip-refused").stdout.endswith("; 4 lines were refused\n")
+    assert stored(helper) == [("order-17", {"number": "17"})]
 
 
 def test_what_stands_in_a_column_without_a_name_is_refused_and_not_taken_for_the_header(
-    bench: Bench, tmp_path: Path
+    helper: QueueHelper, tmp_path: Path
 ) -> None:
     path = tmp_path / "orders.csv"
     path.write_text("number;name;\n17;Ann;late\n18;Bob;ok\n")
 
     said = publish(path)
 
-    assert (said.code, stored(bench)) == (1, [])
-    assert "line 2: its cell 3 is in no column of the header" in said.trouble
+    assert (said.code, stored(helper)) == (1, [])
+    assert "line 2: its cell 3 is in no column of the header" in said.error
 
 
 def test_a_table_that_cannot_be_told_is_refused_with_what_to_do(tmp_path: Path) -> None:
@@ -141,11 +141,11 @@ def test_a_table_that_cannot_be_told_is_refused_with_what_to_do(tmp_path: Path) 
             said = publish(path)
             assert said.code
             with pytest.raises(AssertionError, match=told):
-                raise AssertionError(said.trouble)
+                raise AssertionError(said.error)
 
 
 def test_a_run_that_broke_off_is_repeated_without_doubling_anything(
-    bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    helper: QueueHelper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, send = tmp_path / "orders.csv", command.publish_counting
     path.write_text("number,n\n" + "".join(f"17,{n}\n" for n in range(7)))
@@ -168,14 +168,14 @@ def test_a_run_that_broke_off_is_repeated_without_doubling_anything(
     assert terminal.getvalue().endswith("\x1b[K6 of 7 messages\r\x1b[K7 of 7 messages\r\x1b[K")
 
     assert broken.code == 1
-    assert broken.trouble.startswith("broke off at line 5: no answer\nRun the same command again")
-    assert again.out.startswith("published 1 messages in 1 groups; 6 were published before")
-    assert [payload["n"] for payload in bench.waiting("order-17")] == list("0123456")
-    assert publish(path, "--run", "two").out == "published 7 messages in 1 groups\n"
+    assert broken.error.startswith("broke off at line 5: no answer\nRun the same command again")
+    assert again.stdout.startswith("published 1 messages in 1 groups; 6 were published before")
+    assert [payload["n"] for payload in helper.waiting("order-17")] == list("0123456")
+    assert publish(path, "--run", "two").stdout == "published 7 messages in 1 groups\n"
 
 
 def test_a_mended_file_adds_only_what_was_refused_and_a_dry_run_knows_it(
-    bench: Bench, tmp_path: Path
+    helper: QueueHelper, tmp_path: Path
 ) -> None:
     path = tmp_path / "orders.csv"
 
@@ -194,17 +194,17 @@ def test_a_mended_file_adds_only_what_was_refused_and_a_dry_run_knows_it(
         (["a?b", "axbc"], "abaxbc"),
     ]:
         with row(str(versions)):
-            bench.client.flushdb()
+            helper.client.flushdb()
             for version in versions:
                 save(version)
-                foreseen = publish(path, "--skip-refused", "--dry-run").out
-                count = publish(path, "--skip-refused").out.split()[1]
+                foreseen = publish(path, "--skip-refused", "--dry-run").stdout
+                count = publish(path, "--skip-refused").stdout.split()[1]
                 assert f"would publish {count} messages" in foreseen
-            assert "".join(each["n"] for each in bench.waiting("order-17")) == expected
-            assert not bench.queue.audit().faults
+            assert "".join(each["n"] for each in helper.waiting("order-17")) == expected
+            assert not helper.queue.audit().faults
 
 
-def test_a_title_that_may_be_the_header_is_asked_about(bench: Bench, tmp_path: Path) -> None:
+def test_a_title_that_may_be_the_header_is_asked_about(helper: QueueHelper, tmp_path: Path) -> None:
     path = tmp_path / "orders.csv"
     command = ("publish", "orders", "--group", "all", "--file", path)
     for content, line in [
@@ -214,22 +214,22 @@ def test_a_title_that_may_be_the_header_is_asked_about(bench: Bench, tmp_path: P
     ]:
         with row(content):
             path.write_text(content)
-            assert f"line 1 or line {line} may name the columns" in operate(*command).trouble
-            assert operate(*command, "--header-line", str(line)).code == 0
-    assert [payload["name"] for payload in bench.waiting("all")] == ["Ann"] * 3
-    assert "line 9 names no columns" in operate(*command, "--header-line", "9").trouble
+            assert f"line 1 or line {line} may name the columns" in run_cli(*command).error
+            assert run_cli(*command, "--header-line", str(line)).code == 0
+    assert [payload["name"] for payload in helper.waiting("all")] == ["Ann"] * 3
+    assert "line 9 names no columns" in run_cli(*command, "--header-line", "9").error
 
 
-def test_the_first_row_of_a_plain_table_is_its_header(bench: Bench, tmp_path: Path) -> None:
+def test_the_first_row_of_a_plain_table_is_its_header(helper: QueueHelper, tmp_path: Path) -> None:
     path = tmp_path / "people.csv"
     for content in ("name,city\nAnn,Paris", "People\nname,city\nAnn,Rome", "name,2025\nAnn,7"):
         path.write_text(content)
-        assert operate("publish", "people", "--group", "all", "--file", path).code == 0
-    assert [payload["name"] for payload in bench.waiting("all")] == ["Ann"] * 3
+        assert run_cli("publish", "people", "--group", "all", "--file", path).code == 0
+    assert [payload["name"] for payload in helper.waiting("all")] == ["Ann"] * 3
 
 
 def test_a_doubtful_header_is_asked_for_and_wrong_options_are_named(
-    bench: Bench, tmp_path: Path
+    helper: QueueHelper, tmp_path: Path
 ) -> None:
     path = tmp_path / "orders.csv"
     command = ("publish", "orders", "--group", "all", "--file", path)
@@ -243,13 +243,13 @@ def test_a_doubtful_header_is_asked_for_and_wrong_options_are_named(
     ]:
         with row(f"{content} {options}"):
             path.write_text(content)
-            assert told in operate(*command, *options).trouble
+            assert told in run_cli(*command, *options).error
     path.write_text('Orders\norder, name\n1, "Smith, J"\n2, "Doe, K"')
-    operate(*command)
-    assert [payload["name"] for payload in bench.waiting("all")] == ["Smith, J", "Doe, K"]
+    run_cli(*command)
+    assert [payload["name"] for payload in helper.waiting("all")] == ["Smith, J", "Doe, K"]
 
 
-@pytest.mark.usefixtures("bench")
+@pytest.mark.usefixtures("helper")
 def test_a_run_does_not_count_what_another_has_published_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -262,10 +262,12 @@ def test_a_run_does_not_count_what_another_has_published_meanwhile(
 
     monkeypatch.setattr(command, "publish_counting", come_second)
 
-    assert publish(path).out.startswith("published 0 messages in 2 groups; 3 were published")
+    assert publish(path).stdout.startswith("published 0 messages in 2 groups; 3 were published")
 
 
-def test_a_file_that_is_one_array_has_a_message_per_item(bench: Bench, tmp_path: Path) -> None:
+def test_a_file_that_is_one_array_has_a_message_per_item(
+    helper: QueueHelper, tmp_path: Path
+) -> None:
     for name, content, options, expected in [
         ("a.json", "[1, 2]\n", (), [1, 2]),
         ("a", "[1,\n 2]", (), [1, 2]),
@@ -277,42 +279,42 @@ def test_a_file_that_is_one_array_has_a_message_per_item(bench: Bench, tmp_path:
         ("a.json", "[\n1,\n2\n", ("--skip-refused",), []),
     ]:
         with row(f"{name} {content} {options}"):
-            bench.client.flushdb()
+            helper.client.flushdb()
             (tmp_path / name).write_text(content)
-            operate("publish", "orders", "--group", "all", "--file", tmp_path / name, *options)
-            assert bench.waiting("all") == expected
+            run_cli("publish", "orders", "--group", "all", "--file", tmp_path / name, *options)
+            assert helper.waiting("all") == expected
     (tmp_path / "a.json").write_text('[{"number": 17}, {}]')
-    assert publish(tmp_path / "a.json").trouble.startswith("item 2: ")
+    assert publish(tmp_path / "a.json").error.startswith("item 2: ")
 
 
 def test_a_dry_run_tells_how_a_file_is_read_and_publishes_nothing(
-    bench: Bench, tmp_path: Path
+    helper: QueueHelper, tmp_path: Path
 ) -> None:
     path = tmp_path / "orders.csv"
     path.write_text(f"Orders\n{SEMICOLONS}")
 
     said = publish(path, "--dry-run")
 
-    assert said.out.splitlines() == [
+    assert said.stdout.splitlines() == [
         "a table in utf-8 with ';'; line 2 names number, customer, total",
         "would publish 3 messages in 2 groups",
         'the first one in group order-17: {"number": "17", "customer": "Jörg", "total": "9.50"}',
     ]
-    assert bench.client.keys("*") == []
+    assert helper.client.keys("*") == []
 
 
 def test_one_payload_is_published_from_the_command_line(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said = operate("publish", "orders", '{"number": 17}', "--group", "order-17")
+    said = run_cli("publish", "orders", '{"number": 17}', "--group", "order-17")
 
-    [message] = bench.queue.peek("order-17").messages
-    assert said.out == f"published message {message.id}\n"
+    [message] = helper.queue.peek("order-17").messages
+    assert said.stdout == f"published message {message.id}\n"
     assert message.payload == {"number": 17}
     for wrong in (["{'number': 17}"], [], ["1", "--file", "x"]):
-        assert operate("publish", "orders", *wrong, "--group", "order-17").code == 2
-    said = operate("publish", "orders", "--no-group", "--file", "x", "--delimiter", ";;")
-    assert "';;' is neither one character such as ; nor tab" in said.trouble
+        assert run_cli("publish", "orders", *wrong, "--group", "order-17").code == 2
+    said = run_cli("publish", "orders", "--no-group", "--file", "x", "--delimiter", ";;")
+    assert "';;' is neither one character such as ; nor tab" in said.error
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"[1]\n[2]\n")))
-    assert operate("publish", "orders", "--file", "-", "--no-group").code == 0
-    assert sum(tier.messages for tier in bench.queue.snapshot().tiers) == 3
+    assert run_cli("publish", "orders", "--file", "-", "--no-group").code == 0
+    assert sum(tier.messages for tier in helper.queue.snapshot().tiers) == 3

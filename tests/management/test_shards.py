@@ -25,7 +25,7 @@ from groupqueue.exceptions import InvalidArgument, ServerUnavailable, WrongShard
 from groupqueue.integrations import prometheus
 from groupqueue.transport.connections import get_async_transport
 from groupqueue.transport.redis import RedisTransport
-from tests.management.conftest import Terminal, operate
+from tests.management.conftest import Terminal, run_cli
 from tests.management.sharded_queue import GROUPS, SHARDS, Sharded, group_in
 
 
@@ -129,20 +129,20 @@ def test_scheduled_messages_are_one_list(sharded: Sharded, monkeypatch: pytest.M
 def test_an_entry_names_its_shard(sharded: Sharded) -> None:
     queue = sharded.queue
     for shard in range(SHARDS):
-        sharded.bury(shard, "5-0")
+        sharded.dead_letter(shard, "5-0")
 
     with pytest.raises(InvalidArgument, match="5-0@0"):
         queue.drop(LetterFilter(entries=["5-0"]))
     assert queue.drop(LetterFilter(entries=["5-0@1", "5-0@7"])) == 1
     assert queue.redrive(LetterFilter(entries=["5-0@2"])) == queue.peek(GROUPS[2]).depth == 1
     assert sharded.entries == ["5-0@0"]
-    [place] = queue.find(sharded.bury(1, "9000000000000-0")).messages
+    [place] = queue.find(sharded.dead_letter(1, "9000000000000-0")).messages
     assert place.entry == "9000000000000-0@1"
 
 
 def test_the_newest_dead_letters_are_found_when_one_shard_has_most(sharded: Sharded) -> None:
     for moment_ms in range(1, 361):
-        sharded.bury(0 if moment_ms < 120 else 1 + (moment_ms % 20 > 0), f"{moment_ms}-0")
+        sharded.dead_letter(0 if moment_ms < 120 else 1 + (moment_ms % 20 > 0), f"{moment_ms}-0")
 
     total, letters = sharded.queue.dead_letters(limit=250, among=250)
 
@@ -152,8 +152,8 @@ def test_the_newest_dead_letters_are_found_when_one_shard_has_most(sharded: Shar
 
 def test_a_moved_dead_letter_goes_by_when_it_died(sharded: Sharded) -> None:
     sharded.lay_out("5 3")
-    sharded.bury(1, "500-0")
-    sharded.bury(1, "900-0", died=100)
+    sharded.dead_letter(1, "500-0")
+    sharded.dead_letter(1, "900-0", died=100)
     queue = sharded.queue
 
     assert [each.died_at for each in queue.dead_letters().letters] == [moment(500), moment(100)]
@@ -165,9 +165,9 @@ def test_a_moved_dead_letter_goes_by_when_it_died(sharded: Sharded) -> None:
 def test_a_job_has_one_progress_and_one_speed_and_spares_what_dies_later(sharded: Sharded) -> None:
     queue, pauses = sharded.queue, list[float]()
     for shard, entry in enumerate(("500-0", "5-0", "900-0")):
-        sharded.bury(shard, entry)
+        sharded.dead_letter(shard, entry)
     job_id = queue.submit(BulkJob(kind="redrive", wanted=LetterFilter(), per_second=4))
-    sharded.bury(1, "6-0")
+    sharded.dead_letter(1, "6-0")
 
     def work(seconds: float) -> None:
         pauses.append(seconds)
@@ -199,7 +199,7 @@ def test_a_job_resumes_what_was_halted_in_any_shard(sharded: Sharded) -> None:
 def test_dead_letters_are_left_alone_while_groups_move(sharded: Sharded) -> None:
     queue, job = sharded.queue, BulkJob(kind="drop", wanted=LetterFilter())
     for shard in range(2):
-        sharded.bury(shard, "5-0")
+        sharded.dead_letter(shard, "5-0")
     job_id = queue.submit(job)
 
     sharded.lay_out("3 2 3 moving")
@@ -220,7 +220,7 @@ def test_dead_letters_are_left_alone_while_groups_move(sharded: Sharded) -> None
 
 def test_a_process_with_the_former_single_shard_goes_to_all(sharded: Sharded) -> None:
     queue = sharded.queue
-    sharded.bury(2, "5-0")
+    sharded.dead_letter(2, "5-0")
     publish("note", 1, group=GROUPS[1], delay=600)
     sharded.lay_out("4 3 1 moved")
 
@@ -261,15 +261,15 @@ def test_commands_and_metrics_tell_shard_by_shard(sharded: Sharded) -> None:
     queue = sharded.queue
     queue.run(queue.shards.at(1, lambda prefix: calls.stop(prefix, "")))
 
-    assert [told["messages"] for told in operate("stats", "--json").document["shards"]] == [0, 0, 7]
-    assert "SHARD  GROUPS" in operate("stats").out
-    assert all("only in shards 1" in operate(verb).out for verb in ("stats", "doctor"))
-    assert operate("explain", GROUPS[2], "--json").document["shard"] == 2
+    assert [told["messages"] for told in run_cli("stats", "--json").document["shards"]] == [0, 0, 7]
+    assert "SHARD  GROUPS" in run_cli("stats").stdout
+    assert all("only in shards 1" in run_cli(verb).stdout for verb in ("stats", "doctor"))
+    assert run_cli("explain", GROUPS[2], "--json").document["shard"] == 2
     metrics = prometheus.queue_metrics({"default": prometheus.read(queue)})
     assert 'groupqueue_shard_messages{queue="default",shard="2"} 7.0' in metrics
     sharded.configure(1)
-    refused = operate("stats")
-    assert (refused.code, "set it to 3" in refused.trouble) == (2, True)
+    refused = run_cli("stats")
+    assert (refused.code, "set it to 3" in refused.error) == (2, True)
 
 
 def test_drop_spares_what_dies_later_in_a_shard_whose_clock_is_behind(
@@ -277,19 +277,19 @@ def test_drop_spares_what_dies_later_in_a_shard_whose_clock_is_behind(
 ) -> None:
     class Slow(Terminal):
         def readline(self, *_: Any) -> Any:
-            sharded.bury(1, "7-0")
+            sharded.dead_letter(1, "7-0")
             return "yes"
 
-    sharded.bury(0, "900-0")
-    sharded.bury(1, "5-0")
-    advice = operate("redrive", "5-0@1").out.splitlines()[1].split()[:3]
-    sharded.bury(1, "6-0")
-    operate(*advice, "--yes")
+    sharded.dead_letter(0, "900-0")
+    sharded.dead_letter(1, "5-0")
+    advice = run_cli("redrive", "5-0@1").stdout.splitlines()[1].split()[:3]
+    sharded.dead_letter(1, "6-0")
+    run_cli(*advice, "--yes")
     assert sharded.entries == ["6-0@1"]
 
-    sharded.bury(0, "901-0")
+    sharded.dead_letter(0, "901-0")
     monkeypatch.setattr(sys, "stdin", Slow())
-    operate("drop", "--all")
+    run_cli("drop", "--all")
     assert sharded.entries == ["7-0@1"]
 
 
@@ -299,11 +299,11 @@ def test_the_doctor_names_the_shard_and_finds_groups_in_another(sharded: Sharded
     assert sharded.queue.audit().faults == ()
     sharded.client.copy(sharded.key(2, f"q:{GROUPS[2]}"), sharded.key(1, f"q:{GROUPS[2]}"))
 
-    said = operate("doctor")
-    mended = operate("doctor", "--repair", "--yes", "--json")
+    said = run_cli("doctor")
+    mended = run_cli("doctor", "--repair", "--yes", "--json")
 
-    assert f"group {GROUPS[2]} in shard 1" in said.out
-    assert "reshard --to 3 --queue default` moves them home" in said.out
+    assert f"group {GROUPS[2]} in shard 1" in said.stdout
+    assert "reshard --to 3 --queue default` moves them home" in said.stdout
     [fault] = mended.document["queues"][0]["faults"]
     assert (said.code, mended.code, fault["shard"], fault["text"]) == (
         4,
@@ -316,9 +316,9 @@ def test_the_doctor_names_the_shard_and_finds_groups_in_another(sharded: Sharded
 def test_doctor_and_stats_tell_of_a_change(sharded: Sharded) -> None:
     sharded.client.rpush(sharded.key(1, "q:on its way"), "half")
     sharded.lay_out("3 4 3 moving")
-    for said in map(operate, ("doctor", "stats")):
-        assert (said.code, "from 3 to 4 shards is under way" in said.out) == (0, True)
-        assert "reshard --to 4" in said.out
+    for said in map(run_cli, ("doctor", "stats")):
+        assert (said.code, "from 3 to 4 shards is under way" in said.stdout) == (0, True)
+        assert "reshard --to 4" in said.stdout
 
     sharded.lay_out("4 4 3 moved")
-    assert "former number are still accepted" in operate("doctor").out
+    assert "former number are still accepted" in run_cli("doctor").stdout

@@ -13,7 +13,7 @@ from groupqueue import publish
 from groupqueue.core import calls
 from groupqueue.management.commands.group_queues import Command
 from groupqueue.management.output import humanised, printable, table
-from tests.management.conftest import Bench, answering, everything, operate
+from tests.management.conftest import QueueHelper, answering, everything, run_cli
 
 HOSTILE = "evil\x1b[2J\x1b]0;title\x07\x9b31m\r\nall  0\u202e\u2066\u200b\u2028\x00\x08\x7f"
 
@@ -21,15 +21,15 @@ HOSTILE = "evil\x1b[2J\x1b]0;title\x07\x9b31m\r\nall  0\u202e\u2066\u200b\u2028\
 # Questions -------------------------------------------------------------------------------
 
 
-def destructive(bench: Bench) -> list[list[str]]:
+def destructive(helper: QueueHelper) -> list[list[str]]:
     """Return a command line per verb that loses something, ready to do so."""
-    [head] = bench.publish("skipped")
-    bench.publish("purged", 1, 2)
-    bench.queue.pause("skipped")
-    bench.queue.pause("purged")
-    bench.bury("dropped")
-    bench.publish("released")
-    bench.claim()
+    [head] = helper.publish("skipped")
+    helper.publish("purged", 1, 2)
+    helper.queue.pause("skipped")
+    helper.queue.pause("purged")
+    helper.dead_letter("dropped")
+    helper.publish("released")
+    helper.claim()
     return [
         ["skip", "skipped", head],
         ["purge", "purged"],
@@ -40,54 +40,56 @@ def destructive(bench: Bench) -> list[list[str]]:
     ]
 
 
-def test_whatever_is_not_yes_changes_nothing(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    commands = destructive(bench)
-    before = everything(bench)
+def test_whatever_is_not_yes_changes_nothing(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commands = destructive(helper)
+    before = everything(helper)
 
     for command in commands:
         for answer in ("n\n", "\n", "", "yes please\n", "j\n"):
             answering(monkeypatch, answer)
-            said = operate(*command)
-            assert (said.code, said.trouble) == (1, "nothing was changed"), (command, answer)
+            said = run_cli(*command)
+            assert (said.code, said.error) == (1, "nothing was changed"), (command, answer)
 
-    assert everything(bench) == before
+    assert everything(helper) == before
 
 
-def test_a_yes_does_it(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    for command, answer in zip(destructive(bench), ["y\n", "YES\n"] * 3, strict=True):
+def test_a_yes_does_it(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+    for command, answer in zip(destructive(helper), ["y\n", "YES\n"] * 3, strict=True):
         answering(monkeypatch, answer)
 
-        said = operate(*command, "--json")
+        said = run_cli(*command, "--json")
 
         assert (said.code, said.document["outcome"]) == (0, "ok"), command
 
 
 def test_without_a_terminal_no_question_is_asked_and_nothing_is_done(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commands = destructive(bench)
-    before = everything(bench)
+    commands = destructive(helper)
+    before = everything(helper)
 
     for stdin in (io.StringIO("y\n"), None):
         monkeypatch.setattr(sys, "stdin", stdin)
         for command in commands:
-            said = operate(*command)
-            assert (said.code, said.asked) == (2, ""), command
-            assert "--yes" in said.trouble
+            said = run_cli(*command)
+            assert (said.code, said.stderr) == (2, ""), command
+            assert "--yes" in said.error
 
-    assert everything(bench) == before
+    assert everything(helper) == before
 
 
 def test_the_question_says_how_much_is_lost_and_stays_out_of_the_answer(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bench.publish("group", *range(17))
+    helper.publish("group", *range(17))
     answering(monkeypatch, "y\n")
 
-    said = operate("purge", "group", "--json")
+    said = run_cli("purge", "group", "--json")
 
     assert said.document["messages"] == 17
-    assert said.asked == "Throw the 17 messages of group group away for good? [y/N] "
+    assert said.stderr == "Throw the 17 messages of group group away for good? [y/N] "
 
 
 # Exit codes ------------------------------------------------------------------------------
@@ -102,10 +104,10 @@ def exit_code(*words: str) -> int:
     return 0
 
 
-def test_the_exit_codes(bench: Bench, capsys: pytest.CaptureFixture[str]) -> None:
-    bench.publish("group")
-    bench.publish("--queue")
-    bench.bury("other")
+def test_the_exit_codes(helper: QueueHelper, capsys: pytest.CaptureFixture[str]) -> None:
+    helper.publish("group")
+    helper.publish("--queue")
+    helper.dead_letter("other")
 
     for code, *words in [
         (0, "stats"),
@@ -121,7 +123,7 @@ def test_the_exit_codes(bench: Bench, capsys: pytest.CaptureFixture[str]) -> Non
         (4, "stats", "--max-dead", "0"),
     ]:
         assert exit_code(*words) == code, words
-    assert bench.queue.explain("--queue").state == "paused"
+    assert helper.queue.explain("--queue").state == "paused"
     assert "Traceback" not in capsys.readouterr().err
 
 
@@ -140,7 +142,7 @@ def test_redis_that_does_not_answer_is_exit_code_3_with_a_traceback_only_when_as
 
 
 def test_it_ends_quietly_when_its_reader_has_gone(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     reading, writing = os.pipe()
     os.close(reading)
@@ -164,37 +166,37 @@ def test_what_was_not_foreseen_is_exit_code_5_with_its_traceback(
     assert "ZeroDivisionError: unforeseen" in capsys.readouterr().err
 
 
-def test_a_key_of_the_wrong_type_is_exit_code_3_and_harmless(bench: Bench) -> None:
-    bench.client.set(f"{bench.queue.prefix}:q:{HOSTILE}", "foreign")
+def test_a_key_of_the_wrong_type_is_exit_code_3_and_harmless(helper: QueueHelper) -> None:
+    helper.client.set(f"{helper.queue.prefix}:q:{HOSTILE}", "foreign")
 
-    said = operate("peek", HOSTILE)
+    said = run_cli("peek", HOSTILE)
 
     assert said.code == 3
-    assert said.trouble.isprintable()
+    assert said.error.isprintable()
 
 
 # What is written ---------------------------------------------------------------------------
 
 
-def hostile_things(bench: Bench) -> None:
+def hostile_things(helper: QueueHelper) -> None:
     """Have strings that could steer a terminal wherever strangers' strings are shown."""
-    bench.bury(HOSTILE, HOSTILE, topic=HOSTILE, reason=HOSTILE)
-    bench.publish(HOSTILE, HOSTILE, topic=HOSTILE)
-    bench.transport.nack(bench.claim(HOSTILE), 3600, error=HOSTILE)
-    bench.publish("leased" + HOSTILE)
-    bench.claim(HOSTILE)
-    bench.queue.pause("paused" + HOSTILE, HOSTILE)
+    helper.dead_letter(HOSTILE, HOSTILE, topic=HOSTILE, reason=HOSTILE)
+    helper.publish(HOSTILE, HOSTILE, topic=HOSTILE)
+    helper.transport.nack(helper.claim(HOSTILE), 3600, error=HOSTILE)
+    helper.publish("leased" + HOSTILE)
+    helper.claim(HOSTILE)
+    helper.queue.pause("paused" + HOSTILE, HOSTILE)
     publish(HOSTILE, HOSTILE, group="later" + HOSTILE, delay=3600)
     for _ in range(2):
         publish(HOSTILE, HOSTILE, group="wide" + HOSTILE, width=3)
-    bench.claim(HOSTILE)
+    helper.claim(HOSTILE)
     names = ("name", "host", "pid", "state", "processed", "failed", HOSTILE)
     fields: dict[str, str | int] = dict.fromkeys(names, HOSTILE)
-    beat = calls.heartbeat(bench.queue.prefix, HOSTILE, fields, kept_ms=60_000)
-    bench.transport.perform(beat)
-    bench.client.hincrby(f"{bench.queue.prefix}:stats", HOSTILE, 5)
-    bench.client.set(f"{bench.queue.prefix}:lock:astray{HOSTILE}", 1)
-    bench.queue.stop(HOSTILE)
+    beat = calls.heartbeat(helper.queue.prefix, HOSTILE, fields, kept_ms=60_000)
+    helper.transport.perform(beat)
+    helper.client.hincrby(f"{helper.queue.prefix}:stats", HOSTILE, 5)
+    helper.client.set(f"{helper.queue.prefix}:lock:astray{HOSTILE}", 1)
+    helper.queue.stop(HOSTILE)
 
 
 LOOKING = [
@@ -242,36 +244,36 @@ COMPLAINTS = [
 
 
 def test_strangers_strings_cannot_steer_a_terminal(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hostile_things(bench)
+    hostile_things(helper)
     for verb in [*LOOKING, *QUESTIONS, *COMPLAINTS, *CHANGING]:
         if verb in CHANGING:
-            bench.client.flushdb()
-            hostile_things(bench)
+            helper.client.flushdb()
+            hostile_things(helper)
         for form in ([], ["--json"]):
             answering(monkeypatch, "n\n")
 
-            said = operate(*verb, *form)
+            said = run_cli(*verb, *form)
 
-            written = f"{said.out}\n{said.asked}\n{said.trouble}"
+            written = f"{said.stdout}\n{said.stderr}\n{said.error}"
             assert all(line.isprintable() for line in written.split("\n")), verb
-            assert said.code == 0 or said.trouble, verb
-            assert bool(said.asked) == (verb in QUESTIONS), verb
+            assert said.code == 0 or said.error, verb
+            assert bool(said.stderr) == (verb in QUESTIONS), verb
 
 
-def test_json_keeps_strangers_strings_as_they_are(bench: Bench) -> None:
-    bench.publish(HOSTILE)
+def test_json_keeps_strangers_strings_as_they_are(helper: QueueHelper) -> None:
+    helper.publish(HOSTILE)
 
-    [view] = operate("groups", "--json").document["groups"]
+    [view] = run_cli("groups", "--json").document["groups"]
 
     assert view["group"] == HOSTILE
 
 
 def test_output_survives_a_terminal_that_knows_ascii_alone(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bench.publish("grüppe 日本語", HOSTILE, "ünïcode 日本語 🚌", {"a": [1, None]})
+    helper.publish("grüppe 日本語", HOSTILE, "ünïcode 日本語 🚌", {"a": [1, None]})
     written = io.BytesIO()
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(written, "ascii", errors="strict"))
 

@@ -8,31 +8,31 @@ from groupqueue.core import calls
 from groupqueue.core.histogram import Figures, steps_of
 from groupqueue.core.inspection.trends import MINUTES_KEPT, Trend
 from groupqueue.exceptions import InvalidArgument
-from tests.management.conftest import Bench
+from tests.management.conftest import QueueHelper
 
 
-def now_minute(bench: Bench) -> int:
+def now_minute(helper: QueueHelper) -> int:
     """Return the running minute of the server's clock."""
-    seconds, _ = bench.client.time()
+    seconds, _ = helper.client.time()
     return int(seconds) // 60
 
 
-def report(bench: Bench, topic: str, *seconds: float, **counts: int) -> None:
+def report(helper: QueueHelper, topic: str, *seconds: float, **counts: int) -> None:
     """Tell as a worker does of calls that took so long."""
     figures = steps_of(seconds) + Figures(counts)
-    bench.transport.perform(calls.report(bench.queue.prefix, [(topic, figures)]))
+    helper.transport.perform(calls.report(helper.queue.prefix, [(topic, figures)]))
 
 
-def test_each_minute_counts_what_came_what_was_handled_and_what_failed(bench: Bench) -> None:
-    bench.publish("done", 1, 2, 3)
+def test_each_minute_counts_what_came_what_was_handled_and_what_failed(helper: QueueHelper) -> None:
+    helper.publish("done", 1, 2, 3)
     for _ in range(2):
-        bench.transport.ack(bench.claim())
-    bench.transport.nack(bench.claim(), 3600)
-    bench.halt("halted")
-    hour_ago = f"{bench.queue.prefix}:stats:{now_minute(bench) - 59}"
-    bench.client.hset(hour_ago, mapping={"published": 7, "acked": 5})
+        helper.transport.ack(helper.claim())
+    helper.transport.nack(helper.claim(), 3600)
+    helper.halt("halted")
+    hour_ago = f"{helper.queue.prefix}:stats:{now_minute(helper) - 59}"
+    helper.client.hset(hour_ago, mapping={"published": 7, "acked": 5})
 
-    trend = bench.queue.trend()
+    trend = helper.queue.trend()
 
     assert len(trend.minutes) == 60
     first, *_ = trend.minutes
@@ -45,25 +45,25 @@ def test_each_minute_counts_what_came_what_was_handled_and_what_failed(bench: Be
     assert [step.total_seconds() for step in steps] == [60]
 
 
-async def test_two_days_can_be_read_and_no_more(bench: Bench) -> None:
-    oldest = now_minute(bench) - MINUTES_KEPT + 1
-    bench.client.hset(f"{bench.queue.prefix}:stats:{oldest}", "published", 7)
+async def test_two_days_can_be_read_and_no_more(helper: QueueHelper) -> None:
+    oldest = now_minute(helper) - MINUTES_KEPT + 1
+    helper.client.hset(f"{helper.queue.prefix}:stats:{oldest}", "published", 7)
 
-    trend = await bench.queue.atrend(minutes=MINUTES_KEPT)
+    trend = await helper.queue.atrend(minutes=MINUTES_KEPT)
 
     assert len(trend.minutes) == MINUTES_KEPT
     assert sum(minute.published for minute in trend.minutes[:2]) == 7
     for wrong in (0, MINUTES_KEPT + 1, 2.5, True):
         with pytest.raises(InvalidArgument, match="minutes="):
-            bench.queue.trend(minutes=wrong)  # type: ignore[arg-type]
+            helper.queue.trend(minutes=wrong)  # type: ignore[arg-type]
 
 
-def test_topics_show_how_much_was_handled_and_how_long_it_took(bench: Bench) -> None:
-    report(bench, "slow", *[2.0] * 18, 60.0, 60.0, handled=20)
-    report(bench, "slow", 2.0, handled=1, failed=4)
-    report(bench, "quick", *[0.0004] * 99, handled=99)
+def test_topics_show_how_much_was_handled_and_how_long_it_took(helper: QueueHelper) -> None:
+    report(helper, "slow", *[2.0] * 18, 60.0, 60.0, handled=20)
+    report(helper, "slow", 2.0, handled=1, failed=4)
+    report(helper, "quick", *[0.0004] * 99, handled=99)
 
-    quick, slow = bench.queue.trend(minutes=2).topics
+    quick, slow = helper.queue.trend(minutes=2).topics
 
     assert (quick.topic, quick.handled, quick.failed) == ("quick", 99, 0)
     assert quick.median_seconds == pytest.approx(0.0004, rel=0.13)
@@ -72,25 +72,25 @@ def test_topics_show_how_much_was_handled_and_how_long_it_took(bench: Bench) -> 
     assert slow.p95_seconds == pytest.approx(60, rel=0.13)
 
 
-def test_topics_without_end_are_counted_together(bench: Bench) -> None:
+def test_topics_without_end_are_counted_together(helper: QueueHelper) -> None:
     for start in (0, 100):
         work = [(f"topic-{number}", Figures(handled=1)) for number in range(start, start + 100)]
-        bench.transport.perform(calls.report(bench.queue.prefix, work))
+        helper.transport.perform(calls.report(helper.queue.prefix, work))
 
-    topics = bench.queue.trend(minutes=2).topics
+    topics = helper.queue.trend(minutes=2).topics
 
     assert 101 <= len(topics) <= 200, "a new minute may have begun"
     assert sum(topic.handled for topic in topics) == 200
     assert not any(topic.topic == "" for topic in topics[:-1]), "the rest comes last"
 
 
-def test_a_queue_says_when_it_is_drained_if_it_ever_is(bench: Bench) -> None:
+def test_a_queue_says_when_it_is_drained_if_it_ever_is(helper: QueueHelper) -> None:
     def trend_after(published: int, acked: int, waiting: int) -> Trend:
-        bench.client.flushdb()
-        before = f"{bench.queue.prefix}:stats:{now_minute(bench) - 1}"
-        bench.client.hset(before, mapping={"published": published, "acked": acked})
-        bench.client.hset(f"{bench.queue.prefix}:backlog", "3", waiting)
-        return bench.queue.trend()
+        helper.client.flushdb()
+        before = f"{helper.queue.prefix}:stats:{now_minute(helper) - 1}"
+        helper.client.hset(before, mapping={"published": published, "acked": acked})
+        helper.client.hset(f"{helper.queue.prefix}:backlog", "3", waiting)
+        return helper.queue.trend()
 
     # 100 a minute fewer, of which one to two minutes are counted.
     shrinking = trend_after(published=200, acked=300, waiting=1000).drained_in_seconds

@@ -18,9 +18,9 @@ from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.services.scheduler import Ticking
-from tests.admin.conftest import look, url_of
+from tests.admin.conftest import admin_url, get_page
 from tests.clusters import HOST, SLOTS, running_cluster
-from tests.management.conftest import operate
+from tests.management.conftest import run_cli
 from tests.servers import available_kinds
 
 pytestmark = [pytest.mark.long, pytest.mark.django_db]
@@ -80,7 +80,7 @@ def _configure(outage: Outage, settings: Any, monkeypatch: pytest.MonkeyPatch) -
 
 def test_commands_report_the_healthy_shards_as_partial(outage: Outage) -> None:
     def read(*arguments: str) -> Any:
-        result = operate(*arguments, "--json")
+        result = run_cli(*arguments, "--json")
         assert (result.code, result.document["partial"]) == (3, True)
         assert result.document["unavailable_shards"] == outage.down
         return result.document
@@ -99,12 +99,12 @@ def test_commands_report_the_healthy_shards_as_partial(outage: Outage) -> None:
     assert read("scheduled", "--start", "500")["total"] == len(outage.up)
     assert not read("errors")["is_complete"]
     assert not read("find", GROUPS[outage.down[0]])["is_complete"]
-    assert operate("stats").out.startswith("partial result")
+    assert run_cli("stats").stdout.startswith("partial result")
     empty = next(name for name in "abcdefgh" if Layout(SHARDS).shard_of(name) in outage.up)
     for subcommand in ("explain", "peek"):
-        assert operate(subcommand, GROUPS[outage.up[0]]).code == 0
-        assert operate(subcommand, empty).code == 1
-    assert operate("explain", GROUPS[outage.down[0]]).code == 3
+        assert run_cli(subcommand, GROUPS[outage.up[0]]).code == 0
+        assert run_cli(subcommand, empty).code == 1
+    assert run_cli("explain", GROUPS[outage.down[0]]).code == 3
 
 
 def test_only_reads_that_opt_in_skip_shards() -> None:
@@ -130,7 +130,7 @@ def test_a_failed_node_is_tried_once(outage: Outage, monkeypatch: pytest.MonkeyP
 
 
 def test_doctor_audits_the_healthy_shards_and_shows_placement(outage: Outage) -> None:
-    result = operate("doctor", "--json")
+    result = run_cli("doctor", "--json")
 
     [report] = result.document["queues"]
     assert (result.code, report["groups"], report["complete"]) == (3, len(outage.up), False)
@@ -151,7 +151,7 @@ def name_on(default_shard: int) -> str:
 def test_doctor_flags_primaries_without_shards(outage: Outage, settings: Any) -> None:
     settings.GROUPQUEUE = {name_on(outage.up[0]): outage.setting | {"SHARDS": 2}}
 
-    [report] = operate("doctor", "--json").document["queues"]
+    [report] = run_cli("doctor", "--json").document["queues"]
 
     assert sorted(report["placement"].values()) == [[], [0, 1]]
     [finding] = [finding for finding in report["server"] if finding["id"] == "unused-primaries"]
@@ -178,15 +178,17 @@ def test_admin_shows_the_healthy_groups(outage: Outage, admin_client: Client) ->
     healthy, lost = GROUPS[outage.up[0]], GROUPS[outage.down[0]]
 
     for name in ("overview", "now", "errors", "groups", "dead", "scheduled", "workers"):
-        assert "Partial data" in look(admin_client, url_of(name), part="live").html
-    now = look(admin_client, url_of("now"))
+        assert "Partial data" in get_page(admin_client, admin_url(name), part="live").html
+    now = get_page(admin_client, admin_url("now"))
     assert [int(row["Shard"].text) for row in now.tables["shards"]] == outage.up
-    assert look(admin_client, url_of("dead")).controls() == []
-    assert look(admin_client, url_of("group"), group=healthy).action("resume", healthy)
-    assert healthy in look(admin_client, url_of("letter"), entry=outage.entries[healthy]).html
-    assert "never published" not in look(admin_client, url_of("find"), text=lost).html
+    assert get_page(admin_client, admin_url("dead")).controls() == []
+    assert get_page(admin_client, admin_url("group"), group=healthy).action("resume", healthy)
+    assert (
+        healthy in get_page(admin_client, admin_url("letter"), entry=outage.entries[healthy]).html
+    )
+    assert "never published" not in get_page(admin_client, admin_url("find"), text=lost).html
     for name, query in (("group", {"group": lost}), ("letter", {"entry": outage.entries[lost]})):
-        assert admin_client.get(url_of(name), query | {"part": "live"}).status_code == 503
+        assert admin_client.get(admin_url(name), query | {"part": "live"}).status_code == 503
 
 
 def test_overview_continues_after_a_queue_on_the_failed_node(
@@ -195,7 +197,7 @@ def test_overview_continues_after_a_queue_on_the_failed_node(
     lost = {name_on(outage.down[0]): outage.setting | {"SHARDS": 1}}
     settings.GROUPQUEUE = lost | {"default": outage.setting}
 
-    assert b"default (partial)" in admin_client.get(url_of("overview")).content
+    assert b"default (partial)" in admin_client.get(admin_url("overview")).content
 
 
 def test_schedules_of_healthy_shards_keep_running(outage: Outage) -> None:
@@ -210,7 +212,7 @@ def test_schedules_of_healthy_shards_keep_running(outage: Outage) -> None:
             worker = Ticking("default", transport, tell=lambda *_, **__: None)
             worker._started_at -= 1000 * 86_400  # Before the last tick.
             worker.look()
-    listed = operate("schedule", "--json")
+    listed = run_cli("schedule", "--json")
     published = {name: get_queue().purge(name) for name in healthy}
 
     assert published == dict.fromkeys(healthy, 1)

@@ -12,33 +12,33 @@ from pathlib import Path
 import pytest
 
 from groupqueue.management.commands import group_queues
-from tests.management.conftest import Bench, operate
+from tests.management.conftest import QueueHelper, run_cli
 from tests.servers import Server, guardian, start_server
 
 ROOT = Path(__file__).parents[2]
 
 
-def test_watch_looks_as_often_as_it_is_told(bench: Bench) -> None:
-    bench.publish("group")
+def test_watch_looks_as_often_as_it_is_told(helper: QueueHelper) -> None:
+    helper.publish("group")
 
-    said = operate("watch", "--count", 3, "--every", 0.01)
+    said = run_cli("watch", "--count", 3, "--every", 0.01)
 
     assert said.code == 0
-    assert said.out.count("default at ") == 3
+    assert said.stdout.count("default at ") == 3
     # Not at a terminal: nothing is cleared.
-    assert group_queues.CLEAR_SCREEN not in said.out
+    assert group_queues.CLEAR_SCREEN not in said.stdout
 
 
-def test_watch_prints_a_line_of_json_per_look(bench: Bench) -> None:
-    lines = operate("watch", "--count", 2, "--every", 0.01, "--json").out.splitlines()
+def test_watch_prints_a_line_of_json_per_look(helper: QueueHelper) -> None:
+    lines = run_cli("watch", "--count", 2, "--every", 0.01, "--json").stdout.splitlines()
 
     assert [json.loads(line)["queue"] for line in lines] == ["default", "default"]
 
 
-def test_watch_sees_changes(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_queues.Command, "sleep", lambda *_: bench.publish("group"))
+def test_watch_sees_changes(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(group_queues.Command, "sleep", lambda *_: helper.publish("group"))
 
-    lines = operate("watch", "--count", 3, "--json").out.splitlines()
+    lines = run_cli("watch", "--count", 3, "--json").stdout.splitlines()
 
     assert [json.loads(line)["totals"]["messages"] for line in lines] == [0, 1, 2]
 
@@ -51,21 +51,21 @@ def test_watch_goes_on_through_an_outage(
     actions = iter([server.stop, server.start])
     monkeypatch.setattr(group_queues.Command, "sleep", lambda *_: next(actions)())
     try:
-        said = operate("watch", "--count", 3, "--json")
+        said = run_cli("watch", "--count", 3, "--json")
     finally:
         server.stop()
 
     assert said.code == 0
-    assert len(said.out.splitlines()) == 2
+    assert len(said.stdout.splitlines()) == 2
 
 
 def test_watch_tells_by_its_exit_code_that_the_last_look_failed(settings) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": "redis://127.0.0.1:1/0"}}
 
-    assert operate("watch", "--count", 1).code == 3
+    assert run_cli("watch", "--count", 1).code == 3
 
 
-def test_ctrl_c_ends_watch_without_a_complaint(default_server: Server, bench: Bench) -> None:
+def test_ctrl_c_ends_watch_without_a_complaint(default_server: Server, helper: QueueHelper) -> None:
     process = subprocess.Popen(
         [sys.executable, "-m", "django", "group_queues", "watch", "--every", "60", "--json"],
         cwd=ROOT,

@@ -23,7 +23,7 @@ from groupqueue.outbox.inbox_pruning import InboxPruner
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.relay import Table
 from groupqueue.transport.connections import get_transport, new_transport
-from tests.management.conftest import operate
+from tests.management.conftest import run_cli
 from tests.outbox.conftest import Configure
 from tests.outbox.test_databases import SERVERS, database  # noqa: F401 - a fixture
 from tests.outbox.test_durations import HOUR, age_rows, publish_earlier, unsent
@@ -211,7 +211,7 @@ def test_relay_commits_with_autocommit_off(sender: str) -> None:
         if sender == "worker":
             table.look()
         else:
-            assert operate("relay").code == 0
+            assert run_cli("relay").code == 0
         connection.close()
         assert not OutgoingMessage.objects.exists()
 
@@ -230,7 +230,7 @@ def test_queue_names_are_case_sensitive(settings: Any) -> None:
 
     assert (relay(), queries.forget_refused("default", "default"), payloads()) == (0, 0, [4])
     assert backlog_of("default") == (0, 0, 0, "")
-    assert operate("relay", "--queue", "Default", "--refused", "drop").code == 0
+    assert run_cli("relay", "--queue", "Default", "--refused", "drop").code == 0
     assert [message.payload for message in get_queue("Default").peek("group").messages] == [1, 3]
 
 

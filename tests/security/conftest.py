@@ -9,7 +9,7 @@ import pytest
 import redis
 from pytest_django import Settings
 
-from tests.management.conftest import Bench
+from tests.management.conftest import QueueHelper
 from tests.servers import Server
 from tests.tls import Certificates, Endpoint, endpoint, endpoint_kinds
 from tests.worker.harness import Stage
@@ -41,6 +41,6 @@ def stage(default_server: Server, tmp_path: Path, settings: Settings) -> Iterato
 
 
 @pytest.fixture
-def bench(default_client: redis.Redis) -> Bench:
+def helper(default_client: redis.Redis) -> QueueHelper:
     """The default queue, empty."""
-    return Bench(default_client)
+    return QueueHelper(default_client)

@@ -10,7 +10,7 @@ import redis
 
 from groupqueue import apublish, get_queue
 from groupqueue.transport.connections import forget_transports, get_async_transport, get_transport
-from tests.management.conftest import operate
+from tests.management.conftest import run_cli
 from tests.markdown import DOCS, blocks
 from tests.servers import Server
 from tests.worker.harness import Stage
@@ -89,7 +89,7 @@ def test_operators_have_all_that_they_need(stage: Stage, minimal: redis.Redis) -
     ]:
         stage.publish("note", "g", queue=QUEUE)
 
-        said = operate(*verb, "--queue", QUEUE)
+        said = run_cli(*verb, "--queue", QUEUE)
 
         assert said.code in (0, 1), said
         assert refusals(minimal) == [], verb

@@ -17,7 +17,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import Content, JSONCodec
 from groupqueue.exceptions import CorruptMessage
 from groupqueue.transport.connections import get_transport
-from tests.management.conftest import Bench, operate
+from tests.management.conftest import QueueHelper, run_cli
 from tests.table_rows import row
 from tests.transport import lua_files
 from tests.worker.harness import Stage
@@ -197,18 +197,18 @@ def test_hostile_json_is_set_aside_and_its_group_goes_on(stage: Stage) -> None:
     assert worker.wait() == 0
 
 
-def test_an_operator_can_look_at_hostile_json(bench: Bench) -> None:
+def test_an_operator_can_look_at_hostile_json(helper: QueueHelper) -> None:
     deep = body("[" * 700 + "]" * 700)
     written = [*REFUSED.values(), *(written for written, _ in HARMLESS.values()), deep]
     for each in written:
-        bench.transport.publish("dead", each)
-        bench.transport.settle(Settlement.dead(bench.claim(), "why"))
+        helper.transport.publish("dead", each)
+        helper.transport.settle(Settlement.dead(helper.claim(), "why"))
     for each in written:
-        bench.transport.publish("g", each)
+        helper.transport.publish("g", each)
 
     for verb in (["peek", "g", "--payloads"], ["dead"]):
         for form in ([], ["--json"]):
-            said = operate(*verb, *form, "--limit", 200)
+            said = run_cli(*verb, *form, "--limit", 200)
 
             assert said.code == 0, verb
-            assert all(line.isprintable() for line in said.out.split("\n")), verb
+            assert all(line.isprintable() for line in said.stdout.split("\n")), verb

@@ -26,7 +26,7 @@ from groupqueue.exceptions import ConfigurationError, GroupQueueError, InvalidAr
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import forget_transports, get_transport, location
 from groupqueue.transport.redis import RedisTransport
-from tests.management.conftest import operate
+from tests.management.conftest import run_cli
 from tests.servers import Server, free_port, start_server
 from tests.table_rows import row
 from tests.worker.harness import Stage
@@ -86,9 +86,9 @@ def everything_said(caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixt
     page = reverse("admin:groupqueue_groupqueue_changelist")
     act = reverse("admin:groupqueue_groupqueue_act", args=["pause"])
     said: list[object] = [
-        *(operate(*verb) for verb in (["stats"], ["explain", "g"], ["doctor", "--json"])),
+        *(run_cli(*verb) for verb in (["stats"], ["explain", "g"], ["doctor", "--json"])),
         *(
-            operate(*verb)
+            run_cli(*verb)
             for verb in (["doctor"], ["watch", "--count", 1], ["purge", "g", "--yes"])
         ),
         client.get(page).content.decode(),
@@ -205,11 +205,11 @@ def test_a_url_that_falls_apart_is_refused_without_showing_a_part_of_the_passwor
             settings.GROUPQUEUE = {"default": {"CONNECTION": given}}
             with row(place, url), pytest.raises(ConfigurationError) as refusal:
                 location("default")
-            said = operate("stats")
+            said = run_cli("stats")
 
             assert said.code == 2
             assert str(refusal.value).startswith(place)
-            told = "".join(traceback.format_exception(refusal.value)) + said.trouble
+            told = "".join(traceback.format_exception(refusal.value)) + said.error
             for part in ("night", "user:12", ":12 ", " 12"):
                 assert part not in told, (place, url)
 
@@ -218,10 +218,10 @@ def test_what_is_no_connection_at_all_is_not_shown(settings: Settings) -> None:
     for given in [":night://x@host", "user:night://host", ":night", "night night", "://night", 7]:
         settings.GROUPQUEUE = {"default": {"CONNECTION": given}}
 
-        said = operate("stats")
+        said = run_cli("stats")
 
         assert said.code == 2, given
-        assert "night" not in said.trouble
+        assert "night" not in said.error
         assert "night" not in str(conf.faults())
 
 

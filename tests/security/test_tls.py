@@ -15,7 +15,7 @@ from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import forget_transports, get_async_transport, location
 from groupqueue.transport.redis import RedisTransport
-from tests.management.conftest import operate
+from tests.management.conftest import run_cli
 from tests.tls import PASSWORD, Certificates, Endpoint, endpoint, endpoint_kinds
 from tests.worker.harness import Stage
 
@@ -38,15 +38,15 @@ def strangers(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 def test_messages_get_through_published_handled_and_looked_at(stage: Stage, tls: Endpoint) -> None:
     stage.add_queue(QUEUE, CONNECTION=tls.url())
     stage.publish("note", "sync", queue=QUEUE)
-    assert operate("stats", "--queue", QUEUE, "--json").document["totals"]["messages"] == 1
+    assert run_cli("stats", "--queue", QUEUE, "--json").document["totals"]["messages"] == 1
 
     worker = stage.work("--burst", queues=[QUEUE])
 
     assert worker.wait() == 0
     assert [trace.group for trace in stage.traces.all("ended")] == ["sync"]
-    assert operate("doctor", QUEUE).out == f"queue {QUEUE}\ngroups with messages looked at: 0" + (
-        "\nall is well\n"
-    )
+    assert run_cli(
+        "doctor", QUEUE
+    ).stdout == f"queue {QUEUE}\ngroups with messages looked at: 0" + ("\nall is well\n")
     assert PASSWORD not in worker.printed + worker.log
 
 
@@ -85,9 +85,9 @@ def test_a_server_of_another_authority_is_refused_everywhere(
     stage.add_queue(QUEUE, CONNECTION=tls.url(authority=strangers.authority))
 
     said = [
-        operate("stats", "--queue", QUEUE),
-        operate("doctor", QUEUE),
-        operate("watch", "--count", 1, "--queue", QUEUE),
+        run_cli("stats", "--queue", QUEUE),
+        run_cli("doctor", QUEUE),
+        run_cli("watch", "--count", 1, "--queue", QUEUE),
     ]
     call_command("check", "--deploy", "--fail-level", "CRITICAL")
     checked = capsys.readouterr()
@@ -95,7 +95,7 @@ def test_a_server_of_another_authority_is_refused_everywhere(
         stage.publish("note", queue=QUEUE)
 
     assert [each.code for each in said] == [3, 3, 3]
-    told = [said[0].trouble, said[1].out, said[2].trouble, checked.err, str(refusal.value)]
+    told = [said[0].error, said[1].stdout, said[2].error, checked.err, str(refusal.value)]
     for text in told:
         assert "certificate verify failed" in text
         assert_no_password(text)
@@ -154,11 +154,11 @@ def test_a_connection_that_cannot_be_made_is_an_error_without_the_password(
     ]:
         stage.add_queue(QUEUE, CONNECTION=url)
 
-        said = operate("stats", "--queue", QUEUE)
+        said = run_cli("stats", "--queue", QUEUE)
 
         assert said.code == 3
-        assert told in said.trouble
-        assert_no_password(said.trouble)
+        assert told in said.error
+        assert_no_password(said.error)
     assert location(QUEUE) == f"rediss://127.0.0.1:{tls.port}/0"
 
 

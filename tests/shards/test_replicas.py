@@ -20,7 +20,7 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.transport.driver import replication
 from groupqueue.transport.replicas import ReplicaWaiter
 from tests.clusters import HOST, running_cluster, tell
-from tests.management.conftest import Said, operate
+from tests.management.conftest import CommandResult, run_cli
 from tests.sentinel import NAME, sentinel
 from tests.servers import Server, available_kinds, start_server, wait_until
 from tests.shards.conftest import Configure, group_in, payloads
@@ -54,8 +54,8 @@ def start(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
         yield start
 
 
-def reshard(*options: object, to: int = 2) -> Said:
-    return operate("reshard", "--to", to, "--allow-former", "--replica-timeout", 60, *options)
+def reshard(*options: object, to: int = 2) -> CommandResult:
+    return run_cli("reshard", "--to", to, "--allow-former", "--replica-timeout", 60, *options)
 
 
 def disconnect(primary: Server, replica: Server) -> None:
@@ -83,7 +83,7 @@ def test_timeout_reports_paused_groups_and_a_resumed_run_remembers_the_replica(
 
     assert result.code == 3
     for text in (LEAVES, "--to 2 --allow-former", "--ignore-replicas"):
-        assert text in result.trouble
+        assert text in result.error
     result = reshard("--replica-timeout", 0, "--json")
     assert (result.code, result.document["paused_groups"]) == (3, [LEAVES])
     replica.start()
@@ -100,7 +100,7 @@ def test_every_online_replica_must_acknowledge(configure: Configure, start: Star
     frozen = start(primary)
     frozen.pause()
 
-    assert "of 2 replicas" in reshard("--replica-timeout", 0).trouble
+    assert "of 2 replicas" in reshard("--replica-timeout", 0).error
     frozen.kill()
     assert reshard().code == 0
 
@@ -120,7 +120,7 @@ def test_refused_discovery_names_the_opt_out(configure: Configure, start: Start)
     publish("t", 1, group=LEAVES)
     tell(primary, "ACL", "SETUSER", "default", "-info", "-wait")
 
-    assert "--ignore-replicas" in reshard().trouble
+    assert "--ignore-replicas" in reshard().error
     assert reshard("--ignore-replicas").code == 0
     assert payloads(LEAVES) == [1]
 
@@ -206,7 +206,7 @@ def test_disconnected_replica_known_to_sentinel_counts(
         disconnect(primary, replica)
         configure(1, CONNECTION=lambda: redis.Sentinel([(HOST, port)]).master_for(NAME))
 
-        assert "0 of 1 replicas" in reshard("--replica-timeout", 0).trouble
+        assert "0 of 1 replicas" in reshard("--replica-timeout", 0).error
 
 
 @pytest.mark.long
@@ -248,4 +248,4 @@ def test_cluster_failover_that_loses_a_step(
         for rule in ("+cluster|nodes", "-cluster|nodes"):
             tell(primary, "ACL", "SETUSER", "default", rule)
             tell(primary, "HDEL", f"{SOURCE}:meta", "replicated")
-            assert f"replicas of {SOURCE}" in reshard("--replica-timeout", 0, to=1).trouble
+            assert f"replicas of {SOURCE}" in reshard("--replica-timeout", 0, to=1).error

@@ -11,7 +11,7 @@ from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ServerUnavailable, WrongKeyType, WrongShards
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.scripts import exported
-from tests.management.conftest import operate
+from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, group_in, payloads, reshard
 
 pytestmark = pytest.mark.usefixtures("configure")
@@ -26,12 +26,12 @@ def claim(prefix: str):
 def test_the_former_number_goes_on_for_as_long_as_it_is_allowed(configure: Configure) -> None:
     publish("t", 1, group=LEAVES)
 
-    assert "set SHARDS to 2" in operate("reshard", "--to", 2, "--allow-former").out
-    assert "may still have SHARDS 1" in operate("reshard", "--to", 3, "--allow-former").trouble
+    assert "set SHARDS to 2" in run_cli("reshard", "--to", 2, "--allow-former").stdout
+    assert "may still have SHARDS 1" in run_cli("reshard", "--to", 3, "--allow-former").error
     publish("t", 2, group=LEAVES)
-    said = operate("reshard", "--to", 2, "--yes")
+    said = run_cli("reshard", "--to", 2, "--yes")
 
-    assert (said.code, said.asked) == (0, "")
+    assert (said.code, said.stderr) == (0, "")
     with pytest.raises(WrongShards, match="is 1 in this process, but the queue has 2: set it"):
         publish("t", 3, group=STAYS)
     with pytest.raises(WrongShards, match=r"number of shards is 2.*give this process"):
@@ -42,13 +42,13 @@ def test_the_former_number_goes_on_for_as_long_as_it_is_allowed(configure: Confi
 
 
 def test_a_change_is_asked_about_and_waits_for_jobs_and_for_an_earlier_change() -> None:
-    assert "add --yes" in operate("reshard", "--to", 2).trouble
-    assert "from 1 to 256" in operate("reshard", "--to", 0, "--yes").trouble
-    job = operate("redrive", "--all", "--background", "--json").document["job"]
-    assert f"job {job} is open" in operate("reshard", "--to", 2, "--yes").trouble
+    assert "add --yes" in run_cli("reshard", "--to", 2).error
+    assert "from 1 to 256" in run_cli("reshard", "--to", 0, "--yes").error
+    job = run_cli("redrive", "--all", "--background", "--json").document["job"]
+    assert f"job {job} is open" in run_cli("reshard", "--to", 2, "--yes").error
     get_queue().stop_job(job)
     reshard(2, until="pack")
-    assert "reshard --to 2" in operate("reshard", "--to", 3, "--yes").trouble
+    assert "reshard --to 2" in run_cli("reshard", "--to", 3, "--yes").error
 
 
 def test_nothing_moves_while_a_worker_knows_no_shards_or_too_few(
@@ -164,7 +164,7 @@ def test_the_same_number_brings_home_what_an_earlier_release_has_published(
     get_transport().publish(LEAVES, b'["t",2]')
     default_client.rename("aside", f"{FIRST}:layout")
 
-    assert operate("reshard", "--to", 2, "--yes").code == 0
+    assert run_cli("reshard", "--to", 2, "--yes").code == 0
 
     assert payloads(LEAVES) == [1, 2]
     assert get_queue().audit().faults == ()
@@ -263,11 +263,11 @@ def test_leftovers_on_a_retired_shard_return_only_on_request(
     for key, (ttl_ms, dump) in replica.items():
         default_client.restore(key, ttl_ms, dump, replace=True)
 
-    result = operate("reshard", "--to", 2, "--allow-former")
+    result = run_cli("reshard", "--to", 2, "--allow-former")
 
     assert result.code == 2
-    assert f"{SECOND} (groups: 1, scheduled messages: 1" in result.trouble
-    assert operate("reshard", "--to", 2, "--allow-former", "--leftovers", choice).code == 0
+    assert f"{SECOND} (groups: 1, scheduled messages: 1" in result.error
+    assert run_cli("reshard", "--to", 2, "--allow-former", "--leftovers", choice).code == 0
     assert payloads(LEAVES) == expected
     assert get_queue().audit().faults == ()
 
@@ -289,8 +289,8 @@ def test_commands_suggested_during_a_move_keep_allow_former(configure: Configure
     reshard(2, until="pack")
 
     for verb in (["stats"], ["doctor"], ["reshard", "--to", 3, "--yes"]):
-        result = operate(*verb)
-        assert "reshard --to 2 --allow-former" in result.out + result.trouble
+        result = run_cli(*verb)
+        assert "reshard --to 2 --allow-former" in result.stdout + result.error
     configure(5)
     with pytest.raises(WrongShards, match="--allow-former"):
         publish("t", 2, group=LEAVES)

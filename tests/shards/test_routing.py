@@ -16,7 +16,7 @@ from groupqueue.periodic import run_now, upcoming
 from groupqueue.testing import capture_published, reset_fake_redis, run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.services.scheduler import Ticking
-from tests.management.conftest import operate
+from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, group_in, payloads, reshard
 
 GROUPS = [group_in(shard, 4) for shard in range(4)]
@@ -126,7 +126,7 @@ def test_an_outbox_keeps_the_rows_of_a_shard_that_is_away_and_sends_the_others(
         publish_many(MESSAGES)
 
     assert [payloads(group) for group in GROUPS] == [[0, 4], [], [2, 6], [3, 7]]
-    assert operate("relay").code == 0
+    assert run_cli("relay").code == 0
     assert (payloads(GROUPS[1]), OutgoingMessage.objects.count()) == ([1, 5], 0)
 
 
@@ -151,10 +151,10 @@ def test_a_file_is_known_again_after_a_change_of_shards(configure: Configure, tm
         file = tmp_path / f"{shards}.jsonl"
         file.write_text("".join(f'{{"n": {shards * 100 + number}}}\n' for number in range(20)))
         runs = [("publish", "t", "--file", file, how) for how in ("--group={n}", "--no-group")]
-        assert [operate(*run).code for run in runs] == [0, 0]
+        assert [run_cli(*run).code for run in runs] == [0, 0]
 
         reshard(shards)
 
         for run in runs:
-            assert "20 were published before" in operate(*run, "--dry-run").out
-            assert "published 0 messages" in operate(*run).out
+            assert "20 were published before" in run_cli(*run, "--dry-run").stdout
+            assert "published 0 messages" in run_cli(*run).stdout

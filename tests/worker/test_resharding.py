@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.management.conftest import operate
+from tests.management.conftest import run_cli
 from tests.worker.harness import Stage
 from tests.worker.traces import by_group
 
@@ -33,7 +33,7 @@ def test_each_group_keeps_its_order_there_and_back(stage: Stage) -> None:
         try:
             for shards in (5, 2):
                 stage.wait_for_ended(len(stage.traces.all("ended")) + 100)
-                said = operate("reshard", "--to", shards, "--allow-former", "--queue", stage.queue)
+                said = run_cli("reshard", "--to", shards, "--allow-former", "--queue", stage.queue)
                 assert said.code == 0
         finally:
             is_over.set()

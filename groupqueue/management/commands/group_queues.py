@@ -26,19 +26,19 @@ from groupqueue.management.base import (
     EXIT_NOT_DONE,
     EXIT_UNAVAILABLE,
     EXIT_USAGE,
-    Answer,
     Options,
-    Verb,
+    Output,
+    Subcommand,
 )
 from groupqueue.management.output import write_into_nothing
 from groupqueue.management.subcommands import doctor
+from groupqueue.management.subcommands.audit_log import note_change
 from groupqueue.management.subcommands.control import ACTING
 from groupqueue.management.subcommands.inspection import LOOKING
-from groupqueue.management.subcommands.log import note_change
 from groupqueue.management.subcommands.stats import stats
 from groupqueue.queues import Queue, get_queue
 
-VERBS = {verb.name: verb for verb in (*LOOKING, *ACTING)}
+SUBCOMMANDS = {verb.name: verb for verb in (*LOOKING, *ACTING)}
 DOCTOR = "doctor"
 WATCH = "watch"
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
@@ -55,7 +55,7 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare each verb with its own arguments."""
         verbs = parser.add_subparsers(dest="verb", metavar="VERB", required=True)
-        for verb in VERBS.values():
+        for verb in SUBCOMMANDS.values():
             of_verb = verbs.add_parser(verb.name, help=verb.help, description=verb.help)
             verb.add_arguments(of_verb)
             if verb.question:
@@ -100,11 +100,11 @@ class Command(BaseCommand):
             if verb == WATCH:
                 self._watch(queue, options)
             else:
-                self._perform(VERBS[verb], queue, options)
+                self._perform(SUBCOMMANDS[verb], queue, options)
         except GroupQueueError as error:
             raise _command_error(error) from error
 
-    def _perform(self, verb: Verb, queue: Queue, options: Options) -> None:
+    def _perform(self, verb: Subcommand, queue: Queue, options: Options) -> None:
         if verb.question and not options["yes"] and verb.is_asking(options):
             question = verb.question(queue, options)
             _check_terminal(verb.name)
@@ -117,7 +117,7 @@ class Command(BaseCommand):
         except GroupQueueError as error:
             self.stderr.write(printable(f"this was done, and is not in the log: {error}"))
         if answer.exit_code:
-            raise CommandError(answer.trouble, returncode=answer.exit_code)
+            raise CommandError(answer.error, returncode=answer.exit_code)
 
     def _examine(self, options: Options) -> None:
         """Examine queues; with --repair mend what can be mended, and say what is still wrong."""
@@ -135,7 +135,7 @@ class Command(BaseCommand):
         answer = doctor.answer(found, options)
         self._write(json.dumps(answer.document, indent=2) if options["json"] else answer.text)
         if answer.exit_code:
-            raise CommandError(printable(answer.trouble), returncode=answer.exit_code)
+            raise CommandError(printable(answer.error), returncode=answer.exit_code)
 
     def _confirm(self, question: str) -> None:
         # To stderr, as stdout is for the answer.
@@ -145,34 +145,34 @@ class Command(BaseCommand):
             raise CommandError("nothing was changed", returncode=EXIT_NOT_DONE)
 
     def _watch(self, queue: Queue, options: Options) -> None:
-        trouble, looks = None, 0
+        problem, looks = None, 0
         with contextlib.suppress(KeyboardInterrupt):
             while True:
-                trouble = self._look(queue, options)
+                problem = self._look(queue, options)
                 looks += 1
                 if looks == options["count"]:
                     break
                 self.sleep(options["every"])
-        if trouble:
-            raise trouble
+        if problem:
+            raise problem
 
     def _look(self, queue: Queue, options: Options) -> CommandError | None:
         """Print stats once; return the error if that failed, as the next time may succeed."""
         try:
             answer = stats(queue, options)
         except GroupQueueError as error:
-            trouble = _command_error(error)
-            self.stderr.write(str(trouble))
-            return trouble
+            problem = _command_error(error)
+            self.stderr.write(str(problem))
+            return problem
         if self.stdout.isatty() and not options["json"]:
             self.stdout.write(CLEAR_SCREEN, ending="")
         self._print(queue, answer, as_json=options["json"], indent=None)
         if answer.exit_code:
-            return CommandError(answer.trouble, returncode=answer.exit_code)
+            return CommandError(answer.error, returncode=answer.exit_code)
         return None
 
     def _print(
-        self, queue: Queue, answer: Answer, *, as_json: bool, indent: int | None = 2
+        self, queue: Queue, answer: Output, *, as_json: bool, indent: int | None = 2
     ) -> None:
         text = answer.text
         if as_json:

@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.management import arguments
-from groupqueue.management.base import EXIT_USAGE, Answer, Options, Verb, answered
+from groupqueue.management.base import EXIT_USAGE, Options, Output, Subcommand, answered
 from groupqueue.management.output import identifier, note
 from groupqueue.management.subcommands.jobs import STOP_JOB, add_background, in_background
 from groupqueue.management.subcommands.publish.command import PUBLISH
@@ -19,7 +19,7 @@ from groupqueue.outbox.backlog import backlog_of
 from groupqueue.queues import Queue
 
 
-def pause(queue: Queue, options: Options) -> Answer:
+def pause(queue: Queue, options: Options) -> Output:
     """Pause a group until it is resumed."""
     return _of_group(
         options,
@@ -29,7 +29,7 @@ def pause(queue: Queue, options: Options) -> Answer:
     )
 
 
-def resume(queue: Queue, options: Options) -> Answer:
+def resume(queue: Queue, options: Options) -> Output:
     """Let a paused or halted group go on, or all halted groups that are selected."""
     if options["group"] is None:
         return _resume_halted(queue, options)
@@ -42,7 +42,7 @@ def resume(queue: Queue, options: Options) -> Answer:
     )
 
 
-def _resume_halted(queue: Queue, options: Options) -> Answer:
+def _resume_halted(queue: Queue, options: Options) -> Output:
     # Those that were counted for the question: what is halted later has not been asked about.
     counted = options.get("counted")
     wanted = arguments.halted_selection(options)
@@ -64,7 +64,7 @@ def _resume_halted(queue: Queue, options: Options) -> Answer:
     )
 
 
-def stop(queue: Queue, options: Options) -> Answer:
+def stop(queue: Queue, options: Options) -> Output:
     """Pause the whole queue."""
     return answered(
         "ok" if queue.stop(options["why"]) else "stopped",
@@ -74,7 +74,7 @@ def stop(queue: Queue, options: Options) -> Answer:
     )
 
 
-def start(queue: Queue, _: Options) -> Answer:
+def start(queue: Queue, _: Options) -> Output:
     """Let a stopped queue go on."""
     return answered(
         "ok" if queue.start() else "not stopped",
@@ -84,7 +84,7 @@ def start(queue: Queue, _: Options) -> Answer:
     )
 
 
-def rate(queue: Queue, options: Options) -> Answer:
+def rate(queue: Queue, options: Options) -> Output:
     """Set how often messages of a group, or of the whole queue, may be delivered."""
     given, group = options["rate"], options["group"]
     former = queue.set_rate(None if given == "default" else given, group)
@@ -96,7 +96,7 @@ def rate(queue: Queue, options: Options) -> Answer:
     )
 
 
-def set_tier(queue: Queue, options: Options) -> Answer:
+def set_tier(queue: Queue, options: Options) -> Output:
     """Move a group into another tier."""
     return _of_group(
         options,
@@ -107,7 +107,7 @@ def set_tier(queue: Queue, options: Options) -> Answer:
     )
 
 
-def skip(queue: Queue, options: Options) -> Answer:
+def skip(queue: Queue, options: Options) -> Output:
     """Set the head of a group aside."""
     return _of_group(
         options,
@@ -119,7 +119,7 @@ def skip(queue: Queue, options: Options) -> Answer:
     )
 
 
-def release(queue: Queue, options: Options) -> Answer:
+def release(queue: Queue, options: Options) -> Output:
     """End the lease of a group."""
     holder = queue.explain(options["group"]).group.holder
     at_it = "; worker {holder} may be at it still, see explain" if holder else ""
@@ -132,7 +132,7 @@ def release(queue: Queue, options: Options) -> Answer:
     )
 
 
-def purge(queue: Queue, options: Options) -> Answer:
+def purge(queue: Queue, options: Options) -> Output:
     """Throw the messages of a group away."""
     # Asked first: once the group has room, its rows leave the outbox.
     left = backlog_of(queue.name, options["group"])
@@ -144,18 +144,18 @@ def purge(queue: Queue, options: Options) -> Answer:
         ok="threw {messages:,} messages of group {group} away",
         empty="group {group} has no messages",
     )
-    if left is None or not (left.waiting or left.trouble):
+    if left is None or not (left.waiting or left.error):
         return answer
-    more = left.trouble or f"not thrown away: {left.waiting:,} in the outbox, which will be sent"
+    more = left.error or f"not thrown away: {left.waiting:,} in the outbox, which will be sent"
     return replace(
         answer,
         document=answer.document | {"outbox": left._asdict()},
         text=answer.text and f"{answer.text}; {more}",
-        trouble=answer.trouble and f"{answer.trouble}; {more}",
+        error=answer.error and f"{answer.error}; {more}",
     )
 
 
-def cancel(queue: Queue, options: Options) -> Answer:
+def cancel(queue: Queue, options: Options) -> Output:
     """Take a scheduled message back."""
     return answered(
         "ok" if queue.cancel(options["id"]) else "not scheduled",
@@ -165,7 +165,7 @@ def cancel(queue: Queue, options: Options) -> Answer:
     )
 
 
-def reschedule(queue: Queue, options: Options) -> Answer:
+def reschedule(queue: Queue, options: Options) -> Output:
     """Change when a scheduled message is due."""
     done = queue.reschedule(options["id"], delay=options["delay"], eta=options["eta"])
     return answered(
@@ -176,7 +176,7 @@ def reschedule(queue: Queue, options: Options) -> Answer:
     )
 
 
-def redrive(queue: Queue, options: Options) -> Answer:
+def redrive(queue: Queue, options: Options) -> Output:
     """Put dead letters back into their groups."""
     wanted = arguments.dead_letter_selection(options)
     if options["background"] and not options["to_tail"]:
@@ -198,7 +198,7 @@ def redrive(queue: Queue, options: Options) -> Answer:
     )
 
 
-def drop(queue: Queue, options: Options) -> Answer:
+def drop(queue: Queue, options: Options) -> Output:
     """Throw dead letters away."""
     # What dies after the question was not asked about.
     wanted = arguments.dead_letter_selection(options).before(options.get("asked_at"))
@@ -336,13 +336,13 @@ def _add_redrive_arguments(parser: CommandParser) -> None:
 
 ACTING = (
     PUBLISH,
-    Verb(
+    Subcommand(
         name="pause",
         help="pause a group until it is resumed",
         perform=pause,
         add_arguments=arguments.add_group,
     ),
-    Verb(
+    Subcommand(
         name="resume",
         help="let a paused or halted group go on, or many halted ones",
         perform=resume,
@@ -350,67 +350,67 @@ ACTING = (
         question=_ask_resume,
         is_asking=lambda options: options["group"] is None,
     ),
-    Verb(
+    Subcommand(
         name="stop",
         help="pause the whole queue until it is started again",
         perform=stop,
         question=_ask_stop,
     ),
-    Verb(name="start", help="let a stopped queue go on", perform=start),
-    Verb(
+    Subcommand(name="start", help="let a stopped queue go on", perform=start),
+    Subcommand(
         name="rate",
         help="set how often messages of a group, or of the whole queue, may be delivered",
         perform=rate,
         add_arguments=_add_rate_arguments,
     ),
-    Verb(
+    Subcommand(
         name="set-tier",
         help="move a group into another tier, until it has drained",
         perform=set_tier,
         add_arguments=_add_set_tier_arguments,
     ),
-    Verb(
+    Subcommand(
         name="skip",
         help="set the head of a group aside as a dead letter",
         perform=skip,
         add_arguments=_add_skip_arguments,
         question=_ask_skip,
     ),
-    Verb(
+    Subcommand(
         name="release",
         help="end the lease of a group, uncounted",
         perform=release,
         add_arguments=_add_release_arguments,
         question=_ask_release,
     ),
-    Verb(
+    Subcommand(
         name="redrive",
         help="put dead letters back in front of their groups",
         perform=redrive,
         add_arguments=_add_redrive_arguments,
     ),
-    Verb(
+    Subcommand(
         name="purge",
         help="throw the messages of a group away",
         perform=purge,
         add_arguments=arguments.add_group,
         question=_ask_purge,
     ),
-    Verb(
+    Subcommand(
         name="drop",
         help="throw dead letters away",
         perform=drop,
         add_arguments=_add_drop_arguments,
         question=_ask_drop,
     ),
-    Verb(
+    Subcommand(
         name="cancel",
         help="take a scheduled message back",
         perform=cancel,
         add_arguments=_add_cancel_arguments,
         question=_ask_cancel,
     ),
-    Verb(
+    Subcommand(
         name="reschedule",
         help="change when a scheduled message is due",
         perform=reschedule,
@@ -428,11 +428,11 @@ ACTING = (
 
 def _of_group(
     options: Options, outcome: str, more: dict[str, Any] | None = None, **texts: str
-) -> Answer:
+) -> Output:
     return answered(outcome, {"group": options["group"], **(more or {})}, **texts)
 
 
-def _of_dead_letters(count: int, what: str) -> Answer:
+def _of_dead_letters(count: int, what: str) -> Output:
     return answered(
         "ok" if count else "none",
         {"letters": count},

@@ -19,11 +19,11 @@ from groupqueue.management import output
 from groupqueue.management.base import (
     EXIT_EXCEEDED,
     EXIT_UNAVAILABLE,
-    Answer,
     Options,
+    Output,
     describe_skipped,
 )
-from groupqueue.management.subcommands import log
+from groupqueue.management.subcommands import audit_log
 from groupqueue.outbox.backlog import backlog_of
 from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
@@ -49,7 +49,7 @@ class Examination:
     """The audit of its data."""
     mended: Audit | None = None
     """What was mended before that audit."""
-    trouble: str = ""
+    error: str = ""
     """Why it could not be examined to the end."""
     placement: Placement | None = None
     """Where its shards are, if it is on a cluster."""
@@ -89,12 +89,12 @@ def examine(queue: Queue) -> Examination:
         if not any(fault.word == "wrong-type" for fault in faults):  # Groups can be read.
             findings += _standing_still(view.snapshot(limit=1))
             findings += _halted_schedules(view)
-        trouble = describe_skipped(view.skipped) if view.skipped else ""
+        problem = describe_skipped(view.skipped) if view.skipped else ""
     except GroupQueueError as error:
-        trouble = str(error)
+        problem = str(error)
     findings += _of_outbox(queue)
     return Examination(
-        queue=queue.name, findings=findings, audit=audit, trouble=trouble, placement=placement
+        queue=queue.name, findings=findings, audit=audit, error=problem, placement=placement
     )
 
 
@@ -197,8 +197,8 @@ def _of_outbox(queue: Queue) -> list[Finding]:
     backlog = backlog_of(queue.name)
     if backlog is None:
         return []
-    if backlog.trouble:
-        return [Finding("outbox", "error", backlog.trouble, "Was migrate run?")]
+    if backlog.error:
+        return [Finding("outbox", "error", backlog.error, "Was migrate run?")]
     found = []
     if backlog.longest_wait_seconds > PATIENCE_SECONDS:
         since = output.humanised(backlog.longest_wait_seconds)
@@ -220,10 +220,10 @@ def mend(queue: Queue, found: Examination) -> Examination:
         mended = queue.repair()
         found = replace(found, mended=mended)
         if mended.total:
-            queue.note(log.action("doctor", f"mended {mended.total:,} faults"))
+            queue.note(audit_log.action("doctor", f"mended {mended.total:,} faults"))
         return replace(found, audit=queue.audit())
     except GroupQueueError as error:
-        return replace(found, trouble=str(error))
+        return replace(found, error=str(error))
 
 
 def question(examinations: Sequence[Examination]) -> str:
@@ -236,17 +236,17 @@ def question(examinations: Sequence[Examination]) -> str:
     return f"Mend what is wrong ({', '.join(parts)})?" if parts else ""
 
 
-def answer(examinations: Sequence[Examination], options: Options) -> Answer:
+def answer(examinations: Sequence[Examination], options: Options) -> Output:
     """Return what to print, and the exit code."""
     levels: tuple[Level, ...] = ("error", "warning")
     counted: tuple[Level, ...] = levels[: levels.index(options["fail_level"]) + 1]
     failing = [
         found.queue
         for found in examinations
-        if any(map(found.count, counted)) or (found.is_cut_short and not found.trouble)
+        if any(map(found.count, counted)) or (found.is_cut_short and not found.error)
     ]
-    unexamined = [found.queue for found in examinations if found.trouble]
-    trouble = "; ".join(
+    unexamined = [found.queue for found in examinations if found.error]
+    problem = "; ".join(
         f"{what} {', '.join(names)}"
         for what, names in (
             ("could not be examined:", unexamined),
@@ -254,10 +254,10 @@ def answer(examinations: Sequence[Examination], options: Options) -> Answer:
         )
         if names
     )
-    return Answer(
+    return Output(
         document={"queues": [_document(found) for found in examinations]},
         text=text(examinations),
-        trouble=trouble,
+        error=problem,
         exit_code=EXIT_UNAVAILABLE if unexamined else EXIT_EXCEEDED if failing else 0,
     )
 
@@ -292,7 +292,7 @@ def _document(found: Examination) -> dict[str, Any]:
         if found.mended
         else [],
         "mended_total": found.mended.total if found.mended else 0,
-        "trouble": found.trouble,
+        "trouble": found.error,
         **({"placement": found.placement.shards_by_primary} if found.placement else {}),
     }
 
@@ -313,8 +313,8 @@ def _text(found: Examination) -> str:
         parts.append(f"mended, {found.mended.total:,} in all:\n{_fault_table(found.mended.faults)}")
     if found.audit:
         parts.append(_audit_text(found.audit))
-    if found.trouble:
-        parts.append(f"could not be examined: {printable(found.trouble)}")
+    if found.error:
+        parts.append(f"could not be examined: {printable(found.error)}")
     elif not (found.findings or found.faults):
         parts.append("all is well")
     return "\n".join(parts)

@@ -17,15 +17,15 @@ from groupqueue.management import arguments, output
 from groupqueue.management.base import (
     EXIT_NOT_DONE,
     EXIT_USAGE,
-    Answer,
     Options,
-    Verb,
+    Output,
+    Subcommand,
     allow_partial,
 )
 from groupqueue.management.group_tables import group_table
 from groupqueue.management.output import NOTHING, humanised, identifier, note
+from groupqueue.management.subcommands.audit_log import LOG
 from groupqueue.management.subcommands.jobs import JOBS
-from groupqueue.management.subcommands.log import LOG
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, rates_in_force, stop_and_rates
 from groupqueue.queues import LONGEST_LIST, Queue
@@ -38,7 +38,7 @@ _MESSAGE_COLUMNS = ("number", "id", "topic", "published", "bytes")
 
 
 @allow_partial
-def groups(queue: Queue, options: Options) -> Answer:
+def groups(queue: Queue, options: Options) -> Output:
     """List groups by state."""
     if options["all"] and options["state"] != "held":
         raise CommandError("--all goes with --state held alone", returncode=EXIT_USAGE)
@@ -51,7 +51,7 @@ def groups(queue: Queue, options: Options) -> Answer:
         views = list(queue.groups(order=options["order"], limit=options["limit"]).groups)
     table = group_table(views, snapshot.taken_at, empty="no groups")
     rates = rates_in_force(queue, snapshot)
-    return Answer(
+    return Output(
         document={
             **serializers.moment_document(snapshot),
             **rates,
@@ -61,18 +61,18 @@ def groups(queue: Queue, options: Options) -> Answer:
     )
 
 
-def explain(queue: Queue, options: Options) -> Answer:
+def explain(queue: Queue, options: Options) -> Output:
     """Say in which state a group is, and why."""
     queue = queue.partial()  # Other shards only add details, so don't wait for them.
     found = queue.explain(options["group"])
-    answer = Answer(
+    answer = Output(
         document=serializers.explanation_document(found),
         text=output.pairs(_explanation_rows(found)),
     )
     return _of_no_group(queue, options, answer) if found.state == "empty" else answer
 
 
-def peek(queue: Queue, options: Options) -> Answer:
+def peek(queue: Queue, options: Options) -> Output:
     """Show messages of a group, from the head on."""
     start, with_payloads = options["start"], options["payloads"]
     found = queue.peek(options["group"], start=start, limit=options["limit"])
@@ -81,7 +81,7 @@ def peek(queue: Queue, options: Options) -> Answer:
         (number, *_message_cells(message), *([_payload(message)] if with_payloads else []))
         for number, message in enumerate(found.messages, start)
     ]
-    answer = Answer(
+    answer = Output(
         document={
             "group": options["group"],
             "depth": found.depth,
@@ -97,23 +97,23 @@ def peek(queue: Queue, options: Options) -> Answer:
     return answer if found.depth else _of_no_group(queue, options, answer)
 
 
-def _of_no_group(queue: Queue, options: Options, answer: Answer) -> Answer:
+def _of_no_group(queue: Queue, options: Options, answer: Output) -> Output:
     """Add to an answer which groups may have been meant: the name may be mistyped."""
     alike = queue.partial().find_alike(options["group"])
     named = f"; alike: {', '.join(map(identifier, alike))}" if alike else ""
     return replace(
         answer,
         document=answer.document | {"alike": alike},
-        trouble=f"group {identifier(options['group'])} has no messages{named}",
+        error=f"group {identifier(options['group'])} has no messages{named}",
         exit_code=EXIT_NOT_DONE,
     )
 
 
 @allow_partial
-def dead(queue: Queue, options: Options) -> Answer:
+def dead(queue: Queue, options: Options) -> Output:
     """List dead letters, newest first."""
     found = queue.dead_letters(arguments.dead_letter_filter(options), limit=options["limit"])
-    return Answer(
+    return Output(
         document={
             "total": found.total,
             "letters": [serializers.dead_letter_document(each) for each in found.letters],
@@ -128,10 +128,10 @@ def dead(queue: Queue, options: Options) -> Answer:
 
 
 @allow_partial
-def scheduled(queue: Queue, options: Options) -> Answer:
+def scheduled(queue: Queue, options: Options) -> Output:
     """List messages that are not due yet, soonest first."""
     found = queue.scheduled(start=options["start"], limit=options["limit"])
-    return Answer(
+    return Output(
         document={
             "total": found.total,
             "start": options["start"],
@@ -182,7 +182,7 @@ def _add_dead_arguments(parser: CommandParser) -> None:
 
 LOOKING = (
     STATS,
-    Verb(
+    Subcommand(
         name="groups",
         help="list groups that are due, leased, parked or held",
         perform=groups,
@@ -190,25 +190,27 @@ LOOKING = (
     ),
     FIND,
     ERRORS,
-    Verb(
+    Subcommand(
         name="explain",
         help="say in which state a group is, and why",
         perform=explain,
         add_arguments=arguments.add_group,
     ),
-    Verb(
+    Subcommand(
         name="peek",
         help="show messages of a group, from its head on",
         perform=peek,
         add_arguments=_add_peek_arguments,
     ),
-    Verb(
+    Subcommand(
         name="scheduled",
         help="list messages that are not due yet",
         perform=scheduled,
         add_arguments=_add_page,
     ),
-    Verb(name="dead", help="list dead letters", perform=dead, add_arguments=_add_dead_arguments),
+    Subcommand(
+        name="dead", help="list dead letters", perform=dead, add_arguments=_add_dead_arguments
+    ),
     LOG,
     JOBS,
 )

@@ -9,9 +9,9 @@ from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, Kind
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.management import output
-from groupqueue.management.base import Answer, Options, Verb, answered
+from groupqueue.management.base import Options, Output, Subcommand, answered
 from groupqueue.management.output import NOTHING, identifier, note
-from groupqueue.management.subcommands.log import user
+from groupqueue.management.subcommands.audit_log import user
 from groupqueue.queues import Queue
 
 _COLUMNS = (
@@ -20,10 +20,10 @@ _COLUMNS = (
 )
 
 
-def jobs(queue: Queue, _: Options) -> Answer:
+def jobs(queue: Queue, _: Options) -> Output:
     """List the last hundred jobs, oldest first."""
     found = queue.jobs()
-    return Answer(
+    return Output(
         document={"jobs": [serializers.job_document(job) for job in found]},
         text=output.table(_COLUMNS, [_row(job) for job in found], empty="no jobs"),
     )
@@ -46,7 +46,7 @@ def _row(job: JobView) -> tuple[str | int, ...]:
     )
 
 
-def stop_job(queue: Queue, options: Options) -> Answer:
+def stop_job(queue: Queue, options: Options) -> Output:
     """End a job."""
     return answered(
         "ok" if queue.stop_job(options["id"]) else "ended",
@@ -58,7 +58,7 @@ def stop_job(queue: Queue, options: Options) -> Answer:
 
 def in_background(
     queue: Queue, options: Options, kind: Kind, wanted: HaltFilter | LetterFilter
-) -> Answer:
+) -> Output:
     """Leave what a verb would do to the workers."""
     speed = options.get("per_second")
     job = BulkJob(kind=kind, wanted=wanted, per_second=speed, who=user(), why=options["why"])
@@ -76,8 +76,8 @@ def _add_id(parser: CommandParser) -> None:
     parser.add_argument("id", metavar="ID")
 
 
-JOBS = Verb(name="jobs", help="list what workers carry out for operators", perform=jobs)
-STOP_JOB = Verb(
+JOBS = Subcommand(name="jobs", help="list what workers carry out for operators", perform=jobs)
+STOP_JOB = Subcommand(
     name="stop-job",
     help="end a job; what it has done stays done",
     perform=stop_job,

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from django.core.management.base import CommandError, CommandParser
 
-from groupqueue.management.base import EXIT_NOT_DONE, EXIT_UNAVAILABLE, Answer, Options, Verb
+from groupqueue.management.base import EXIT_NOT_DONE, EXIT_UNAVAILABLE, Options, Output, Subcommand
 from groupqueue.outbox.backlog import Backlog, backlog_of, databases_of
 from groupqueue.queues import Queue
 from groupqueue.transport.connections import get_transport
 
 
-def relay(queue: Queue, options: Options) -> Answer:
+def relay(queue: Queue, options: Options) -> Output:
     """Send all that waits and has room in its group; perhaps also what was refused."""
     before = backlog_of(queue.name)
-    if before and before.trouble:
-        raise CommandError(f"{before.trouble}. Was migrate run?", returncode=EXIT_UNAVAILABLE)
+    if before and before.error:
+        raise CommandError(f"{before.error}. Was migrate run?", returncode=EXIT_UNAVAILABLE)
     sent = dropped = 0
     for using in databases_of(queue.name):
         from groupqueue.outbox import queries  # noqa: PLC0415 - its app has tables
@@ -31,10 +31,10 @@ def relay(queue: Queue, options: Options) -> Answer:
             if options["refused"] == "drop":
                 dropped += queries.forget_refused(using, queue.name)
     left = backlog_of(queue.name) or Backlog()
-    return Answer(
+    return Output(
         document={"done": not left.text, "outcome": "ok", "sent": sent, "outbox": left._asdict()},
         text=f"messages sent: {sent:,}" + (f", thrown away: {dropped:,}" if dropped else ""),
-        trouble=left.text,
+        error=left.text,
         exit_code=EXIT_NOT_DONE if left.text else 0,
     )
 
@@ -47,7 +47,7 @@ def _add_arguments(parser: CommandParser) -> None:
     )
 
 
-RELAY = Verb(
+RELAY = Subcommand(
     name="relay",
     help="send what waits in databases, as workers do",
     perform=relay,

@@ -15,7 +15,7 @@ from groupqueue.core.text import printable
 from groupqueue.core.topology import MAX_SHARDS
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management import arguments
-from groupqueue.management.base import EXIT_UNAVAILABLE, Answer, Options, Verb, answered
+from groupqueue.management.base import EXIT_UNAVAILABLE, Options, Output, Subcommand, answered
 from groupqueue.management.output import identifier
 from groupqueue.queues import Queue
 
@@ -24,7 +24,7 @@ REPLICA_TIMEOUT_SECONDS = 10.0
 MAX_GROUPS_SHOWN = 20
 
 
-def reshard(queue: Queue, options: Options) -> Answer:
+def reshard(queue: Queue, options: Options) -> Output:
     """Move the groups to the shards that they have with another number."""
     from groupqueue.transport.replicas import ReplicaWaiter  # noqa: PLC0415 - loads the driver
 
@@ -62,7 +62,7 @@ def reshard(queue: Queue, options: Options) -> Answer:
 
 def _report_failure(
     queue: Queue, resharding: Resharding, error: ServerUnavailable, options: Options
-) -> Answer:
+) -> Output:
     paused, unavailable = queue.run(resharding.paused_groups())
     lines = [printable(f"resharding stopped: {error}")]
     if paused:
@@ -91,7 +91,7 @@ def _report_failure(
         "paused_groups": paused,
         "unavailable_shards": unavailable,
     }
-    return Answer(document=document, text="", trouble="\n".join(lines), exit_code=EXIT_UNAVAILABLE)
+    return Output(document=document, text="", error="\n".join(lines), exit_code=EXIT_UNAVAILABLE)
 
 
 def _ask(queue: Queue, options: Options) -> str:
@@ -128,7 +128,7 @@ def _add_arguments(parser: CommandParser) -> None:
     )
 
 
-RESHARD = Verb(
+RESHARD = Subcommand(
     name="reshard",
     help="change the number of shards, while the queue is in use",
     perform=reshard,

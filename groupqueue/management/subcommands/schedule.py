@@ -10,7 +10,7 @@ from django.utils import timezone
 from groupqueue.core import serializers
 from groupqueue.core.schedules import Upcoming
 from groupqueue.management import output
-from groupqueue.management.base import Answer, Options, Verb, allow_partial, answered
+from groupqueue.management.base import Options, Output, Subcommand, allow_partial, answered
 from groupqueue.management.output import NOTHING, identifier
 from groupqueue.periodic import HALTED_HINT, run_now, upcoming
 from groupqueue.queues import Queue
@@ -18,7 +18,7 @@ from groupqueue.queues import Queue
 _COLUMNS = ("topic", "group", "schedule", "next", "last", "which was", "state", "backlog")
 
 
-def schedule(queue: Queue, options: Options) -> Answer:
+def schedule(queue: Queue, options: Options) -> Output:
     """List the periodic messages, the next one first, or publish one now."""
     if options["run"] is not None:
         message_id = run_now(queue, options["run"]).id
@@ -31,12 +31,12 @@ def schedule(queue: Queue, options: Options) -> Answer:
 
 
 @allow_partial
-def _list_schedules(queue: Queue, _: Options) -> Answer:
+def _list_schedules(queue: Queue, _: Options) -> Output:
     found = upcoming(queue)
     text = output.table(_COLUMNS, [_row(each) for each in found], empty="no periodic messages")
     if halted := [identifier(status.topic) for status in found if status.state == "halted"]:
         text += f"\n\nHalted: {', '.join(halted)}. {HALTED_HINT}"
-    return Answer(
+    return Output(
         document={"schedules": [serializers.schedule_document(each) for each in found]},
         text=text,
     )
@@ -64,7 +64,7 @@ def _add_run(parser: CommandParser) -> None:
     parser.add_argument("--run", metavar="TOPIC", help="publish a message of this topic now")
 
 
-SCHEDULE = Verb(
+SCHEDULE = Subcommand(
     name="schedule",
     help="list the periodic messages, or publish one now",
     perform=schedule,

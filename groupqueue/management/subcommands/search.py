@@ -9,7 +9,7 @@ from groupqueue.core import serializers
 from groupqueue.core.inspection.search import Place
 from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview
 from groupqueue.management import arguments, output
-from groupqueue.management.base import EXIT_NOT_DONE, Answer, Options, Verb, allow_partial
+from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
 from groupqueue.management.group_tables import group_table
 from groupqueue.management.output import NOTHING, identifier, note
 from groupqueue.queues import Queue
@@ -19,7 +19,7 @@ _KIND_COLUMNS = ("topic", "error", "retried", "halted", "first seen", "last seen
 
 
 @allow_partial
-def find(queue: Queue, options: Options) -> Answer:
+def find(queue: Queue, options: Options) -> Output:
     """Look for groups by a part of their names, and for messages by id."""
     found = queue.find(options["text"], limit=options["limit"])
     parts = [
@@ -30,24 +30,24 @@ def find(queue: Queue, options: Options) -> Answer:
         else f"{found.looked_at:,} groups were looked at: there may be more",
     ]
     is_found = bool(found.groups or found.messages)
-    return Answer(
+    return Output(
         document=found._asdict()
         | {
             "groups": list(map(serializers.group_document, found.groups)),
             "messages": list(map(serializers.place_document, found.messages)),
         },
         text="\n\n".join(filter(None, parts)),
-        trouble="" if is_found else "nothing was found",
+        error="" if is_found else "nothing was found",
         exit_code=0 if is_found else EXIT_NOT_DONE,
     )
 
 
 @allow_partial
-def errors(queue: Queue, _: Options) -> Answer:
+def errors(queue: Queue, _: Options) -> Output:
     """Count the groups whose heads have failed, by topic and kind of error."""
     found = queue.errors()
     table = output.table(_KIND_COLUMNS, list(map(_kind_row, found.kinds)), empty="no errors")
-    return Answer(
+    return Output(
         document=found._asdict()
         | {"kinds": list(map(serializers.error_kind_document, found.kinds))},
         text="\n".join((table, *_what_is_missing(found))),
@@ -83,13 +83,13 @@ def _add_find_arguments(parser: CommandParser) -> None:
     arguments.add_limit(parser, "groups and messages shown (20)")
 
 
-FIND = Verb(
+FIND = Subcommand(
     name="find",
     help="look for groups by a part of their names, and for messages by id",
     perform=find,
     add_arguments=_add_find_arguments,
 )
-ERRORS = Verb(
+ERRORS = Subcommand(
     name="errors",
     help="count the groups that are retried or halted, by topic and kind of error",
     perform=errors,

@@ -11,7 +11,7 @@ from groupqueue.conf import get_config
 from groupqueue.core import serializers
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.management import arguments, output
-from groupqueue.management.base import EXIT_EXCEEDED, Answer, Options, Verb, allow_partial
+from groupqueue.management.base import EXIT_EXCEEDED, Options, Output, Subcommand, allow_partial
 from groupqueue.management.output import NOTHING, humanised, identifier, note
 from groupqueue.outbox.backlog import Backlog, backlog_of
 from groupqueue.queues import Queue
@@ -21,7 +21,7 @@ _WORKER_FIELDS = ("name", "host", "pid", "state", "processed", "failed")
 
 
 @allow_partial
-def stats(queue: Queue, options: Options) -> Answer:
+def stats(queue: Queue, options: Options) -> Output:
     """Count groups, messages and workers; the exit code says whether a limit is exceeded."""
     snapshot = queue.snapshot(limit=1)
     document = serializers.snapshot_document(snapshot) | rates_in_force(queue, snapshot)
@@ -32,14 +32,14 @@ def stats(queue: Queue, options: Options) -> Answer:
     if backlog is not None:
         document["outbox"] = backlog._asdict()
     exceeded = _exceeded(document, options)
-    trouble = "; ".join(
+    problem = "; ".join(
         f"{entry['name']} is {round(entry['found'], 1):,}, more than {entry['limit']:,}"
         for entry in exceeded
     )
-    return Answer(
+    return Output(
         document=document | {"exceeded": exceeded},
         text=_stats_text(queue, snapshot, document, backlog),
-        trouble=trouble,
+        error=problem,
         exit_code=EXIT_EXCEEDED if exceeded else 0,
     )
 
@@ -82,7 +82,7 @@ def _add_limits(parser: CommandParser) -> None:
     )
 
 
-STATS = Verb(
+STATS = Subcommand(
     name="stats",
     help="count groups, messages, dead letters and workers",
     perform=stats,

@@ -25,7 +25,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.handlers import get_handler
 from groupqueue.management import arguments
-from groupqueue.management.base import EXIT_NOT_DONE, EXIT_USAGE, Answer, Options, Verb
+from groupqueue.management.base import EXIT_NOT_DONE, EXIT_USAGE, Options, Output, Subcommand
 from groupqueue.management.output import note
 from groupqueue.management.subcommands.publish.checkpoints import Run, chunked, name_of_run
 from groupqueue.management.subcommands.publish.readers import Layout, Record, layout_of, records
@@ -51,7 +51,7 @@ class Checked(NamedTuple):
         return self.messages + len(self.refused)
 
 
-def publish(queue: Queue, options: Options) -> Answer:
+def publish(queue: Queue, options: Options) -> Output:
     """Publish one payload, or those of a file."""
     if (options["payload"] is None) == (options["file"] is None):
         text = "give a PAYLOAD as JSON, or a --file; in a shell, JSON stands in single quotes"
@@ -71,13 +71,13 @@ def publish(queue: Queue, options: Options) -> Answer:
         refuse_unfit(message, queue=queue.name)
         return _dry(Checked(1, 1, (), message), None)
     [identifier] = publish_many([message], queue=queue.name)
-    return Answer(
+    return Output(
         document={"outcome": "ok", "published": 1, "group": message.group, "id": identifier},
         text=f"published message {identifier}",
     )
 
 
-def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Answer:
+def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
     """Check all of a file, then publish it, without what an earlier run has published."""
     layout = layout_of(
         file,
@@ -98,8 +98,8 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Answer:
         return _refused(checked, layout)
     if not checked.messages:
         text = f"there is nothing to publish in {layout}"
-        return Answer(
-            document=_document("empty", checked, 0), text="", trouble=text, exit_code=EXIT_NOT_DONE
+        return Output(
+            document=_document("empty", checked, 0), text="", error=text, exit_code=EXIT_NOT_DONE
         )
     way = "".join(f"\0{options[name] or ''}" for name in ("topic", "group", "run"))
     refused = {record.line for record in checked.refused}
@@ -130,7 +130,7 @@ def _begun(run: Run, options: Options, checked: Checked) -> Run:
     return run
 
 
-def _send(run: Run, options: Options, checked: Checked, layout: Layout) -> Answer:
+def _send(run: Run, options: Options, checked: Checked, layout: Layout) -> Output:
     done, known, line = 0, 0, next(run.records()).line
     try:
         for chunk in chunked(_begun(run, options, checked).messages(), MESSAGES_AT_ONCE):
@@ -154,7 +154,7 @@ def _send(run: Run, options: Options, checked: Checked, layout: Layout) -> Answe
         and not (options["format"] or layout.is_array)
     ):
         text += "; its payload is an array: --format array makes a message of each item"
-    return Answer(document=_document("ok", checked, done - known, known), text=text)
+    return Output(document=_document("ok", checked, done - known, known), text=text)
 
 
 # Messages -------------------------------------------------------------------------------
@@ -254,21 +254,21 @@ def _document(outcome: str, checked: Checked, published: int, known: int = 0) ->
     }
 
 
-def _refused(checked: Checked, layout: Layout) -> Answer:
+def _refused(checked: Checked, layout: Layout) -> Output:
     shown = [f"{layout.unit} {each.line}: {note(each.fault, 200)}" for each in checked.refused]
     more = len(shown) - MOST_REFUSED_SHOWN
     shown[MOST_REFUSED_SHOWN:] = [f"and {more:,} more"] if more > 0 else []
-    return Answer(
+    return Output(
         document=_document("refused", checked, 0),
         text="",
-        trouble="\n".join(
+        error="\n".join(
             [*shown, "nothing was published; --skip-refused publishes the other lines"]
         ),
         exit_code=EXIT_NOT_DONE,
     )
 
 
-def _dry(checked: Checked, layout: Layout | None, known: int = 0, *, doubt: str = "") -> Answer:
+def _dry(checked: Checked, layout: Layout | None, known: int = 0, *, doubt: str = "") -> Output:
     lines = [f"would publish {checked.messages - known:,} messages in {checked.groups:,} groups"]
     if known or doubt:
         lines[0] += f"; {doubt or f'{known:,} were published before'}"
@@ -277,18 +277,18 @@ def _dry(checked: Checked, layout: Layout | None, known: int = 0, *, doubt: str 
     if checked.first:
         payload = json.dumps(checked.first.payload, ensure_ascii=False)
         lines.append(f"the first one in group {checked.first.group}: {note(payload, 500)}")
-    return Answer(document=_document("dry run", checked, 0, known), text="\n".join(lines))
+    return Output(document=_document("dry run", checked, 0, known), text="\n".join(lines))
 
 
-def _broken_off(done: int, known: int, line: int, layout: Layout, why: str) -> Answer:
+def _broken_off(done: int, known: int, line: int, layout: Layout, why: str) -> Output:
     text = (
         f"broke off at {layout.unit} {line}: {why}\nRun the same command again: it leaves out what"
         " was published"
     )
-    return Answer(
+    return Output(
         document={"outcome": "interrupted", "published": done - known, "line": line},
         text="",
-        trouble=text,
+        error=text,
         exit_code=EXIT_NOT_DONE,
     )
 
@@ -353,7 +353,7 @@ def _add_arguments(parser: CommandParser) -> None:
     )
 
 
-PUBLISH = Verb(
+PUBLISH = Subcommand(
     name="publish",
     help="publish a payload, or those of a file",
     perform=publish,

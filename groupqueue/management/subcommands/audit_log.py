@@ -10,7 +10,7 @@ from django.core.management.base import CommandParser
 from groupqueue.core import serializers
 from groupqueue.core.operations.audit_log import Action
 from groupqueue.management import arguments, output
-from groupqueue.management.base import Answer, Options, Verb
+from groupqueue.management.base import Options, Output, Subcommand
 from groupqueue.management.output import NOTHING, identifier, note
 from groupqueue.queues import Queue
 
@@ -21,21 +21,21 @@ _SELECTING = ("topic", "error", "reason", "since", "until", "upto")
 _COLUMNS = ("when", "who", "verb", "target", "what was done", "why", "via")
 
 
-def log(queue: Queue, options: Options) -> Answer:
+def log(queue: Queue, options: Options) -> Output:
     """List what operators have done, newest first."""
     found = queue.actions(group=options["group"] or "", limit=options["limit"])
-    return Answer(
+    return Output(
         document={"actions": [serializers.action_document(action) for action in found]},
         text=output.table(_COLUMNS, [_row(action) for action in found], empty="nothing was done"),
     )
 
 
-def note_change(queue: Queue, verb: str, options: Options, answer: Answer) -> None:
+def note_change(queue: Queue, verb: str, options: Options, answer: Output) -> None:
     """Write into the queue's log what a verb has changed, if it has changed anything."""
     if answer.document.get("outcome") not in CHANGING:
         return
     selected = [f"{name} {value}" for name in _SELECTING if (value := options.get(name))]
-    detail = "; ".join(((answer.text or answer.trouble).partition("\n")[0], *selected))
+    detail = "; ".join(((answer.text or answer.error).partition("\n")[0], *selected))
     target = options.get("group") or options.get("id") or ""
     queue.note(action(verb, detail, target=target, why=options["why"]))
 
@@ -72,7 +72,7 @@ def _add_arguments(parser: CommandParser) -> None:
     )
 
 
-LOG = Verb(
+LOG = Subcommand(
     name="log",
     help="list what operators have done, and why",
     perform=log,
