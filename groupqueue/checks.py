@@ -190,7 +190,7 @@ def check_servers(**_kwargs: Any) -> Messages:
     messages: Messages = []
     for config in _configs():
         try:
-            findings = preflight.findings(config.name)
+            findings = preflight.check_queue(config.name)
         except GroupQueueError as error:
             hint = "Start the server, or correct CONNECTION; then run this check again."
             text = f"the server of queue {config.name!r} could not be checked: {error}"
@@ -244,7 +244,7 @@ def _shares_default_cache(config: conf.QueueConfig) -> bool:
     if config.connection == DEFAULT_CACHE_ALIAS:
         return True
     try:
-        return connections.lives_in_cache(config.name, DEFAULT_CACHE_ALIAS)
+        return connections.shares_cache_database(config.name, DEFAULT_CACHE_ALIAS)
     except GroupQueueError:
         return False  # Other checks report a CONNECTION that cannot be used.
 

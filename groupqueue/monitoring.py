@@ -22,7 +22,7 @@ from groupqueue import conf
 from groupqueue.core import serializers
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management.subcommands.stats import stats as stats_of
-from groupqueue.outbox.backlog import Backlog, backlog_of, databases_of
+from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.queues import Queue, get_queue
 
 T = TypeVar("T")
@@ -78,7 +78,9 @@ def metrics(_: HttpRequest) -> HttpResponse:
     except ImportError:
         text = "metrics need prometheus-client: pip install 'groupqueue[prometheus]'\n"
         return HttpResponse(text, status=HTTPStatus.NOT_IMPLEMENTED, content_type="text/plain")
-    queries = {name: _query_outbox(name) for name in conf.configured_queues() if databases_of(name)}
+    queries = {
+        name: _query_outbox(name) for name in conf.configured_queues() if get_outbox_databases(name)
+    }
     readings = _read_each(prometheus.read)
     outboxes = {name: query.result() for name, query in queries.items()}
     text = prometheus.queue_metrics(readings, outboxes)
@@ -100,7 +102,7 @@ class _OutboxQuery(threading.Thread):
 
     def run(self) -> None:
         try:
-            self._backlog = backlog_of(self._queue) or Backlog()
+            self._backlog = get_backlog(self._queue) or Backlog()
         except Exception:
             fields = {"action": "outbox_metrics_failed", "queue": self._queue}
             log.exception("Could not read the outbox of queue %r", self._queue, extra=fields)

@@ -317,7 +317,7 @@ def test_a_schedule_whose_messages_the_handler_would_refuse_is_a_warning(
 
 @pytest.fixture
 def no_findings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(preflight, "findings", lambda queue: [])
+    monkeypatch.setattr(preflight, "check_queue", lambda queue: [])
 
 
 @pytest.mark.usefixtures("no_findings")
@@ -340,7 +340,7 @@ def test_no_server_is_asked_unless_for_deployment(monkeypatch: pytest.MonkeyPatc
     def connecting(queue: str) -> list[Finding]:
         raise AssertionError(f"asked the server of {queue}")
 
-    monkeypatch.setattr(preflight, "findings", connecting)
+    monkeypatch.setattr(preflight, "check_queue", connecting)
 
     assert checked() == []
 
@@ -356,7 +356,7 @@ def test_what_is_found_at_a_server_becomes_a_message(
             Finding("odd", "warning", "it is odd", "See to it."),
         ],
     }
-    monkeypatch.setattr(preflight, "findings", found.__getitem__)
+    monkeypatch.setattr(preflight, "check_queue", found.__getitem__)
 
     assert checked(deploy=True) == [
         Error("queue 'default': it evicts", hint="Do not evict.", id="groupqueue.E102"),

@@ -205,7 +205,7 @@ def test_scrapes_share_one_query_while_the_database_hangs(
         released.wait()
 
     configure(settings, OUTBOX=True)
-    monkeypatch.setattr(monitoring, "backlog_of", hang)
+    monkeypatch.setattr(monitoring, "get_backlog", hang)
     monkeypatch.setattr(monitoring, "OUTBOX_TIMEOUT_SECONDS", 0.01)
     try:
         scrapes = [scrape(client) for _ in range(3)]

@@ -33,15 +33,15 @@ class Backlog(NamedTuple):
         return ", ".join(filter(None, (waiting, refused, self.trouble)))
 
 
-def databases_of(queue: str) -> Sequence[str]:
+def get_outbox_databases(queue: str) -> Sequence[str]:
     """Return the databases in which messages for a queue may wait."""
     once = (handler.once for handler in registered().values() if handler.once)
     return tuple(dict.fromkeys((*conf.get_config(queue).outbox, *once)))
 
 
-def backlog_of(queue: str, group: str | None = None) -> Backlog | None:
+def get_backlog(queue: str, group: str | None = None) -> Backlog | None:
     """Return what waits for a queue, or for one of its groups; None where nothing ever does."""
-    databases = databases_of(queue)
+    databases = get_outbox_databases(queue)
     if not databases:
         return None
     found = [_ask(using, queue, group) for using in databases]
@@ -55,7 +55,7 @@ def backlog_of(queue: str, group: str | None = None) -> Backlog | None:
 
 def has_row(queue: str, message_id: str) -> bool:
     """Say whether a message is still in a database."""
-    for using in databases_of(queue):
+    for using in get_outbox_databases(queue):
         from groupqueue.outbox.queries import existing  # noqa: PLC0415 - needs its app
 
         if existing(using, [message_id]):

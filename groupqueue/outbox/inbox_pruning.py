@@ -17,7 +17,7 @@ from groupqueue.core.inspection.stored_messages import find_stored
 from groupqueue.core.messages import split_lane
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.outbox import inbox_queries, queries
-from groupqueue.outbox.backlog import databases_of
+from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.models import HandledMessages, InboxRecord
 from groupqueue.transport.redis import RedisTransport
 
@@ -118,7 +118,7 @@ class InboxPruner:
         # A row that is still in an outbox is sent again if Redis loses its data.
         in_outbox: set[str] = set()
         ids = [message_id for row in batch for message_id in row.message_ids]
-        for using in databases_of(self._config.name):
+        for using in get_outbox_databases(self._config.name):
             for chunk in calls.in_chunks(ids, ROWS_PER_QUERY):
                 in_outbox |= queries.existing(using, chunk)
                 yield 0.0

@@ -174,7 +174,7 @@ def commit_time_ms() -> int:
     return now_ms() + 1
 
 
-def name_of(using: str) -> str:
+def get_database_name(using: str) -> str:
     """Return what queues call a database."""
     if using not in _names:
         names = DatabaseName.objects.using(using)
@@ -208,12 +208,12 @@ def of_queue(using: str, queue: str) -> QuerySet[OutgoingMessage]:
     return OutgoingMessage.objects.using(using).filter(queue=queue, queue__startswith=queue)
 
 
-def try_again(using: str, queue: str) -> None:
+def retry_rejected(using: str, queue: str) -> None:
     """Let messages wait again that were set aside."""
     of_queue(using, queue).exclude(refused="").update(refused="")
 
 
-def forget_refused(using: str, queue: str) -> int:
+def delete_rejected(using: str, queue: str) -> int:
     """Delete rejected rows without sending model signals, and return how many."""
     return of_queue(using, queue).exclude(refused="")._raw_delete(using)
 

@@ -14,7 +14,7 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox import queries
-from groupqueue.outbox.backlog import databases_of
+from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.connections import discard_if_broken
 from groupqueue.outbox.inbox_pruning import InboxPruner
 from groupqueue.outbox.inbox_transaction import autocommit
@@ -39,9 +39,9 @@ class Relay(threading.Thread):
     def __init__(self, worker_id: str) -> None:
         super().__init__(name="groupqueue-relay", daemon=True)
         self._tables = [
-            Table(queue, using, worker_id)
+            TableRelay(queue, using, worker_id)
             for queue in conf.configured_queues()
-            for using in databases_of(queue)
+            for using in get_outbox_databases(queue)
         ]
         self._looking = threading.Lock()
         self._has_sent = False
@@ -66,12 +66,12 @@ class Relay(threading.Thread):
 
     def _look(self, *, chosen_only: bool) -> None:
         for table in self._tables:
-            self._has_sent |= table.look(chosen_only=chosen_only) > 0
+            self._has_sent |= table.poll(chosen_only=chosen_only) > 0
         with contextlib.suppress(Error):  # The next look reports it.
             close_old_connections()
 
 
-class Table:
+class TableRelay:
     """What one database has for one queue."""
 
     def __init__(
@@ -93,7 +93,7 @@ class Table:
         self.is_away = False
         """Whether the last look has failed."""
 
-    def look(self, *, chosen_only: bool = True) -> int:
+    def poll(self, *, chosen_only: bool = True) -> int:
         """Send what waits, and return how many rows; an error is told once, until it is over."""
         sender = None
         try:
@@ -170,7 +170,7 @@ class Table:
         """Ask for a shard's role, and return ids that it can forget if their rows are gone."""
         if not self._database_name:
             with autocommit(self._using):
-                self._database_name = queries.name_of(self._using)
+                self._database_name = queries.get_database_name(self._using)
         call = calls.relay(prefix, self._database_name, self._worker_id, deleted)
         _, is_chosen, remembered = transport.perform(call)
         if is_chosen:

@@ -223,7 +223,7 @@ class Sender:
         call = calls.publish_rows(
             batch.prefix,
             batch.envelopes,
-            database=queries.name_of(self._using),
+            database=queries.get_database_name(self._using),
             read_ms=clock.before_ms(self._listed_at),
             committed_ms=committed_ms,
             deleted=_deleted.pop((batch.prefix, self._using), ()),

@@ -12,7 +12,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue import publishing
-from groupqueue.outbox.backlog import databases_of
+from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.transport.connections import get_transport
 
 log = logging.getLogger("groupqueue")
@@ -35,7 +35,7 @@ def send_unsent() -> None:
 def send_waiting(queue: str) -> int:
     """Send the rows of a queue's outbox that a worker would see; return how many."""
     sent = 0
-    for using in databases_of(queue):
+    for using in get_outbox_databases(queue):
         from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - its app has tables
 
         if _only_testcase_is_open(connections[using]) and _is_allowed(connections[using]):

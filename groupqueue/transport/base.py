@@ -21,7 +21,7 @@ from groupqueue.core.retries import FAILOVER_SECONDS
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
 from groupqueue.transport import scripts, validators
 from groupqueue.transport.driver import replication
-from groupqueue.transport.driver.clients import LONGEST_WAIT_SECONDS, has_sentinels, is_fake
+from groupqueue.transport.driver.clients import MAX_WAIT_SECONDS, has_sentinels, is_fake
 from groupqueue.transport.driver.clusters import Address, Cluster, Search, cluster_of, shown
 from groupqueue.transport.driver.interrupt_safety import without_numbers
 from groupqueue.transport.driver.node_health import Health
@@ -34,7 +34,7 @@ T = TypeVar("T")
 N = TypeVar("N", bound=Node | AsyncNode)
 
 # A call whose reply was lost is repeated after these pauses, if repeating is harmless.
-REPEAT_PAUSES_SECONDS = (0.0, 0.05, 0.2, 0.5)
+RETRY_DELAYS_SECONDS = (0.0, 0.05, 0.2, 0.5)
 # A server that only falls silent is not asked again after this time.
 REPEAT_WITHIN_SECONDS = 3.0
 # Once calls have waited this long for a node, impatient ones are retried without pauses.
@@ -220,7 +220,7 @@ class Transport(ABC, Generic[N]):
         elif (
             self._patient and call.repeatable and (call.patient or not is_silence(error.__cause__))
         ):
-            pauses = pauses_within(REPEAT_PAUSES_SECONDS, REPEAT_WITHIN_SECONDS)
+            pauses = pauses_within(RETRY_DELAYS_SECONDS, REPEAT_WITHIN_SECONDS)
             if not call.patient and outage.waited_seconds >= BRIEF_OUTAGE_SECONDS:
                 pauses = (0.0,)
         return repeated(call, error, self._limit_pauses(call.prefix, pauses, limit_seconds))
@@ -249,7 +249,7 @@ class Transport(ABC, Generic[N]):
     def _wait_command(self, timeout_seconds: float, prefix: str = "") -> tuple[str, str, str]:
         validators.check_timeout(timeout_seconds)
         # The wait ends well before the socket's own timeout, and 0 would mean for ever.
-        bounded = min(max(timeout_seconds, 0.001), LONGEST_WAIT_SECONDS)
+        bounded = min(max(timeout_seconds, 0.001), MAX_WAIT_SECONDS)
         return "BLPOP", f"{prefix or self.prefix}:wake", f"{bounded:.3f}"
 
     def _publish_call(
@@ -328,7 +328,7 @@ class Transport(ABC, Generic[N]):
     ) -> Flow[bool]:
         """Poll for a due group from `min_tier` up, without consuming other workers' hints."""
         validators.check_timeout(timeout_seconds)
-        deadline = time.monotonic() + min(timeout_seconds, LONGEST_WAIT_SECONDS)
+        deadline = time.monotonic() + min(timeout_seconds, MAX_WAIT_SECONDS)
         poll = calls.turn(
             prefix or self.prefix, "", [], 0, visibility_ms=1, preference=calls.Preference(min_tier)
         )

@@ -114,7 +114,7 @@ def location(queue: str) -> str:
     return _place(_client(conf.get_config(queue)))
 
 
-def lives_in_cache(queue: str, alias: str) -> bool:
+def shares_cache_database(queue: str, alias: str) -> bool:
     """Say whether the queue lives in the database that a cache of the project uses."""
     places = [
         _place(from_url(url, f"CACHES[{alias!r}]['LOCATION']", db=options.get("db") or 0))
@@ -148,7 +148,7 @@ def _forget_closed_loops() -> None:
 
 
 @conf.on_reset
-def forget_transports() -> None:
+def reset_transports() -> None:
     """Drop the cached transports, so that changed settings take effect."""
     with _get_lock():
         dropped = list(_transports.values())

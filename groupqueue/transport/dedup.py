@@ -33,7 +33,7 @@ def count_duplicates(queue: str, messages: Sequence[Outgoing]) -> int:
     return sum(len(_values(queue, those, shard)) for shard, those in names.items())
 
 
-def keep_note(queue: str, name: str, text: str, *, seconds: float) -> None:
+def save_checkpoint(queue: str, name: str, text: str, *, seconds: float) -> None:
     """Remember a short text for a while."""
     transport, kept_ms = get_transport(queue), max(1, round(seconds * 1000))
     try:
@@ -43,7 +43,7 @@ def keep_note(queue: str, name: str, text: str, *, seconds: float) -> None:
         raise translated(error) from error
 
 
-def notes(queue: str, names: Sequence[str]) -> list[str]:
+def get_checkpoints(queue: str, names: Sequence[str]) -> list[str]:
     """Return the texts that are remembered under any of these names."""
     return [value.decode().removeprefix(_NO_MESSAGE) for value in _values(queue, names)]
 

@@ -291,7 +291,7 @@ def test_the_acl_recipe_is_enough_for_everything(redis_client: redis.Redis, serv
     transport = RedisTransport(redis.Redis.from_url(url), "gq:{default:0}")
     try:
         _use_every_script(transport)
-        assert not preflight.findings_of(transport)
+        assert not preflight.check_transport(transport)
 
         assert not redis_client.acl_log()
     finally:
@@ -396,7 +396,7 @@ def _examine(transport: RedisTransport) -> None:
         transport.perform(calls.audit(prefix, kind, ["0-1"]))
     for kind in ("group", "message", "key", "queue"):
         transport.perform(calls.repair(prefix, kind, ["d"]))
-    assert not doctor.findings_of(transport)
+    assert not doctor.check_transport(transport)
 
 
 def _operate(transport: RedisTransport) -> None:

@@ -74,8 +74,8 @@ def outage(
 def _configure(outage: Outage, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.GROUPQUEUE = {"default": outage.setting}
     monkeypatch.setattr(handlers, "_handlers", {})
-    monkeypatch.setattr("groupqueue.transport.base.REPEAT_PAUSES_SECONDS", ())
-    monkeypatch.setattr("groupqueue.transport.driver.clients.IMPATIENT_SECONDS", 30)
+    monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
+    monkeypatch.setattr("groupqueue.transport.driver.clients.FAIL_FAST_TIMEOUT_SECONDS", 30)
 
 
 def test_commands_report_the_healthy_shards_as_partial(outage: Outage) -> None:

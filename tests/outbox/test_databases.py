@@ -19,7 +19,7 @@ from django.db import connection, connections, transaction
 from groupqueue import Delivery, Outgoing, apublish, handler, handlers, publish, publish_many
 from groupqueue.conf import get_config
 from groupqueue.outbox import queries
-from groupqueue.outbox.backlog import backlog_of
+from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
@@ -172,7 +172,7 @@ def test_large_messages_for_a_full_group_wait_in_rows_and_are_handled_once(
     payloads = [[number, "é" + "x" * 1_000_000] for number in range(20)]
     publish_many([Outgoing("large", payload, group="group") for payload in payloads[:-1]])
     publish("large", payloads[-1], group="group")
-    backlog = backlog_of("default")
+    backlog = get_backlog("default")
     assert backlog is not None
     assert backlog.waiting == 15
 

@@ -114,7 +114,7 @@ def test_relay_waits_for_the_commit_time_then_uses_the_publish_time(
 
 def test_short_transaction_needs_no_extra_statement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commit_times, "TOLERANCE_MS", HOUR_MS)
-    queries.name_of("default")
+    queries.get_database_name("default")
     with CaptureQueriesContext(connection) as captured, transaction.atomic():
         publish("t", 1, group="group", delay=HOUR)
 

@@ -18,10 +18,10 @@ from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries, sender
-from groupqueue.outbox.backlog import backlog_of
+from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.inbox_pruning import InboxPruner
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.outbox.relay import Table
+from groupqueue.outbox.relay import TableRelay
 from groupqueue.transport.connections import get_transport, new_transport
 from tests.management.conftest import run_cli
 from tests.outbox.conftest import Configure
@@ -35,8 +35,8 @@ on_sqlite = pytest.mark.django_db(transaction=True)
 on_servers = pytest.mark.parametrize("database", SERVERS[:2], indirect=True)
 
 
-def worker(name: str = "worker") -> Table:
-    return Table("default", "default", name, get_transport())
+def worker(name: str = "worker") -> TableRelay:
+    return TableRelay("default", "default", name, get_transport())
 
 
 def fail(*_: object, **__: object) -> None:
@@ -44,7 +44,7 @@ def fail(*_: object, **__: object) -> None:
 
 
 @contextlib.contextmanager
-def worker_without_shard(shard: int) -> Iterator[Table]:
+def worker_without_shard(shard: int) -> Iterator[TableRelay]:
     transport = new_transport("default")
     perform = transport.perform
 
@@ -55,7 +55,7 @@ def worker_without_shard(shard: int) -> Iterator[Table]:
 
     with contextlib.closing(transport), pytest.MonkeyPatch.context() as patch:
         patch.setattr(transport, "perform", refuse)
-        yield Table("default", "default", "partitioned", transport)
+        yield TableRelay("default", "default", "partitioned", transport)
 
 
 def groups_on(shard: int) -> list[str]:
@@ -117,7 +117,7 @@ def test_writes_send_no_model_signals(monkeypatch: pytest.MonkeyPatch) -> None:
             signal.connect(receiver)
             stack.callback(signal.disconnect, receiver)
         publish_many(Outgoing("t", n, group="group", dedup_key="key") for n in range(2))
-        assert queries.forget_refused("default", "default") == 1
+        assert queries.delete_rejected("default", "default") == 1
 
     assert senders == []
 
@@ -128,15 +128,15 @@ def test_worker_without_its_database_gives_up_the_role(
     statement: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = worker("broken")
-    broken.look()
+    broken.poll()
     with unsent():
         publish("t", 1, group="group")
     with monkeypatch.context() as patch:
         patch.setattr(queries, statement, fail)
-        broken.look()
-        broken.look()
+        broken.poll()
+        broken.poll()
 
-    assert worker("healthy").look() == 1
+    assert worker("healthy").poll() == 1
     assert payloads() == [1]
 
 
@@ -149,7 +149,7 @@ def test_pruning_error_does_not_fail_the_relay(
         publish("t", 1, group="group")
     table = worker()
 
-    assert (table.look(), table.is_away) == (1, False)
+    assert (table.poll(), table.is_away) == (1, False)
     assert vars(caplog.records[-1])["action"] == "prune_failed"
 
 
@@ -169,10 +169,10 @@ def test_unreachable_shard_blocks_only_its_own_rows(
         publish_many(Outgoing("t", n, group=healthy) for n in range(1, 10))
 
     with worker_without_shard(shard) as partitioned:
-        partitioned.look()
+        partitioned.poll()
 
     assert payloads(healthy) == list(range(10))
-    assert worker().look() == len(blocked)
+    assert worker().poll() == len(blocked)
 
 
 @on_servers
@@ -192,7 +192,7 @@ def test_apublish_and_the_relay_reconnect(how: str) -> None:
     break_connection(how)
     table = worker()
 
-    assert [table.look(), table.look()] == [0, 1]
+    assert [table.poll(), table.poll()] == [0, 1]
     assert payloads() == [1, 2, 3]
 
 
@@ -209,7 +209,7 @@ def test_relay_commits_with_autocommit_off(sender: str) -> None:
         transaction.commit()
         connection.close()
         if sender == "worker":
-            table.look()
+            table.poll()
         else:
             assert run_cli("relay").code == 0
         connection.close()
@@ -228,8 +228,8 @@ def test_queue_names_are_case_sensitive(settings: Any) -> None:
 
     publish("t", 4, group="group")
 
-    assert (relay(), queries.forget_refused("default", "default"), payloads()) == (0, 0, [4])
-    assert backlog_of("default") == (0, 0, 0, "")
+    assert (relay(), queries.delete_rejected("default", "default"), payloads()) == (0, 0, [4])
+    assert get_backlog("default") == (0, 0, 0, "")
     assert run_cli("relay", "--queue", "Default", "--refused", "drop").code == 0
     assert [message.payload for message in get_queue("Default").peek("group").messages] == [1, 3]
 

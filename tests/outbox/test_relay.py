@@ -8,7 +8,7 @@ import redis
 from groupqueue import get_queue, publish
 from groupqueue.outbox import sender
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.outbox.relay import Table
+from groupqueue.outbox.relay import TableRelay
 from groupqueue.transport.connections import get_transport
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -18,17 +18,17 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def test_a_worker_sends_what_was_left_and_forgets_what_is_over(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    worker = Table("default", "default", "worker", get_transport())
+    worker = TableRelay("default", "default", "worker", get_transport())
     with monkeypatch.context() as patch:
         patch.setattr(sender, "MOST_PAGES_AFTER_COMMIT", 0)
         identifier = publish("t", 1, group="group")
 
-    worker.look()
+    worker.poll()
 
     assert not OutgoingMessage.objects.exists()
     assert [message.id for message in get_queue().peek("group").messages] == [identifier]
     [relayed] = default_client.keys("*:relayed:*")
     assert default_client.zscore(relayed, identifier) < 0
     default_client.zincrby(relayed, 61_000, identifier)  # a minute later
-    worker.look()
+    worker.poll()
     assert default_client.zscore(relayed, identifier) > 0

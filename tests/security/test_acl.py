@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from groupqueue import apublish, get_queue
-from groupqueue.transport.connections import forget_transports, get_async_transport, get_transport
+from groupqueue.transport.connections import get_async_transport, get_transport, reset_transports
 from tests.management.conftest import run_cli
 from tests.markdown import DOCS, blocks
 from tests.servers import Server
@@ -32,7 +32,7 @@ def minimal(stage: Stage, server: Server, redis_client: redis.Redis) -> Iterator
     stage.add_queue(QUEUE, CONNECTION=url)
     yield redis_client
     stage.end()
-    forget_transports()
+    reset_transports()
     redis_client.acl_deluser(user)
 
 

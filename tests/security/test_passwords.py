@@ -24,7 +24,7 @@ from pytest_django import Settings
 from groupqueue import conf, get_queue, publish
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, InvalidArgument
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from groupqueue.transport.connections import forget_transports, get_transport, location
+from groupqueue.transport.connections import get_transport, location, reset_transports
 from groupqueue.transport.redis import RedisTransport
 from tests.management.conftest import run_cli
 from tests.servers import Server, free_port, start_server
@@ -39,7 +39,7 @@ FORMS = ("user", "query", "unix", "alias", "location", "callable")
 @pytest.fixture(autouse=True)
 def _forgotten() -> Iterator[None]:
     yield
-    forget_transports()
+    reset_transports()
 
 
 @pytest.fixture

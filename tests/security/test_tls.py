@@ -13,7 +13,7 @@ from django.core.management import call_command
 from groupqueue import apublish, get_queue
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from groupqueue.transport.connections import forget_transports, get_async_transport, location
+from groupqueue.transport.connections import get_async_transport, location, reset_transports
 from groupqueue.transport.redis import RedisTransport
 from tests.management.conftest import run_cli
 from tests.tls import PASSWORD, Certificates, Endpoint, endpoint, endpoint_kinds
@@ -26,7 +26,7 @@ NOT_ITS_HOST = r"certificate is not valid for '127\.0\.0\.1'"
 @pytest.fixture(autouse=True)
 def _forgotten() -> Iterator[None]:
     yield
-    forget_transports()
+    reset_transports()
 
 
 @pytest.fixture(scope="session")

@@ -1326,7 +1326,7 @@ def test_the_server_in_memory_answers_operators() -> None:
 
 
 def test_a_server_that_cannot_tell_of_itself_is_reported_as_such() -> None:
-    [finding] = preflight.findings("default")
+    [finding] = preflight.check_queue("default")
 
     assert (finding.id, finding.level) == ("not-known", "warning")
 

@@ -34,9 +34,9 @@ class Group:
     name: str
     tier: int = 0
     width: int = 0
-    listed: list[Told] = field(default_factory=list)
+    queued: list[Told] = field(default_factory=list)
     started: dict[str, Told] = field(default_factory=dict)
-    places: set[str] = field(default_factory=set)
+    in_flight: set[str] = field(default_factory=set)
     """The started messages that are in flight, those of silent workers included."""
     halted: set[str] = field(default_factory=set)
     """The started messages that were halted; "" for the group."""
@@ -44,7 +44,7 @@ class Group:
 
     @property
     def is_empty(self) -> bool:
-        return not self.listed and not self.started
+        return not self.queued and not self.started
 
 
 class Model:
@@ -89,7 +89,7 @@ class Model:
             group = self.groups.setdefault(told.group, Group(told.group))
             if group.is_empty:
                 group.tier = told.tier
-            group.listed.append(told)
+            group.queued.append(told)
             if told.options.width:
                 widths[told.group] = told.options.width
         for name, width in widths.items():
@@ -123,15 +123,15 @@ class Model:
             told = group.started[lease.id]
         else:
             for _ in range(done):
-                group.listed.pop(0)
+                group.queued.pop(0)
                 self.ended += 1
             if outcome == "ack":
                 self._after(group)
                 return
-            told = group.listed[0]
+            told = group.queued[0]
             if done:
                 told.deliveries, told.failures = 1, 0
-        group.places.discard(told.id)
+        group.in_flight.discard(told.id)
         if outcome == "ack":
             self._remove(group, told)
             self.ended += 1
@@ -158,19 +158,21 @@ class Model:
         for gone in turned.dead_lettered:
             group = self.groups[gone.group]
             self._die(group, self._passed(group, gone.id, turned))
-        flying = {name: len(group.places) for name, group in self.groups.items()}
+        flying = {name: len(group.in_flight) for name, group in self.groups.items()}
         for lease in turned.leases:
             self._lease(lease)
         for name, before in flying.items():
             group = self.groups[name]
-            assert len(group.places) <= max(before, group.width), f"{name} has too many in flight"
+            assert len(group.in_flight) <= max(before, group.width), (
+                f"{name} has too many in flight"
+            )
         for group in list(self.groups.values()):
             self._after(group)
 
     def _passed(self, group: Group, identifier: str, turned: Turned) -> Told:
         """Return a message of a group's list, before which none is but what this turn took."""
         taken = {taken.id for taken in (*turned.leases, *turned.expired, *turned.dead_lettered)}
-        for told in group.listed:
+        for told in group.queued:
             if told.id == identifier:
                 return told
             assert told.id in taken, f"{told} waits before"
@@ -189,46 +191,46 @@ class Model:
             assert lease.id not in group.halted
         else:
             assert "" not in group.halted
-            told = group.listed[0]
+            told = group.queued[0]
             assert told.id == lease.id, "messages start in order"
             assert told.id not in self.held, f"{told} is held"
-            for behind, leased in zip(group.listed[1:], lease.rest, strict=False):
+            for behind, leased in zip(group.queued[1:], lease.rest, strict=False):
                 assert behind.id == leased.id
         assert lease.deliveries == told.deliveries + 1
         assert lease.failures == told.failures
         told.deliveries += 1
         if lease.lane:
             assert (lease.group, "") not in self.leases, "the plain lease has not ended"
-            if told in group.listed:
-                group.listed.remove(told)
+            if told in group.queued:
+                group.queued.remove(told)
             group.started[told.id] = told
-            group.places.add(told.id)
+            group.in_flight.add(told.id)
         self.leases[key(lease)] = lease
 
-    def let_run_out(self, lease: Lease) -> None:
+    def expire_lease(self, lease: Lease) -> None:
         """Forget a lease whose time has passed; its place stays taken until it goes again."""
         self.leases.pop(key(lease), None)
 
-    def hand_back(self, lease: Lease) -> None:
+    def release(self, lease: Lease) -> None:
         """End a lease as if its message had never been delivered."""
         del self.leases[key(lease)]
         group = self.groups[lease.group]
-        told = group.started[lease.id] if lease.lane else group.listed[0]
+        told = group.started[lease.id] if lease.lane else group.queued[0]
         told.deliveries -= 1
-        group.places.discard(told.id)
+        group.in_flight.discard(told.id)
 
     def resume(self, group: Group) -> None:
         """Let a group go on, and what is halted of it."""
         group.paused = False
         for halted in group.halted:
-            told = group.started[halted] if halted else group.listed[0]
+            told = group.started[halted] if halted else group.queued[0]
             told.deliveries = told.failures = 0
         group.halted.clear()
 
     def skip(self, group: Group, identifier: str, word: str) -> None:
         """Set a message aside, if it is the head or started, and no worker has it."""
         started = group.started.get(identifier)
-        told = started or next(iter(group.listed), None)
+        told = started or next(iter(group.queued), None)
         if (group.name, identifier if started else "") in self.leases:
             assert word == "leased"
             return
@@ -244,11 +246,11 @@ class Model:
 
     def purge(self, group: Group) -> int:
         """Throw all of a group away; return how much it was."""
-        gone = [*group.listed, *group.started.values()]
+        gone = [*group.queued, *group.started.values()]
         self.ended += len(gone)
         self.held = {i: told for i, told in self.held.items() if told.group != group.name}
         self.leases = {k: v for k, v in self.leases.items() if k[0] != group.name}
-        group.listed.clear()
+        group.queued.clear()
         group.started.clear()
         self._after(group)
         return len(gone)
@@ -282,12 +284,12 @@ class Model:
                 width = next((width for _, width in [t.died_in for t in tolds] if width), 0)
                 group.width = width if width > 1 else 0
             if to_tail:
-                group.listed += tolds
+                group.queued += tolds
                 continue
             is_leased = (name, "") in self.leases
-            if not is_leased and group.listed:
-                group.listed[0].deliveries = group.listed[0].failures = 0
-            group.listed[is_leased:is_leased] = tolds
+            if not is_leased and group.queued:
+                group.queued[0].deliveries = group.queued[0].failures = 0
+            group.queued[is_leased:is_leased] = tolds
 
     def _die(self, group: Group, told: Told) -> None:
         told.died_in = (group.tier, group.width)
@@ -298,15 +300,15 @@ class Model:
     def _remove(self, group: Group, told: Told) -> None:
         if told.id in group.started:
             del group.started[told.id]
-            group.places.discard(told.id)
+            group.in_flight.discard(told.id)
             group.halted.discard(told.id)
         else:
-            group.listed.remove(told)
+            group.queued.remove(told)
 
     def _after(self, group: Group) -> None:
         if group.is_empty:
             group.width = 0
-            group.places.clear()
+            group.in_flight.clear()
             group.halted.clear()
 
 

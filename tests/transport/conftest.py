@@ -20,12 +20,19 @@ import redis
 from tests.conftest import Servers
 from tests.servers import ALL, Server, available_kinds, start_server
 from tests.transport.proxy import Proxy
-from tests.transport.shards import AN_HOUR, Shard, load_scripts, look_inside, reach, reach_fake
+from tests.transport.shards import (
+    ONE_HOUR,
+    Shard,
+    load_scripts,
+    open_client,
+    open_transport,
+    reach_fake,
+)
 
-EXECUTORS = ("sync", "async")
+MODES = ("sync", "async")
 SYNC = [f"sync-{kind}" for kind in available_kinds()]
 REAL = [*SYNC, *(f"async-{kind}" for kind in available_kinds())] if ALL else SYNC
-FAKE = [f"{executor}-fakeredis" for executor in EXECUTORS] if ALL else []
+FAKE = [f"{mode}-fakeredis" for mode in MODES] if ALL else []
 # What tests may change, as a server is started.
 AS_STARTED = {
     "maxmemory": "0",
@@ -71,32 +78,32 @@ def proxy(server: Server) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-def tireless(monkeypatch: pytest.MonkeyPatch) -> None:
+def instant_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have lost calls repeated at once, and as often on a slow machine as on a fast one."""
-    monkeypatch.setattr("groupqueue.transport.base.REPEAT_PAUSES_SECONDS", (0.0,) * 4)
-    monkeypatch.setattr("groupqueue.transport.base.REPEAT_WITHIN_SECONDS", AN_HOUR)
+    monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", (0.0,) * 4)
+    monkeypatch.setattr("groupqueue.transport.base.REPEAT_WITHIN_SECONDS", ONE_HOUR)
 
 
 @pytest.fixture
 def long_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a wait for a hint take as long as it is asked to."""
-    monkeypatch.setattr("groupqueue.transport.base.LONGEST_WAIT_SECONDS", AN_HOUR)
-    monkeypatch.setattr("groupqueue.transport.driver.clients.SOCKET_TIMEOUT_SECONDS", 2 * AN_HOUR)
+    monkeypatch.setattr("groupqueue.transport.base.MAX_WAIT_SECONDS", ONE_HOUR)
+    monkeypatch.setattr("groupqueue.transport.driver.clients.SOCKET_TIMEOUT_SECONDS", 2 * ONE_HOUR)
 
 
-@pytest.fixture(params=EXECUTORS)
+@pytest.fixture(params=MODES)
 async def proxied_shard(
     request: pytest.FixtureRequest,
     server: Server,
     proxy: Proxy,
     queue_prefix: str,
-    tireless: None,
+    instant_retries: None,
 ) -> AsyncIterator[Shard]:
     """A shard behind `proxy`; the server knows the scripts, and the connection is made."""
-    with look_inside(server.url) as inside:
-        load_scripts(inside)
-        async with reach(request.param, proxy.url, queue_prefix) as transport:
-            shard = Shard(transport, inside, queue_prefix)
+    with open_client(server.url) as raw_client:
+        load_scripts(raw_client)
+        async with open_transport(request.param, proxy.url, queue_prefix) as transport:
+            shard = Shard(transport, raw_client, queue_prefix)
             await transport.wait_for_hint(0.001)
             proxy.commands.clear()
             yield shard
@@ -115,32 +122,32 @@ def spare_server(
 
 
 @pytest.fixture
-def inside(spare_server: Server) -> Iterator[redis.Redis]:
+def raw_client(spare_server: Server) -> Iterator[redis.Redis]:
     """A client of `spare_server`, emptied, which is allowed everything."""
-    with look_inside(spare_server.url) as inside:
-        yield inside
-        inside.config_set(*(word for option in AS_STARTED.items() for word in option))
-        inside.replicaof("NO", "ONE")
-        inside.acl_deluser("app")
+    with open_client(spare_server.url) as raw_client:
+        yield raw_client
+        raw_client.config_set(*(word for option in AS_STARTED.items() for word in option))
+        raw_client.replicaof("NO", "ONE")
+        raw_client.acl_deluser("app")
 
 
 @pytest.fixture
 async def spare_shard(
-    spare_server: Server, inside: redis.Redis, queue_prefix: str
+    spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ) -> AsyncIterator[Shard]:
     """A shard on `spare_server`."""
-    async with reach("sync", spare_server.url, queue_prefix) as transport:
-        yield Shard(transport, inside, queue_prefix)
+    async with open_transport("sync", spare_server.url, queue_prefix) as transport:
+        yield Shard(transport, raw_client, queue_prefix)
 
 
 @asynccontextmanager
 async def _opened(name: str, servers: Servers, prefix: str) -> AsyncIterator[Shard]:
-    executor, _, kind = name.partition("-")
+    mode, _, kind = name.partition("-")
     if kind == "fakeredis":
-        async with reach_fake(executor, prefix) as fake:
+        async with reach_fake(mode, prefix) as fake:
             yield fake
         return
     url = servers.get(kind).url
-    with look_inside(url) as inside:
-        async with reach(executor, url, prefix) as transport:
-            yield Shard(transport, inside, prefix)
+    with open_client(url) as raw_client:
+        async with open_transport(mode, url, prefix) as transport:
+            yield Shard(transport, raw_client, prefix)

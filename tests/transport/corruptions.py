@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from tests.transport.envelopes import held, keyed, send, wide
+from tests.transport.envelopes import concurrent, held, keyed, send
 from tests.transport.shards import Shard
 
 # In what state a shard is before it is broken -------------------------------------------------
@@ -74,10 +74,10 @@ async def later(shard: Shard) -> None:
 
 async def wide_waiting(shard: Shard) -> None:
     """A group of width 2 with the messages 1, 2 and 3."""
-    await send(shard, *(wide("group", b"%d" % n, width=2) for n in (1, 2, 3)))
+    await send(shard, *(concurrent("group", b"%d" % n, width=2) for n in (1, 2, 3)))
 
 
-async def wide_leased(shard: Shard) -> None:
+async def concurrent_leased(shard: Shard) -> None:
     """The same, with message 1 in flight."""
     await wide_waiting(shard)
     await shard.transport.claim("worker", 60)
@@ -99,14 +99,14 @@ async def wide_parked(shard: Shard) -> None:
 
 async def all_started(shard: Shard) -> None:
     """A group of width 2 with the messages 1 and 2, both in flight."""
-    await send(shard, *(wide("group", b"%d" % n, width=2) for n in (1, 2)))
+    await send(shard, *(concurrent("group", b"%d" % n, width=2) for n in (1, 2)))
     await shard.transport.turn("worker", [], 2, visibility=60)
 
 
 # How it is broken -----------------------------------------------------------------------------
 
 
-class Break(NamedTuple):
+class Corruption(NamedTuple):
     """Commands that break a shard, and what becomes of it."""
 
     before: Callable[[Shard], Awaitable[None]]
@@ -117,7 +117,7 @@ class Break(NamedTuple):
     handled: str = "12"
     """Which messages are handled after repair."""
 
-    async def bring_about(self, shard: Shard) -> None:
+    async def apply(self, shard: Shard) -> None:
         """Empty the server, prepare the shard and break it."""
         shard.redis.flushdb()
         await self.before(shard)
@@ -159,118 +159,120 @@ STARTED = f"group{NO_TEXT}{ID}"
 """The name of a group that is a started message of the wide group `group`."""
 
 GROUPS = [
-    Break(waiting, "ZREM ready:2 group", "group not-ready"),
-    Break(leased, "ZREM ready:2 group", "group not-ready"),
-    Break(paused, "ZREM ready:2 group", "group not-ready"),
-    Break(waiting, "DEL q:group", "wrong-backlog, group left-over", ""),
-    Break(
+    Corruption(waiting, "ZREM ready:2 group", "group not-ready"),
+    Corruption(leased, "ZREM ready:2 group", "group not-ready"),
+    Corruption(paused, "ZREM ready:2 group", "group not-ready"),
+    Corruption(waiting, "DEL q:group", "wrong-backlog, group left-over", ""),
+    Corruption(
         leased,
         "DEL q:group",
         "wrong-backlog, group left-over, group lock-without-messages",
         "",
     ),
-    Break(waiting, "RPOP q:group", "wrong-backlog", "1"),
-    Break(waiting, "ZADD ready:4 1 group", "group several-tiers"),
-    Break(leased, "ZADD ready:0 1 group", "group several-tiers"),
-    Break(waiting, "HDEL prio group", "group no-tier"),
-    Break(waiting, "HSET prio group high", "group no-tier"),
-    Break(waiting, "HSET prio group 4", "wrong-backlog, wrong-backlog, group wrong-tier"),
+    Corruption(waiting, "RPOP q:group", "wrong-backlog", "1"),
+    Corruption(waiting, "ZADD ready:4 1 group", "group several-tiers"),
+    Corruption(leased, "ZADD ready:0 1 group", "group several-tiers"),
+    Corruption(waiting, "HDEL prio group", "group no-tier"),
+    Corruption(waiting, "HSET prio group high", "group no-tier"),
+    Corruption(waiting, "HSET prio group 4", "wrong-backlog, wrong-backlog, group wrong-tier"),
     # Every record but the list:
-    Break(
+    Corruption(
         leased,
         "ZREM ready:2 group; HDEL prio group; HDEL attempts group; HDEL holders group;"
         " DEL lock:group; DEL backlog",
         "group no-tier, group not-ready",
     ),
     # Records without messages:
-    Break(
+    Corruption(
         nothing,
         "ZADD ready:3 1 a; HSET prio b 1; HSET attempts c 1; HSET failures d 1; HSET errors e 1;"
         " HSET holders f 1; HSET paused g 'halted 1 why'",
         ", ".join(f"{group} left-over" for group in "abcdefg"),
         "",
     ),
-    Break(failed, "HSET attempts group some", "group bad-counters"),
-    Break(failed, "HSET attempts group -4", "group bad-counters"),
-    Break(failed, "HSET failures group '-1 x'", "group bad-counters"),
-    Break(failed, f"HSET failures group '{LONG} 5'", "group bad-counters"),
+    Corruption(failed, "HSET attempts group some", "group bad-counters"),
+    Corruption(failed, "HSET attempts group -4", "group bad-counters"),
+    Corruption(failed, "HSET failures group '-1 x'", "group bad-counters"),
+    Corruption(failed, f"HSET failures group '{LONG} 5'", "group bad-counters"),
 ]
 LEASES = [
-    Break(leased, "DEL lock:group", "group lock-gone"),
-    Break(nothing, "SET lock:group 7 PX 60000", "group lock-without-messages", ""),
-    Break(leased, "PERSIST lock:group", "group lock-without-expiry"),
-    Break(waiting, "SET lock:group 7", "group lock-without-expiry"),
-    Break(leased, "PERSIST lock:group; ZADD ready:2 1e300 group", "group lock-without-expiry"),
-    Break(leased, f"PEXPIRE lock:group {10**15}", "group lock-too-long, group not-the-deadline"),
-    Break(leased, "SET lock:group mine KEEPTTL", "group bad-token"),
-    Break(leased, f"SET lock:group {'9' * 20} KEEPTTL", "group bad-token"),
-    Break(leased, "ZADD ready:2 1 group", "group not-the-deadline"),
-    Break(leased, "ZADD ready:2 {next_year} group", "group not-the-deadline"),
-    Break(leased, "ZADD ready:2 -inf group", "group not-the-deadline"),
-    Break(leased, "ZADD ready:2 +inf group", "group held-without-pause"),
-    Break(waiting, "ZADD ready:2 1e18 group", "group bad-moment"),
-    Break(waiting, "ZADD ready:2 -inf group", "group bad-moment"),
-    Break(waiting, "ZADD ready:2 99999999999999 group", "group bad-moment"),
+    Corruption(leased, "DEL lock:group", "group lock-gone"),
+    Corruption(nothing, "SET lock:group 7 PX 60000", "group lock-without-messages", ""),
+    Corruption(leased, "PERSIST lock:group", "group lock-without-expiry"),
+    Corruption(waiting, "SET lock:group 7", "group lock-without-expiry"),
+    Corruption(leased, "PERSIST lock:group; ZADD ready:2 1e300 group", "group lock-without-expiry"),
+    Corruption(
+        leased, f"PEXPIRE lock:group {10**15}", "group lock-too-long, group not-the-deadline"
+    ),
+    Corruption(leased, "SET lock:group mine KEEPTTL", "group bad-token"),
+    Corruption(leased, f"SET lock:group {'9' * 20} KEEPTTL", "group bad-token"),
+    Corruption(leased, "ZADD ready:2 1 group", "group not-the-deadline"),
+    Corruption(leased, "ZADD ready:2 {next_year} group", "group not-the-deadline"),
+    Corruption(leased, "ZADD ready:2 -inf group", "group not-the-deadline"),
+    Corruption(leased, "ZADD ready:2 +inf group", "group held-without-pause"),
+    Corruption(waiting, "ZADD ready:2 1e18 group", "group bad-moment"),
+    Corruption(waiting, "ZADD ready:2 -inf group", "group bad-moment"),
+    Corruption(waiting, "ZADD ready:2 99999999999999 group", "group bad-moment"),
 ]
 PAUSES = [
-    Break(paused, "HDEL paused group", "group held-without-pause"),
-    Break(paused, "ZADD ready:2 1 group", "group paused-but-due"),
-    Break(
+    Corruption(paused, "HDEL paused group", "group held-without-pause"),
+    Corruption(paused, "ZADD ready:2 1 group", "group paused-but-due"),
+    Corruption(
         paused,
         "HSET paused group halted a 5 b paused c 'paused x why' d '' e 'held 5 why'"
         f" f 'paused {LONG} why'",
         ", ".join(f"{group} bad-pause" for group in ("group", *"abcdef")),
     ),
-    Break(stopped, f"HSET meta stopped '{LONG} why'", "bad-pause"),
-    Break(stopped, "DEL paused", "wrong-flag"),
-    Break(stopped, "DEL meta", "wrong-flag"),
-    Break(waiting, "HSET paused '' rates", "wrong-flag"),
-    Break(waiting, "HSET paused '' xstoppedx", "wrong-flag, wrong-flag"),
-    Break(waiting, "HSET paused '' widely", "wrong-flag, wrong-flag"),
-    Break(waiting, "HSET paused '' 'unstopped rates'", "wrong-flag, wrong-flag, wrong-flag"),
-    Break(waiting, "HSET paused '' foo", "wrong-flag"),
-    Break(waiting, "HSET paused '' ''", "wrong-flag"),
-    Break(doomed, "HSET doomed group '99 id'", "group bad-doom", ""),
-    Break(doomed, "HSET doomed group many", "group bad-doom", "2"),
-    Break(doomed, "DEL q:group; HSET backlog 2 0", "group left-over", ""),
-    Break(doomed, "HDEL paused ''", "wrong-flag", ""),
-    Break(nothing, "HSET doomed group '3 id'", "wrong-flag, group left-over", ""),
-    Break(
+    Corruption(stopped, f"HSET meta stopped '{LONG} why'", "bad-pause"),
+    Corruption(stopped, "DEL paused", "wrong-flag"),
+    Corruption(stopped, "DEL meta", "wrong-flag"),
+    Corruption(waiting, "HSET paused '' rates", "wrong-flag"),
+    Corruption(waiting, "HSET paused '' xstoppedx", "wrong-flag, wrong-flag"),
+    Corruption(waiting, "HSET paused '' widely", "wrong-flag, wrong-flag"),
+    Corruption(waiting, "HSET paused '' 'unstopped rates'", "wrong-flag, wrong-flag, wrong-flag"),
+    Corruption(waiting, "HSET paused '' foo", "wrong-flag"),
+    Corruption(waiting, "HSET paused '' ''", "wrong-flag"),
+    Corruption(doomed, "HSET doomed group '99 id'", "group bad-doom", ""),
+    Corruption(doomed, "HSET doomed group many", "group bad-doom", "2"),
+    Corruption(doomed, "DEL q:group; HSET backlog 2 0", "group left-over", ""),
+    Corruption(doomed, "HDEL paused ''", "wrong-flag", ""),
+    Corruption(nothing, "HSET doomed group '3 id'", "wrong-flag, group left-over", ""),
+    Corruption(
         rated,
         f"HSET rates group '' '' often a '0 1' b '1000 0' c '-1 1' d '{'9' * 20} 1' e {NO_TEXT}",
         ", ".join(f"{group} bad-rate" for group in ("group", *"abcde")) + ", bad-rate",
     ),
-    Break(rated, "HSET rates group '0 1' '' '1000 0'", "group bad-rate, bad-rate"),
+    Corruption(rated, "HSET rates group '0 1' '' '1000 0'", "group bad-rate, bad-rate"),
 ]
 COUNTERS = [
-    Break(waiting, "HSET backlog 2 many", "wrong-backlog"),
-    Break(waiting, "HSET backlog 1 -3", "wrong-backlog"),
-    Break(waiting, "HSET backlog high 1", "wrong-backlog"),
-    Break(waiting, "DEL backlog", "wrong-backlog"),
-    Break(waiting, "HSET stats acked many", "bad-counter"),
-    Break(
+    Corruption(waiting, "HSET backlog 2 many", "wrong-backlog"),
+    Corruption(waiting, "HSET backlog 1 -3", "wrong-backlog"),
+    Corruption(waiting, "HSET backlog high 1", "wrong-backlog"),
+    Corruption(waiting, "DEL backlog", "wrong-backlog"),
+    Corruption(waiting, "HSET stats acked many", "bad-counter"),
+    Corruption(
         waiting,
         "HSET stats:{minute} acked many; EXPIRE stats:{minute} 60",
         "minute bad-counter",
     ),
-    Break(nothing, "HSET stats:1000 acked 1", "stats:1000 no-expiry", ""),
-    Break(waiting, "SET fence high", "bad-fence"),
-    Break(waiting, f"SET fence {2**53}", "bad-fence"),
-    Break(waiting, "SET fence {token_in_20_years}", "bad-fence"),
-    Break(
+    Corruption(nothing, "HSET stats:1000 acked 1", "stats:1000 no-expiry", ""),
+    Corruption(waiting, "SET fence high", "bad-fence"),
+    Corruption(waiting, f"SET fence {2**53}", "bad-fence"),
+    Corruption(waiting, "SET fence {token_in_20_years}", "bad-fence"),
+    Corruption(
         nothing,
         "ZADD workers inf up; ZADD workers -inf down",
         "up bad-heartbeat, down bad-heartbeat",
         "",
     ),
-    Break(
+    Corruption(
         waiting,
         f"SET batch:group '2 7'; SET tat:group '1 1'; SET dedup:key {ID}; SET publisher:p 1;"
         " SET turn:w 1; SET clock '1 1 0 0 0'",
         "batch:group no-expiry, tat:group no-expiry, dedup:key no-expiry, publisher:p no-expiry,"
         " turn:w no-expiry, clock no-expiry",
     ),
-    Break(
+    Corruption(
         waiting,
         f"SET batch:group '0 7' EX 60; SET tat:group 1 EX 60; "
         f"SET tat:b '{'9' * 17} {'9' * 17}' EX 60; SET dedup:key {NO_TEXT} EX 60; "
@@ -280,83 +282,83 @@ COUNTERS = [
     ),
 ]
 SCHEDULED = [
-    Break(later, "ZADD scheduled -inf {scheduled}", "id bad-moment", "1"),
-    Break(later, "ZADD scheduled 1e18 {scheduled}", "id bad-moment", "1"),
-    Break(later, "HDEL scheduled:data {scheduled}", "id moment-alone", ""),
-    Break(later, "DEL scheduled", "id never-due", "1"),
-    Break(later, "HSET scheduled:held {scheduled} group", "id scheduled-twice", "1"),
-    Break(nothing, f"HSET scheduled:dedup {ID} key", "id dedup-alone", ""),
-    Break(holding, "ZADD ready:2 1 group", "group too-early"),
-    Break(
+    Corruption(later, "ZADD scheduled -inf {scheduled}", "id bad-moment", "1"),
+    Corruption(later, "ZADD scheduled 1e18 {scheduled}", "id bad-moment", "1"),
+    Corruption(later, "HDEL scheduled:data {scheduled}", "id moment-alone", ""),
+    Corruption(later, "DEL scheduled", "id never-due", "1"),
+    Corruption(later, "HSET scheduled:held {scheduled} group", "id scheduled-twice", "1"),
+    Corruption(nothing, f"HSET scheduled:dedup {ID} key", "id dedup-alone", ""),
+    Corruption(holding, "ZADD ready:2 1 group", "group too-early"),
+    Corruption(
         holding,
         "ZADD scheduled 1e18 {held}; ZADD ready:2 1e18 group",
         "group bad-moment, id bad-moment",
     ),
-    Break(holding, "DEL scheduled", "id held-without-moment"),
-    Break(holding, "LPOP q:group; HSET backlog 2 1", "id held-but-gone", "2"),
-    Break(holding, "HSET scheduled:data {held} 'M200000005group{head}'", "id scheduled-twice"),
+    Corruption(holding, "DEL scheduled", "id held-without-moment"),
+    Corruption(holding, "LPOP q:group; HSET backlog 2 1", "id held-but-gone", "2"),
+    Corruption(holding, "HSET scheduled:data {held} 'M200000005group{head}'", "id scheduled-twice"),
     # Under the id of another message, and due at no moment:
-    Break(
+    Corruption(
         holding,
         f"HSET scheduled:data {'a' * 32} M200000005group{ELEMENT}",
         "id data-alone",
     ),
 ]
 WIDE = [
-    Break(wide_leased, "DEL places:group", "started no-place", "123"),
+    Corruption(concurrent_leased, "DEL places:group", "started no-place", "123"),
     # A place says whether its message is in flight (1), waits (0) or is halted (3).
-    Break(wide_leased, "ZADD places:group 0 {started}", "started no-place", "123"),
-    Break(wide_leased, "ZADD places:group 3 {started}", "started no-place", "123"),
-    Break(wide_halted, "ZADD places:group 0 {started}", "started no-place", "123"),
-    Break(wide_parked, "ZADD places:group 1 {started}", "started no-place", "123"),
-    Break(wide_parked, "ZADD places:group 2 {started}", "started no-place", "123"),
-    Break(
-        wide_leased,
+    Corruption(concurrent_leased, "ZADD places:group 0 {started}", "started no-place", "123"),
+    Corruption(concurrent_leased, "ZADD places:group 3 {started}", "started no-place", "123"),
+    Corruption(wide_halted, "ZADD places:group 0 {started}", "started no-place", "123"),
+    Corruption(wide_parked, "ZADD places:group 1 {started}", "started no-place", "123"),
+    Corruption(wide_parked, "ZADD places:group 2 {started}", "started no-place", "123"),
+    Corruption(
+        concurrent_leased,
         f"ZADD places:group 1 x 1 group 1 other 1 other{NO_TEXT}{ID} 1 group{NO_TEXT}short 2 y",
         ", ".join(["group stray-place"] * 6),
         "123",
     ),
-    Break(
-        wide_leased,
+    Corruption(
+        concurrent_leased,
         "DEL q:{started}",
         "wrong-backlog, started left-over, started lock-without-messages",
         "23",
     ),
-    Break(wide_leased, "DEL q:group", "wrong-backlog, group left-over", "1"),
-    Break(wide_leased, "DEL wide", "wrong-flag, group bad-width", "123"),
-    Break(wide_leased, "HSET wide group broad", "group bad-width", "123"),
-    Break(wide_leased, f"HSET wide group {'9' * 20}", "group bad-width", "123"),
-    Break(wide_leased, "HDEL paused ''", "wrong-flag", "123"),
-    Break(nothing, "HSET wide group 2", "wrong-flag, group left-over", ""),
-    Break(all_started, "HSET prio group abc", "group no-tier"),
-    Break(
+    Corruption(concurrent_leased, "DEL q:group", "wrong-backlog, group left-over", "1"),
+    Corruption(concurrent_leased, "DEL wide", "wrong-flag, group bad-width", "123"),
+    Corruption(concurrent_leased, "HSET wide group broad", "group bad-width", "123"),
+    Corruption(concurrent_leased, f"HSET wide group {'9' * 20}", "group bad-width", "123"),
+    Corruption(concurrent_leased, "HDEL paused ''", "wrong-flag", "123"),
+    Corruption(nothing, "HSET wide group 2", "wrong-flag, group left-over", ""),
+    Corruption(all_started, "HSET prio group abc", "group no-tier"),
+    Corruption(
         all_started,
         "DEL wide; DEL prio; DEL places:group",
         "wrong-flag, started no-place, started no-tier, started no-place, started no-tier",
     ),
-    Break(
+    Corruption(
         all_started,
         "HSET attempts group 7; HSET failures group 7; HSET errors group 7; HSET holders group 7;"
         " ZADD ready:0 5 group; ZADD ready:4 5 group",
         "group left-over",
     ),
-    Break(all_started, "HSET paused group 'halted 1 why'", "group left-over"),
-    Break(all_started, "HSET doomed group '1 id'", "wrong-flag, group left-over"),
-    Break(
+    Corruption(all_started, "HSET paused group 'halted 1 why'", "group left-over"),
+    Corruption(all_started, "HSET doomed group '1 id'", "wrong-flag, group left-over"),
+    Corruption(
         nothing,
         f"ZADD places:group 1 {STARTED}",
         "group bad-width, group no-tier, started left-over",
         "",
     ),
     # As no tier knows of it, its message is not missed in the backlog yet.
-    Break(
+    Corruption(
         nothing,
         f"RPUSH q:{STARTED} {ELEMENT}",
         "started no-place, started no-tier, started not-ready",
         "1",
     ),
 ]
-BREAKS = {
+CORRUPTIONS = {
     "groups": GROUPS,
     "leases": LEASES,
     "pauses": PAUSES,

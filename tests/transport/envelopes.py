@@ -49,13 +49,13 @@ def expiring(group: str, body: bytes = b"1", *, tier: int = 0, expires_ms: int =
     return Envelope(new_id(), group, tier, body, EnvelopeOptions(expires_ms=expires_ms))
 
 
-def wide(group: str, body: bytes = b"1", *, width: int = 3) -> Envelope:
+def concurrent(group: str, body: bytes = b"1", *, width: int = 3) -> Envelope:
     """Return a message of a wide group."""
     return Envelope(new_id(), group, 0, body, EnvelopeOptions(width=width))
 
 
 # What a shard that has worked and is drained may keep, however much went through it.
-KEPT = {"backlog", "fence", "stats", "wake"}
+PERMANENT_KEYS = {"backlog", "fence", "stats", "wake"}
 
 
 async def send(shard: Shard, *envelopes: Envelope) -> list[str]:
@@ -72,7 +72,7 @@ async def send_expired(shard: Shard, *envelopes: Envelope) -> list[str]:
     return ids
 
 
-def let_expire(shard: Shard, group: str = "group") -> None:
+def expire_head(shard: Shard, group: str = "group") -> None:
     """Have the head of a group be too old from now on."""
     key = shard.keys.fifo(group)
     head, past = shard.redis.lindex(key, 0), b"%013d" % (shard.now_ms() - 1000)
@@ -89,7 +89,7 @@ async def let_pass(shard: Shard, milliseconds: int) -> None:
     await until(is_over)
 
 
-def let_come(shard: Shard, *ids: str, in_ms: int = -10_000) -> None:
+def set_due(shard: Shard, *ids: str, in_ms: int = -10_000) -> None:
     """Move scheduled messages' moments, and those of the groups they hold, so close to now.
 
     By default they are past; the first given is the earliest.
@@ -149,7 +149,7 @@ def bodies(leases: Sequence[Lease]) -> list[bytes]:
     return [lease.payload for lease in leases]
 
 
-def due_of(shard: Shard, identifier: str) -> float | None:
+def get_due_ms(shard: Shard, identifier: str) -> float | None:
     """Return the moment at which a scheduled message is due."""
     return shard.redis.zscore(shard.named("scheduled"), identifier)
 
@@ -159,16 +159,16 @@ def stat(shard: Shard, name: str) -> int:
     return int(shard.redis.hget(shard.named("stats"), name) or 0)
 
 
-def left_behind(shard: Shard) -> set[str]:
+def leftover_keys(shard: Shard) -> set[str]:
     """Return the keys that are neither of the fixed few nor about to expire."""
     expiring = {name for name in shard.names() if name.startswith(("publisher:", "stats:", "deep"))}
     assert all(shard.redis.pttl(shard.named(name)) > 0 for name in expiring)
-    return shard.names() - expiring - KEPT
+    return shard.names() - expiring - PERMANENT_KEYS
 
 
-def audit(shard: Shard, found: Found | None = None) -> None:
+def audit(shard: Shard, found: KeyDump | None = None) -> None:
     """Fail unless each group stands in one tier, and all counts and records agree."""
-    found = found or Found(shard)
+    found = found or KeyDump(shard)
     groups, locked = found.named("q:"), set(found.named("lock:"))
     ready = [found.read(f"ready:{tier}") for tier in range(5)]
     now_ms, backlog = shard.now_ms(), dict.fromkeys(range(5), 0)
@@ -189,7 +189,7 @@ def audit(shard: Shard, found: Found | None = None) -> None:
     _audit_wide_groups(found, set(groups), locked)
 
 
-def _audit_wide_groups(found: Found, groups: set[bytes], locked: set[bytes]) -> None:
+def _audit_wide_groups(found: KeyDump, groups: set[bytes], locked: set[bytes]) -> None:
     """Fail unless what was started of wide groups has a place, and they all have messages."""
     started, widths = {group for group in groups if split_lane(group)[1]}, set(found.read("wide"))
     placed: dict[bytes, float] = {}
@@ -203,7 +203,7 @@ def _audit_wide_groups(found: Found, groups: set[bytes], locked: set[bytes]) -> 
     assert (b"wide" in flags) == bool(widths)
 
 
-class Found:
+class KeyDump:
     """What a shard's keys held at one moment."""
 
     def __init__(self, shard: Shard) -> None:

@@ -11,7 +11,9 @@ from tests.transport.shards import Shard
 STATES = ("due", "parked", "leased", "leased, then paused", "paused", "halted")
 
 
-async def bring_into(shard: Shard, state: str, *, messages: int = 1, tier: int = 0) -> list[str]:
+async def create_group_in_state(
+    shard: Shard, state: str, *, messages: int = 1, tier: int = 0
+) -> list[str]:
     """Publish messages to `group` and bring it into a state; return the messages' ids."""
     bodies = [b"%d" % number for number in range(messages)]
     ids = await shard.publish("group", *bodies, priority=tier)
@@ -43,7 +45,7 @@ def check(shard: Shard) -> None:
         if group in locks and group not in held:
             # fakeredis reads the clock anew for each command of a script.
             assert score == pytest.approx(
-                shard.expiry(shard.keys.lock(group)), abs=shard.same_moment_ms
+                shard.expiry(shard.keys.lock(group)), abs=shard.clock_tolerance_ms
             )
     assert locks <= set(depths), "a lock without messages"
     for name in ("prio", "attempts", "failures", "errors", "holders"):

@@ -36,7 +36,7 @@ class Proxy:
         self._threads: list[threading.Thread] = []
         self._start(self._accept)
 
-    def lead_to(self, server_port: int) -> None:
+    def redirect_to(self, server_port: int) -> None:
         """Lead new connections to another server, as an address does after a failover."""
         self._server_port = server_port
 

@@ -29,7 +29,7 @@ from groupqueue.transport.redis import RedisTransport
 T = TypeVar("T")
 
 THREADS = 32
-AN_HOUR = 3600.0
+ONE_HOUR = 3600.0
 """A lease that does not run out under a test, however slow the machine."""
 
 
@@ -37,11 +37,11 @@ class InThreads:
     """A RedisTransport whose every call runs in a thread, so that it is awaited as its twin is."""
 
     def __init__(self, transport: RedisTransport) -> None:
-        self.bare = transport
+        self.unwrapped = transport
         self._threads = ThreadPoolExecutor(THREADS)
 
     def __getattr__(self, name: str) -> Any:
-        method = getattr(self.bare, name)
+        method = getattr(self.unwrapped, name)
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             bound = functools.partial(method, *args, **kwargs)
@@ -52,7 +52,7 @@ class InThreads:
     async def close(self) -> None:
         """End the threads, then the connections."""
         self._threads.shutdown()
-        self.bare.close()
+        self.unwrapped.close()
 
 
 class Shard:
@@ -60,7 +60,7 @@ class Shard:
 
     def __init__(self, transport: Any, client: redis.Redis, prefix: str) -> None:
         self.transport = transport
-        self.bare = getattr(transport, "bare", transport)
+        self.unwrapped = getattr(transport, "unwrapped", transport)
         """The transport itself, whose settings a test may change."""
         self.redis = client
         self.prefix = prefix
@@ -68,7 +68,7 @@ class Shard:
         self._created = time.monotonic()
 
     @property
-    def same_moment_ms(self) -> float:
+    def clock_tolerance_ms(self) -> float:
         """How far two clock readings may differ: a process can be preempted between them."""
         return 5 + (time.monotonic() - self._created) * 1000
 
@@ -85,14 +85,14 @@ class Shard:
 
     async def claim(self) -> Any:
         """Lease the group that has waited longest; return the lease, or None."""
-        return await self.transport.claim("worker", AN_HOUR)
+        return await self.transport.claim("worker", ONE_HOUR)
 
     async def turn(
         self,
         *settlements: Settlement,
         want: int = 50,
         worker: str = "worker",
-        visibility: float = AN_HOUR,
+        visibility: float = ONE_HOUR,
         **options: Any,
     ) -> Turned:
         """Settle, and claim what is due."""
@@ -140,7 +140,7 @@ class Shard:
             leases.append(lease)
         return leases
 
-    def let_lease_run_out(self, group: str) -> None:
+    def expire_lease(self, group: str) -> None:
         """Do what time would: the lock is gone and the deadline has passed."""
         tier, _ = self.place(group)
         self.redis.delete(self.keys.lock(group))
@@ -224,7 +224,7 @@ def envelope(group: str, body: bytes = b"1", tier: int = 0) -> Envelope:
 
 
 @contextmanager
-def look_inside(url: str, *, emptied: bool = True) -> Iterator[redis.Redis]:
+def open_client(url: str, *, emptied: bool = True) -> Iterator[redis.Redis]:
     """Give a plain client of a server, which is emptied first."""
     client = redis.Redis.from_url(url, retry=None)
     try:
@@ -236,12 +236,12 @@ def look_inside(url: str, *, emptied: bool = True) -> Iterator[redis.Redis]:
 
 
 @asynccontextmanager
-async def reach(executor: str, url: str, prefix: str, **options: Any) -> AsyncIterator[Any]:
+async def open_transport(mode: str, url: str, prefix: str, **options: Any) -> AsyncIterator[Any]:
     """Give a transport to a server by URL, to be awaited whichever executor it is."""
-    with contextmanager(_handed_in)(executor, url) as client:
+    with contextmanager(_handed_in)(mode, url) as client:
         transport: Any = (
             AsyncRedisTransport(client, prefix, **options)
-            if executor == "async"
+            if mode == "async"
             else InThreads(RedisTransport(client, prefix, **options))
         )
         try:
@@ -251,20 +251,20 @@ async def reach(executor: str, url: str, prefix: str, **options: Any) -> AsyncIt
 
 
 @asynccontextmanager
-async def reach_fake(executor: str, prefix: str) -> AsyncIterator[Shard]:
+async def reach_fake(mode: str, prefix: str) -> AsyncIterator[Shard]:
     """Give a shard that lives in this process, as users' unit tests have it."""
     server = fakeredis.FakeServer()
-    inside = fakeredis.FakeRedis(server=server)
+    raw_client = fakeredis.FakeRedis(server=server)
     transport: Any = (
         AsyncRedisTransport(fakeredis.FakeAsyncRedis(server=server), prefix)
-        if executor == "async"
+        if mode == "async"
         else InThreads(RedisTransport(fakeredis.FakeRedis(server=server), prefix))
     )
     try:
-        yield Shard(transport, inside, prefix)
+        yield Shard(transport, raw_client, prefix)
     finally:
         await transport.close()
-        inside.close()
+        raw_client.close()
 
 
 def load_scripts(client: redis.Redis) -> None:
@@ -273,11 +273,11 @@ def load_scripts(client: redis.Redis) -> None:
         client.script_load(scripts.load(name).source)
 
 
-def _handed_in(executor: str, url: str) -> Iterator[Any]:
+def _handed_in(mode: str, url: str) -> Iterator[Any]:
     # A transport opens connections of its own; this client is only asked where to. Being told
     # to retry, it would send a turn twice.
     errors: list[type[Exception]] = [redis.ConnectionError, redis.TimeoutError]
-    if executor == "async":
+    if mode == "async":
         patience = AsyncRetry(ConstantBackoff(0.01), 5)
         yield redis.asyncio.Redis.from_url(url, retry=patience, retry_on_error=errors)
         return

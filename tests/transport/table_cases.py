@@ -11,10 +11,10 @@ LONGEST_NAME = 100
 
 
 @contextmanager
-def each_row() -> Iterator[Callable[[str], AbstractContextManager[None]]]:
+def collect_failures() -> Iterator[Callable[[str], AbstractContextManager[None]]]:
     """Give a context for each row, which keeps its failure; raise all failures at the end.
 
-    with each_row() as row:
+    with collect_failures() as row:
         for name, case in CASES.items():
             with row(name):
                 ...

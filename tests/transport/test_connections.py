@@ -33,7 +33,7 @@ def configured(connection: object, **keys: object) -> Any:
 @pytest.fixture(autouse=True)
 def _forgotten() -> Iterator[None]:
     yield
-    connections.forget_transports()
+    connections.reset_transports()
 
 
 def make_client() -> redis.Redis:

@@ -16,7 +16,7 @@ from groupqueue.transport.embedded.connections import embedded_client
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server, free_port, wait_until
 from tests.transport.proxy import Proxy
-from tests.transport.shards import AN_HOUR
+from tests.transport.shards import ONE_HOUR
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def begin(transport: RedisTransport, want: int = 1) -> Callable[[], list[str]]:
 
 def claimable(transport: RedisTransport) -> list[str]:
     """Return the groups that a call claims which is made as a whole."""
-    turned = transport.turn("another", [], 5, visibility=AN_HOUR)
+    turned = transport.turn("another", [], 5, visibility=ONE_HOUR)
     return [lease.group for lease in turned.leases]
 
 

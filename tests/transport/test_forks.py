@@ -101,13 +101,13 @@ def test_failure_19_children_forked_while_threads_publish_can_publish(
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-@pytest.mark.parametrize("executor", ["sync", "async"])
+@pytest.mark.parametrize("mode", ["sync", "async"])
 async def test_failure_19_a_forked_child_shares_no_connection_with_its_parent(
-    server: Server, redis_client: redis.Redis, queue_prefix: str, executor: str
+    server: Server, redis_client: redis.Redis, queue_prefix: str, mode: str
 ):
     transport: Any = (
         AsyncRedisTransport(redis.asyncio.Redis.from_url(server.url), queue_prefix)
-        if executor == "async"
+        if mode == "async"
         else InThreads(RedisTransport(redis.Redis.from_url(server.url), queue_prefix))
     )
     bare = getattr(transport, "bare", transport)
@@ -115,7 +115,7 @@ async def test_failure_19_a_forked_child_shares_no_connection_with_its_parent(
     async def connection_after(body: bytes) -> int:
         await transport.publish("group", body)
         identifier = bare.client.client_id()
-        return await identifier if executor == "async" else identifier
+        return await identifier if mode == "async" else identifier
 
     own = await connection_after(b"parent")
     reading, writing = os.pipe()
@@ -125,7 +125,7 @@ async def test_failure_19_a_forked_child_shares_no_connection_with_its_parent(
         gc.collect()
         asyncio.set_event_loop(None)
         asyncio._set_running_loop(None)
-        if executor == "sync":
+        if mode == "sync":
             bare.publish("group", b"child")
             os.write(writing, b"%d" % bare.client.client_id())
             bare.close()
@@ -201,7 +201,7 @@ def test_a_child_does_not_wait_for_a_pool_that_a_thread_of_its_parent_had_locked
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_child_does_not_wait_for_a_lock_of_ours_that_a_thread_of_its_parent_held():
-    connections.forget_transports()
+    connections.reset_transports()
 
     with held_by_a_thread(connections._lock):
         assert in_a_child(connections.get_transport) == 0

@@ -11,12 +11,12 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
 from groupqueue.exceptions import OutcomeUnknown, ServerUnavailable
-from groupqueue.transport.base import REPEAT_PAUSES_SECONDS
+from groupqueue.transport.base import RETRY_DELAYS_SECONDS
 from tests.transport.envelopes import scheduled, send, stat
 from tests.transport.proxy import Proxy
-from tests.transport.shards import AN_HOUR, Shard
+from tests.transport.shards import ONE_HOUR, Shard
 
-TRIES = len(REPEAT_PAUSES_SECONDS) + 1
+TRIES = len(RETRY_DELAYS_SECONDS) + 1
 
 
 # Publishing ------------------------------------------------------------------------------
@@ -90,7 +90,7 @@ async def test_failure_09_an_ack_is_sent_again_and_pops_one_message(
     await proxied_shard.publish("group", b"1", b"2", b"3")
     lease = await proxied_shard.claim()
     proxy.lose_request()
-    assert await proxied_shard.transport.renew([lease], AN_HOUR) == []
+    assert await proxied_shard.transport.renew([lease], ONE_HOUR) == []
     proxy.lose_request()
     assert await proxied_shard.transport.ack(lease) == 2
 
@@ -134,7 +134,7 @@ async def test_failure_10_a_turn_whose_reply_was_lost_is_not_repeated_and_can_be
     known = await proxied_shard.claim()
     for attempt in (
         proxied_shard.turn(Settlement.ack(known), want=2),
-        proxied_shard.transport.claim("worker", AN_HOUR),
+        proxied_shard.transport.claim("worker", ONE_HOUR),
     ):
         proxy.commands.clear()
         proxy.lose_reply()

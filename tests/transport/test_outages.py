@@ -12,13 +12,13 @@ import redis
 
 from groupqueue.exceptions import ServerRefused, ServerUnavailable
 from tests.servers import Kind, Server, available_kinds, free_port, start_server, wait_until
-from tests.transport.conftest import EXECUTORS
+from tests.transport.conftest import MODES
 from tests.transport.lua_files import permissions
 from tests.transport.operations import OPERATIONS
 from tests.transport.proxy import Proxy
-from tests.transport.shards import AN_HOUR, Shard, look_inside, reach, row, until
+from tests.transport.shards import ONE_HOUR, Shard, open_client, open_transport, row, until
 
-executors = pytest.mark.parametrize("executor", EXECUTORS)
+executors = pytest.mark.parametrize("mode", MODES)
 
 
 def waiting(client: redis.Redis) -> int:
@@ -27,9 +27,9 @@ def waiting(client: redis.Redis) -> int:
 
 
 @executors
-@pytest.mark.usefixtures("tireless")
+@pytest.mark.usefixtures("instant_retries")
 async def test_a_server_that_is_not_there_is_unavailable_and_nothing_was_stored(
-    executor: str, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
+    mode: str, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
 ):
     def know_no_host(*_: object, **__: object) -> Any:
         raise socket.gaierror(-2, "Name or service not known")
@@ -37,7 +37,7 @@ async def test_a_server_that_is_not_there_is_unavailable_and_nothing_was_stored(
     for url in (f"redis://127.0.0.1:{free_port()}", "unix:///no.sock", "redis://no-host.invalid"):
         if "invalid" in url:
             monkeypatch.setattr(socket, "getaddrinfo", know_no_host)
-        async with reach(executor, url, queue_prefix) as transport:
+        async with open_transport(mode, url, queue_prefix) as transport:
             with row(url):
                 with pytest.raises(ServerUnavailable, match=r"; nothing was stored$"):
                     await transport.publish("group", b"1")
@@ -48,10 +48,10 @@ async def test_a_server_that_is_not_there_is_unavailable_and_nothing_was_stored(
 
 @executors
 async def test_an_impatient_caller_asks_once(
-    executor: str, proxy: Proxy, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
+    mode: str, proxy: Proxy, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("groupqueue.transport.driver.clients.IMPATIENT_SECONDS", AN_HOUR)
-    async with reach(executor, proxy.url, queue_prefix, patient=False) as transport:
+    monkeypatch.setattr("groupqueue.transport.driver.clients.FAIL_FAST_TIMEOUT_SECONDS", ONE_HOUR)
+    async with open_transport(mode, proxy.url, queue_prefix, patient=False) as transport:
         await transport.publish("group", b"1")
         proxy.commands.clear()
         proxy.lose_reply()
@@ -65,16 +65,16 @@ async def test_an_impatient_caller_asks_once(
 @executors
 @pytest.mark.usefixtures("long_waits")
 async def test_failure_22_a_server_that_was_killed_and_came_back_is_used_again(
-    executor: str, spare_server: Server, inside: redis.Redis, queue_prefix: str
+    mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
-    async with reach(executor, spare_server.url, queue_prefix) as transport:
+    async with open_transport(mode, spare_server.url, queue_prefix) as transport:
         await transport.publish("group", b"1")
         await transport.publish("group", b"2")
         lease = await transport.claim("worker", 3600)
         while await transport.wait_for_hint(0.001):
             pass
-        wait = asyncio.create_task(transport.wait_for_hint(AN_HOUR))
-        await asyncio.to_thread(wait_until, lambda: waiting(inside) == 1, "the wait")
+        wait = asyncio.create_task(transport.wait_for_hint(ONE_HOUR))
+        await asyncio.to_thread(wait_until, lambda: waiting(raw_client) == 1, "the wait")
         spare_server.kill()
         with pytest.raises(ServerUnavailable):
             await wait
@@ -90,57 +90,59 @@ async def test_failure_22_a_server_that_was_killed_and_came_back_is_used_again(
         assert (following.payload, following.token > lease.token) == (b"2", True)
 
         # So it is when the connections alone are lost.
-        inside.client_kill_filter(_type="normal", skipme=True)
+        raw_client.client_kill_filter(_type="normal", skipme=True)
         assert await transport.renew([following], 3600) == []
-        inside.client_kill_filter(_type="normal", skipme=True)
+        raw_client.client_kill_filter(_type="normal", skipme=True)
         assert await transport.ack(following) == 0
 
 
 @executors
 @pytest.mark.usefixtures("long_waits")
 async def test_failure_29_all_connections_to_a_demoted_primary_are_dropped_at_once(
-    executor: str, spare_server: Server, inside: redis.Redis, server: Server, queue_prefix: str
+    mode: str, spare_server: Server, raw_client: redis.Redis, server: Server, queue_prefix: str
 ):
     for name, attempt in {
         "a publish": lambda transport: transport.publish("group", b"2"),
         "a claim": lambda transport: transport.claim("worker", 30),
         "a wait": lambda transport: transport.wait_for_hint(0.01),
     }.items():
-        with row(name), Proxy(spare_server.port) as proxy, look_inside(server.url) as new:
-            async with reach(executor, proxy.url, queue_prefix) as transport:
-                waits = [asyncio.create_task(transport.wait_for_hint(AN_HOUR)) for _ in range(5)]
-                await asyncio.to_thread(wait_until, lambda: waiting(inside) == 5, "five to wait")
-                inside.rpush(f"{queue_prefix}:wake", *["1"] * 5)
+        with row(name), Proxy(spare_server.port) as proxy, open_client(server.url) as new:
+            async with open_transport(mode, proxy.url, queue_prefix) as transport:
+                waits = [asyncio.create_task(transport.wait_for_hint(ONE_HOUR)) for _ in range(5)]
+                await asyncio.to_thread(
+                    wait_until, lambda: waiting(raw_client) == 5, "five to wait"
+                )
+                raw_client.rpush(f"{queue_prefix}:wake", *["1"] * 5)
                 await asyncio.gather(*waits)
 
                 # The address leads to another server; connections stay where they are.
-                inside.replicaof("127.0.0.1", str(free_port()))
-                proxy.lead_to(server.port)
+                raw_client.replicaof("127.0.0.1", str(free_port()))
+                proxy.redirect_to(server.port)
                 with contextlib.suppress(ServerUnavailable):
                     await attempt(transport)
 
                 await asyncio.to_thread(
                     wait_until,
-                    lambda: len(inside.client_list(_type="normal")) == 1,
+                    lambda: len(raw_client.client_list(_type="normal")) == 1,
                     "no connection but the test's to the old primary",
                 )
                 await transport.publish("group", b"3")
                 assert new.lindex(f"{queue_prefix}:q:group", -1).endswith(b"3")
-            inside.replicaof("NO", "ONE")
+            raw_client.replicaof("NO", "ONE")
 
 
 @executors
-@pytest.mark.usefixtures("tireless")
+@pytest.mark.usefixtures("instant_retries")
 async def test_a_replica_is_unavailable_until_it_is_promoted(
-    executor: str, spare_server: Server, inside: redis.Redis, queue_prefix: str
+    mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
-    inside.replicaof("127.0.0.1", str(free_port()))
-    async with reach(executor, spare_server.url, queue_prefix) as transport:
+    raw_client.replicaof("127.0.0.1", str(free_port()))
+    async with open_transport(mode, spare_server.url, queue_prefix) as transport:
         for call in (transport.publish("group", b"1"), transport.claim("worker", 30)):
             with pytest.raises(ServerUnavailable):
                 await call
 
-        inside.replicaof("NO", "ONE")
+        raw_client.replicaof("NO", "ONE")
 
         await transport.publish("group", b"1")
         assert (await transport.claim("worker", 30)).payload == b"1"
@@ -171,7 +173,7 @@ async def test_a_server_busy_with_a_script_is_unavailable(spare_shard: Shard, sp
 
 @executors
 async def test_wrong_credentials_and_missing_permissions_are_refusals_that_say_so(
-    executor: str, spare_server: Server, inside: redis.Redis, queue_prefix: str
+    mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
     for rules, password, named in (
         ("~* +@all", "wrong", "credentials"),
@@ -179,15 +181,15 @@ async def test_wrong_credentials_and_missing_permissions_are_refusals_that_say_s
         ("~other:* +@all", "right", "key"),
         ("~* +@all -zadd", "right", "zadd|command"),
     ):
-        inside.execute_command("ACL", "SETUSER", "app", "reset", "on", ">right", *rules.split())
+        raw_client.execute_command("ACL", "SETUSER", "app", "reset", "on", ">right", *rules.split())
         url = spare_server.url.replace("redis://", f"redis://app:{password}@")
-        async with reach(executor, url, queue_prefix) as transport:
+        async with open_transport(mode, url, queue_prefix) as transport:
             with row(rules), pytest.raises(ServerRefused, match=f"(?i){named}") as refusal:
                 await transport.publish("group", b"1")
             assert f"{password}@" not in str(refusal.value)
 
-    inside.config_set("requirepass", "secret")
-    async with reach(executor, spare_server.url, queue_prefix) as transport:
+    raw_client.config_set("requirepass", "secret")
+    async with open_transport(mode, spare_server.url, queue_prefix) as transport:
         with pytest.raises(ServerRefused, match="credentials"):
             await transport.publish("group", b"1")
 
@@ -200,23 +202,26 @@ async def test_a_user_with_the_documented_permissions_can_do_everything_on_a_clu
     bus = ["--cluster-enabled", "yes", "--cluster-port", str(free_port())]
     server = start_server(kind, tmp_path_factory.mktemp("cluster"), extra_args=bus)
     try:
-        with look_inside(server.url) as inside:
-            inside.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        with open_client(server.url) as raw_client:
+            raw_client.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
             await asyncio.to_thread(
                 wait_until,
-                lambda: "cluster_state:ok" in str(inside.execute_command("CLUSTER", "INFO")),
+                lambda: "cluster_state:ok" in str(raw_client.execute_command("CLUSTER", "INFO")),
                 "the cluster to be of one mind",
             )
             rules = ("on", ">pass", "~gq:*", "-@all", *permissions())
-            inside.execute_command("ACL", "SETUSER", "app", *rules)
+            raw_client.execute_command("ACL", "SETUSER", "app", *rules)
             prefix, url = "gq:{cluster:0}", server.url.replace("redis://", "redis://app:pass@")
-            async with reach("sync", url, prefix) as transport:
-                shard = Shard(transport, inside, prefix)
+            async with open_transport("sync", url, prefix) as transport:
+                shard = Shard(transport, raw_client, prefix)
                 for prepare in OPERATIONS.values():
                     operation = await prepare(shard)
                     await operation(shard)
                 await transport.wait_for_hint(0.01)
-            slots = {inside.execute_command("CLUSTER", "KEYSLOT", key) for key in inside.keys("*")}
+            slots = {
+                raw_client.execute_command("CLUSTER", "KEYSLOT", key)
+                for key in raw_client.keys("*")
+            }
             assert len(slots) == 1
     finally:
         server.stop()

@@ -15,7 +15,7 @@ from groupqueue.queues import Queue
 from groupqueue.transport.connections import get_async_transport, get_transport
 from tests.servers import wait_until
 from tests.transport.shards import envelope
-from tests.transport.table_cases import each_row
+from tests.transport.table_cases import collect_failures
 
 Ask = Callable[..., Awaitable[Any]]
 
@@ -59,7 +59,7 @@ async def test_skipping_the_head_of_a_group(ask: Ask):
 
 
 async def test_what_is_no_group_is_refused(ask: Ask):
-    with each_row() as row:
+    with collect_failures() as row:
         for group in ("", "x" * 513, None, 7):
             for name, *further in (("pause",), ("resume",), ("skip", "0" * 32)):
                 with row(f"{name} {group}"), pytest.raises(InvalidMessage, match="group"):

@@ -6,11 +6,11 @@ from groupqueue.transport import scripts
 from tests.transport.operations import OPERATIONS
 from tests.transport.proxy import Proxy
 from tests.transport.shards import Shard
-from tests.transport.table_cases import each_row
+from tests.transport.table_cases import collect_failures
 
 
 async def test_every_operation_is_one_command(proxied_shard: Shard, proxy: Proxy):
-    with each_row() as row:
+    with collect_failures() as row:
         for name, prepare in OPERATIONS.items():
             with row(name):
                 proxied_shard.redis.flushdb()
@@ -38,7 +38,7 @@ async def test_a_server_that_does_not_know_a_script_is_sent_it_once(
 
 
 async def test_failure_22_every_operation_goes_on_after_the_scripts_were_flushed(real_shard: Shard):
-    with each_row() as row:
+    with collect_failures() as row:
         for name, prepare in OPERATIONS.items():
             with row(name):
                 real_shard.redis.flushdb()

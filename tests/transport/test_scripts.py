@@ -19,7 +19,7 @@ from groupqueue.core.rates import Rate, Rates
 from groupqueue.transport import scripts
 from tests.transport import lua_files
 from tests.transport.shards import Shard, envelope
-from tests.transport.table_cases import each_row
+from tests.transport.table_cases import collect_failures
 
 SCRIPTS, SECTIONS, PARTS = lua_files.script_names(), lua_files.section_names(), lua_files.parts()
 
@@ -436,7 +436,7 @@ def test_every_script_has_a_builder():
 
 
 def test_a_builders_arguments_are_those_of_the_scripts_header_in_its_order():
-    with each_row() as row:
+    with collect_failures() as row:
         for name, (call, fixed, items) in BUILT.items():
             with row(name):
                 header = lua_files.header(name)
@@ -452,7 +452,7 @@ def test_a_builders_arguments_are_those_of_the_scripts_header_in_its_order():
 
 
 def test_a_header_says_what_the_script_is_for_and_keeps_and_all_its_arguments():
-    with each_row() as row:
+    with collect_failures() as row:
         for name in SCRIPTS:
             with row(name):
                 header, text = lua_files.header(name), lua_files.read(name)
@@ -497,7 +497,7 @@ def test_only_what_brings_messages_in_is_refused_when_memory_is_out():
 
 
 def test_scripts_avoid_tostring_and_use_only_the_server_clock():
-    with each_row() as row:
+    with collect_failures() as row:
         for part in PARTS:
             with row(part):
                 code = lua_files.read_code(part)
@@ -579,7 +579,7 @@ def test_lazy_sections_define_the_function_that_their_wrapper_calls():
 
 def test_each_part_includes_what_it_calls_and_calls_what_it_includes():
     all_included = set()
-    with each_row() as row:
+    with collect_failures() as row:
         for part in PARTS:
             text, code = lua_files.read(part), lua_files.read_code(part)
             included = set(re.findall(r"^--@(?:include|lazy) (\w+)$", text, re.MULTILINE))
@@ -598,7 +598,7 @@ def test_each_part_includes_what_it_calls_and_calls_what_it_includes():
 def test_each_script_is_sent_with_its_flags_and_each_include_once_before_its_first_use(
     redis_client: redis.Redis,
 ):
-    with each_row() as row:
+    with collect_failures() as row:
         for name in SCRIPTS:
             with row(name):
                 script, flags = scripts.load(name), lua_files.header(name).flags

@@ -13,35 +13,35 @@ import redis
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server, wait_until
-from tests.transport.shards import AN_HOUR
+from tests.transport.shards import ONE_HOUR
 
 pytestmark = pytest.mark.usefixtures("long_waits")
 
 
 @pytest.fixture
 def transport(
-    spare_server: Server, inside: redis.Redis, queue_prefix: str
+    spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ) -> Iterator[RedisTransport]:
     transport = RedisTransport(redis.Redis.from_url(spare_server.url), queue_prefix)
     yield transport
     transport.close()
 
 
-def waiting(inside: redis.Redis) -> int:
+def waiting(raw_client: redis.Redis) -> int:
     """Return how many clients wait at the server."""
-    return inside.info("clients")["blocked_clients"]
+    return raw_client.info("clients")["blocked_clients"]
 
 
 def test_a_wait_goes_on_until_a_hint_comes_or_its_timeout_has_passed(
-    transport: RedisTransport, inside: redis.Redis
+    transport: RedisTransport, raw_client: redis.Redis
 ):
     assert transport.wait_for_hint(0.01, goes_on=lambda: True) is False
     told: list[bool] = []
     waiter = threading.Thread(
-        target=lambda: told.append(transport.wait_for_hint(AN_HOUR, goes_on=lambda: True))
+        target=lambda: told.append(transport.wait_for_hint(ONE_HOUR, goes_on=lambda: True))
     )
     waiter.start()
-    wait_until(lambda: waiting(inside) == 1, "the wait")
+    wait_until(lambda: waiting(raw_client) == 1, "the wait")
 
     transport.publish("group", b"1")
 
@@ -50,26 +50,26 @@ def test_a_wait_goes_on_until_a_hint_comes_or_its_timeout_has_passed(
 
 
 def test_a_wait_that_is_broken_off_leaves_nothing_behind(
-    transport: RedisTransport, inside: redis.Redis
+    transport: RedisTransport, raw_client: redis.Redis
 ):
     def interrupt() -> bool:
         raise KeyboardInterrupt
 
     asked = itertools.count(1)
-    assert transport.wait_for_hint(AN_HOUR, goes_on=lambda: next(asked) < 3) is False
+    assert transport.wait_for_hint(ONE_HOUR, goes_on=lambda: next(asked) < 3) is False
     assert next(asked) == 4
-    wait_until(lambda: not waiting(inside), "the end of the wait")
+    wait_until(lambda: not waiting(raw_client), "the end of the wait")
     # Neither the hint nor the connection went with it.
     transport.publish("group", b"1")
-    assert transport.wait_for_hint(AN_HOUR, goes_on=lambda: True) is True
-    lease = transport.claim("worker", AN_HOUR)
+    assert transport.wait_for_hint(ONE_HOUR, goes_on=lambda: True) is True
+    lease = transport.claim("worker", ONE_HOUR)
     assert lease is not None
     assert transport.ack(lease) == 0
 
     with pytest.raises(KeyboardInterrupt):
-        transport.wait_for_hint(AN_HOUR, goes_on=interrupt)
+        transport.wait_for_hint(ONE_HOUR, goes_on=interrupt)
     transport.publish("group", b"2")
-    assert transport.claim("worker", AN_HOUR) is not None
+    assert transport.claim("worker", ONE_HOUR) is not None
 
 
 def test_a_server_that_falls_silent_or_goes_away_is_an_error(
@@ -85,14 +85,14 @@ def test_a_server_that_falls_silent_or_goes_away_is_an_error(
     finally:
         spare_server.resume()
     transport.publish("group", b"1")
-    assert transport.wait_for_hint(AN_HOUR, goes_on=lambda: True) is True
+    assert transport.wait_for_hint(ONE_HOUR, goes_on=lambda: True) is True
 
     def kill() -> bool:
         spare_server.kill()
         return True
 
     with pytest.raises(ServerUnavailable):
-        transport.wait_for_hint(AN_HOUR, goes_on=kill)
+        transport.wait_for_hint(ONE_HOUR, goes_on=kill)
     spare_server.start()
 
 

@@ -238,7 +238,7 @@ def test_failure_22_a_worker_goes_on_after_a_failover_to_a_server_without_its_sc
             assert own_stage.client.wait(1, 10_000) == 1
 
             own_server.kill()
-            proxy.lead_to(replica.port)
+            proxy.redirect_to(replica.port)
             client.replicaof("NO", "ONE")
             assert client.script_exists(turn_sha) == [False]
             own_stage.open_gate()

@@ -34,7 +34,7 @@ def test_a_burst_ends_only_when_the_outbox_has_nothing_more_for_it(
     for number in range(4):
         publish("kept", {"n": number}, group="g", queue=stage.queue)
     stage.client.set(
-        stage.keys.named(f"relay:{queries.name_of('default')}"), "an earlier one", ex=60
+        stage.keys.named(f"relay:{queries.get_database_name('default')}"), "an earlier one", ex=60
     )
 
     assert stage.work("--burst").wait() == 0

@@ -28,7 +28,7 @@ from groupqueue.core.inspection.aggregation import totals
 from groupqueue.core.inspection.snapshot import Running, Snapshot, TierView
 from groupqueue.core.inspection.trends import TopicWork, Trend
 from groupqueue.core.text import printable
-from groupqueue.outbox.backlog import Backlog, backlog_of
+from groupqueue.outbox.backlog import Backlog, get_backlog
 
 ROWS_PER_LIST = 20
 LONG_WAIT_SECONDS = 60
@@ -43,7 +43,7 @@ def blocks(visit: Visit) -> list[Block]:
     snapshot = source.snapshot(limit=ROWS_PER_LIST)
     hour, minutes = source.trend(), source.trend(minutes=MINUTES)
     tiers = snapshot.tiers
-    backlog = backlog_of(visit.queue)
+    backlog = get_backlog(visit.queue)
     found: list[Block] = [*_notices(snapshot, visit), *_outbox_notices(backlog)]
     if visit.rights.act_in_bulk:
         found.append(Controls(buttons=list(_buttons(visit.queue, snapshot))))

@@ -15,7 +15,7 @@ from groupqueue.management.subcommands.publish.command import PUBLISH
 from groupqueue.management.subcommands.relay import RELAY
 from groupqueue.management.subcommands.reshard import RESHARD
 from groupqueue.management.subcommands.schedule import SCHEDULE
-from groupqueue.outbox.backlog import backlog_of
+from groupqueue.outbox.backlog import get_backlog
 from groupqueue.queues import Queue
 
 
@@ -135,7 +135,7 @@ def release(queue: Queue, options: Options) -> Output:
 def purge(queue: Queue, options: Options) -> Output:
     """Throw the messages of a group away."""
     # Asked first: once the group has room, its rows leave the outbox.
-    left = backlog_of(queue.name, options["group"])
+    left = get_backlog(queue.name, options["group"])
     messages = queue.purge(options["group"])
     answer = _of_group(
         options,

@@ -24,7 +24,7 @@ from groupqueue.management.base import (
     describe_skipped,
 )
 from groupqueue.management.subcommands import audit_log
-from groupqueue.outbox.backlog import backlog_of
+from groupqueue.outbox.backlog import get_backlog
 from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
 from groupqueue.transport.diagnostics import doctor
@@ -81,7 +81,7 @@ def examine(queue: Queue) -> Examination:
     findings: list[Finding] = []
     audit, placement = None, None
     try:
-        findings += doctor.findings(queue.name)
+        findings += doctor.check_queue(queue.name)
         audit = _audit(view)
         faults = audit.faults if audit else ()
         placement = get_placement(queue.name)
@@ -194,7 +194,7 @@ def _has_living_worker(snapshot: Snapshot) -> bool:
 
 
 def _of_outbox(queue: Queue) -> list[Finding]:
-    backlog = backlog_of(queue.name)
+    backlog = get_backlog(queue.name)
     if backlog is None:
         return []
     if backlog.error:

@@ -13,7 +13,7 @@ from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_EXCEEDED, Options, Output, Subcommand, allow_partial
 from groupqueue.management.output import NOTHING, humanised, identifier, note
-from groupqueue.outbox.backlog import Backlog, backlog_of
+from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.queues import Queue
 
 _TIER_COLUMNS = ("tier", "groups", "due", "leased", "parked", "held", "messages", "longest wait")
@@ -28,7 +28,7 @@ def stats(queue: Queue, options: Options) -> Output:
     layout = queue.shards.layout
     if layout.phase:
         document["resharding"] = {"from": layout.former, "to": layout.shards, "phase": layout.phase}
-    backlog = backlog_of(queue.name)
+    backlog = get_backlog(queue.name)
     if backlog is not None:
         document["outbox"] = backlog._asdict()
     exceeded = _exceeded(document, options)

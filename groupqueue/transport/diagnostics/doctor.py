@@ -25,19 +25,19 @@ MOST_CLOCK_SECONDS = 5.0
 MOST_MEMORY_SHARE = 0.8
 
 
-def findings(queue: str, *, clock: Clock = time.time) -> list[Finding]:
+def check_queue(queue: str, *, clock: Clock = time.time) -> list[Finding]:
     """Ask the queue's server and return all that an operator should know of it.
 
     Raises ServerUnavailable or ServerRefused when it does not answer.
     """
     transport = new_transport(queue, patient=False)
     try:
-        return findings_of(transport, conf.get_config(queue).shards.prefixes, clock=clock)
+        return check_transport(transport, conf.get_config(queue).shards.prefixes, clock=clock)
     finally:
         transport.close()
 
 
-def findings_of(
+def check_transport(
     transport: RedisTransport, prefixes: Sequence[str] = (), *, clock: Clock = time.time
 ) -> list[Finding]:
     """The same for a transport at hand and these shards, or its own."""

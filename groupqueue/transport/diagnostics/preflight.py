@@ -40,19 +40,19 @@ class Finding(NamedTuple):
 Examine = Callable[[RedisTransport, Sequence[str]], list[Finding]]
 
 
-def findings(queue: str) -> list[Finding]:
+def check_queue(queue: str) -> list[Finding]:
     """Ask each server that has a shard of the queue, and return what is wrong.
 
     Raises ServerUnavailable or ServerRefused when none answers.
     """
     transport = new_transport(queue, patient=False)
     try:
-        return findings_of(transport, conf.get_config(queue).shards.prefixes)
+        return check_transport(transport, conf.get_config(queue).shards.prefixes)
     finally:
         transport.close()
 
 
-def findings_of(transport: RedisTransport, prefixes: Sequence[str] = ()) -> list[Finding]:
+def check_transport(transport: RedisTransport, prefixes: Sequence[str] = ()) -> list[Finding]:
     """The same for a transport at hand and these shards, or its own."""
     return of_each_server(transport, prefixes, of_server)
 

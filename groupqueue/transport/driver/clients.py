@@ -45,8 +45,8 @@ _RETRYING = ("retry", "retry_on_timeout", "retry_on_error")
 KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 
 # For people who wait for a page: an answer within two seconds, or word that there is none.
-IMPATIENT_SECONDS = 0.9
-LONGEST_WAIT_SECONDS = 2.5
+FAIL_FAST_TIMEOUT_SECONDS = 0.9
+MAX_WAIT_SECONDS = 2.5
 
 
 def own_client(client: redis.Redis, *, patient: bool = True) -> redis.Redis:
@@ -117,7 +117,7 @@ def _own_kwargs(client: Any, *, patient: bool) -> dict[str, Any]:
     if provider is not None and not isinstance(provider, NewestCredentials):
         own["credential_provider"] = NewestCredentials(provider)
     if not patient:
-        own["socket_timeout"] = own["socket_connect_timeout"] = IMPATIENT_SECONDS
+        own["socket_timeout"] = own["socket_connect_timeout"] = FAIL_FAST_TIMEOUT_SECONDS
     return own
 
 

@@ -18,7 +18,12 @@ from typing import Any
 import redis
 import redis.asyncio
 
-from groupqueue.transport.driver.clients import IMPATIENT_SECONDS, has_sentinels, is_fake, pools
+from groupqueue.transport.driver.clients import (
+    FAIL_FAST_TIMEOUT_SECONDS,
+    has_sentinels,
+    is_fake,
+    pools,
+)
 from groupqueue.transport.driver.replication import Command, Confirmation, Unconfirmed
 from groupqueue.transport.errors import ANY, NOT_TOLD, READ_ONLY
 
@@ -187,7 +192,7 @@ class _Sentinels:
         try:
             yield self._pool
         except ANY:
-            if time.monotonic() - began >= IMPATIENT_SECONDS:
+            if time.monotonic() - began >= FAIL_FAST_TIMEOUT_SECONDS:
                 pause_seconds = WITHOUT_SENTINEL_SECONDS
         self._ask_at = time.monotonic() + pause_seconds
 

@@ -18,7 +18,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.handlers import registered
 from groupqueue.transport.connections import location, new_transport
-from groupqueue.transport.diagnostics.preflight import findings
+from groupqueue.transport.diagnostics.preflight import check_queue
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.supervisor.main import Summary
 
@@ -39,7 +39,7 @@ def server_warnings(options: WorkerOptions) -> Iterator[str]:
     """
     for queue in options.queues:
         try:
-            found = findings(queue)
+            found = check_queue(queue)
         except (ServerUnavailable, ServerRefused) as error:
             yield f"queue {queue!r}: {error}"
             continue

@@ -13,7 +13,7 @@ import redis
 from groupqueue.exceptions import ServerRefused, ServerUnavailable
 from groupqueue.transport.diagnostics import doctor
 from groupqueue.transport.diagnostics.acl import COMMANDS, EXAMPLES, refused_commands
-from groupqueue.transport.diagnostics.preflight import Finding, findings, findings_of
+from groupqueue.transport.diagnostics.preflight import Finding, check_queue, check_transport
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Kind, Server, available_kinds, free_port, start_server
 from tests.transport import lua_files
@@ -24,16 +24,16 @@ def found(url: str) -> list[Finding]:
     """Return what is found of a server by the user that a URL names."""
     transport = RedisTransport(redis.Redis.from_url(url), "gq:{default:0}")
     try:
-        return findings_of(transport)
+        return check_transport(transport)
     finally:
         transport.close()
 
 
-def test_failure_26_an_eviction_policy_is_found(spare_server: Server, inside: redis.Redis):
+def test_failure_26_an_eviction_policy_is_found(spare_server: Server, raw_client: redis.Redis):
     assert found(spare_server.url) == []
 
     for policy in ("allkeys-lru", "volatile-ttl", "allkeys-random"):
-        inside.config_set("maxmemory-policy", policy)
+        raw_client.config_set("maxmemory-policy", policy)
         [finding] = found(spare_server.url)
         assert (finding.id, finding.level) == ("eviction", "error")
         assert policy in finding.text
@@ -43,8 +43,8 @@ def test_failure_26_an_eviction_policy_is_found(spare_server: Server, inside: re
         assert "parameter group" in finding.hint
 
 
-def test_failure_27_missing_persistence_is_found(spare_server: Server, inside: redis.Redis):
-    inside.config_set("appendonly", "no")
+def test_failure_27_missing_persistence_is_found(spare_server: Server, raw_client: redis.Redis):
+    raw_client.config_set("appendonly", "no")
 
     [finding] = found(spare_server.url)
 
@@ -54,23 +54,23 @@ def test_failure_27_missing_persistence_is_found(spare_server: Server, inside: r
     assert finding.hint.endswith(".")
 
 
-def test_a_replica_is_found(spare_server: Server, inside: redis.Redis):
-    inside.replicaof("127.0.0.1", str(free_port()))
+def test_a_replica_is_found(spare_server: Server, raw_client: redis.Redis):
+    raw_client.replicaof("127.0.0.1", str(free_port()))
 
     assert [finding.id for finding in found(spare_server.url)] == ["replica"]
 
 
 def test_a_server_that_does_not_answer_or_wants_a_password_is_an_error(
-    settings: Any, spare_server: Server, inside: redis.Redis
+    settings: Any, spare_server: Server, raw_client: redis.Redis
 ):
-    inside.config_set("requirepass", "secret")
+    raw_client.config_set("requirepass", "secret")
     for url, error in (
         (f"redis://127.0.0.1:{free_port()}/0", ServerUnavailable),
         (spare_server.url, ServerRefused),
     ):
         settings.GROUPQUEUE = {"default": {"CONNECTION": url}}
         with pytest.raises(error):
-            findings("default")
+            check_queue("default")
 
 
 class Telling:
@@ -109,7 +109,7 @@ def test_an_old_server_is_found_by_its_version():
         if valkey_version:
             told["valkey_version"] = valkey_version
         expected = ["old-server"] * is_old
-        assert [finding.id for finding in findings_of(Telling(told))] == expected, told
+        assert [finding.id for finding in check_transport(Telling(told))] == expected, told
 
 
 def test_what_info_leaves_out_is_not_known_and_nothing_is_made_of_it():
@@ -122,17 +122,17 @@ def test_what_info_leaves_out_is_not_known_and_nothing_is_made_of_it():
         ),
     ):
         told = {name: value for name, value in told.items() if name not in left_out}
-        [finding] = findings_of(Telling(told))
+        [finding] = check_transport(Telling(told))
         assert (finding.id, finding.level) == ("not-known", "warning")
         assert said in finding.text
         assert finding.hint.startswith("See for yourself that maxmemory-policy is noeviction")
 
 
 def test_a_server_that_does_not_let_info_be_asked_is_served_all_the_same(
-    spare_server: Server, inside: redis.Redis, tmp_path: Path
+    spare_server: Server, raw_client: redis.Redis, tmp_path: Path
 ):
-    inside.config_set("maxmemory-policy", "allkeys-lru")
-    [finding] = found_for(spare_server, inside, "~gq:* +@all -info")
+    raw_client.config_set("maxmemory-policy", "allkeys-lru")
+    [finding] = found_for(spare_server, raw_client, "~gq:* +@all -info")
     assert (finding.id, finding.level) == ("not-known", "warning")
     assert "the server's version, eviction policy, persistence and role cannot be" in finding.text
     assert "Let it be asked: ACL SETUSER app ~gq:* +info." in finding.hint
@@ -142,7 +142,7 @@ def test_a_server_that_does_not_let_info_be_asked_is_served_all_the_same(
     try:
         [finding] = found(server.url)
         transport = RedisTransport(redis.Redis.from_url(server.url), "gq:{default:0}")
-        assert [finding.id for finding in doctor.findings_of(transport)] == ["not-known"]
+        assert [finding.id for finding in doctor.check_transport(transport)] == ["not-known"]
         transport.close()
     finally:
         server.stop()
@@ -153,9 +153,11 @@ def test_a_server_that_does_not_let_info_be_asked_is_served_all_the_same(
 # Permissions ----------------------------------------------------------------------------------
 
 
-def found_for(server: Server, inside: redis.Redis, rules: str, database: int = 0) -> list[Finding]:
+def found_for(
+    server: Server, raw_client: redis.Redis, rules: str, database: int = 0
+) -> list[Finding]:
     """Return what is found by a user with these ACL rules."""
-    inside.execute_command("ACL", "SETUSER", "app", "reset", "on", ">pass", *rules.split())
+    raw_client.execute_command("ACL", "SETUSER", "app", "reset", "on", ">pass", *rules.split())
     return found(f"redis://app:pass@127.0.0.1:{server.port}/{database}")
 
 
@@ -167,32 +169,32 @@ def permitting(finding: Finding) -> str:
 
 
 def test_failure_24_each_missing_permission_is_found_by_name_and_its_hint_is_the_remedy(
-    spare_server: Server, inside: redis.Redis
+    spare_server: Server, raw_client: redis.Redis
 ):
-    inside.execute_command("ACL", "LOG", "RESET")
+    raw_client.execute_command("ACL", "LOG", "RESET")
     for command in set(COMMANDS) - {"eval", "info", "ping"}:
         rules = f"~gq:* +@all -{command}"
 
-        [finding] = found_for(spare_server, inside, rules)
+        [finding] = found_for(spare_server, raw_client, rules)
 
         assert (finding.id, finding.level) == ("permissions", "error")
         assert f"may not send {command} for the keys gq:{{default:0}}:*" in finding.text
-        assert found_for(spare_server, inside, f"{rules} {permitting(finding)}") == []
+        assert found_for(spare_server, raw_client, f"{rules} {permitting(finding)}") == []
 
     # So are keys that the user may not touch.
     rules = "~gq:{default:0} ~gq:{other:0}:* +@all"
-    [finding] = found_for(spare_server, inside, rules)
+    [finding] = found_for(spare_server, raw_client, rules)
     assert "xadd" in finding.text
-    assert found_for(spare_server, inside, f"{rules} {permitting(finding)}") == []
+    assert found_for(spare_server, raw_client, f"{rules} {permitting(finding)}") == []
 
     # Asking writes nothing and is no breach.
-    assert inside.dbsize() == 0
-    assert inside.acl_log() == []
+    assert raw_client.dbsize() == 0
+    assert raw_client.acl_log() == []
 
 
-def test_ping_is_needed_for_health_checks_alone(spare_server: Server, inside: redis.Redis):
+def test_ping_is_needed_for_health_checks_alone(spare_server: Server, raw_client: redis.Redis):
     rules = "~gq:* +@all -ping"
-    assert found_for(spare_server, inside, rules) == []
+    assert found_for(spare_server, raw_client, rules) == []
 
     url = f"redis://app:pass@127.0.0.1:{spare_server.port}/0?health_check_interval=30"
     [finding] = found(url)
@@ -202,15 +204,15 @@ def test_ping_is_needed_for_health_checks_alone(spare_server: Server, inside: re
 
 
 def test_a_user_who_may_not_even_ask_is_told_everything_that_it_takes(
-    spare_server: Server, inside: redis.Redis
+    spare_server: Server, raw_client: redis.Redis
 ):
     for rules in ("~gq:* +@all -eval", "~gq:* +@all -select", "~other:* +@all", "%R~gq:* +@all"):
         with row(rules):
-            [finding] = found_for(spare_server, inside, rules, 3)
+            [finding] = found_for(spare_server, raw_client, rules, 3)
 
             assert finding.id == "permissions"
             assert re.search("eval|select|key", finding.text)
-            assert found_for(spare_server, inside, f"-@all {permitting(finding)}", 3) == []
+            assert found_for(spare_server, raw_client, f"-@all {permitting(finding)}", 3) == []
 
 
 @pytest.mark.parametrize("kind", available_kinds())

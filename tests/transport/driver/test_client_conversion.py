@@ -56,7 +56,7 @@ class Provider(redis.CredentialProvider):
 @pytest.fixture(autouse=True)
 def _forgotten() -> Iterator[None]:
     yield
-    connections.forget_transports()
+    connections.reset_transports()
 
 
 def check_both_ways(settings: Any, make_client: Callable[[], Any]) -> None:

@@ -18,8 +18,8 @@ from groupqueue.transport.driver.client_conversion import async_twin
 from groupqueue.transport.driver.clients import own_client
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server
-from tests.transport.conftest import EXECUTORS
-from tests.transport.shards import InThreads, reach, row
+from tests.transport.conftest import MODES
+from tests.transport.shards import InThreads, open_transport, row
 
 UNUSUAL: dict[str, dict[str, Any]] = {
     "answers as text": {"decode_responses": True},
@@ -32,14 +32,14 @@ UNUSUAL: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
+@pytest.mark.parametrize("mode", MODES)
 async def test_failure_21_a_client_with_unusual_options_is_served_correctly(
-    server: Server, redis_client: redis.Redis, queue_prefix: str, executor: str
+    server: Server, redis_client: redis.Redis, queue_prefix: str, mode: str
 ):
     for name, options in UNUSUAL.items():
         transport: Any = (
             AsyncRedisTransport(redis.asyncio.Redis.from_url(server.url, **options), queue_prefix)
-            if executor == "async"
+            if mode == "async"
             else InThreads(
                 RedisTransport(redis.Redis.from_url(server.url, **options), queue_prefix)
             )
@@ -56,14 +56,14 @@ async def test_failure_21_a_client_with_unusual_options_is_served_correctly(
         await transport.close()
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
+@pytest.mark.parametrize("mode", MODES)
 async def test_groups_that_are_no_utf8_come_and_go_unharmed(
-    server: Server, redis_client: redis.Redis, queue_prefix: str, executor: str
+    server: Server, redis_client: redis.Redis, queue_prefix: str, mode: str
 ):
     # Only other programs can write such a group; a worker must still get past it.
     redis_client.rpush(f"{queue_prefix}:q:\udcff".encode(errors="surrogateescape"), b"\xfe" * 60)
     redis_client.zadd(f"{queue_prefix}:ready:0", {b"\xff": 1})
-    async with reach(executor, server.url, queue_prefix) as transport:
+    async with open_transport(mode, server.url, queue_prefix) as transport:
         lease = await transport.claim("worker", 3600)
         assert lease.payload == b"\xfe" * 60
         assert await transport.renew([lease], 3600) == []
@@ -148,7 +148,7 @@ def test_a_timeout_is_never_shorter_than_a_wait_or_longer_than_patience():
         for patient in (True, False):
             ours = own_client(redis.Redis(socket_timeout=given), patient=patient)
             timeout = ours.connection_pool.connection_kwargs["socket_timeout"]
-            assert timeout > clients.LONGEST_WAIT_SECONDS if patient else timeout < 1
+            assert timeout > clients.MAX_WAIT_SECONDS if patient else timeout < 1
 
 
 # Many callers at once ------------------------------------------------------------------------
@@ -157,7 +157,7 @@ def test_a_timeout_is_never_shorter_than_a_wait_or_longer_than_patience():
 async def test_more_async_calls_than_connections_are_all_answered(
     server: Server, redis_client: redis.Redis, queue_prefix: str
 ):
-    async with reach("async", server.url, queue_prefix) as transport:
+    async with open_transport("async", server.url, queue_prefix) as transport:
         await asyncio.gather(*(transport.publish(f"g{n}", b"1") for n in range(300)))
         assert len(transport.client.connection_pool._available_connections) <= 100
 

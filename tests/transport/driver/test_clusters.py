@@ -30,10 +30,10 @@ from tests import tls
 from tests.clusters import HOST, Cluster, running_cluster, tell
 from tests.servers import Server, available_kinds, free_port, wait_until
 from tests.transport.proxy import Proxy
-from tests.transport.shards import AN_HOUR, row
+from tests.transport.shards import ONE_HOUR, row
 
 Reach = Callable[..., Any]
-EXECUTORS = (RedisTransport, AsyncRedisTransport)
+MODES = (RedisTransport, AsyncRedisTransport)
 
 
 @pytest.fixture(scope="module", params=available_kinds())
@@ -46,13 +46,13 @@ def cluster(
 
 
 @pytest.fixture
-async def reach(queue_prefix: str) -> AsyncIterator[Reach]:
+async def open_transport(queue_prefix: str) -> AsyncIterator[Reach]:
     """Makes transports that know nothing of their cluster but its URL."""
     made: list[Any] = []
 
-    def make(url: str, executor: type = RedisTransport, **options: Any) -> Any:
+    def make(url: str, mode: type = RedisTransport, **options: Any) -> Any:
         options.setdefault("failover_patience", 300)
-        made.append(executor(cluster_from_url(url, "URL"), queue_prefix, **options))
+        made.append(mode(cluster_from_url(url, "URL"), queue_prefix, **options))
         return made[-1]
 
     yield make
@@ -63,11 +63,11 @@ async def reach(queue_prefix: str) -> AsyncIterator[Reach]:
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let no node count as silent for being slow."""
-    monkeypatch.setattr("groupqueue.transport.driver.clients.IMPATIENT_SECONDS", AN_HOUR)
+    monkeypatch.setattr("groupqueue.transport.driver.clients.FAIL_FAST_TIMEOUT_SECONDS", ONE_HOUR)
 
 
 async def done(method: Callable[..., Any], *given: Any, **named: Any) -> Any:
-    """Call a method of either executor, and leave the event loop free."""
+    """Call a method of either mode, and leave the event loop free."""
     if inspect.iscoroutinefunction(method):
         return await method(*given, **named)
     return await asyncio.to_thread(method, *given, **named)
@@ -117,23 +117,23 @@ def test_a_wrong_url_is_refused_with_the_reason_and_without_its_password():
 
 
 def test_the_wrong_kind_of_url_says_which_is_right(
-    cluster: Cluster, default_server: Server, reach: Reach, queue_prefix: str
+    cluster: Cluster, default_server: Server, open_transport: Reach, queue_prefix: str
 ):
     [other] = set(cluster.nodes) - {cluster.primary_of(queue_prefix)}
     with closing(RedisTransport(redis.Redis.from_url(other.url), queue_prefix)) as plain:
-        for ask in (lambda: plain.publish("group", b"1"), lambda: preflight.findings_of(plain)):
+        for ask in (lambda: plain.publish("group", b"1"), lambda: preflight.check_transport(plain)):
             with pytest.raises(ServerRefused, match=r"write redis\+cluster://.*MOVED"):
                 ask()
     with pytest.raises(ServerRefused, match="not part of a cluster: write redis://"):
-        reach(f"redis+cluster://{HOST}:{default_server.port}").publish("group", b"1")
+        open_transport(f"redis+cluster://{HOST}:{default_server.port}").publish("group", b"1")
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
+@pytest.mark.parametrize("mode", MODES)
 async def test_one_transport_serves_all_shards_though_a_host_is_gone(
-    executor: type, cluster: Cluster, reach: Reach
+    mode: type, cluster: Cluster, open_transport: Reach
 ):
-    transport = reach(f"{cluster.url},{HOST}:{free_port()}", executor, patient=False)
-    prefixes = [f"gq:{{{executor.__name__}:{shard}}}" for shard in range(8)]
+    transport = open_transport(f"{cluster.url},{HOST}:{free_port()}", mode, patient=False)
+    prefixes = [f"gq:{{{mode.__name__}:{shard}}}" for shard in range(8)]
 
     for prefix in prefixes:
         await done(transport.publish_envelopes, [raw_envelope("group", b"1", 0)], prefix=prefix)
@@ -144,19 +144,23 @@ async def test_one_transport_serves_all_shards_though_a_host_is_gone(
 
 
 async def test_patient_calls_wait_for_a_moving_slot_and_the_others_follow_it_later(
-    cluster: Cluster, reach: Reach, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, open_transport: Reach, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("groupqueue.transport.base.REPEAT_PAUSES_SECONDS", ())
+    monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
     source = cluster.primary_of(queue_prefix)
     hurried = dataclasses.replace(calls.relay(queue_prefix), patient=False)
-    first, second, third = (reach(cluster.url) for _ in range(3))
+    first, second, third = (open_transport(cluster.url) for _ in range(3))
     first.publish("group", b"1")
     tell(source, "DEL", f"{queue_prefix}:wake")
     impatient = [
         (lambda: first.begin(calls.relay(queue_prefix))(),),  # noqa: PLW0108 - begun each time
         (second.perform, hurried),
         (third.wait_for_hint, 0.001),
-        (reach(cluster.url, patient=False).renew, [first.claim("worker", AN_HOUR)], AN_HOUR),
+        (
+            open_transport(cluster.url, patient=False).renew,
+            [first.claim("worker", ONE_HOUR)],
+            ONE_HOUR,
+        ),
     ]
 
     with cluster.moving(queue_prefix):
@@ -164,12 +168,12 @@ async def test_patient_calls_wait_for_a_moving_slot_and_the_others_follow_it_lat
             with pytest.raises(ServerUnavailable, match="is moving"):
                 await done(*call)
         patient = []
-        for executor in EXECUTORS:
+        for mode in MODES:
             with pytest.raises(ServerUnavailable, match=r"is moving.*nothing was stored"):
                 await done(
-                    reach(cluster.url, executor, failover_patience=0.03).publish, "group", b""
+                    open_transport(cluster.url, mode, failover_patience=0.03).publish, "group", b""
                 )
-            transport, pausing = reach(cluster.url, executor), threading.Semaphore(0)
+            transport, pausing = open_transport(cluster.url, mode), threading.Semaphore(0)
             tell_of_waiting(transport, pausing.release)
             for call in ((transport.publish, "group", b"2"), (transport.claim, "other", 1)):
                 patient.append(asyncio.create_task(done(*call)))
@@ -188,9 +192,11 @@ def tell_of_waiting(transport: Any, tell: Callable[[], object]) -> None:
     transport._repeated = lambda *given: (tell(), repeated(*given))[1]
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
-async def test_a_cluster_that_is_not_there_has_stored_nothing(executor: type, reach: Reach):
-    transport = reach(f"redis+cluster://{HOST}:{free_port()}", executor, failover_patience=0.03)
+@pytest.mark.parametrize("mode", MODES)
+async def test_a_cluster_that_is_not_there_has_stored_nothing(mode: type, open_transport: Reach):
+    transport = open_transport(
+        f"redis+cluster://{HOST}:{free_port()}", mode, failover_patience=0.03
+    )
 
     with pytest.raises(ServerUnavailable, match="nothing was stored"):
         await done(transport.publish, "group", b"1")
@@ -241,35 +247,37 @@ def test_each_primary_with_a_shard_is_checked_once_and_named(cluster: Cluster, s
     tell(cluster.primary_of(last), "HSET", f"{last}:meta", "schema", 999)
 
     found = {
-        finding.text.partition(": ")[0]: finding.id for finding in preflight.findings("checked")
+        finding.text.partition(": ")[0]: finding.id for finding in preflight.check_queue("checked")
     }
-    [schema] = [finding for finding in doctor.findings("checked") if finding.id == "schema"]
+    [schema] = [finding for finding in doctor.check_queue("checked") if finding.id == "schema"]
 
     assert found == {f"node {HOST}:{node.port}": "few-replicas" for node in cluster.nodes}
     assert schema.text.startswith(f"node {HOST}:{cluster.primary_of(last).port}: shard {last}: ")
     with cluster.moving(last):
-        assert sorted(one.id for one in preflight.findings("checked")) == [
+        assert sorted(one.id for one in preflight.check_queue("checked")) == [
             "few-replicas",
             "no-answer",
         ]
 
 
-def test_a_user_needs_to_ask_for_slots_and_with_confirm_to_wait(cluster: Cluster, reach: Reach):
+def test_a_user_needs_to_ask_for_slots_and_with_confirm_to_wait(
+    cluster: Cluster, open_transport: Reach
+):
     def permit(*rules: str) -> None:
         for node in cluster.nodes:
             tell(node, "ACL", "SETUSER", "app", *rules)
 
     url = cluster.url.replace("//", "//app:pass@")
     permit("on", ">pass", "~gq:*", *(f"+{name}" for name in COMMANDS))
-    [finding] = preflight.findings_of(reach(url))
+    [finding] = preflight.check_transport(open_transport(url))
     assert "+cluster|slots" in finding.hint
 
     permit("+cluster|slots")
-    assert preflight.findings_of(reach(url)) == []
-    [finding] = preflight.findings_of(reach(url, confirm=1))
+    assert preflight.check_transport(open_transport(url)) == []
+    [finding] = preflight.check_transport(open_transport(url, confirm=1))
     assert "~gq:* +wait." in finding.hint
     with pytest.raises(ServerRefused, match="credentials"):
-        reach(url.replace("pass", "wrong")).publish("group", b"1")
+        open_transport(url.replace("pass", "wrong")).publish("group", b"1")
 
 
 def test_what_a_projects_tests_have_left_goes_from_all_primaries(
@@ -287,7 +295,7 @@ def test_what_a_projects_tests_have_left_goes_from_all_primaries(
 
 @pytest.mark.long
 async def test_calls_leave_a_primary_that_hangs_for_the_replica_that_takes_over(
-    tmp_path: Path, reach: Reach, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, open_transport: Reach, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
 ):
     def gets_through() -> bool:
         try:
@@ -297,7 +305,10 @@ async def test_calls_leave_a_primary_that_hangs_for_the_replica_that_takes_over(
 
     with running_cluster(available_kinds()[0], tmp_path, primaries=1, replicas=1) as cluster:
         monkeypatch.setattr("groupqueue.transport.driver.clients.SOCKET_TIMEOUT_SECONDS", 0.5)
-        publishers, worker = [reach(cluster.url, each) for each in EXECUTORS], reach(cluster.url)
+        publishers, worker = (
+            [open_transport(cluster.url, each) for each in MODES],
+            open_transport(cluster.url),
+        )
         for transport in (*publishers, worker):
             await done(transport.perform, calls.relay(queue_prefix))
 
@@ -314,7 +325,9 @@ async def test_calls_leave_a_primary_that_hangs_for_the_replica_that_takes_over(
 
 
 @pytest.mark.long
-async def test_nodes_are_reached_through_tls(tmp_path: Path, reach: Reach, queue_prefix: str):
+async def test_nodes_are_reached_through_tls(
+    tmp_path: Path, open_transport: Reach, queue_prefix: str
+):
     certificates, port = tls.Certificates(tmp_path / "certificates"), free_port()
     url = f"rediss+cluster://{HOST}:{port}"
     with (
@@ -322,14 +335,12 @@ async def test_nodes_are_reached_through_tls(tmp_path: Path, reach: Reach, queue
         tls._tunnel(port, cluster.nodes[0].port, certificates),
     ):
         tell(cluster.nodes[0], "CONFIG", "SET", "cluster-announce-port", port)
-        for executor, kind in zip(
-            EXECUTORS, (redis.asyncio.RedisCluster, redis.RedisCluster), strict=True
-        ):
+        for mode, kind in zip(MODES, (redis.asyncio.RedisCluster, redis.RedisCluster), strict=True):
             client = kind(HOST, port, ssl=True, ssl_ca_certs=str(certificates.authority))
-            by_url = reach(f"{url}?ssl_ca_certs={certificates.authority}", executor)
-            for transport in (by_url, executor(client, queue_prefix)):
+            by_url = open_transport(f"{url}?ssl_ca_certs={certificates.authority}", mode)
+            for transport in (by_url, mode(client, queue_prefix)):
                 await done(transport.publish, "group", b"1")
                 await done(transport.close)
             await done(getattr(client, "aclose", client.close))
             with pytest.raises(ServerUnavailable, match=r"(?i)certificate.*nothing was stored"):
-                await done(reach(url, executor, patient=False).publish, "group", b"1")
+                await done(open_transport(url, mode, patient=False).publish, "group", b"1")

@@ -18,7 +18,7 @@ from groupqueue.transport.driver.clients import own_async_client, own_client
 from groupqueue.transport.driver.credentials import InThread, NewestCredentials
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server
-from tests.transport.conftest import EXECUTORS
+from tests.transport.conftest import MODES
 from tests.transport.shards import InThreads, row
 
 USER = "app"
@@ -53,12 +53,15 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return now
 
 
-@pytest.fixture(params=EXECUTORS)
+@pytest.fixture(params=MODES)
 def transport(
-    request: pytest.FixtureRequest, spare_server: Server, inside: redis.Redis, clock: list[float]
+    request: pytest.FixtureRequest,
+    spare_server: Server,
+    raw_client: redis.Redis,
+    clock: list[float],
 ) -> Any:
     """A transport whose user is let in with any token, and the provider of its tokens."""
-    inside.execute_command("ACL", "SETUSER", USER, "on", "nopass", "~gq:*", "+@all")
+    raw_client.execute_command("ACL", "SETUSER", USER, "on", "nopass", "~gq:*", "+@all")
     tokens = Tokens()
     options: Any = {"port": spare_server.port, "credential_provider": tokens, "client_name": USER}
     made: Any = (
@@ -69,38 +72,38 @@ def transport(
     return made, tokens
 
 
-def connection_ids(inside: redis.Redis) -> list[str]:
+def connection_ids(raw_client: redis.Redis) -> list[str]:
     """Return the server's numbers of the transport's connections."""
-    return [client["id"] for client in inside.client_list() if client["name"] == USER]
+    return [client["id"] for client in raw_client.client_list() if client["name"] == USER]
 
 
 async def test_a_connection_is_opened_anew_once_there_are_new_credentials(
-    transport: Any, inside: redis.Redis, clock: list[float]
+    transport: Any, raw_client: redis.Redis, clock: list[float]
 ):
     transport, tokens = transport
     await transport.publish("group", b"1")
-    [first] = connection_ids(inside)
+    [first] = connection_ids(raw_client)
 
     # It is not asked all the time, and the same credentials change nothing.
     clock[0] += credentials.ASK_AGAIN_SECONDS
     for _ in range(3):
         await transport.publish("group", b"2")
-    assert (connection_ids(inside), tokens.asked) == ([first], 2)
+    assert (connection_ids(raw_client), tokens.asked) == ([first], 2)
 
     tokens.token = "second"
     await transport.publish("group", b"3")
-    assert connection_ids(inside) == [first]
+    assert connection_ids(raw_client) == [first]
     clock[0] += credentials.ASK_AGAIN_SECONDS
     assert await transport.wait_for_hint(0.01) is True
-    [second] = connection_ids(inside)
+    [second] = connection_ids(raw_client)
     assert second != first
     await transport.publish("group", b"4")
-    assert connection_ids(inside) == [second]
+    assert connection_ids(raw_client) == [second]
     await transport.close()
 
 
 async def test_a_token_that_is_new_each_time_is_no_reason_to_open_anew_each_time(
-    transport: Any, inside: redis.Redis, clock: list[float]
+    transport: Any, raw_client: redis.Redis, clock: list[float]
 ):
     transport, tokens = transport
     tokens.each_time = itertools.count()
@@ -108,7 +111,7 @@ async def test_a_token_that_is_new_each_time_is_no_reason_to_open_anew_each_time
     for _ in range(3):
         for _ in range(5):
             await transport.publish("group", b"1")
-            seen.update(connection_ids(inside))
+            seen.update(connection_ids(raw_client))
         clock[0] += credentials.ASK_AGAIN_SECONDS
     await transport.close()
 
@@ -116,7 +119,7 @@ async def test_a_token_that_is_new_each_time_is_no_reason_to_open_anew_each_time
 
 
 async def test_a_provider_that_fails_ends_no_connection_and_opens_none(
-    transport: Any, inside: redis.Redis, clock: list[float]
+    transport: Any, raw_client: redis.Redis, clock: list[float]
 ):
     transport, tokens = transport
     await transport.publish("group", b"1")
@@ -127,14 +130,14 @@ async def test_a_provider_that_fails_ends_no_connection_and_opens_none(
     if isinstance(transport, AsyncRedisTransport):
         await transport.close()
     else:
-        transport.bare.close()
+        transport.unwrapped.close()
     with pytest.raises(ServerUnavailable, match=r"provider.*ValueError: no identity; nothing was"):
         await transport.publish("group", b"3")
     tokens.failure = None
     await transport.publish("group", b"4")
     await transport.close()
 
-    assert inside.llen("gq:{q:0}:q:group") == 3
+    assert raw_client.llen("gq:{q:0}:q:group") == 3
 
 
 async def test_a_provider_for_coroutines_is_awaited():

@@ -63,9 +63,9 @@ print(json.dumps({"interrupted": interrupted, "wrong": wrong}))
 
 @pytest.mark.parametrize("hiredis", ["with hiredis", "without hiredis"])
 def test_failure_20_every_call_gets_its_own_reply_wherever_signal_handlers_raised(
-    spare_server: Server, inside: redis.Redis, queue_prefix: str, hiredis: str
+    spare_server: Server, raw_client: redis.Redis, queue_prefix: str, hiredis: str
 ):
-    inside.flushall()
+    raw_client.flushall()
 
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, f"{spare_server.url}?db=3", queue_prefix, hiredis],
@@ -78,4 +78,4 @@ def test_failure_20_every_call_gets_its_own_reply_wherever_signal_handlers_raise
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {"interrupted": 600, "wrong": 0}
     # Without its whole handshake a connection would have led to database 0.
-    assert list(inside.info("keyspace")) == ["db3"]
+    assert list(raw_client.info("keyspace")) == ["db3"]

@@ -163,7 +163,7 @@ def test_concurrent_waits_count_once_and_old_outages_expire(monkeypatch: pytest.
 async def test_outbox_calls_pause_only_once_for_a_dead_server(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(base, "REPEAT_PAUSES_SECONDS", (0.0, 0.02, 0.02))
+    monkeypatch.setattr(base, "RETRY_DELAYS_SECONDS", (0.0, 0.02, 0.02))
     monkeypatch.setattr(base, "BRIEF_OUTAGE_SECONDS", 0.03)
     transport = connect(f"redis://{HOST}:{free_port()}")
     attempts = record_attempts(transport)
@@ -300,7 +300,7 @@ def test_a_syncing_replica_does_not_satisfy_confirm(
     replica = start_server(own_server.kind, tmp_path / "replica", extra_args=options)
     try:
         wait_until(lambda: b"connected_slaves:1" in tell(own_server, "INFO"), "the replica")
-        findings = preflight.findings_of(connections.get_transport())
+        findings = preflight.check_transport(connections.get_transport())
     finally:
         replica.kill()
 

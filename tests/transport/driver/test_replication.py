@@ -25,10 +25,10 @@ from groupqueue.exceptions import DedupConflict, NotConfirmed, ServerUnavailable
 from groupqueue.transport.base import raw_envelope
 from tests.clusters import HOST, is_in_step, tell
 from tests.servers import Server, free_port, start_server, wait_until
-from tests.transport.shards import AN_HOUR
+from tests.transport.shards import ONE_HOUR
 
 WAIT_MS = "groupqueue.transport.driver.replication.WAIT_MS"
-pytestmark = pytest.mark.usefixtures("long_waits", "tireless")
+pytestmark = pytest.mark.usefixtures("long_waits", "instant_retries")
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +57,7 @@ def behind(replica: Server) -> Iterator[None]:
 
 
 async def in_thread(*given: Any, **named: Any) -> str:
-    """Publish by the sync executor."""
+    """Publish by the sync mode."""
     return await asyncio.to_thread(publish, *given, **named)
 
 
@@ -96,7 +96,7 @@ def test_a_repetition_that_writes_nothing_is_confirmed_no_sooner_and_workers_do_
             transport.close()
             with pytest.raises(NotConfirmed):
                 transport.perform(call)
-        assert transport.ack(transport.claim("worker", AN_HOUR)) == 0
+        assert transport.ack(transport.claim("worker", ONE_HOUR)) == 0
 
 
 async def test_a_primary_that_is_demoted_during_the_wait_leaves_the_outcome_unknown(

@@ -27,13 +27,16 @@ async def test_publishers_leave_a_former_primary_that_still_serves_and_wait_for_
 ):
     monkeypatch.setattr("groupqueue.transport.driver.nodes.ASK_SENTINEL_SECONDS", 0)
     monkeypatch.setattr("groupqueue.transport.driver.nodes.WITHOUT_SENTINEL_SECONDS", 0)
-    monkeypatch.setattr("groupqueue.transport.base.REPEAT_PAUSES_SECONDS", ())
+    monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
     key, waiting = f"{queue_prefix}:q:group", threading.Semaphore(0)
 
     def publish() -> asyncio.Future[list[str]]:
         return asyncio.gather(*(done(each.publish, "group", b"1") for each in both))
 
-    with sentinel(default_server, tmp_path / "sentinel") as port, redis.Redis(HOST, port) as inside:
+    with (
+        sentinel(default_server, tmp_path / "sentinel") as port,
+        redis.Redis(HOST, port) as raw_client,
+    ):
         client = redis.sentinel.Sentinel([(HOST, port)]).master_for(NAME)
         async_client = redis.asyncio.sentinel.Sentinel([(HOST, port)]).master_for(NAME)
         both = (
@@ -43,12 +46,12 @@ async def test_publishers_leave_a_former_primary_that_still_serves_and_wait_for_
         hasty = RedisTransport(client, queue_prefix, failover_patience=0.01)
         await publish()
 
-        inside.sentinel_remove(NAME)
+        raw_client.sentinel_remove(NAME)
         await publish()  # by the connections that there are
         with pytest.raises(ServerUnavailable, match="nothing was stored"):
             hasty.publish("group", b"1")
 
-        inside.sentinel_monitor(NAME, HOST, own_server.port, 1)
+        raw_client.sentinel_monitor(NAME, HOST, own_server.port, 1)
         await publish()
 
         tell(own_server, "REPLICAOF", HOST, free_port())

@@ -124,7 +124,7 @@ async def test_more_than_a_lease_holds_cannot_be_done(shard: Shard):
 async def test_a_stale_token_takes_nothing_of_the_batch(shard: Shard):
     await numbers(shard)
     [stale] = await take(shard, batch=5)
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
     await take(shard)
     before = shard.dump()
 
@@ -167,7 +167,7 @@ async def test_a_batch_handed_back_as_a_whole_is_uncounted_and_goes_together_aga
 async def test_after_a_crash_each_of_those_in_flight_goes_alone_until_all_have_ended(shard: Shard):
     await numbers(shard)
     await take(shard, batch=3)
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
 
     for number in range(3):
         # That is not over when a lease is handed back.
@@ -199,7 +199,7 @@ async def test_the_guilty_one_of_a_batch_is_exhausted_and_the_others_are_not(sha
             crashes[lease.payload] = lease.crashes
             await settle(shard, Settlement.dead(lease, "poison"))
         elif b"2" in payloads(lease):
-            shard.let_lease_run_out("group")  # it takes its worker down
+            shard.expire_lease("group")  # it takes its worker down
         else:
             done += payloads(lease)
             await settle(shard, Settlement.ack(lease, len(payloads(lease))))
@@ -212,7 +212,7 @@ async def test_the_guilty_one_of_a_batch_is_exhausted_and_the_others_are_not(sha
 async def test_what_goes_alone_counts_as_one_delivery_and_once_for_a_rate(shard: Shard):
     await numbers(shard, 3)
     await take(shard, batch=3)
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
     rates = Rates(group=Rate(3_600_000_000, 2))
 
     [first] = (await shard.turn(batch=3, rates=rates)).leases
@@ -227,7 +227,7 @@ async def test_what_goes_alone_counts_as_one_delivery_and_once_for_a_rate(shard:
 async def test_a_dead_letter_ends_going_alone(shard: Shard):
     await numbers(shard)
     await take(shard, batch=4)
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
     [lease] = await take(shard, batch=4)
 
     await settle(shard, Settlement.dead(lease, "poison"))
@@ -323,7 +323,7 @@ async def test_a_redriven_message_goes_right_behind_one_that_goes_alone(shard: S
     await dead_letter(shard)
     await numbers(shard)
     await take(shard, batch=3)
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
     [lease] = await take(shard, batch=3)
 
     assert await shard.redrive() == 1
@@ -337,7 +337,7 @@ async def test_a_worker_without_batches_is_not_taken_for_the_one_that_fell_silen
     await dead_letter(shard)
     await numbers(shard)
     await take(shard, batch=3)
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
     [lease] = await take(shard, batch=1)
     before = stat(shard, "released")
 

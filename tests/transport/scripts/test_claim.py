@@ -9,7 +9,7 @@ import pytest
 
 from groupqueue.core.calls import Preference, Settlement, Turned
 from groupqueue.exceptions import InvalidArgument, StaleLease
-from tests.transport.shards import AN_HOUR, Shard, row, until
+from tests.transport.shards import ONE_HOUR, Shard, row, until
 
 CLAIMERS = 20
 NO_TIMES = (-1, math.nan, math.inf, "30", None, True)
@@ -30,7 +30,7 @@ async def test_a_lease_is_a_lock_whose_end_is_the_groups_score(shard: Shard):
     assert lease.group == "group"
     assert shard.redis.get(shard.keys.lock("group")) == str(lease.token).encode()
     _, score = shard.place("group")
-    assert abs(shard.expiry(shard.keys.lock("group")) - score) <= shard.same_moment_ms
+    assert abs(shard.expiry(shard.keys.lock("group")) - score) <= shard.clock_tolerance_ms
     assert shard.redis.hgetall(shard.named("holders")) == {b"group": b"worker"}
     assert shard.redis.get(shard.named("fence")) == str(lease.token).encode()
     assert shard.depth("group") == 1
@@ -46,7 +46,7 @@ async def test_failure_12_order_in_a_group_holds_under_twenty_claimers_at_once(s
     async def claimer(number: int) -> None:
         nonlocal left
         while left:
-            lease = await shard.transport.claim(f"worker-{number}", AN_HOUR)
+            lease = await shard.transport.claim(f"worker-{number}", ONE_HOUR)
             if lease is None:
                 continue
             assert lease.group not in running
@@ -89,7 +89,7 @@ async def test_failure_01_a_dead_workers_other_groups_are_claimable_too(shard: S
     await shard.publish_many([(f"group-{number}", b"1", number % 5) for number in range(10)])
     taken = await shard.turn(worker="dead")
     for lease in taken.leases:
-        shard.let_lease_run_out(lease.group)
+        shard.expire_lease(lease.group)
 
     again = await shard.turn()
 
@@ -206,7 +206,7 @@ async def test_a_lock_that_outlives_its_score_is_respected_and_no_worker_spins(s
 
     assert (await shard.turn()).leases == []
     lease_ends = shard.expiry(shard.keys.lock("group"))
-    assert abs(shard.place("group")[1] - lease_ends) <= shard.same_moment_ms
+    assert abs(shard.place("group")[1] - lease_ends) <= shard.clock_tolerance_ms
 
     shard.redis.persist(shard.keys.lock("group"))
     shard.make_due("group", 0)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.rates import Rate, Rates
-from tests.transport.envelopes import audit, due_of, held, send
+from tests.transport.envelopes import audit, get_due_ms, held, send
 from tests.transport.shards import Shard
 
 MINUTE_MS = 60_000
@@ -64,8 +64,8 @@ async def test_failure_40_a_dead_workers_lease_ends_when_it_would_have(shard: Sh
     assert await claimed(shard) == []
 
     left_ms = shard.redis.pttl(shard.keys.lock("leased"))
-    assert 0 < left_ms <= 10_000 + shard.same_moment_ms
-    assert abs(shard.place("leased")[1] - shard.now_ms() - left_ms) <= shard.same_moment_ms
+    assert 0 < left_ms <= 10_000 + shard.clock_tolerance_ms
+    assert abs(shard.place("leased")[1] - shard.now_ms() - left_ms) <= shard.clock_tolerance_ms
 
 
 async def test_a_lease_that_its_worker_has_renewed_since_is_not_shortened(shard: Shard):
@@ -88,12 +88,12 @@ async def test_what_waits_for_another_reason_waits_on(shard: Shard):
     await shard.perform(calls.pause, "paused", "why")
     [identifier] = await send(shard, held("held", due=f"+{HOUR_MS + MINUTE_MS}"))
     let_clock_go_back(shard)
-    shard.redis.zadd(shard.keys.ready(0), {"held": due_of(shard, identifier)})
+    shard.redis.zadd(shard.keys.ready(0), {"held": get_due_ms(shard, identifier)})
 
     assert await claimed(shard) == ["backs off shortly"]
 
     assert shard.place("paused")[1] == float("inf")
-    assert shard.place("held")[1] == due_of(shard, identifier)
+    assert shard.place("held")[1] == get_due_ms(shard, identifier)
     assert shard.place("backs off for long")[1] > shard.now_ms() + 2 * HOUR_MS
 
 
@@ -168,7 +168,7 @@ async def test_a_heartbeat_notices_if_the_last_claim_was_long_before(shard: Shar
     await shard.transport.perform(beat)
 
     assert await claimed(shard) == ["due"]
-    assert shard.redis.pttl(shard.keys.lock("leased")) <= 10_000 + shard.same_moment_ms
+    assert shard.redis.pttl(shard.keys.lock("leased")) <= 10_000 + shard.clock_tolerance_ms
 
 
 async def test_workers_from_before_are_registered_anew_and_told_how_far_it_went_back(shard: Shard):

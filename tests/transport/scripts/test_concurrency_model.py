@@ -14,7 +14,7 @@ from groupqueue.core.operations.integrity import audit_queue
 from groupqueue.core.rates import Rate, Rates
 from groupqueue.exceptions import StaleLease
 from tests.transport.concurrency_model import Group, Model, key
-from tests.transport.envelopes import Found, audit, left_behind
+from tests.transport.envelopes import KeyDump, audit, leftover_keys
 from tests.transport.shards import Shard
 
 VISIBILITY_SECONDS = 300
@@ -201,9 +201,9 @@ class Sequence:
 
     async def do_let_a_lease_run_out(self) -> None:
         if self.model.leases:
-            self.let_run_out(self.random.choice(list(self.model.leases.values())))
+            self.expire_lease(self.random.choice(list(self.model.leases.values())))
 
-    def let_run_out(self, lease: Lease) -> None:
+    def expire_lease(self, lease: Lease) -> None:
         self.note(key(lease))
         name, shard = lease.key, self.shard
         shard.redis.delete(self.lock(lease))
@@ -211,7 +211,7 @@ class Sequence:
             score = shard.redis.zscore(shard.keys.ready(tier), name)
             if score is not None and score != float("inf"):
                 shard.redis.zadd(shard.keys.ready(tier), {name: shard.now_ms() - 1})
-        self.model.let_run_out(lease)
+        self.model.expire_lease(lease)
 
     async def do_renew(self) -> None:
         leases = self.known[self.random.choice(WORKERS)]
@@ -229,7 +229,7 @@ class Sequence:
         self.note(worker, [key(lease) for lease in back])
         assert await self.shard.transport.recover(worker, after) == len(back)
         for lease in back:
-            self.model.hand_back(lease)
+            self.model.release(lease)
 
     async def do_pause(self) -> None:
         group = self.group()
@@ -250,7 +250,7 @@ class Sequence:
 
     async def do_skip(self) -> None:
         group = self.group()
-        ids = [told.id for told in (*group.listed[:2], *group.started.values())]
+        ids = [told.id for told in (*group.queued[:2], *group.started.values())]
         if ids:
             chosen = self.random.choice(ids)
             self.note(group.name, chosen)
@@ -268,7 +268,7 @@ class Sequence:
         call = calls.release(self.shard.prefix, group.name, token)
         assert await self.shard.transport.perform(call) is bool(ended)
         for lease in ended:
-            self.model.hand_back(lease)
+            self.model.release(lease)
 
     async def do_purge(self) -> None:
         group = self.group()
@@ -324,12 +324,12 @@ class Sequence:
         ended = self.shard.redis.eval(LET_PASS, 1, self.shard.prefix, milliseconds)
         for lease in list(self.model.leases.values()):
             if self.lock(lease) in ended:
-                self.let_run_out(lease)
+                self.expire_lease(lease)
 
     # What must hold after it ---------------------------------------------------------------
 
     def check(self) -> None:
-        found, model = Found(self.shard), self.model
+        found, model = KeyDump(self.shard), self.model
         audit(self.shard, found)
         lists = {
             name: [element[:32].decode() for element in elements]
@@ -340,7 +340,7 @@ class Sequence:
         widths = {name.decode(): int(width) for name, width in found.read("wide").items()}
         assert widths == {g.name: g.width for g in model.groups.values() if g.width}
         for group in model.groups.values():
-            assert lists.pop(group.name.encode(), []) == [told.id for told in group.listed]
+            assert lists.pop(group.name.encode(), []) == [told.id for told in group.queued]
             for identifier in group.started:
                 assert lists.pop(group.name.encode() + LANE_MARK + identifier.encode()) == [
                     identifier
@@ -349,20 +349,20 @@ class Sequence:
             assert set(places) == set(group.started)
             in_flight = {identifier for identifier, score in places.items() if score == 1}
             if group.paused:  # a silent worker's message gives its place up when it is looked at
-                group.places &= in_flight | {i for _, i in model.leases}
-            assert in_flight == group.places
+                group.in_flight &= in_flight | {i for _, i in model.leases}
+            assert in_flight == group.in_flight
             self.check_moves(found, group, {i for i, score in places.items() if score == 2})
         assert lists == {}
         assert {element[:32].decode() for _, element in self.letters()} == {
             told.id for told in model.dead
         }
         assert {i.decode() for i in found.read("scheduled")} == {*model.scheduled, *model.held}
-        kept = sum(len(g.listed) + len(g.started) for g in model.groups.values())
+        kept = sum(len(g.queued) + len(g.started) for g in model.groups.values())
         assert model.published == kept + len(model.scheduled) + len(model.dead) + model.ended
 
-    def check_moves(self, found: Found, group: Group, late: set[str]) -> None:
+    def check_moves(self, found: KeyDump, group: Group, late: set[str]) -> None:
         """Fail if a place is free, a message could have it, and no worker will look soon."""
-        free, name = group.width - len(group.places), group.name.encode()
+        free, name = group.width - len(group.in_flight), group.name.encode()
         if free <= 0 or group.paused or name in found.named("tat:"):
             return
         moments = {k: v for tier in range(5) for k, v in found.read(f"ready:{tier}").items()}
@@ -370,14 +370,14 @@ class Sequence:
         coming = [
             told
             for told in group.started.values()
-            if told.id not in group.places
+            if told.id not in group.in_flight
             and told.id not in late
             and moments[name + LANE_MARK + told.id.encode()] <= soon
         ]
-        listed = bool(group.listed) and (group.name, "") not in self.model.leases
-        listed = listed and group.listed[0].id not in self.model.held and "" not in group.halted
-        listed = listed and not group.listed[0].is_parked
-        is_looked_at = bool(group.listed) and moments[name] <= soon
+        listed = bool(group.queued) and (group.name, "") not in self.model.leases
+        listed = listed and group.queued[0].id not in self.model.held and "" not in group.halted
+        listed = listed and not group.queued[0].is_parked
+        is_looked_at = bool(group.queued) and moments[name] <= soon
         assert not late or is_looked_at or len(coming) >= min(free, len(late)), "it waits for ever"
         assert not listed or is_looked_at or len(coming) >= free, "it starts nothing"
 
@@ -400,7 +400,7 @@ class Sequence:
     def check_end(self) -> None:
         left = {
             name
-            for name in left_behind(self.shard)
+            for name in leftover_keys(self.shard)
             if self.shard.redis.pttl(self.shard.named(name)) == -1
         }
         assert left <= {"dead"}, left

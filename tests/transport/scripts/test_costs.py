@@ -21,7 +21,7 @@ from groupqueue.core.codec import JSONCodec
 from groupqueue.core.inspection.details import explanation, peeked_decoder
 from groupqueue.core.inspection.snapshot import snapshot_decoder
 from tests.servers import Server
-from tests.transport.shards import Shard, look_inside, reach
+from tests.transport.shards import Shard, open_client, open_transport
 
 FEW, MANY = 500, 12_000  # more than any script looks at or counts
 MOST_AT_ONCE = 1000
@@ -85,9 +85,9 @@ class Watched:
 @pytest.fixture
 async def watched(server: Server, queue_prefix: str) -> AsyncIterator[Watched]:
     """A shard on each kind of server, and what its scripts send."""
-    with look_inside(server.url) as inside:
-        async with reach("sync", server.url, queue_prefix) as transport:
-            yield Watched(Shard(transport, inside, queue_prefix), server.url)
+    with open_client(server.url) as raw_client:
+        async with open_transport("sync", server.url, queue_prefix) as transport:
+            yield Watched(Shard(transport, raw_client, queue_prefix), server.url)
 
 
 async def go_through_everything(watched: Watched) -> dict[str, list[list[str]]]:

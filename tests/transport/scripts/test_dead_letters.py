@@ -22,9 +22,9 @@ from groupqueue.core.operations.dead_letters import (
 )
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerRefused, StaleLease
-from tests.transport.group_states import bring_into, check
+from tests.transport.group_states import check, create_group_in_state
 from tests.transport.shards import Shard
-from tests.transport.table_cases import each_row
+from tests.transport.table_cases import collect_failures
 
 CODEC = JSONCodec()
 INFINITY = float("inf")
@@ -199,7 +199,7 @@ async def test_letters_are_filtered_by_time_to_the_millisecond(shard: Shard):
 
 def test_a_filter_refuses_what_it_cannot_go_by():
     naive = datetime.datetime(2026, 1, 1)  # noqa: DTZ001 - is refused
-    with each_row() as row:
+    with collect_failures() as row:
         for name, value, complaint in (
             ("since", naive, "since must be an aware datetime"),
             ("until", "2h", "until must be an aware datetime, not '2h'"),
@@ -213,7 +213,7 @@ def test_a_filter_refuses_what_it_cannot_go_by():
 
 
 async def test_what_is_no_entry_id_is_refused(sync_shard: Shard):
-    with each_row() as row:
+    with collect_failures() as row:
         for entry in ("", "x", "1", "1-", "-1", "1-0-0", "\u0661-\u0660", "+", "(1-0"):
             with row(entry), pytest.raises(InvalidArgument, match="entry id"):
                 await letters(sync_shard, LetterFilter(entries=[entry]))
@@ -330,7 +330,7 @@ async def test_no_worker_gets_between_the_steps_of_a_long_redrive(sync_shard: Sh
         await work()
         return handled
 
-    with each_row() as row:
+    with collect_failures() as row:
         for letters_of_group in (60, 210):
             for is_leased in (False, True):
                 with row(f"{letters_of_group} letters, leased: {is_leased}"):
@@ -407,7 +407,7 @@ async def test_an_operators_pause_outlasts_a_redrive(shard: Shard):
 
 async def test_a_halted_group_stays_halted(shard: Shard):
     await bury(shard, "group", 1)
-    await bring_into(shard, "halted")
+    await create_group_in_state(shard, "halted")
 
     assert await redrive(shard) == 1
 
@@ -516,7 +516,7 @@ async def test_a_redriven_message_has_fresh_attempts_and_is_otherwise_the_same(s
 async def test_a_stale_settle_finds_nothing_to_settle_in_a_redriven_message(shard: Shard):
     await shard.publish("group", body(1), body(2))
     stale = await shard.transport.claim("dead", 60)
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
     current = await shard.transport.claim("worker", 60)
     await shard.transport.settle(Settlement.dead(current, "why"))
     await redrive(shard)

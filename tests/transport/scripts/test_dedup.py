@@ -16,10 +16,10 @@ from tests.transport.envelopes import (
     cancel,
     handle_all,
     keyed,
-    left_behind,
-    let_come,
+    leftover_keys,
     promote,
     send,
+    set_due,
     stat,
 )
 from tests.transport.proxy import Proxy
@@ -104,7 +104,7 @@ async def test_a_scheduled_messages_key_counts_from_its_publishing(shard: Shard)
     await send(shard, first)
     assert await shard.transport.publish_envelopes([keyed("key")]) == {0: first.id}
     assert (await agenda(shard)).total == 1
-    let_come(shard, first.id)
+    set_due(shard, first.id)
     await promote(shard)
     assert shard.depth("group") == 1
 
@@ -112,7 +112,7 @@ async def test_a_scheduled_messages_key_counts_from_its_publishing(shard: Shard)
 
     # Of a drained queue the key alone stays, until its window ends.
     assert await shard.transport.publish_envelopes([keyed("key")]) == {0: first.id}
-    assert left_behind(shard) == {"dedup:key"}
+    assert leftover_keys(shard) == {"dedup:key"}
     assert shard.redis.pttl(shard.named("dedup:key")) > 0
 
 
@@ -123,7 +123,7 @@ async def test_a_cancelled_messages_key_is_free_again(shard: Shard):
             first = first._replace(options=first.options._replace(hold=hold))
             await send(shard, first)
             assert await cancel(shard, first.id) == "ok"
-            assert left_behind(shard) == set()
+            assert leftover_keys(shard) == set()
 
             assert await shard.transport.publish_envelopes([keyed("key", body=b"other")]) == {}
             assert bodies(await handle_all(shard)) == [b"other"]
@@ -209,7 +209,7 @@ async def test_foreign_notes_of_keys_conflict_and_stop_no_message_that_is_due(sh
             await send(shard, keyed("key"))
 
     [identifier] = await send(shard, keyed("due", due=f"+{SOON_MS}"))
-    let_come(shard, identifier)
+    set_due(shard, identifier)
     shard.redis.set(shard.named("scheduled:dedup"), "foreign")
     assert len(await handle_all(shard)) == 1
 

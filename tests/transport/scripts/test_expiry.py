@@ -10,16 +10,16 @@ from groupqueue.core.messages import Envelope, Lease
 from tests.transport.envelopes import (
     audit,
     bodies,
+    expire_head,
     expiring,
     handle_all,
     held,
-    left_behind,
-    let_come,
-    let_expire,
+    leftover_keys,
     promote,
     scheduled,
     send,
     send_expired,
+    set_due,
     stat,
 )
 from tests.transport.shards import Shard, envelope
@@ -75,7 +75,7 @@ async def test_expired_messages_between_live_ones_are_dropped_when_they_come_fir
     assert bodies(await handle_all(shard)) == [b"0", b"1", b"2"]
 
     assert stat(shard, "expired") == 3
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
 
 
 async def test_dropping_takes_nothing_from_what_a_turn_may_claim(shard: Shard):
@@ -88,7 +88,7 @@ async def test_dropping_takes_nothing_from_what_a_turn_may_claim(shard: Shard):
     assert len(turned.expired) == 20
     # Groups whose messages have all expired leave nothing behind.
     await shard.turn(*map(Settlement.ack, turned.leases))
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
     assert {int(left) for left in shard.redis.hvals(shard.named("backlog"))} == {0}
 
 
@@ -123,7 +123,7 @@ async def test_any_number_of_expired_heads_goes_in_bounded_steps(shard: Shard):
 async def test_what_expires_under_or_behind_a_lease_is_left_alone(shard: Shard):
     await send_expired(shard, envelope("group"), expiring("group"), expiring("group"))
     lease = await shard.claim()
-    let_expire(shard)
+    expire_head(shard)
 
     assert await shard.transport.renew([lease], 60) == []
     assert (await shard.turn()).expired == []
@@ -135,7 +135,7 @@ async def test_what_expires_under_or_behind_a_lease_is_left_alone(shard: Shard):
 
 
 async def _fall_silent(shard: Shard, _: Lease) -> None:
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
 
 
 GIVEN_BACK: dict[str, Callable[[Shard, Lease], Awaitable[object]]] = {
@@ -153,16 +153,16 @@ async def test_a_message_that_comes_back_too_late_is_dropped_with_all_that_is_kn
         with shard.row(name):
             [old] = await send(shard, expiring("group", expires_ms=HOUR_MS))
             await give_back(shard, await shard.claim())
-            let_expire(shard)
+            expire_head(shard)
 
             turned = await shard.turn()
 
             assert (turned.leases, turned.expired) == ([], [RemovedMessage("group", old)])
-            assert left_behind(shard) == set()
+            assert leftover_keys(shard) == set()
     with shard.row("retried in the same turn"):
         await send(shard, expiring("group", expires_ms=HOUR_MS), envelope("group", b"next"))
         lease = await shard.claim()
-        let_expire(shard)
+        expire_head(shard)
 
         turned = await shard.turn(Settlement.retry(lease, 0, "boom"))
 
@@ -170,7 +170,7 @@ async def test_a_message_that_comes_back_too_late_is_dropped_with_all_that_is_kn
         [following] = turned.leases
         assert (following.payload, following.deliveries, following.failures) == (b"next", 1, 0)
         await shard.transport.ack(following)
-        assert left_behind(shard) == set()
+        assert leftover_keys(shard) == set()
 
 
 # Other states ----------------------------------------------------------------------------------
@@ -191,12 +191,12 @@ async def test_a_paused_group_and_a_turn_that_claims_nothing_keep_what_has_expir
 
 async def test_a_scheduled_message_that_has_expired_is_dropped_once_it_is_due(shard: Shard):
     [identifier] = await send_expired(shard, briefly(scheduled("group")))
-    let_come(shard, identifier)
+    set_due(shard, identifier)
 
     turned = await shard.turn()
 
     assert (turned.leases, turned.expired) == ([], [RemovedMessage("group", identifier)])
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
 
 
 async def test_a_held_message_that_has_expired_holds_until_it_is_due_and_is_dropped(shard: Shard):
@@ -208,9 +208,9 @@ async def test_a_held_message_that_has_expired_holds_until_it_is_due_and_is_drop
     assert (turned.leases, turned.expired) == ([], [RemovedMessage("group", first)])
     assert (await shard.turn()).expired == []
     audit(shard)
-    let_come(shard, identifier)
+    set_due(shard, identifier)
     assert bodies(await handle_all(shard)) == [b"behind"]
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
 
 
 async def test_bytes_that_are_no_message_never_expire(shard: Shard):

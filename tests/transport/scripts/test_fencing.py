@@ -54,7 +54,7 @@ async def test_tokens_grow_whatever_was_written_by_hand_as_the_last_one(shard: S
             shard.redis.set(shard.named("fence"), noted)
 
             first = await shard.claim()
-            shard.let_lease_run_out("group")
+            shard.expire_lease("group")
             second = await shard.claim()
 
             assert first.token < second.token < 2**53

@@ -20,13 +20,13 @@ from tests.transport.envelopes import (
     audit,
     bodies,
     cancel,
+    concurrent,
     held,
-    left_behind,
-    let_come,
+    leftover_keys,
     send,
     send_expired,
+    set_due,
     stat,
-    wide,
 )
 from tests.transport.shards import Shard
 
@@ -35,7 +35,7 @@ LATER = "+36000000"
 
 async def fill(shard: Shard, count: int, width: int = 3) -> list[str]:
     """Publish messages 0, 1, … to `group`; return their ids."""
-    return await send(shard, *(wide("group", b"%d" % n, width=width) for n in range(count)))
+    return await send(shard, *(concurrent("group", b"%d" % n, width=width) for n in range(count)))
 
 
 async def take(shard: Shard, want: int = 50) -> list[Lease]:
@@ -188,9 +188,11 @@ async def test_a_rate_holds_for_the_group_as_a_whole_and_a_place_has_no_batch(sh
 
 async def test_scheduled_messages_bring_their_width_and_expired_ones_are_dropped(shard: Shard):
     later, brief = EnvelopeOptions(width=3, due=LATER), EnvelopeOptions(width=2, expires_ms=1)
-    [old] = await send_expired(shard, wide("group")._replace(options=brief))
-    ids = await send(shard, *(wide("group", b"%d" % n)._replace(options=later) for n in range(4)))
-    let_come(shard, *ids)
+    [old] = await send_expired(shard, concurrent("group")._replace(options=brief))
+    ids = await send(
+        shard, *(concurrent("group", b"%d" % n)._replace(options=later) for n in range(4))
+    )
+    set_due(shard, *ids)
 
     turned = await shard.turn()
 
@@ -208,7 +210,7 @@ async def test_a_drained_wide_group_leaves_nothing_behind_and_is_plain_again(sha
         ends = [Settlement.ack(lease) for lease in reversed(leases)]
 
     assert handled == [b"%d" % number for number in range(7)]
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
     await shard.publish("group", b"1", b"2")
     assert bodies(await take(shard)) == [b"1"]
 
@@ -216,18 +218,18 @@ async def test_a_drained_wide_group_leaves_nothing_behind_and_is_plain_again(sha
 async def test_a_group_whose_last_messages_are_never_started_leaves_nothing(shard: Shard):
     with shard.row("expired"):
         brief = EnvelopeOptions(width=2, expires_ms=1)
-        await send_expired(shard, wide("group")._replace(options=brief))
+        await send_expired(shard, concurrent("group")._replace(options=brief))
         assert await take(shard) == []
-        assert left_behind(shard) == set()
+        assert leftover_keys(shard) == set()
     with shard.row("skipped"):
         [identifier] = await fill(shard, 1)
         assert await shard.perform(calls.skip, "group", identifier) == "ok"
-        assert left_behind(shard) == {"dead"}
+        assert leftover_keys(shard) == {"dead"}
     with shard.row("cancelled"):
         options = EnvelopeOptions(width=2, hold=True, due=LATER)
-        [identifier] = await send(shard, wide("group")._replace(options=options))
+        [identifier] = await send(shard, concurrent("group")._replace(options=options))
         assert await cancel(shard, identifier) == "ok"
-        assert left_behind(shard) == set()
+        assert leftover_keys(shard) == set()
     with shard.row("set aside with its group"):
         await fill(shard, 5, width=2)
         first, second = await take(shard)
@@ -236,7 +238,7 @@ async def test_a_group_whose_last_messages_are_never_started_leaves_nothing(shar
         letters = [letter for _, letter in shard.redis.xrange(shard.named("dead"))]
         assert [letter[b"element"][58:] for letter in letters] == [b"0", b"2", b"3", b"4"]
         assert {letter[b"group"] for letter in letters} == {b"group"}
-        assert left_behind(shard) == {"dead"}
+        assert leftover_keys(shard) == {"dead"}
 
 
 # Widths -------------------------------------------------------------------------------------
@@ -248,7 +250,7 @@ async def test_a_plain_lease_ends_before_its_group_is_wide(shard: Shard):
     await fill(shard, 1)
     await shard.perform(calls.pause, "group", "why")
     await shard.perform(calls.resume, "group")
-    await send(shard, wide("group", width=5))
+    await send(shard, concurrent("group", width=5))
     audit(shard)
     assert await take(shard) == []
 
@@ -264,7 +266,7 @@ async def test_what_is_known_of_a_head_goes_with_it_when_its_group_becomes_wide(
     failed = Settlement.retry(await shard.claim(), 0, "boom").with_details("topic", "traceback")
     await settle(shard, failed)
     await shard.claim()
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
     await fill(shard, 1)
 
     again, new = await take(shard)
@@ -272,7 +274,7 @@ async def test_what_is_known_of_a_head_goes_with_it_when_its_group_becomes_wide(
     assert (again.deliveries, again.failures, again.crashes) == (3, 1, 1)
     assert (new.deliveries, new.failures) == (1, 0)
     await settle(shard, Settlement.ack(again), Settlement.ack(new))
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
 
 
 async def test_a_greater_width_is_used_at_once(shard: Shard):
@@ -281,7 +283,7 @@ async def test_a_greater_width_is_used_at_once(shard: Shard):
     await settle(shard, Settlement.retry(first, 0, "boom"), want=1)
     shard.redis.delete(shard.named("wake"))
 
-    await send(shard, wide("group", b"4", width=4))
+    await send(shard, concurrent("group", b"4", width=4))
 
     assert shard.redis.llen(shard.named("wake")) == 1
     assert len(await take(shard)) == 2
@@ -292,13 +294,13 @@ async def test_a_greater_width_gives_its_places_to_those_that_were_started_befor
     await fill(shard, 6, width=3)
     leases = await take(shard)
     await settle(shard, *(Settlement.retry(lease, 3600, "boom") for lease in leases))
-    await send(shard, wide("group", b"6", width=2))
+    await send(shard, concurrent("group", b"6", width=2))
     assert bodies(await take(shard)) == [b"3", b"4"]
     for lease in leases:
         shard.redis.zadd(shard.keys.ready(0), {lease.key: 1})
     assert await take(shard) == []
 
-    await send(shard, wide("group", b"7", width=4))
+    await send(shard, concurrent("group", b"7", width=4))
 
     assert sorted(bodies(await take(shard))) == [b"0", b"1"]
 
@@ -306,7 +308,7 @@ async def test_a_greater_width_gives_its_places_to_those_that_were_started_befor
 async def test_a_smaller_width_lets_what_is_in_flight_end_and_starts_no_more(shard: Shard):
     await fill(shard, 6, width=3)
     leases = await take(shard)
-    await send(shard, wide("group", b"6", width=1))
+    await send(shard, concurrent("group", b"6", width=1))
 
     assert await settle(shard, Settlement.ack(leases[0]), want=5) == []
     assert await settle(shard, Settlement.ack(leases[1]), want=5) == []
@@ -314,7 +316,7 @@ async def test_a_smaller_width_lets_what_is_in_flight_end_and_starts_no_more(sha
 
 
 async def test_the_width_one_is_no_width_of_a_group_that_is_not_wide(shard: Shard):
-    await send(shard, wide("group", width=1))
+    await send(shard, concurrent("group", width=1))
 
     [lease] = await take(shard)
 
@@ -327,7 +329,7 @@ async def test_a_held_message_waits_though_it_widens_a_group_of_which_all_is_sta
     await take(shard)
     options = EnvelopeOptions(width=4, hold=True, due=LATER)
 
-    await send(shard, wide("group")._replace(options=options))
+    await send(shard, concurrent("group")._replace(options=options))
 
     assert shard.place("group")[1] > shard.now_ms() + 30_000_000
     audit(shard)
@@ -385,7 +387,7 @@ async def test_a_halt_holds_that_message_alone_until_the_group_is_resumed(shard:
     await settle(shard, Settlement.halt(again, "why", "boom"))
     assert await shard.perform(calls.skip, "group", again.id) == "ok"
     assert stat(shard, "dead") == 1
-    assert left_behind(shard) == {"dead"}
+    assert leftover_keys(shard) == {"dead"}
 
 
 async def test_skipping_a_started_message_wakes_a_worker_for_the_next(shard: Shard):
@@ -453,7 +455,7 @@ async def test_its_tier_changes_for_what_is_started_too_and_holds_as_long_as_tha
     # Of four one is left, which has been started.
     await settle(shard, Settlement.ack(second))
     await set_all_aside(shard)
-    await send(shard, wide("group")._replace(tier=1))
+    await send(shard, concurrent("group")._replace(tier=1))
     assert (await explain(shard)).group.tier == 4
     assert {lease.priority for lease in await take(shard)} == {4}
     audit(shard)
@@ -500,7 +502,7 @@ async def test_a_purge_throws_the_started_ones_away_as_well(shard: Shard):
 
     assert await shard.perform(calls.purge, ["group"]) == (1, 6)
 
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
 
 
 async def test_it_is_explained_and_shown(shard: Shard):
@@ -556,7 +558,7 @@ async def test_what_is_no_message_takes_a_place_and_gives_it_away(shard: Shard):
                 await settle(shard, *(Settlement.dead(lease, "corrupt") for lease in leases))
 
             assert sorted(handled) == sorted([junk, junk, b"2", b"3"])
-            assert left_behind(shard) == {"dead"}
+            assert leftover_keys(shard) == {"dead"}
             letters = [letter for _, letter in shard.redis.xrange(shard.named("dead"))]
             assert [letter[b"group"] for letter in letters] == [b"group"] * 4
 
@@ -654,8 +656,10 @@ async def test_a_wider_group_whose_tier_is_of_the_wrong_type_gets_no_message(sha
 async def test_widths_of_another_type_leave_nothing_half_done(shard: Shard):
     await fill(shard, 1)
     await set_all_aside(shard)
-    [later] = await send(shard, wide("later")._replace(options=EnvelopeOptions(width=2, due=LATER)))
-    let_come(shard, later)
+    [later] = await send(
+        shard, concurrent("later")._replace(options=EnvelopeOptions(width=2, due=LATER))
+    )
+    set_due(shard, later)
     shard.redis.set(shard.named("wide"), "foreign")
     before = shard.dump()
 

@@ -15,10 +15,10 @@ from tests.transport.envelopes import (
     handle_all,
     held,
     keyed,
-    let_come,
     promote,
     scheduled,
     send,
+    set_due,
 )
 from tests.transport.proxy import Proxy
 from tests.transport.shards import Shard, envelope
@@ -26,7 +26,7 @@ from tests.transport.shards import Shard, envelope
 
 def limit(shard: Shard, depth: int) -> None:
     """Let groups have so many messages at most."""
-    shard.bare._max_group_depth = depth
+    shard.unwrapped._max_group_depth = depth
 
 
 async def test_a_call_that_would_overfill_one_group_is_refused_for_all(shard: Shard):
@@ -67,7 +67,7 @@ async def test_scheduled_messages_and_dead_letters_join_a_full_group(shard: Shar
     await shard.transport.settle(Settlement.dead(await shard.claim(), "why"))
     ids = await send(shard, *(scheduled("group", b"%d" % n) for n in (3, 4, 5)))
     await shard.publish("group", b"1", b"2")
-    let_come(shard, *ids)
+    set_due(shard, *ids)
 
     await promote(shard)
     assert await shard.redrive() == 1

@@ -13,19 +13,19 @@ from tests.transport.envelopes import (
     audit,
     bodies,
     cancel,
-    due_of,
+    expire_head,
+    get_due_ms,
     handle_all,
     held,
-    left_behind,
-    let_come,
-    let_expire,
+    leftover_keys,
     promote,
     reschedule,
     scheduled,
     send,
+    set_due,
     stat,
 )
-from tests.transport.shards import AN_HOUR, Shard, envelope
+from tests.transport.shards import ONE_HOUR, Shard, envelope
 
 INFINITY = float("inf")
 
@@ -40,13 +40,13 @@ async def resume(shard: Shard) -> None:
 
 async def assert_held_until_due(shard: Shard, identifier: str) -> None:
     """The message holds its group, wakes workers in time, and is then delivered."""
-    due = due_of(shard, identifier)
+    due = get_due_ms(shard, identifier)
     assert shard.place("group")[1] == due
     assert await shard.claim() is None
     latest = due - shard.now_ms() + 1
     assert 0 < (await promote(shard)).wait_ms <= latest
     audit(shard)
-    let_come(shard, identifier)
+    set_due(shard, identifier)
     lease = await shard.claim()
     assert (lease.id, lease.deliveries) == (identifier, 1)
     assert not shard.redis.exists(shard.named("scheduled"), shard.named("scheduled:held"))
@@ -59,7 +59,7 @@ async def assert_held_until_due(shard: Shard, identifier: str) -> None:
 async def test_a_held_message_takes_its_place_and_holds_an_empty_group(shard: Shard):
     for arrival in ("front", "fair"):
         with shard.row(arrival):
-            shard.bare._arrival = arrival
+            shard.unwrapped._arrival = arrival
             identifier, _ = await send(shard, held("group", tier=2), envelope("other"))
             await shard.publish("group", b"behind", priority=4)
 
@@ -72,16 +72,16 @@ async def test_what_comes_later_waits_behind_a_held_message(shard: Shard):
     [first] = await send(shard, held("group", b"1"))
     await shard.publish("group", b"2")
     [joins] = await send(shard, scheduled("group", b"3"))
-    let_come(shard, joins)
+    set_due(shard, joins)
     assert await shard.claim() is None
 
-    let_come(shard, first)
+    set_due(shard, first)
 
     # Once it is due, it is tried again as any other.
     await shard.transport.nack(await shard.claim())
     handled = await handle_all(shard)
     assert (bodies(handled), handled[0].failures) == ([b"1", b"2", b"3"], 1)
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
 
 
 async def test_in_one_call_only_a_first_message_holds_from_the_beginning(shard: Shard):
@@ -92,10 +92,10 @@ async def test_in_one_call_only_a_first_message_holds_from_the_beginning(shard: 
 
 async def test_each_of_several_held_messages_holds_until_its_own_moment(shard: Shard):
     later, sooner, last = await send(shard, *(held("group", b"%d" % number) for number in range(3)))
-    let_come(shard, sooner)
+    set_due(shard, sooner)
     assert await shard.claim() is None
 
-    let_come(shard, later)
+    set_due(shard, later)
 
     # The second one's moment has passed, the third one's has not.
     assert bodies(await handle_all(shard)) == [b"0", b"1"]
@@ -106,7 +106,7 @@ async def test_each_of_several_held_messages_holds_until_its_own_moment(shard: S
 
 
 async def _expire(shard: Shard, _: str) -> None:
-    let_expire(shard)
+    expire_head(shard)
     assert await shard.claim() is None
 
 
@@ -150,8 +150,8 @@ async def test_a_held_message_holds_once_the_one_before_it_has_left(shard: Shard
 
 
 async def _renew_and_fall_silent(shard: Shard, lease: Lease) -> None:
-    assert await shard.transport.renew([lease], AN_HOUR) == []
-    shard.let_lease_run_out("group")
+    assert await shard.transport.renew([lease], ONE_HOUR) == []
+    shard.expire_lease("group")
 
 
 async def _die_and_come_back(shard: Shard, lease: Lease) -> None:
@@ -205,7 +205,7 @@ async def test_a_resumed_group_is_held_until_its_head_is_due(shard: Shard):
             await resume(shard)
 
             if lease:
-                assert shard.place("group")[1] < due_of(shard, identifier)
+                assert shard.place("group")[1] < get_due_ms(shard, identifier)
                 await shard.transport.ack(lease)
             await assert_held_until_due(shard, identifier)
 
@@ -219,7 +219,7 @@ async def test_a_pause_outlasts_a_held_messages_moment(shard: Shard):
             await pause(shard)
             if lease:
                 await shard.transport.ack(lease)
-            let_come(shard, identifier)
+            set_due(shard, identifier)
             assert await shard.claim() is None
             assert shard.place("group") == (0, INFINITY)
 
@@ -272,7 +272,7 @@ async def test_cancelling_a_held_head_frees_its_group(shard: Shard):
     # One that is all of its group drains it.
     [alone] = await send(shard, held("group"))
     assert await cancel(shard, alone) == "ok"
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
     assert shard.redis.hget(shard.named("backlog"), "0") == b"0"
 
 
@@ -304,8 +304,8 @@ async def test_a_held_message_that_is_due_or_leased_is_not_scheduled_any_more(sh
     identifier, *crowd = await send(
         shard, held("group"), *(scheduled("crowd") for _ in range(1100))
     )
-    let_come(shard, *crowd)
-    let_come(shard, identifier, in_ms=-1_000)
+    set_due(shard, *crowd)
+    set_due(shard, identifier, in_ms=-1_000)
 
     async def is_refused() -> bool:
         before = shard.dump()
@@ -316,7 +316,7 @@ async def test_a_held_message_that_is_due_or_leased_is_not_scheduled_any_more(sh
     assert await is_refused()
     lease = await shard.claim()
     assert lease.group == "group"
-    assert due_of(shard, identifier) is not None
+    assert get_due_ms(shard, identifier) is not None
     assert await is_refused()
     assert await shard.transport.ack(lease) == 0
     audit(shard)
@@ -356,7 +356,7 @@ async def test_a_rescheduled_head_holds_until_its_new_moment(shard: Shard):
     [identifier] = await send(shard, held("group", due="+2000000"))
     for due in ("+500000", "+5000000"):
         assert await reschedule(shard, identifier, due) is True
-        assert shard.place("group")[1] == due_of(shard, identifier)
+        assert shard.place("group")[1] == get_due_ms(shard, identifier)
     shard.redis.delete(shard.named("wake"))
 
     assert await reschedule(shard, identifier, "1") is True
@@ -415,9 +415,9 @@ async def test_held_messages_that_a_purge_has_not_seen_hold_nothing_and_go_in_ti
 
     assert bodies(await handle_all(shard)) == [b"new", b"newer"]
 
-    let_come(shard, *left)
+    set_due(shard, *left)
     assert await handle_all(shard) == []
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
     assert stat(shard, "cancelled") == 0
 
 

@@ -93,7 +93,7 @@ async def test_each_group_is_counted_in_the_one_state_that_it_is_in(shard: Shard
             await shard.transport.nack(lease, 60, error="boom")
         if state == "halted":
             await shard.transport.settle(Settlement.halt(lease, "max_attempts", "bang"))
-    shard.let_lease_run_out("crashed")
+    shard.expire_lease("crashed")
     await shard.transport.perform(calls.pause(shard.prefix, "paused", "data fix"))
 
     taken = await snapshot(shard)

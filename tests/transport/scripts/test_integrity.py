@@ -15,31 +15,31 @@ from groupqueue.core.operations.integrity import KINDS, Audit, Fault, audit_queu
 from groupqueue.transport import scripts
 from tests.transport import lua_files
 from tests.transport.corruptions import (
-    BREAKS,
+    CORRUPTIONS,
     ELEMENT,
     ID,
     NEVER,
-    Break,
+    Corruption,
+    concurrent_leased,
     holding,
     leased,
     waiting,
-    wide_leased,
 )
 from tests.transport.envelopes import (
     bodies,
     cancel,
+    concurrent,
     handle_all,
     held,
-    let_come,
     scheduled,
     send,
+    set_due,
     stat,
-    wide,
 )
-from tests.transport.group_states import STATES, bring_into, check
+from tests.transport.group_states import STATES, check, create_group_in_state
 from tests.transport.operations import OPERATIONS
 from tests.transport.shards import Shard
-from tests.transport.table_cases import each_row
+from tests.transport.table_cases import collect_failures
 
 
 async def go_through(
@@ -49,7 +49,7 @@ async def go_through(
     try:
         call = next(flow)
         while True:
-            call = flow.send(shard.transport.bare.perform(call))
+            call = flow.send(shard.transport.unwrapped.perform(call))
             if between:
                 await between()
     except StopIteration as end:
@@ -73,7 +73,7 @@ async def found(shard: Shard) -> list[tuple[str, str]]:
 
 # What can be broken, and is mended --------------------------------------------------------
 
-each_table = pytest.mark.parametrize("breaks", BREAKS.values(), ids=BREAKS)
+each_table = pytest.mark.parametrize("breaks", CORRUPTIONS.values(), ids=CORRUPTIONS)
 
 
 def described(fault: Fault) -> str:
@@ -89,7 +89,7 @@ async def handle_what_waits(shard: Shard) -> str:
     is_wide = shard.redis.exists(shard.named("wide"))
     await shard.transport.perform(calls.resume(shard.prefix, "group"))
     await shard.transport.perform(calls.start(shard.prefix))
-    let_come(shard, *(i.decode() for i in shard.redis.zrange(shard.named("scheduled"), 0, -1)))
+    set_due(shard, *(i.decode() for i in shard.redis.zrange(shard.named("scheduled"), 0, -1)))
     for tier in range(5):
         for group, due in shard.redis.zrange(shard.keys.ready(tier), 0, -1, withscores=True):
             shard.redis.delete(shard.named("lock:").encode() + group)
@@ -101,13 +101,13 @@ async def handle_what_waits(shard: Shard) -> str:
 
 @each_table
 async def test_failure_32_what_is_broken_by_hand_is_named_and_mended_and_nothing_is_lost(
-    sync_shard: Shard, breaks: list[Break]
+    sync_shard: Shard, breaks: list[Corruption]
 ):
     shard = sync_shard
-    with each_row() as row:
+    with collect_failures() as row:
         for broken in breaks:
             with row(broken.commands):
-                await broken.bring_about(shard)
+                await broken.apply(shard)
 
                 named = sorted(map(described, (await audit(shard)).faults))
                 mended = {fault.word for fault in (await repair(shard)).faults}
@@ -124,11 +124,13 @@ async def test_failure_32_what_is_broken_by_hand_is_named_and_mended_and_nothing
 
 
 @each_table
-async def test_failure_32_nothing_spins_on_what_is_broken(sync_shard: Shard, breaks: list[Break]):
-    with each_row() as row:
+async def test_failure_32_nothing_spins_on_what_is_broken(
+    sync_shard: Shard, breaks: list[Corruption]
+):
+    with collect_failures() as row:
         for broken in breaks:
             with row(broken.commands):
-                await broken.bring_about(sync_shard)
+                await broken.apply(sync_shard)
                 for _ in range(10):
                     turned = await sync_shard.transport.turn("worker", [], 5, visibility=60)
                     if turned.wait_ms != 0:
@@ -141,17 +143,17 @@ async def test_failure_32_nothing_spins_on_what_is_broken(sync_shard: Shard, bre
 
 async def test_groups_in_any_state_are_sound(sync_shard: Shard):
     shard = sync_shard
-    with each_row() as row:
+    with collect_failures() as row:
         for state in STATES:
             with row(state):
                 shard.redis.flushdb()
-                await bring_into(shard, state, messages=3, tier=3)
+                await create_group_in_state(shard, state, messages=3, tier=3)
                 assert await audit(shard) == Audit((), 0, 1, is_complete=True)
 
 
 async def test_failure_03_no_operation_leaves_anything_to_find(sync_shard: Shard):
     shard = sync_shard
-    with each_row() as row:
+    with collect_failures() as row:
         for name, prepare in OPERATIONS.items():
             with row(name):
                 shard.redis.flushdb()
@@ -166,7 +168,7 @@ async def test_failure_03_no_operation_leaves_anything_to_find(sync_shard: Shard
 
 async def test_a_lease_that_ran_out_is_sound(sync_shard: Shard):
     await leased(sync_shard)
-    sync_shard.let_lease_run_out("group")
+    sync_shard.expire_lease("group")
 
     assert await found(sync_shard) == []
 
@@ -180,7 +182,7 @@ async def test_a_pause_of_a_group_without_messages_is_sound(sync_shard: Shard):
 async def test_a_group_that_waits_for_its_rate_after_a_crash_is_sound(sync_shard: Shard):
     await sync_shard.transport.perform(calls.rate(sync_shard.prefix, "group", "60000000 1"))
     await leased(sync_shard)
-    sync_shard.let_lease_run_out("group")
+    sync_shard.expire_lease("group")
     assert await sync_shard.transport.claim("worker", 60) is None
 
     assert await found(sync_shard) == []
@@ -224,7 +226,7 @@ async def test_what_is_no_message_is_named_with_its_place(sync_shard: Shard):
     no_messages += [f"{ID}1796007627120never........", ""]
     await waiting(shard)
     shard.redis.hset(shard.named("backlog"), "2", 3)
-    with each_row() as row:
+    with collect_failures() as row:
         for element in no_messages:
             with row(element):
                 shard.redis.rpush(shard.keys.fifo("group"), element)
@@ -302,7 +304,7 @@ async def test_a_key_that_is_none_of_ours_is_named(sync_shard: Shard):
 
 async def test_what_waits_for_a_place_is_given_the_next_one_after_a_repair_too(sync_shard: Shard):
     shard = sync_shard
-    await send(shard, *(wide("group", b"%d" % number, width=2) for number in range(3)))
+    await send(shard, *(concurrent("group", b"%d" % number, width=2) for number in range(3)))
     first, second = (await shard.transport.turn("worker", [], 2, visibility=60)).leases
     parked = Settlement.retry(first, 3600, "boom")
     await shard.transport.turn("worker", [parked], 1, visibility=60)
@@ -318,11 +320,11 @@ async def test_what_waits_for_a_place_is_given_the_next_one_after_a_repair_too(s
 
 async def test_a_groups_key_of_another_type_is_named_and_stops_nothing(sync_shard: Shard):
     shard = sync_shard
-    with each_row() as row:
+    with collect_failures() as row:
         for name in ("q:group", "lock:group", "batch:group", "places:group", "worker:w"):
             with row(name):
                 shard.redis.flushdb()
-                await (wide_leased if name == "places:group" else waiting)(shard)
+                await (concurrent_leased if name == "places:group" else waiting)(shard)
                 await shard.publish("other")
                 shard.redis.hdel(shard.named("prio"), "other")
                 shard.redis.delete(shard.named(name))
@@ -343,7 +345,7 @@ async def test_a_key_of_the_whole_queue_of_another_type_is_named_and_nothing_is_
 ):
     shard = sync_shard
     await waiting(shard)
-    with each_row() as row:
+    with collect_failures() as row:
         for name in ("prio", "ready:2", "paused", "scheduled", "scheduled:held", "dead", "fence"):
             with row(name):
                 kept = shard.redis.dump(shard.named(name))
@@ -387,7 +389,7 @@ async def test_an_audit_of_a_queue_at_work_finds_nothing(sync_shard: Shard):
         )
         [later] = await send(shard, scheduled(f"later-{number}"))
         await send(shard, held(f"group-{number % 70}"))
-        await send(shard, *(wide(f"wide-{number % 7}", width=3) for _ in range(4)))
+        await send(shard, *(concurrent(f"wide-{number % 7}", width=3) for _ in range(4)))
         if number % 3:
             await cancel(shard, later)
         await shard.transport.perform(calls.purge(shard.prefix, [f"group-{number % 70}"]))
@@ -513,7 +515,7 @@ def test_every_word_of_the_scripts_has_its_row_and_no_other():
 def test_every_kind_that_is_mendable_is_tried():
     faults = [
         fault
-        for breaks in BREAKS.values()
+        for breaks in CORRUPTIONS.values()
         for broken in breaks
         for fault in broken.faults.split(", ")
     ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from tests.transport import lua_files
-from tests.transport.envelopes import KEPT, left_behind, let_come
+from tests.transport.envelopes import PERMANENT_KEYS, leftover_keys, set_due
 from tests.transport.operations import OPERATIONS
 from tests.transport.shards import Shard
 
@@ -24,8 +24,8 @@ async def test_failure_38_a_thousand_groups_of_all_tiers_leave_only_the_fixed_fe
 
     assert await drain(shard) == 2000
 
-    assert left_behind(shard) == set()
-    assert KEPT - {"wake"} <= shard.names()
+    assert leftover_keys(shard) == set()
+    assert PERMANENT_KEYS - {"wake"} <= shard.names()
     assert len(shard.names()) <= 8
     assert {int(left) for left in shard.redis.hvals(shard.named("backlog"))} == {0}
 
@@ -50,7 +50,7 @@ async def test_failure_38_whatever_was_done_to_a_drained_queue_only_the_fixed_fe
 
     shard.redis.delete(shard.named("relayed:db"))  # It goes with the rows of its database.
     staying = {name for name in shard.names() if shard.redis.pttl(shard.named(name)) == -1}
-    assert staying <= KEPT | {"meta", "dead", "log", "jobs", "layout"}
+    assert staying <= PERMANENT_KEYS | {"meta", "dead", "log", "jobs", "layout"}
     assert shard.redis.xlen(shard.named("dead")) == 0
     assert {int(left) for left in shard.redis.hvals(shard.named("backlog"))} == {0}
 
@@ -79,7 +79,7 @@ def scheduled_of(shard: Shard) -> list[str]:
 
 def come_due(shard: Shard) -> None:
     """Do what time would: leases run out, waits end, moments come."""
-    let_come(shard, *scheduled_of(shard))
+    set_due(shard, *scheduled_of(shard))
     for kind in ("lock", "tat"):
         if keys := shard.redis.keys(shard.named(f"{kind}:*")):
             shard.redis.delete(*keys)
@@ -94,23 +94,23 @@ async def test_dead_letters_are_all_that_stays_of_messages_set_aside(shard: Shar
         await shard.transport.nack(await shard.claim(), error="boom")
         await shard.transport.settle(Settlement.dead(await shard.claim(), f"reason {number}"))
     await shard.claim()
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
     for identifier in ids[3:]:
         await shard.perform(calls.skip, "group", identifier)
 
-    assert left_behind(shard) == {"dead"}
+    assert leftover_keys(shard) == {"dead"}
     assert shard.redis.xlen(shard.named("dead")) == 6
 
 
 async def test_what_operators_and_workers_say_is_kept_until_they_take_it_back(shard: Shard):
     await shard.perform(calls.pause, "group", "why")
-    assert left_behind(shard) == {"paused"}
+    assert leftover_keys(shard) == {"paused"}
     await shard.perform(calls.resume, "group")
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
 
     await shard.perform(calls.heartbeat, "worker", {"pid": 7}, kept_ms=60_000)
     await shard.perform(calls.depart, "worker")
-    assert left_behind(shard) == {"meta"}
+    assert leftover_keys(shard) == {"meta"}
 
 
 async def test_failure_39_figures_have_a_field_per_word_and_two_days_of_minutes(shard: Shard):

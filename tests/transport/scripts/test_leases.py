@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from groupqueue.core import calls
 from groupqueue.core.calls import EVERY_TURN, Settlement
-from tests.transport.shards import AN_HOUR, Shard
+from tests.transport.shards import ONE_HOUR, Shard
 
 HOUR_MS = 3_600_000
 
@@ -14,28 +14,28 @@ async def test_renew_extends_lock_and_score_together(shard: Shard):
     lease = await shard.claim()
     before = shard.now_ms()
 
-    assert await shard.transport.renew([lease], 2 * AN_HOUR) == []
+    assert await shard.transport.renew([lease], 2 * ONE_HOUR) == []
 
     tier, score = shard.place("group")
     assert tier == 2
     assert before + 2 * HOUR_MS - 1 <= score <= shard.now_ms() + 2 * HOUR_MS
-    assert abs(shard.expiry(shard.keys.lock("group")) - score) <= shard.same_moment_ms
+    assert abs(shard.expiry(shard.keys.lock("group")) - score) <= shard.clock_tolerance_ms
     assert await shard.transport.ack(lease) == 0
 
 
 async def test_failure_02_renewing_a_lost_lease_is_told_and_changes_no_key(shard: Shard):
     await shard.publish_many([(group, b"1", 0) for group in "abcd"])
     leases = await shard.claim_all()
-    shard.let_lease_run_out("b")
-    shard.let_lease_run_out("d")
+    shard.expire_lease("b")
+    shard.expire_lease("d")
     [taken] = (await shard.turn(want=1)).leases
     before = shard.dump()
 
-    assert await shard.transport.renew(leases[1::2], 2 * AN_HOUR) == leases[1::2]
+    assert await shard.transport.renew(leases[1::2], 2 * ONE_HOUR) == leases[1::2]
     assert shard.dump() == before
 
     # Those beside it are renewed.
-    assert await shard.transport.renew([*leases, taken], 2 * AN_HOUR) == leases[1::2]
+    assert await shard.transport.renew([*leases, taken], 2 * ONE_HOUR) == leases[1::2]
     scores = [shard.place(group)[1] for group in "abc"]
     assert min(scores) > shard.now_ms() + 1.5 * HOUR_MS
     assert shard.place("d")[1] < shard.now_ms()
@@ -47,7 +47,7 @@ async def test_renewing_more_leases_than_a_call_takes_is_cut_into_calls(shard: S
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(450)])
     leases = [*(await shard.turn(want=400)).leases, *(await shard.turn()).leases]
 
-    assert await shard.transport.renew(leases, 3 * AN_HOUR) == []
+    assert await shard.transport.renew(leases, 3 * ONE_HOUR) == []
 
     soon = shard.now_ms() + 2 * HOUR_MS
     assert shard.redis.zcount(shard.keys.ready(0), soon, "inf") == 450
@@ -62,13 +62,13 @@ async def test_recover_hands_this_workers_leases_of_later_tokens_back_uncounted(
     b, c = await shard.claim(), await shard.claim()
     [d] = (await shard.turn(want=1, worker="other")).leases
     e, a = await shard.claim(), await shard.claim()
-    await shard.transport.settle(Settlement.retry(e, AN_HOUR))
+    await shard.transport.settle(Settlement.retry(e, ONE_HOUR))
     shard.redis.delete(shard.named("wake"))
 
     assert await shard.transport.recover("worker", c.token) == 1
 
     assert shard.redis.llen(shard.named("wake")) == 1
-    assert await shard.transport.renew([a, b, c, d], AN_HOUR) == [a]
+    assert await shard.transport.renew([a, b, c, d], ONE_HOUR) == [a]
     assert shard.place("e")[1] > shard.now_ms() + HOUR_MS / 2
     # Its failures before this delivery still count.
     again = await shard.claim()
@@ -90,7 +90,7 @@ async def test_recover_finds_nothing_where_nothing_is_and_nothing_twice(shard: S
 async def test_recover_leaves_leases_that_ran_out_to_their_crash(shard: Shard):
     await shard.publish("group")
     await shard.claim()
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
 
     assert await shard.transport.recover("worker", 0) == 0
 
@@ -122,7 +122,7 @@ async def test_the_leases_of_a_dead_worker_end_as_if_they_had_run_out(shard: Sha
     # What it had sent comes late.
     late = await shard.turn(*map(Settlement.release, leases[:1]), want=4, number=99)
     assert ([settled.word for settled in late.settled], late.leases) == (["stale"], [])
-    assert await shard.transport.renew([*leases, others], AN_HOUR) == leases
+    assert await shard.transport.renew([*leases, others], ONE_HOUR) == leases
     again = (await shard.turn(want=4, batch=2, worker="heir")).leases
     assert [(one.group, one.crashes, one.rest, one.is_alone) for one in again] == [
         ("alone", 1, (), False),

@@ -14,9 +14,9 @@ from groupqueue.core.codec import JSONCodec
 from groupqueue.core.inspection.details import Explanation, Peeked, explanation, peeked_decoder
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import StaleLease
-from tests.transport.group_states import STATES, bring_into, check
+from tests.transport.group_states import STATES, check, create_group_in_state
 from tests.transport.shards import Shard, until
-from tests.transport.table_cases import each_row
+from tests.transport.table_cases import collect_failures
 
 INFINITY = float("inf")
 CODEC = JSONCodec()
@@ -71,12 +71,12 @@ async def refused(shard: Shard, lease: Lease) -> bool:
 
 
 async def test_a_group_changes_its_tier_and_nothing_else(shard: Shard):
-    with each_row() as row:
+    with collect_failures() as row:
         for state in STATES:
             with row(state):
                 shard.redis.flushdb()
                 await shard.publish("other", priority=1)
-                await bring_into(shard, state, messages=3, tier=1)
+                await create_group_in_state(shard, state, messages=3, tier=1)
                 _, score = shard.place("group")
                 lock = shard.redis.get(shard.keys.lock("group"))
                 held = shard.redis.hget(shard.named("paused"), "group")
@@ -126,7 +126,7 @@ async def test_a_lease_goes_on_in_the_new_tier(shard: Shard):
     tier, deadline = shard.place("group")
     assert (tier, deadline) == (
         2,
-        pytest.approx(shard.expiry(shard.keys.lock("group")), abs=shard.same_moment_ms),
+        pytest.approx(shard.expiry(shard.keys.lock("group")), abs=shard.clock_tolerance_ms),
     )
     assert await shard.transport.ack(lease) == 2
     check(shard)
@@ -142,7 +142,7 @@ async def test_a_lease_that_runs_out_is_redelivered_in_the_new_tier(shard: Shard
     await shard.publish("group", b"1", b"2")
     first = await shard.transport.claim("dead", 30)
     await set_tier(shard, 3)
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
 
     again = await shard.transport.claim("worker", 30)
 
@@ -233,11 +233,11 @@ async def test_a_former_holder_is_refused_after_a_release(shard: Shard):
 
 
 async def test_a_group_that_no_worker_holds_cannot_be_released(shard: Shard):
-    with each_row() as row:
+    with collect_failures() as row:
         for state in ("due", "parked", "paused", "halted"):
             with row(state):
                 shard.redis.flushdb()
-                await bring_into(shard, state)
+                await create_group_in_state(shard, state)
                 before = shard.dump()
 
                 assert await release(shard) is False
@@ -248,14 +248,14 @@ async def test_a_group_that_no_worker_holds_cannot_be_released(shard: Shard):
 async def test_a_lease_that_ran_out_cannot_be_released(shard: Shard):
     await shard.publish("group")
     await shard.transport.claim("dead", 30)
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
 
     assert await release(shard) is False
     assert (await shard.transport.claim("worker", 30)).crashes == 1
 
 
 async def test_a_paused_group_stays_paused_when_its_lease_is_ended(shard: Shard):
-    await bring_into(shard, "leased, then paused")
+    await create_group_in_state(shard, "leased, then paused")
 
     assert await release(shard) is True
 
@@ -278,11 +278,11 @@ async def test_a_release_wakes_a_worker(shard: Shard):
 
 
 async def test_a_purged_group_leaves_nothing_but_an_operators_pause(shard: Shard):
-    with each_row() as row:
+    with collect_failures() as row:
         for state in STATES:
             with row(state):
                 shard.redis.flushdb()
-                await bring_into(shard, state, messages=3, tier=2)
+                await create_group_in_state(shard, state, messages=3, tier=2)
 
                 assert await purge(shard) == (1, 3)
 
@@ -367,11 +367,11 @@ async def test_failure_30_a_long_group_is_unlinked_and_freed_in_the_background(r
 
 
 async def test_a_group_is_explained_in_its_state_and_its_messages_shown_in_order(shard: Shard):
-    with each_row() as row:
+    with collect_failures() as row:
         for state in STATES:
             with row(state):
                 shard.redis.flushdb()
-                ids = await bring_into(shard, state, messages=2, tier=3)
+                ids = await create_group_in_state(shard, state, messages=2, tier=3)
 
                 found, peeked = await explain(shard), await peek(shard)
 

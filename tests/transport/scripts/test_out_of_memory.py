@@ -10,18 +10,18 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.exceptions import ServerOutOfMemory, ServerUnavailable
 from tests.servers import Server
-from tests.transport.conftest import EXECUTORS
+from tests.transport.conftest import MODES
 from tests.transport.envelopes import (
     bodies,
     cancel,
     handle_all,
-    let_come,
     reschedule,
     scheduled,
     send,
+    set_due,
 )
 from tests.transport.proxy import Proxy
-from tests.transport.shards import Shard, envelope, reach
+from tests.transport.shards import Shard, envelope, open_transport
 
 
 def fill_up(shard: Shard) -> None:
@@ -56,15 +56,15 @@ async def test_failure_25_publishing_and_redriving_are_refused_and_nothing_is_st
     assert bodies(await handle_all(shard)) == [b"1", b"2", b"3"]
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
+@pytest.mark.parametrize("mode", MODES)
 async def test_a_publish_that_is_refused_when_repeated_may_have_been_stored(
-    executor: str, spare_server: Server, inside: redis.Redis, queue_prefix: str
+    mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
     with Proxy(spare_server.port) as proxy:
-        async with reach(executor, proxy.url, queue_prefix) as transport:
-            shard = Shard(transport, inside, queue_prefix)
+        async with open_transport(mode, proxy.url, queue_prefix) as transport:
+            shard = Shard(transport, raw_client, queue_prefix)
             await shard.publish("group")
-            proxy.before_loss = lambda: inside.config_set("maxmemory", 1)
+            proxy.before_loss = lambda: raw_client.config_set("maxmemory", 1)
             proxy.lose_reply()
 
             with pytest.raises(ServerUnavailable, match=r"maxmemory.*not known whether"):
@@ -113,7 +113,7 @@ async def test_due_messages_come_and_scheduled_ones_can_be_taken_back(spare_shar
     due, cancelled, moved = await send(
         shard, scheduled("group", b"due"), scheduled("group"), scheduled("group", b"moved")
     )
-    let_come(shard, due)
+    set_due(shard, due)
     fill_up(shard)
 
     assert await cancel(shard, cancelled) == "ok"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
-from tests.transport.group_states import STATES, bring_into
-from tests.transport.shards import AN_HOUR, Shard
+from tests.transport.group_states import STATES, create_group_in_state
+from tests.transport.shards import ONE_HOUR, Shard
 
 INFINITY = float("inf")
 
@@ -30,7 +30,7 @@ async def halt(shard: Shard, lease: Lease) -> None:
 async def test_a_paused_group_is_not_claimed_until_it_is_resumed(shard: Shard):
     for arrival in ("empty", "front", "fair"):
         with shard.row(arrival):
-            shard.bare._arrival = "front" if arrival == "front" else "fair"
+            shard.unwrapped._arrival = "front" if arrival == "front" else "fair"
             if arrival == "fair":
                 await shard.publish("group", b"1", priority=2)
             assert await pause(shard) is True
@@ -116,18 +116,18 @@ async def test_a_drained_group_stays_paused_for_what_comes_later(shard: Shard):
 
 async def test_a_lease_lasts_through_pause_renewal_and_resumption(shard: Shard):
     await shard.publish("group", b"1", b"2")
-    lease = await shard.transport.claim("worker", AN_HOUR)
+    lease = await shard.transport.claim("worker", ONE_HOUR)
     await pause(shard)
 
-    assert await shard.transport.renew([lease], 2 * AN_HOUR) == []
+    assert await shard.transport.renew([lease], 2 * ONE_HOUR) == []
     assert shard.place("group") == (0, INFINITY)
     deadline = shard.expiry(shard.keys.lock("group"))
-    assert deadline > shard.now_ms() + 1500 * AN_HOUR
+    assert deadline > shard.now_ms() + 1500 * ONE_HOUR
 
     await resume(shard)
 
     # The lease's deadline again, before any claim looks at it.
-    assert abs(shard.place("group")[1] - deadline) <= shard.same_moment_ms
+    assert abs(shard.place("group")[1] - deadline) <= shard.clock_tolerance_ms
     assert await shard.claim() is None
     assert await shard.transport.ack(lease) == 1
 
@@ -169,7 +169,7 @@ async def test_skip_sets_the_head_aside_and_the_group_goes_on(shard: Shard):
     assert (lease.payload, lease.deliveries, lease.failures) == (b"2", 1, 0)
 
     # What a dead worker held, and is the last, leaves no record of it.
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
     assert await skip(shard, second) == "ok"
     assert shard.places("group") == []
     records = map(shard.named, ("prio", "holders", "attempts", "q:group"))
@@ -179,7 +179,7 @@ async def test_skip_sets_the_head_aside_and_the_group_goes_on(shard: Shard):
 async def test_a_skip_ends_a_halt_and_leaves_a_pause_and_a_lease(shard: Shard):
     for state in STATES:
         with shard.row(state):
-            first, _ = await bring_into(shard, state, messages=2)
+            first, _ = await create_group_in_state(shard, state, messages=2)
             before = shard.dump()
 
             word = await skip(shard, first)

@@ -10,7 +10,7 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.messages import HEAD_LENGTH, EnvelopeOptions
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, WrongKeyType
-from tests.transport.group_states import STATES, bring_into
+from tests.transport.group_states import STATES, create_group_in_state
 from tests.transport.shards import Shard, envelope
 
 GROUPS = (
@@ -105,7 +105,7 @@ async def test_new_groups_queue_up_in_the_order_of_their_first_messages(shard: S
 
 async def test_fresh_groups_stand_in_front_when_the_queue_is_set_so(shard: Shard):
     await shard.publish("old", b"1", b"2")
-    shard.bare._arrival = "front"
+    shard.unwrapped._arrival = "front"
     await shard.publish("fresh", b"1", b"2")
 
     fresh = await shard.claim()
@@ -131,7 +131,7 @@ async def test_messages_of_a_group_are_delivered_in_the_order_of_their_publishin
 async def test_publishing_leaves_a_group_in_its_state(shard: Shard):
     for state in STATES:
         with shard.row(state):
-            await bring_into(shard, state, tier=1)
+            await create_group_in_state(shard, state, tier=1)
             place = shard.place("group")
 
             await shard.publish("group", b"2", priority=4)

@@ -14,8 +14,8 @@ from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
 from groupqueue.core.messages import Lease
 from groupqueue.core.operations.groups import rate_group
 from groupqueue.core.rates import NO_RATES, Rate, Rates, parse_rate
-from tests.transport.envelopes import bodies, expiring, held, send, send_expired, wide
-from tests.transport.group_states import STATES, bring_into, check
+from tests.transport.envelopes import bodies, concurrent, expiring, held, send, send_expired
+from tests.transport.group_states import STATES, check, create_group_in_state
 from tests.transport.shards import Shard
 
 HOUR_MS, HOUR_US = 3_600_000, 3_600_000_000
@@ -175,7 +175,7 @@ async def test_a_rate_is_forgotten_at_the_moment_from_which_it_makes_no_differen
         arrival, _ = tat(shard, group)
         expires = shard.expiry(shard.named(f"tat:{group}"))
         # fakeredis reads the clock anew for each command of a script.
-        assert expires == pytest.approx(arrival / 1000, abs=shard.same_moment_ms)
+        assert expires == pytest.approx(arrival / 1000, abs=shard.clock_tolerance_ms)
 
 
 # All of the queue ------------------------------------------------------------------------
@@ -242,7 +242,7 @@ async def test_an_operators_rate_wins_over_the_settings_until_it_is_taken_back(s
 async def test_a_rate_disturbs_a_group_in_no_state(shard: Shard):
     for state in STATES:
         with shard.row(state):
-            await bring_into(shard, state, messages=3)
+            await create_group_in_state(shard, state, messages=3)
             before = shard.dump(without="wake")
 
             await set_rate(shard, "1/h", "group")
@@ -399,7 +399,7 @@ async def test_of_a_wide_group_all_that_a_rate_has_put_off_goes_at_once(real_sha
 
 async def put_off(shard: Shard, count: int) -> None:
     """Start so many messages of a wide group, and have a rate of an hour put them all off."""
-    await send(shard, *(wide("group", width=1000) for _ in range(count)))
+    await send(shard, *(concurrent("group", width=1000) for _ in range(count)))
     ready, started = shard.keys.ready(0), 0
     while started < count:
         leases = (await shard.turn(want=400)).leases

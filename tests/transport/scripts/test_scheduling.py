@@ -14,19 +14,19 @@ from tests.transport.envelopes import (
     audit,
     bodies,
     cancel,
-    due_of,
+    get_due_ms,
     handle_all,
     held,
     keyed,
-    left_behind,
-    let_come,
+    leftover_keys,
     promote,
     reschedule,
     scheduled,
     send,
+    set_due,
     stat,
 )
-from tests.transport.group_states import STATES, bring_into
+from tests.transport.group_states import STATES, create_group_in_state
 from tests.transport.shards import Shard, envelope
 
 AGENDA = ("scheduled", "scheduled:data", "scheduled:held")
@@ -40,7 +40,7 @@ async def test_a_scheduled_message_is_nowhere_in_its_group_before_it_is_due(shar
     before = int(shard.now_ms())
     [identifier] = await send(shard, scheduled("group", tier=3, due="+5000000"))
 
-    assert before + 5_000_000 <= due_of(shard, identifier) <= shard.now_ms() + 5_000_000
+    assert before + 5_000_000 <= get_due_ms(shard, identifier) <= shard.now_ms() + 5_000_000
     assert await shard.claim() is None
     assert (await shard.turn()).leases == []
     assert shard.places("group") == []
@@ -119,7 +119,7 @@ async def test_due_messages_join_in_due_order_between_what_came_before_and_after
     third, first, second = await send(
         shard, scheduled("group", b"3"), scheduled("group", b"1"), scheduled("group", b"2")
     )
-    let_come(shard, first, second, third)
+    set_due(shard, first, second, third)
     # No worker looks between their moments and the next publish.
     await shard.publish("group", b"4")
     await send(shard, keyed("key", "group", b"5"))
@@ -139,7 +139,7 @@ async def test_a_claim_and_a_turn_take_what_has_just_become_due(shard: Shard):
     for way in ("claim", "turn"):
         with shard.row(way):
             [identifier] = await send(shard, scheduled("group", b"late", tier=2))
-            let_come(shard, identifier)
+            set_due(shard, identifier)
 
             lease = await shard.claim() if way == "claim" else (await shard.turn()).leases[0]
 
@@ -152,7 +152,7 @@ async def test_a_claim_and_a_turn_take_what_has_just_become_due(shard: Shard):
 async def test_a_turn_that_claims_nothing_promotes_and_wakes_another_worker(shard: Shard):
     # A new group takes the tier of its first due message.
     second, first = await send(shard, scheduled("group", tier=1), scheduled("group", tier=4))
-    let_come(shard, first, second)
+    set_due(shard, first, second)
     shard.redis.delete(shard.named("wake"))
 
     assert (await promote(shard)).wait_ms == 0
@@ -164,10 +164,10 @@ async def test_a_turn_that_claims_nothing_promotes_and_wakes_another_worker(shar
 async def test_a_group_is_joined_and_stays_in_its_state(shard: Shard):
     for state in STATES:
         with shard.row(state):
-            await bring_into(shard, state, tier=1)
+            await create_group_in_state(shard, state, tier=1)
             place = shard.place("group")
             [identifier] = await send(shard, scheduled("group", tier=4))
-            let_come(shard, identifier)
+            set_due(shard, identifier)
 
             await promote(shard)
 
@@ -178,7 +178,7 @@ async def test_a_group_is_joined_and_stays_in_its_state(shard: Shard):
 async def test_a_paused_group_without_messages_is_joined_and_stays_paused(shard: Shard):
     await shard.perform(calls.pause, "group", "why")
     [identifier] = await send(shard, scheduled("group"))
-    let_come(shard, identifier)
+    set_due(shard, identifier)
 
     assert await shard.claim() is None
 
@@ -189,7 +189,7 @@ async def test_a_group_is_joined_as_the_same_turn_leaves_it(shard: Shard):
     await shard.publish_many([("halted", b"1", 1), ("drained", b"1", 1)])
     halted, drained = await shard.claim_all()
     ids = await send(shard, scheduled("halted", tier=3), scheduled("drained", tier=3))
-    let_come(shard, *ids)
+    set_due(shard, *ids)
 
     turned = await shard.turn(Settlement.halt(halted, "why"), Settlement.ack(drained))
 
@@ -200,7 +200,7 @@ async def test_a_group_is_joined_as_the_same_turn_leaves_it(shard: Shard):
 
 async def test_an_urgent_message_goes_before_thousands_that_were_due_sooner(shard: Shard):
     flood = [scheduled(f"low{number}") for number in range(2200)]
-    let_come(shard, *await send(shard, *flood, scheduled("urgent", tier=4)))
+    set_due(shard, *await send(shard, *flood, scheduled("urgent", tier=4)))
 
     first = await shard.turn(want=1, preference=Preference(preferred=1))
 
@@ -212,7 +212,7 @@ async def test_an_urgent_message_goes_before_thousands_that_were_due_sooner(shar
 
 async def test_a_turn_claims_nothing_until_all_that_are_due_have_joined(shard: Shard):
     messages = [scheduled(f"g{number % 7}", b"%d" % number) for number in range(1100)]
-    let_come(shard, *await send(shard, *messages))
+    set_due(shard, *await send(shard, *messages))
     shard.redis.delete(shard.named("wake"))
 
     seen = []
@@ -230,12 +230,12 @@ async def test_a_turn_claims_nothing_until_all_that_are_due_have_joined(shard: S
     for group in range(7):
         numbers = [int(lease.payload) for lease in handled if lease.group == f"g{group}"]
         assert numbers == list(range(group, 1100, 7))
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
 
 
 async def test_what_is_published_among_too_many_due_messages_comes_behind_them(shard: Shard):
     due = [scheduled(f"g{number % 2}", b"%d" % number) for number in range(2100)]
-    let_come(shard, *await send(shard, *due))
+    set_due(shard, *await send(shard, *due))
 
     await send(shard, keyed("key", "g0", b"with a key"), scheduled("g0", b"far away"))
     await shard.publish_many([("g0", b"plain", 0), ("g1", b"another", 0), ("g0", b"too", 0)])
@@ -251,7 +251,7 @@ async def test_what_is_published_among_too_many_due_messages_comes_behind_them(s
 
 async def test_large_messages_join_by_a_few_megabytes_per_call(shard: Shard):
     large = [scheduled("group", b"x" * 100_000) for _ in range(150)]
-    let_come(shard, *await send(shard, *large))
+    set_due(shard, *await send(shard, *large))
 
     joined = []
     while shard.redis.exists(shard.named("scheduled")):
@@ -309,7 +309,7 @@ async def test_a_claims_commands_do_not_grow_with_what_is_scheduled_or_due(real_
     # One look for due ones, LIMIT 1000, and one at the next moment: O(log n) each.
     assert few["cmdstat_zrange"] == 3
 
-    let_come(shard, *ids)
+    set_due(shard, *ids)
     joining = await shard.count(shard.claim())
     assert shard.redis.zcard(shard.named("scheduled")) == 501
     assert sum(joining.values()) < 3 * sum(few.values()), joining
@@ -322,22 +322,22 @@ async def test_a_cancelled_message_never_comes(shard: Shard):
     first, due, second = await send(
         shard, scheduled("group", b"1"), scheduled("group", b"due"), scheduled("group", b"2")
     )
-    let_come(shard, due)
+    set_due(shard, due)
 
     # One that is due can be taken back as long as it has not joined its group.
     assert [await cancel(shard, one) for one in (first, due)] == ["ok", "ok"]
 
-    let_come(shard, second)
+    set_due(shard, second)
     assert bodies(await handle_all(shard)) == [b"2"]
     assert stat(shard, "cancelled") == 2
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
 
 
 async def test_what_is_not_scheduled_cannot_be_cancelled_or_rescheduled(shard: Shard):
     [waiting] = await shard.publish("group")
     promoted, cancelled, _ = await send(shard, *(scheduled("promoted") for _ in range(3)))
     await cancel(shard, cancelled)
-    let_come(shard, promoted)
+    set_due(shard, promoted)
     await promote(shard)
     before = shard.dump()
 
@@ -368,7 +368,7 @@ async def test_a_rescheduled_message_comes_at_its_new_moment(shard: Shard):
 async def test_a_group_whose_list_is_none_does_not_hold_up_the_others(shard: Shard):
     ids = await send(shard, *(scheduled("broken", b"%d" % n) for n in range(150)))
     [live] = await send(shard, scheduled("live"))
-    let_come(shard, *ids, live)
+    set_due(shard, *ids, live)
     shard.redis.set(shard.keys.fifo("broken"), "foreign")
 
     assert (await shard.claim()).id == live
@@ -376,24 +376,24 @@ async def test_a_group_whose_list_is_none_does_not_hold_up_the_others(shard: Sha
     assert 0 < (await promote(shard)).wait_ms <= 1_000
     assert shard.redis.get(shard.keys.fifo("broken")) == b"foreign"
     shard.redis.delete(shard.keys.fifo("broken"))
-    let_come(shard, *ids)
+    set_due(shard, *ids)
     assert bodies(await handle_all(shard)) == [b"%d" % n for n in range(150)]
 
 
 async def test_a_moment_whose_data_is_lost_passes_without_harm(shard: Shard):
     lost, kept = await send(shard, scheduled("group", b"lost"), scheduled("group", b"kept"))
-    let_come(shard, lost, kept)
+    set_due(shard, lost, kept)
     shard.redis.hdel(shard.named("scheduled:data"), lost)
 
     assert bodies(await handle_all(shard)) == [b"kept"]
-    assert left_behind(shard) == set()
+    assert leftover_keys(shard) == set()
 
 
 async def test_data_that_is_no_message_of_ours_stops_no_other(shard: Shard):
     for data in (b"", b"M", b"M9", b"M0000x", b"MXYZ", b"?"):
         with shard.row(data):
             foreign, ours = await send(shard, scheduled("group"), scheduled("group", b"ours"))
-            let_come(shard, foreign, ours)
+            set_due(shard, foreign, ours)
             shard.redis.hset(shard.named("scheduled:data"), foreign, data)
 
             assert (await shard.claim()).payload == b"ours"
@@ -432,7 +432,7 @@ async def test_an_agenda_of_a_wrong_type_is_an_error_and_nothing_is_written(sync
                 lease = await shard.claim()
                 identifier, _ = await send(shard, scheduled("group"), held("held"))
                 if is_due:
-                    let_come(shard, identifier)
+                    set_due(shard, identifier)
                 kept = shard.redis.dump(shard.named(name))
                 shard.redis.set(shard.named(name), "foreign")
                 before = shard.dump()
@@ -451,7 +451,7 @@ async def test_a_turn_that_cannot_settle_promotes_nothing_either(sync_shard: Sha
     shard = sync_shard
     await shard.publish("leased")
     lease = await shard.claim()
-    let_come(shard, *await send(shard, scheduled("group")))
+    set_due(shard, *await send(shard, scheduled("group")))
     shard.redis.set(shard.named("dead"), "foreign")
     before = shard.dump()
 

@@ -52,7 +52,7 @@ async def test_failure_02_an_older_token_settles_nothing_and_changes_no_key(shar
         with shard.row(name):
             await shard.publish("group", b"1", b"2")
             stale = await shard.claim()
-            shard.let_lease_run_out("group")
+            shard.expire_lease("group")
             holder = await shard.claim()
             before = shard.dump()
 
@@ -169,7 +169,7 @@ async def test_the_last_error_is_kept_until_the_head_leaves(shard: Shard):
 async def test_crashes_failures_and_releases_are_counted_apart(shard: Shard):
     async def crash() -> None:
         await shard.claim()
-        shard.let_lease_run_out("group")
+        shard.expire_lease("group")
 
     await shard.publish("group", b"1", b"2")
     await crash()
@@ -212,7 +212,7 @@ async def test_poison_is_set_aside_with_no_failure_more(shard: Shard):
     await shard.publish("group")
     for _ in range(3):
         await shard.claim()
-        shard.let_lease_run_out("group")
+        shard.expire_lease("group")
 
     assert await shard.transport.settle(Settlement.dead(await shard.claim(), "poison")) == 0
 
@@ -241,7 +241,7 @@ async def test_halt_holds_the_group_with_its_order_intact(shard: Shard):
 async def test_settlements_of_one_turn_are_answered_one_by_one_and_counted(shard: Shard):
     await shard.publish_many([(group, b"1", 0) for group in "abcdefg" for _ in range(2)])
     a, b, c, d, e, f, g = await shard.claim_all()
-    shard.let_lease_run_out("f")
+    shard.expire_lease("f")
     shard.redis.lpop(shard.keys.fifo("e"))
 
     turned = await shard.turn(

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.snapshot import HeldGroups, Snapshot, held_groups, snapshot_decoder
-from tests.transport.envelopes import let_come, promote, scheduled, send
-from tests.transport.group_states import STATES, bring_into, check
+from tests.transport.envelopes import promote, scheduled, send, set_due
+from tests.transport.group_states import STATES, check, create_group_in_state
 from tests.transport.scripts.test_dead_letter_groups import doom
 from tests.transport.scripts.test_operations import explain, pause
 from tests.transport.shards import Shard
-from tests.transport.table_cases import each_row
+from tests.transport.table_cases import collect_failures
 
 
 async def stop(shard: Shard, why: str = "moving house") -> bool:
@@ -97,7 +97,7 @@ async def test_publishing_and_scheduling_go_on(shard: Shard):
     await shard.publish("group", b"1")
     [due] = await send(shard, scheduled("group", b"2"))
     await send(shard, scheduled("later", b"3"))
-    let_come(shard, due)
+    set_due(shard, due)
 
     turned = await promote(shard)
 
@@ -109,11 +109,11 @@ async def test_publishing_and_scheduling_go_on(shard: Shard):
 
 
 async def test_groups_keep_their_own_state(shard: Shard):
-    with each_row() as row:
+    with collect_failures() as row:
         for state in STATES:
             with row(state):
                 shard.redis.flushdb()
-                await bring_into(shard, state, messages=2)
+                await create_group_in_state(shard, state, messages=2)
                 before = shard.place("group"), shard.redis.hget(shard.named("paused"), "group")
 
                 await stop(shard)
@@ -152,7 +152,7 @@ async def test_a_group_whose_worker_died_is_given_out_once_the_queue_is_started(
     await shard.publish("group")
     await shard.transport.claim("dead", 30)
     await stop(shard)
-    shard.let_lease_run_out("group")
+    shard.expire_lease("group")
     assert await shard.transport.claim("worker", 30) is None
 
     await start(shard)

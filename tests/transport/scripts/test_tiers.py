@@ -27,7 +27,7 @@ async def test_the_first_message_of_a_group_fixes_its_tier_until_it_has_drained(
 
             await shard.claim_all()
             for group in ("group", "new"):
-                shard.let_lease_run_out(group)
+                shard.expire_lease(group)
             while again := await shard.claim():
                 await shard.transport.ack(again)
             assert not shard.redis.exists(shard.named("prio"))

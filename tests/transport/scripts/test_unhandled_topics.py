@@ -6,14 +6,14 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.details import explanation
 from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
-from tests.transport.shards import AN_HOUR, Shard
+from tests.transport.shards import ONE_HOUR, Shard
 
 
 async def park(shard: Shard, **topics: str) -> None:
     """Have a worker meet the heads of groups, with topics that it has no handler for."""
     for lease in (await shard.turn()).leases:
         if lease.group in topics:
-            await shard.transport.settle(Settlement.unhandled(lease, AN_HOUR, topics[lease.group]))
+            await shard.transport.settle(Settlement.unhandled(lease, ONE_HOUR, topics[lease.group]))
 
 
 async def snapshot(shard: Shard) -> Snapshot:

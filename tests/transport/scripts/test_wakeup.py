@@ -48,10 +48,10 @@ async def test_a_wait_takes_a_hint_that_was_left_before_or_ends_with_its_timeout
 
 
 async def test_failure_17_a_wait_is_cut_well_before_the_sockets_timeout(shard: Shard):
-    command, key, seconds = shard.bare._wait_command(10**6)
+    command, key, seconds = shard.unwrapped._wait_command(10**6)
 
     assert (command, key) == ("BLPOP", shard.named("wake"))
-    assert float(seconds) == clients.LONGEST_WAIT_SECONDS < clients.SOCKET_TIMEOUT_SECONDS
+    assert float(seconds) == clients.MAX_WAIT_SECONDS < clients.SOCKET_TIMEOUT_SECONDS
 
 
 async def test_after_the_work_is_done_a_hint_leads_to_an_empty_turn(shard: Shard):

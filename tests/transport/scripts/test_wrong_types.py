@@ -16,10 +16,10 @@ from groupqueue.core.inspection.details import explanation
 from groupqueue.core.inspection.snapshot import held_groups, snapshot_decoder
 from groupqueue.exceptions import WrongKeyType
 from groupqueue.transport import scripts
-from tests.transport.envelopes import held, keyed, scheduled, send, wide
+from tests.transport.envelopes import concurrent, held, keyed, scheduled, send
 from tests.transport.lua_files import own_keys
 from tests.transport.shards import Shard, envelope
-from tests.transport.table_cases import each_row
+from tests.transport.table_cases import collect_failures
 
 Operation = Callable[[], Awaitable[object]]
 STRINGS = ("fence", "lock:", "publisher:", "dedup:", "relay:", "layout")
@@ -188,7 +188,7 @@ async def _turn_with_all_special(shard: Shard) -> Operation:
     await shard.transport.perform(calls.rate(shard.prefix, "other", "6000000 1"))
     [lease] = (await shard.transport.turn("worker", [], 1, visibility=60)).leases
     await shard.transport.settle(Settlement.dead_group(lease, "why"))
-    await send(shard, wide("wide"))
+    await send(shard, concurrent("wide"))
     return lambda: shard.transport.turn("worker", [], 5, visibility=30)
 
 
@@ -497,7 +497,7 @@ async def test_failure_23_a_wrong_type_is_an_error_that_names_the_key_and_nothin
     sync_shard: Shard,
 ):
     shard = sync_shard
-    with each_row() as row:
+    with collect_failures() as row:
         for title, case in CASES.items():
             shard.redis.flushdb()
             operation = await case.prepare(shard)
@@ -514,7 +514,7 @@ async def test_failure_23_a_wrong_type_is_an_error_that_names_the_key_and_nothin
 
 async def test_failure_23_counters_and_hints_of_another_type_stop_no_operation(sync_shard: Shard):
     shard = sync_shard
-    with each_row() as row:
+    with collect_failures() as row:
         for title, case in CASES.items():
             if case.script in LOOKS:
                 continue
@@ -547,7 +547,7 @@ def make_junk_of_numbers(shard: Shard, junk: str) -> None:
 async def test_what_is_no_number_stops_no_operation(sync_shard: Shard):
     shard = sync_shard
     perform = shard.transport.perform
-    with each_row() as row:
+    with collect_failures() as row:
         for title, case in CASES.items():
             # The server counts on from no number with zeros in front.
             for junk, untouched in (("many", set()), ("007", {7})):
@@ -601,7 +601,7 @@ async def test_waiting_for_hints_on_a_key_of_the_wrong_type_is_a_clear_error(sha
 async def test_a_list_of_another_type_is_set_aside_by_claims_and_stops_no_other_group(shard: Shard):
     await shard.publish_many([("broken", b"1", 0), ("held", b"1", 0), ("live", b"1", 0)])
     [held] = (await shard.transport.turn("worker", [], 2, visibility=60)).leases[1:]
-    shard.let_lease_run_out("broken")
+    shard.expire_lease("broken")
     key = break_key(shard, "q:broken")
 
     # What a turn settles is not lost to a wrong key among those that it claims.

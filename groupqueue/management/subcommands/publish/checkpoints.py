@@ -55,13 +55,13 @@ class Run(NamedTuple):
     def await_mending(self, *, messages: int, lines: int, seconds: float) -> None:
         """Leave the note by which `mended` finds this run."""
         text = f"{self.name} {messages} {lines}"
-        dedup.keep_note(self.queue, next(self._names_of_notes()), text, seconds=seconds)
+        dedup.save_checkpoint(self.queue, next(self._names_of_notes()), text, seconds=seconds)
 
     def mended(self, *, lines: int) -> Run | None:
         """Return the earlier run whose file this is, with refused lines changed or taken out."""
         tried = set()
         for names in chunked(self._names_of_notes(), KEYS_AT_ONCE):
-            for note in dedup.notes(self.queue, names):
+            for note in dedup.get_checkpoints(self.queue, names):
                 name, messages, most_lines = note.split()
                 earlier = self._replace(name=name, by_content=True)
                 may_be = note not in tried and int(messages) <= lines <= int(most_lines)
