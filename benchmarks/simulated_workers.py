@@ -22,13 +22,13 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.dispatch.shard_client import LONGEST_IDLE_SECONDS, Demand, Source
-from groupqueue.worker.dispatch.shard_rotation import Round
-from groupqueue.worker.in_flight import never
-from groupqueue.worker.leases import LeaseKeeper
-from groupqueue.worker.metrics import WorkDone
+from groupqueue.worker.dispatch.shard_client import MAX_IDLE_SECONDS, Demand, ShardClient
+from groupqueue.worker.dispatch.shard_rotation import ShardRotation
+from groupqueue.worker.in_flight import always_false
+from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
-from groupqueue.worker.services.heartbeats import HEARTBEAT_SECONDS, REGISTRY_KEPT_MS
+from groupqueue.worker.services.heartbeats import HEARTBEAT_SECONDS, REGISTRY_TTL_MS
 
 # As many fields as a real worker tells.
 ABOUT: dict[str, str | int] = {f"field-{number}": "12345678" for number in range(11)}
@@ -59,7 +59,7 @@ class Fleet:
         """Do something at a moment of the monotonic clock."""
         heapq.heappush(self._agenda, (moment, next(self._numbers), action))
 
-    def run(self, seconds: float, until: Callable[[], object] = never) -> None:
+    def run(self, seconds: float, until: Callable[[], object] = always_false) -> None:
         """Let the workers work for so long, or until a condition holds."""
         end = time.monotonic() + seconds
         while (now := time.monotonic()) < end and not until():
@@ -71,14 +71,14 @@ class Fleet:
                 connection = cast(socket.socket, key.fileobj)
                 self._selector.unregister(connection)
                 self._free.append(connection)
-                key.data(is_hinted=connection.recv(1024).startswith(b"*2"))
+                key.data(has_wakeup=connection.recv(1024).startswith(b"*2"))
 
-    def listen(self, source: Source, then: Callable[..., None]) -> None:
+    def listen(self, client: ShardClient, then: Callable[..., None]) -> None:
         """Wait for a hint until the shard's next look, on a connection of its own."""
         address = self._address.hostname, self._address.port or 0
         connection = self._free.pop() if self._free else socket.create_connection(address)
-        seconds = min(max(source.next_due - time.monotonic(), 0.001), LONGEST_IDLE_SECONDS)
-        prefix = self.config.shards.prefix(source.shard)
+        seconds = min(max(client.next_due - time.monotonic(), 0.001), MAX_IDLE_SECONDS)
+        prefix = self.config.shards.prefix(client.shard)
         connection.sendall(f"BLPOP {prefix}:wake {seconds:.3f}\r\n".encode())
         self._selector.register(connection, selectors.EVENT_READ, then)
 
@@ -97,69 +97,69 @@ class LightWorker:
         self.is_busy = False
         self._fleet, self._name = fleet, name
         self._wakes_at = 0.0
-        self._round = Round(
-            Source(
+        self._round = ShardRotation(
+            ShardClient(
                 fleet.config,
                 fleet.transport,
-                cast(LeaseKeeper, SimpleNamespace(let_go=lambda _: None)),
+                cast(LeaseRenewer, SimpleNamespace(untrack=lambda _: None)),
                 worker_id=name,
                 shares=ClaimShares(WorkerOptions(queues=()), fleet.config),
                 visibility_seconds=3600,
-                work=WorkDone(),
+                metrics=HandlerMetrics(),
             )
         )
 
     def beat(self) -> None:
         """Send the heartbeats that are due, from now on."""
         self._fleet.at(time.monotonic() + HEARTBEAT_SECONDS, self.beat)
-        for shard in sorted({0} | self._round.watch.next_visits()):
+        for shard in sorted({0} | self._round.assignment.next_heartbeat_shards()):
             self.beat_in(shard)
         self._pump()
 
     def beat_in(self, shard: int) -> None:
         """Send one heartbeat."""
-        fields = ABOUT if shard else ABOUT | self._round.news(is_idle=not self.is_busy)
+        fields = ABOUT if shard else ABOUT | self._round.get_peer_fields(is_idle=not self.is_busy)
         call = partial(
-            calls.heartbeat, worker_id=self._name, fields=fields, kept_ms=REGISTRY_KEPT_MS
+            calls.heartbeat, worker_id=self._name, fields=fields, kept_ms=REGISTRY_TTL_MS
         )
         flow = self._fleet.config.shards.at(shard, call)
         answer = calls.run_flow(flow, self._fleet.transport.perform, time.sleep)
         if not shard:
-            for source in self._round.hear(answer):
-                source.next_due, source.is_hinted = 0.0, True
+            for client in self._round.update_from_heartbeat(answer):
+                client.next_due, client.has_wakeup = 0.0, True
 
     def _pump(self) -> None:
-        self._round.follow()
+        self._round.sync_layout()
         now = time.monotonic()
-        for source, _ in self._round.candidates(now, has_room=not self.is_busy):
-            if source.is_hinted or not self.is_busy:
-                self._turn(source)
+        for client, _ in self._round.candidates(now, has_capacity=not self.is_busy):
+            if client.has_wakeup or not self.is_busy:
+                self._turn(client)
         if self.is_busy:
             return
-        for source in self._round.served:
-            if source.is_to_listen(now):
-                source.is_listening = True
-                self._fleet.listen(source, partial(self._heard, source))
-        if (due := min(source.next_due for source in self._round.served)) != self._wakes_at:
+        for client in self._round.active:
+            if client.should_listen(now):
+                client.is_listening = True
+                self._fleet.listen(client, partial(self._heard, client))
+        if (due := min(client.next_due for client in self._round.active)) != self._wakes_at:
             self._wakes_at = max(due, now)
             self._fleet.at(self._wakes_at, self._pump)
 
-    def _turn(self, source: Source) -> None:
-        self._fleet.hinted_turns += source.is_hinted
+    def _turn(self, client: ShardClient) -> None:
+        self._fleet.hinted_turns += client.has_wakeup
         room = int(not self.is_busy)
-        for claim in source.begin_turn(Demand(room, room, None, never)).result():
+        for claim in client.start_fetch(Demand(room, room, None, always_false)).result():
             self._fleet.claimed_at.append(time.monotonic())
             self.is_busy = self._fleet.keeps_messages
             if not self.is_busy:
                 in_flight = claim()
                 in_flight.settlement = Settlement.ack(in_flight.lease)
-                source.finished.append(in_flight)
-                self._turn(source)
+                client.finished.append(in_flight)
+                self._turn(client)
 
-    def _heard(self, source: Source, *, is_hinted: bool) -> None:
-        source.is_listening = False
-        if is_hinted:
-            source.next_due, source.is_hinted = 0.0, True
+    def _heard(self, client: ShardClient, *, has_wakeup: bool) -> None:
+        client.is_listening = False
+        if has_wakeup:
+            client.next_due, client.has_wakeup = 0.0, True
             self._pump()
         else:  # in its turn: on a busy machine the loop falls behind
             self._fleet.at(time.monotonic(), self._pump)

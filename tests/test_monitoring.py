@@ -105,8 +105,8 @@ def test_dashboard_and_alarms_ask_for_metrics_that_there_are(
     transport = get_transport()
     transport.perform(calls.report(transport.prefix, [("note", Figures(handled=1))]))
     told = {"longest": [("default", "note", 1)]}
-    worker = Health([SimpleNamespace(process="runs", told=told, is_done=True)])
-    worker.add_work("default", "note", "handled=1")
+    worker = Health([SimpleNamespace(process="runs", status=told, is_done=True)])
+    worker.add_metrics("default", "note", "handled=1")
     text = client.get("/queues/metrics", **TOKEN).content.decode() + worker_metrics(worker)
     known = set(re.findall(r"^(groupqueue_\w+)", text, re.MULTILINE))
 

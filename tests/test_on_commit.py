@@ -34,7 +34,7 @@ from groupqueue.signals import message_published
 from groupqueue.transport.connections import get_async_transport
 from tests.recording_transport import Recorder, recording
 from tests.servers import ALL, Server
-from tests.worker.databases import EACH, PostgreSQL, as_default
+from tests.worker.databases import DATABASE_PARAMS, PostgreSQL, as_default
 
 if TYPE_CHECKING:
     from pytest_django import Settings
@@ -47,7 +47,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
     Those of Django's TestCase know one alone.
     """
-    metafunc.parametrize("database", EACH if ALL else EACH[:1], indirect=True)
+    metafunc.parametrize("database", DATABASE_PARAMS if ALL else DATABASE_PARAMS[:1], indirect=True)
 
 
 @pytest.fixture(scope="session")

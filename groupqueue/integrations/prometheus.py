@@ -93,8 +93,8 @@ def worker_metrics(health: Health) -> str:
     """Return the metrics of one worker, as its supervisor knows them."""
     metrics = _Metrics()
     text = "1 while all processes of the worker claim messages or wait for them"
-    metrics.gauge("worker_ready", text, not health.hindrances())
-    for (queue, topic), figures in list(health.work.items()):
+    metrics.gauge("worker_ready", text, not health.readiness_errors())
+    for (queue, topic), figures in list(health.metrics.items()):
         labels = {"queue": queue, "topic": topic}
         text = "Messages that this worker has handled"
         metrics.counter("worker_handled_messages", text, figures["handled"], **labels)
@@ -104,7 +104,7 @@ def worker_metrics(health: Health) -> str:
         family = metrics.family(HistogramMetricFamily, "worker_handling_seconds", text, labels)
         family.add_metric(list(labels.values()), buckets(figures), total_seconds(figures))
     longest: dict[tuple[str, str], float] = {}
-    for queue, topic, seconds in health.longest():
+    for queue, topic, seconds in health.longest_running():
         longest[queue, topic] = max(seconds, longest.get((queue, topic), 0.0))
     for (queue, topic), seconds in longest.items():
         text = "How long the handler that runs longest has been at its message"

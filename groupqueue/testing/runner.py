@@ -32,10 +32,10 @@ from groupqueue.queues import get_queue
 from groupqueue.testing import transactions
 from groupqueue.testing.clock import Waits
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.dispatch.shard_client import note_settled
+from groupqueue.worker.dispatch.shard_client import report_settlement
 from groupqueue.worker.execution.contexts import fresh_context
 from groupqueue.worker.execution.executor import call, call_async, prepare
-from groupqueue.worker.execution.middleware import surroundings
+from groupqueue.worker.execution.middleware import get_middleware_stack
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
@@ -258,7 +258,7 @@ class _Run:
         """Settle the messages of a handler call and count them; raise the handler's error."""
         settlement = cast(Settlement, in_flight.settlement)
         settled = self._settled(settlement)
-        note_settled(in_flight, settled)
+        report_settlement(in_flight, settled)
         if settled.word == "ok":
             self._processed += settlement.done
             if settlement.outcome == "ack":
@@ -314,14 +314,17 @@ def _handle(in_flight: InFlight) -> None:
     if in_flight.handler is not None and in_flight.handler.is_async:
         async_to_sync(_handle_async)(in_flight)
         return
-    with surroundings(in_flight) or contextlib.nullcontext() as error, transactions.hooks_run():
+    with (
+        get_middleware_stack(in_flight) or contextlib.nullcontext() as error,
+        transactions.hooks_run(),
+    ):
         call(in_flight, error)
 
 
 async def _handle_async(in_flight: InFlight) -> None:
     # Enter middleware from the event loop, as a worker does. Otherwise tests would pass with a
     # middleware that lacks `uses_database` and prepares the wrong connection in production.
-    async with surroundings(in_flight) or contextlib.nullcontext() as error:
+    async with get_middleware_stack(in_flight) or contextlib.nullcontext() as error:
         hooks = transactions.hooks_run()
         await sync_to_async(hooks.__enter__)()
         await call_async(in_flight, error)

@@ -20,7 +20,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-LINES = "GROUPQUEUE_WORKER_PROCESS"
+WORKER_ENV_VAR = "GROUPQUEUE_WORKER_PROCESS"
 """The environment variable that tells the management command that this is a worker process, and
 the numbers of two files: one to read orders from, one to report to. No handler sees it."""
 
@@ -38,7 +38,7 @@ def main() -> int:
         return 0  # the supervisor is gone already
     # A project's program may replace itself by another one, which then needs them.
     os.set_inheritable(orders, True)
-    os.environ[LINES] = f"{orders} {start['report_to']}"
+    os.environ[WORKER_ENV_VAR] = f"{orders} {start['report_to']}"
     try:
         if start["program"]:
             return run_again(start["program"], start["path"])
@@ -78,7 +78,7 @@ def run_again(program: Mapping[str, Any], path: Sequence[str]) -> int:
 
 def is_worker_process() -> bool:
     """Say whether the management command is to work instead of supervising."""
-    return LINES in os.environ
+    return WORKER_ENV_VAR in os.environ
 
 
 def work() -> int:
@@ -88,7 +88,7 @@ def work() -> int:
     # Once more, as a project's program may have replaced the one that began.
     os.register_at_fork(after_in_child=end_on_signals)
     # Programs that handlers start are to have none of it.
-    orders, report_to = map(int, os.environ.pop(LINES).split())
+    orders, report_to = map(int, os.environ.pop(WORKER_ENV_VAR).split())
     for line in (orders, report_to):
         os.set_inheritable(line, False)
     options = _read_line(orders)

@@ -12,10 +12,10 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
 from groupqueue.handlers import Handler
-from groupqueue.worker.metrics import WorkDone
+from groupqueue.worker.metrics import HandlerMetrics
 
 
-def never() -> bool:
+def always_false() -> bool:
     """Say no: this is not to end early."""
     return False
 
@@ -26,15 +26,15 @@ class InFlight:
 
     queue: QueueConfig
     lease: Lease
-    lasts_until: float
+    expires_at: float
     """When the lease ends, on this process's monotonic clock, if it is not renewed."""
     renewed_at: float
-    goes_on: bool = False
+    handles_all: bool = False
     """Whether all messages of the lease may be handled, call after call, before it is
     settled; else what one call takes."""
-    is_stopping: Callable[[], bool] = never
+    is_stopping: Callable[[], bool] = always_false
     """Says whether no further message of the lease is to be begun."""
-    work: WorkDone = field(default_factory=WorkDone)
+    metrics: HandlerMetrics = field(default_factory=HandlerMetrics)
     """Where is noted what handlers do for this queue."""
     shard: int = 0
     """Where the lease is; its token says nothing in another shard."""
@@ -82,7 +82,7 @@ class InFlight:
         self.has_gone_well = False
 
     @property
-    def at_hand(self) -> list[Delivery]:
+    def current_batch(self) -> list[Delivery]:
         """What the handler is called with."""
         return self.deliveries[self.done :]
 

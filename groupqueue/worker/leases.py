@@ -18,8 +18,8 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import get_handler
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.logs import Outage, place
-from groupqueue.worker.shard_threads import Errands
+from groupqueue.worker.logs import OutageLogger, place
+from groupqueue.worker.shard_threads import ShardThreads
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -28,7 +28,7 @@ SHORTEST_TICK_SECONDS = 0.02
 LONGEST_TICK_SECONDS = 0.5
 
 
-class LeaseKeeper(threading.Thread):
+class LeaseRenewer(threading.Thread):
     """Renews this process's leases on connections that nothing else uses.
 
     Handlers may block everything else; a Redis error only costs one round, since a
@@ -42,23 +42,23 @@ class LeaseKeeper(threading.Thread):
         transports: Mapping[str, RedisTransport],
         visibility_seconds: Mapping[str, float],
         *,
-        outages: Mapping[tuple[str, int], Outage],
-        on_overdue: Callable[[InFlight], None],
-        tell: Callable[..., None],
+        outages: Mapping[tuple[str, int], OutageLogger],
+        on_timeout: Callable[[InFlight], None],
+        send_signal: Callable[..., None],
         beat_if_due: Callable[[], None],
     ) -> None:
         """`beat_if_due` is called between the renewals, at least once a second."""
-        super().__init__(name="groupqueue-lease-keeper", daemon=True)
+        super().__init__(name="groupqueue-lease-renewer", daemon=True)
         self._worker_id = worker_id
         self._transports = transports
         self._visibility_seconds = visibility_seconds
         self._outages = outages
-        self._on_overdue = on_overdue
-        self._tell = tell
+        self._on_overdue = on_timeout
+        self._tell = send_signal
         self._beat_if_due = beat_if_due
         self._kept: dict[int, InFlight] = {}
         self._last_tokens: dict[tuple[str, int], int] = {}
-        self._renewals = Errands("renewal")
+        self._renewals = ShardThreads("renewal")
         self._stopped = threading.Event()
         self.moved_at = math.inf
         """When this thread was last seen moving, monotonic."""
@@ -69,7 +69,7 @@ class LeaseKeeper(threading.Thread):
         self._last_tokens[where] = max(self._last_tokens.get(where, 0), in_flight.lease.token)
         self._kept[id(in_flight)] = in_flight
 
-    def let_go(self, in_flight: InFlight) -> None:
+    def untrack(self, in_flight: InFlight) -> None:
         """Stop renewing: the message is settled."""
         self._kept.pop(id(in_flight), None)
 
@@ -81,7 +81,7 @@ class LeaseKeeper(threading.Thread):
                 and in_flight.settlement is None
                 and is_meant(in_flight)
             ):
-                self.let_go(in_flight)
+                self.untrack(in_flight)
 
     @property
     def is_idle(self) -> bool:
@@ -132,7 +132,7 @@ class LeaseKeeper(threading.Thread):
         handlers are not.
         """
         counts: list[int] = []
-        errands = Errands("hand-back")
+        errands = ShardThreads("release")
         in_use = [
             (name, shard)
             for name in self._transports
@@ -181,14 +181,14 @@ class LeaseKeeper(threading.Thread):
             self._outages[name, shard].failed(error)
             # The server may be gone, the leases are not until their time is up.
             mark_lost(
-                (in_flight for in_flight in due if asked_at >= in_flight.lasts_until), self._tell
+                (in_flight for in_flight in due if asked_at >= in_flight.expires_at), self._tell
             )
             return
         self._outages[name, shard].answered()
         for in_flight in due:
             if in_flight.lease.token not in lost:
                 in_flight.renewed_at = asked_at
-                in_flight.lasts_until = asked_at + visibility
+                in_flight.expires_at = asked_at + visibility
         # A message being settled may be gone for good reason: the settlement's answer tells.
         mark_lost((h for h in due if h.lease.token in lost and h.settlement is None), self._tell)
 
@@ -214,7 +214,7 @@ def _unfinished(in_flight: InFlight) -> Settlement:
     return Settlement.ack(in_flight.lease, done) if done else Settlement.release(in_flight.lease)
 
 
-def mark_lost(losses: Iterable[InFlight], tell: Callable[..., None] = signals.send) -> None:
+def mark_lost(losses: Iterable[InFlight], send_signal: Callable[..., None] = signals.send) -> None:
     """Note leases as gone and tell of it, once each."""
     for in_flight in losses:
         if in_flight.is_lost:
@@ -222,7 +222,7 @@ def mark_lost(losses: Iterable[InFlight], tell: Callable[..., None] = signals.se
         in_flight.is_lost = True
         for delivery in in_flight.deliveries:
             delivery.mark_lost()
-            tell(signals.lease_lost, get_handler(delivery.topic), delivery=delivery)
+            send_signal(signals.lease_lost, get_handler(delivery.topic), delivery=delivery)
 
 
 @contextlib.contextmanager

@@ -160,7 +160,7 @@ def place(queue: str, shard: int | None) -> str:
     return f"shard {shard} of queue {queue!r}"
 
 
-class Outage:
+class OutageLogger:
     """Tells of one shard's outages: when one begins, now and then while it lasts, at its end.
 
     The threads that ask the server tell it of every attempt.
@@ -220,11 +220,11 @@ class Outage:
         }
 
 
-class KeeperOutages(dict[tuple[str, int], Outage]):
+class OutageLoggers(dict[tuple[str, int], OutageLogger]):
     """The outages that renewals and heartbeats meet, by queue and shard."""
 
-    def __missing__(self, key: tuple[str, int]) -> Outage:
-        return self.setdefault(key, Outage(*key, by="the lease keeper"))
+    def __missing__(self, key: tuple[str, int]) -> OutageLogger:
+        return self.setdefault(key, OutageLogger(*key, by="the lease keeper"))
 
 
 # Interrupted messages ---------------------------------------------------------------------

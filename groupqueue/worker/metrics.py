@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from groupqueue.core.histogram import Figures, steps_of
 
 
-class WorkDone:
+class HandlerMetrics:
     """Collects how long handlers took, at next to no cost for them, and adds it up."""
 
     def __init__(self) -> None:

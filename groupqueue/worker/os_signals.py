@@ -19,7 +19,7 @@ _reactions: dict[signal.Signals, React] = {}
 
 
 @contextlib.contextmanager
-def on_signals(react: React, *, wakes: int = -1) -> Iterator[None]:
+def handle_signals(react: React, *, wakes: int = -1) -> Iterator[None]:
     """Have SIGTERM and SIGINT call `react` meanwhile, and write to the descriptor `wakes`.
 
     Python calls `react` between two steps of the main thread. A signal that comes just
@@ -41,7 +41,7 @@ def on_signals(react: React, *, wakes: int = -1) -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def react_until_exit(react: React) -> None:
+def handle_signals_until_exit(react: React) -> None:
     """Have SIGTERM and SIGINT call `react` as long as this program runs, and do nothing while
     the interpreter ends: that takes its time, and all has been done."""
     if _is_main_thread():

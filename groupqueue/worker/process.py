@@ -23,20 +23,20 @@ from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.transport.connections import new_transport
-from groupqueue.worker.dispatch.dispatcher import Pump
-from groupqueue.worker.dispatch.shard_client import Source
+from groupqueue.worker.dispatch.dispatcher import Dispatcher
+from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.execution import contexts
 from groupqueue.worker.execution.databases import check_pooled_connections, watch_connections
 from groupqueue.worker.exit_codes import EXIT_BROKEN, EXIT_CONFIGURATION, EXIT_OVERDUE
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.leases import LeaseKeeper
-from groupqueue.worker.logs import KeeperOutages, configure_logging, naming_interrupted
-from groupqueue.worker.metrics import WorkDone
+from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.logs import OutageLoggers, configure_logging, naming_interrupted
+from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import react_to
-from groupqueue.worker.services.bulk_jobs import Jobs
-from groupqueue.worker.services.heartbeats import Heartbeats
-from groupqueue.worker.services.liveness import Pulse
+from groupqueue.worker.services.bulk_jobs import BulkJobService
+from groupqueue.worker.services.heartbeats import HeartbeatSender
+from groupqueue.worker.services.liveness import LivenessReporter
 from groupqueue.worker.services.signal_thread import SignalThread
 
 log = logging.getLogger("groupqueue.worker")
@@ -74,52 +74,52 @@ class WorkerProcess:
         configs = [conf.get_config(queue) for queue in options.queues]
         visibility = {config.name: options.visibility_for(config) for config in configs}
         self._signal_thread = SignalThread()
-        work = {config.name: WorkDone() for config in configs}
+        metrics = {config.name: HandlerMetrics() for config in configs}
         # The lease keeper's and those of the heartbeats, which come from the same thread.
         transports = {config.name: new_transport(config.name, patient=False) for config in configs}
-        outages = KeeperOutages()
-        self._keeper = LeaseKeeper(
+        outages = OutageLoggers()
+        self._keeper = LeaseRenewer(
             self.worker_id,
             transports,
             visibility,
             outages=outages,
-            on_overdue=self._overdue,
-            tell=self._signal_thread.tell,
+            on_timeout=self._overdue,
+            send_signal=self._signal_thread.send_signal,
             beat_if_due=self._beat_if_due,
         )
-        sources = [
-            Source(
+        clients = [
+            ShardClient(
                 config,
                 new_transport(config.name),
                 self._keeper,
                 worker_id=self.worker_id,
                 shares=ClaimShares(options, config),
                 visibility_seconds=visibility[config.name],
-                work=work[config.name],
+                metrics=metrics[config.name],
                 batch=options.batch,
             )
             for config in configs
         ]
-        self._pump = Pump(
-            sources,
+        self._pump = Dispatcher(
+            clients,
             self._keeper,
             options,
             on_stopping=self.drain,
             on_claimed=lambda left: self._report({"claims_left": left}),
             on_loop_ended=self._loop_ended,
         )
-        self._heartbeats = Heartbeats(
+        self._heartbeats = HeartbeatSender(
             self.worker_id,
             transports,
             outages,
-            pump=self._pump,
-            keeper=self._keeper,
+            dispatcher=self._pump,
+            renewer=self._keeper,
             describe=self._describe,
-            work=work,
+            metrics=metrics,
             on_unknown_schema=self._unknown_schema,
             on_wrong_shards=self._wrong_shards,
-            begin_job=Jobs(self.worker_id).begin,
-            tell=self._signal_thread.tell,
+            begin_job=BulkJobService(self.worker_id).begin,
+            send_signal=self._signal_thread.send_signal,
             report=self._report,
         )
         self._exit_code = 0
@@ -135,7 +135,7 @@ class WorkerProcess:
         react_to(signal.SIGTERM, lambda *_: self._orders.put("SIGTERM"))
         react_to(signal.SIGINT, lambda *_: None)  # Ctrl-C reaches us through the supervisor
         threading.Thread(target=self._listen, args=(orders,), daemon=True).start()
-        threading.Thread(target=self._obey, name="groupqueue-orders", daemon=True).start()
+        threading.Thread(target=self._obey, name="groupqueue-commands", daemon=True).start()
         # What the project has loaded stays: the collector need not go through it again and again.
         gc.collect()
         gc.freeze()
@@ -153,10 +153,12 @@ class WorkerProcess:
         contexts.note_set_up()
         if self._options.burst:  # it may be over before the lease keeper looks
             self._heartbeats.tick()
-        pumping = threading.Thread(target=self._pump_messages, name="groupqueue-pump", daemon=True)
+        pumping = threading.Thread(
+            target=self._pump_messages, name="groupqueue-dispatcher", daemon=True
+        )
         pumping.start()
         if self._options.http:
-            Pulse(self._pump, self._keeper, self._report).start()
+            LivenessReporter(self._pump, self._keeper, self._report).start()
         with self._breaking_off():
             # Handlers may do here what only the main thread can, above all catch signals.
             self._pump.handle()
@@ -205,7 +207,7 @@ class WorkerProcess:
             timer.daemon = True
             timer.start()
             # The lease keeper drains as well, and must not wait for receivers.
-            self._signal_thread.tell(
+            self._signal_thread.send_signal(
                 signals.worker_stopping,
                 type(self),
                 worker_id=self.worker_id,
@@ -257,7 +259,7 @@ class WorkerProcess:
             return
         self._has_stopped = True
         queues = self._options.queues
-        self._signal_thread.tell(
+        self._signal_thread.send_signal(
             signals.worker_stopped, type(self), worker_id=self.worker_id, queues=queues
         )
         self._signal_thread.finish(LAST_RECEIVERS_SECONDS)
@@ -288,7 +290,7 @@ class WorkerProcess:
     def _overdue(self, in_flight: InFlight) -> None:
         """A handler has run out of time. No thread can be ended from outside, so its
         process goes: the others finish, this message counts a crash."""
-        self._keeper.let_go(in_flight)
+        self._keeper.untrack(in_flight)
         seconds = 0.0 if in_flight.started_at is None else time.monotonic() - in_flight.started_at
         log.error(
             "a handler ran out of time; its process drains and is replaced",
@@ -299,8 +301,8 @@ class WorkerProcess:
             },
         )
         if in_flight.handler:
-            in_flight.work.failed[in_flight.handler.topic].append(seconds)
-        self._signal_thread.tell(
+            in_flight.metrics.failed[in_flight.handler.topic].append(seconds)
+        self._signal_thread.send_signal(
             signals.message_failed,
             in_flight.handler,
             delivery=in_flight.delivery,
@@ -308,7 +310,7 @@ class WorkerProcess:
             duration_seconds=seconds,
             # Its lease is not renewed any more, and ends with this process if not before.
             retry_seconds=min(
-                OVERDUE_GRACE_SECONDS, max(0.0, in_flight.lasts_until - time.monotonic())
+                OVERDUE_GRACE_SECONDS, max(0.0, in_flight.expires_at - time.monotonic())
             ),
         )
         if not self._exit_code:

@@ -14,7 +14,7 @@ log = logging.getLogger("groupqueue.worker")
 PATIENCE_SECONDS = 0.4
 
 
-class Errands:
+class ShardThreads:
     """Does one thing at a time per shard, in a thread that is left to itself if it takes long.
 
     While servers answer, errands follow each other and so share one connection.

@@ -17,7 +17,7 @@ from django.core.checks import run_checks
 
 from groupqueue import conf
 from groupqueue.management.commands.run_group_workers import Command
-from groupqueue.worker.supervisor.main import LEAVING_SECONDS
+from groupqueue.worker.supervisor.main import EXIT_GRACE_SECONDS
 from tests.markdown import DOCS, blocks
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def test_the_worker_is_started_without_a_shell_and_has_time_to_stop(
     assert Path(python).name == "python"
     assert program[:2] == ["manage.py", "run_group_workers"]
     assert not options.queues
-    assert patience > options.shutdown_timeout + LEAVING_SECONDS
+    assert patience > options.shutdown_timeout + EXIT_GRACE_SECONDS
 
 
 def test_probes_ask_at_the_port_where_the_worker_answers() -> None:

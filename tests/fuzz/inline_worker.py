@@ -9,10 +9,10 @@ import pytest
 
 from groupqueue.conf import get_config
 from groupqueue.transport.connections import new_transport
-from groupqueue.worker.dispatch.dispatcher import Pump
-from groupqueue.worker.dispatch.shard_client import Source
-from groupqueue.worker.leases import LeaseKeeper
-from groupqueue.worker.metrics import WorkDone
+from groupqueue.worker.dispatch.dispatcher import Dispatcher
+from groupqueue.worker.dispatch.shard_client import ShardClient
+from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
 LEASE_SECONDS = 60.0
@@ -20,35 +20,35 @@ LEASE_SECONDS = 60.0
 LONGEST_SECONDS = 60.0
 
 
-def work_off(queue: str = "default", *, batch: int | None = None) -> Pump:
+def work_off(queue: str = "default", *, batch: int | None = None) -> Dispatcher:
     """Handle all that is due as `run_group_workers --burst` does; return the pump, which must
     have come to its end."""
     config = get_config(queue)
     options = WorkerOptions(queues=(queue,), batch=batch, burst=True, max_seconds=LONGEST_SECONDS)
     transport = new_transport(queue)
     # It is asked to hold the leases and never started: they outlast the test.
-    keeper = LeaseKeeper(
+    renewer = LeaseRenewer(
         "worker",
         {queue: transport},
         {queue: LEASE_SECONDS},
         outages={},
-        on_overdue=_not_here,
-        tell=_not_here,
+        on_timeout=_not_here,
+        send_signal=_not_here,
         beat_if_due=_not_here,
     )
-    source = Source(
+    client = ShardClient(
         config,
         transport,
-        keeper,
+        renewer,
         worker_id="worker",
         shares=ClaimShares(options, config),
         visibility_seconds=LEASE_SECONDS,
-        work=WorkDone(),
+        metrics=HandlerMetrics(),
         batch=batch,
     )
-    pump = Pump(
-        [source],
-        keeper,
+    dispatcher = Dispatcher(
+        [client],
+        renewer,
         options,
         on_stopping=lambda _: None,
         on_claimed=lambda _: None,
@@ -57,14 +57,14 @@ def work_off(queue: str = "default", *, batch: int | None = None) -> Pump:
     try:
         # A thread has database connections of its own, and no test's are looked after.
         with ThreadPoolExecutor(2) as threads:
-            handling = threads.submit(pump.handle)
-            threads.submit(pump.run).result()
+            handling = threads.submit(dispatcher.handle)
+            threads.submit(dispatcher.run).result()
             handling.result()
     finally:
         transport.close()
-    assert pump.stop_reason == "burst"
-    assert keeper.is_idle
-    return pump
+    assert dispatcher.stop_reason == "burst"
+    assert renewer.is_idle
+    return dispatcher
 
 
 def _not_here(*_: object, **__: object) -> NoReturn:

@@ -18,7 +18,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.handlers import Handler
 from groupqueue.periodic import upcoming
 from groupqueue.worker.services import scheduler
-from groupqueue.worker.services.scheduler import Ticking
+from groupqueue.worker.services.scheduler import Scheduler
 from tests.admin.conftest import admin_url, get_page
 from tests.management.conftest import QueueHelper, run_cli
 
@@ -44,13 +44,13 @@ def declare(seconds_ago: float, **options: Any) -> Handler[None]:
     return report
 
 
-def a_worker(helper: QueueHelper) -> Ticking:
-    return Ticking("default", helper.transport, tell=lambda *_, **__: None)
+def a_worker(helper: QueueHelper) -> Scheduler:
+    return Scheduler("default", helper.transport, send_signal=lambda *_, **__: None)
 
 
 def let_one_pass(helper: QueueHelper) -> None:
     """Have workers know the schedule, and none have seen to its last tick."""
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
     assert helper.client.hset(KEY, "tick", 1) == 0
 
 
@@ -63,7 +63,7 @@ def test_a_tick_has_one_message_however_many_workers_look(helper: QueueHelper) -
     let_one_pass(helper)
 
     for worker in [a_worker(helper) for _ in range(5)]:
-        worker.look()
+        worker.publish_due()
 
     [payload] = helper.waiting(TOPIC)
     tick_ms = datetime.fromisoformat(payload["tick"]).timestamp() * 1000
@@ -73,7 +73,7 @@ def test_a_tick_has_one_message_however_many_workers_look(helper: QueueHelper) -
 def test_a_new_schedule_begins_without_the_ticks_before_it(helper: QueueHelper) -> None:
     declare(JUST_NOW)
 
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
 
     assert helper.waiting(TOPIC) == []
     assert became(helper) == "new"
@@ -84,18 +84,18 @@ def test_ticks_without_a_worker_are_caught_up_with_once_or_skipped_as_declared(
 ) -> None:
     declare(AN_HOUR_AGO)
     let_one_pass(helper)
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
     assert len(helper.waiting(TOPIC)) == 1
 
     declare(AN_HOUR_AGO, missed="skip")
     let_one_pass(helper)
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
     assert len(helper.waiting(TOPIC)) == 1
     assert became(helper) == "late"
 
     declare(JUST_NOW, missed="skip")  # as late as any tick may be
     let_one_pass(helper)
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
     assert len(helper.waiting(TOPIC)) == 2
 
 
@@ -104,7 +104,7 @@ def test_a_tick_is_left_out_while_the_message_before_is_not_done_if_so_declared(
 ) -> None:
     def next_tick() -> str:
         helper.client.hset(KEY, "tick", 1)
-        a_worker(helper).look()
+        a_worker(helper).publish_due()
         return became(helper)
 
     declare(AN_HOUR_AGO, overlap="skip", group="reports")
@@ -143,7 +143,7 @@ def test_workers_of_two_releases_each_keep_their_schedule_and_share_the_ticks(
     def get_page(release: Handler[None]) -> None:
         monkeypatch.setattr(handlers, "_handlers", {TOPIC: release})
         workers[release]._cursors.clear()
-        workers[release].look()
+        workers[release].publish_due()
 
     get_page(old)
     get_page(new)
@@ -160,19 +160,19 @@ def test_a_worker_whose_clock_is_ahead_sends_nothing_early(helper: QueueHelper) 
     declare(AN_HOUR_AGO)
     let_one_pass(helper)
     worker = a_worker(helper)
-    worker.look()
+    worker.publish_due()
     ten_years_ms = 10 * 366 * 86_400_000
     worker._clocks[0].sync(worker._clocks[0].now_ms + ten_years_ms)
 
-    worker.look()
-    worker.look()
+    worker.publish_due()
+    worker.publish_due()
 
     assert len(helper.waiting(TOPIC)) == 1
 
 
 def test_the_schedules_are_listed_and_run_at_once(helper: QueueHelper) -> None:
     declare(AN_HOUR_AGO)
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
 
     [listed] = run_cli("schedule", "--json").document["schedules"]
     ran = run_cli("schedule", "--run", TOPIC)
@@ -192,7 +192,7 @@ def test_delayed_workers_publish_every_tick_once(helper: QueueHelper) -> None:
         worker._started_at -= 15
 
     for worker in workers * 2:
-        worker.look()
+        worker.publish_due()
 
     ticks = [datetime.fromisoformat(payload["tick"]) for payload in helper.waiting(TOPIC)]
     assert len(ticks) >= 14
@@ -203,14 +203,14 @@ def test_a_long_interruption_is_not_replayed(helper: QueueHelper) -> None:
     handler(TOPIC, every="1s")(lambda delivery: None)
     worker = a_worker(helper)
     let_one_pass(helper)
-    worker.look()
+    worker.publish_due()
     helper.queue.purge(TOPIC)
     helper.client.hset(KEY, "tick", 1)
     cursor = worker._cursors[TOPIC]
     current = cursor.last_tick
     cursor.advance(current - timedelta(hours=1), 0)
 
-    worker.look()
+    worker.publish_due()
 
     assert datetime.fromisoformat(helper.waiting(TOPIC)[0]["tick"]) >= current
 
@@ -224,7 +224,7 @@ def test_a_slower_server_clock_restarts_a_schedule_only_if_far_behind(
     last_ms = (helper.client.time()[0] + skew_seconds) * 1000
     helper.client.hset(KEY, "tick", last_ms)
 
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
 
     assert (int(helper.client.hget(KEY, "tick")) < last_ms) == restarts
     assert helper.waiting(TOPIC) == []
@@ -244,7 +244,7 @@ def test_a_failing_schedule_does_not_stop_the_others(
         return message_of(declared, *args)
 
     monkeypatch.setattr(scheduler, "message_of", fail_for_one)
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
 
     assert len(helper.waiting(TOPIC)) == 1
     assert [(r.action, r.topic) for r in caplog.records] == [("tick_failed", "broken")]
@@ -262,11 +262,11 @@ def test_a_halted_schedule_is_reported_until_resumed(
     declare(JUST_NOW, overlap=overlap)
     let_one_pass(helper)
     assert upcoming(helper.queue)[0].state == "active"
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
     assert hint not in caplog.text
     helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "boom"))
     let_one_pass(helper)
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
 
     [listed] = run_cli("schedule", "--json").document["schedules"]
     assert (listed["state"], listed["backlog"]) == ("halted", backlog)
@@ -291,9 +291,9 @@ def test_a_wide_group_halts_a_schedule_only_if_ticks_wait_for_each_other(
     publish("note", None, group=TOPIC, width=3, on_commit=False)
     helper.claim()
     let_one_pass(helper)
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
     helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "boom"))
     let_one_pass(helper)
-    a_worker(helper).look()
+    a_worker(helper).publish_due()
 
     assert upcoming(helper.queue)[0].state == state

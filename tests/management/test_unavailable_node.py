@@ -17,7 +17,7 @@ from groupqueue.core.topology import Layout
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.services.scheduler import Ticking
+from groupqueue.worker.services.scheduler import Scheduler
 from tests.admin.conftest import admin_url, get_page
 from tests.clusters import HOST, SLOTS, running_cluster
 from tests.management.conftest import run_cli
@@ -209,9 +209,9 @@ def test_schedules_of_healthy_shards_keep_running(outage: Outage) -> None:
 
     with closing(new_transport("default", patient=False)) as transport:
         for _ in range(2):
-            worker = Ticking("default", transport, tell=lambda *_, **__: None)
+            worker = Scheduler("default", transport, send_signal=lambda *_, **__: None)
             worker._started_at -= 1000 * 86_400  # Before the last tick.
-            worker.look()
+            worker.publish_due()
     listed = run_cli("schedule", "--json")
     published = {name: get_queue().purge(name) for name in healthy}
 

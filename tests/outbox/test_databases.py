@@ -35,18 +35,20 @@ from tests.worker.databases import (
     PgBouncer,
     PostgreSQL,
     as_default,
-    on_mariadb,
-    on_postgresql,
+    requires_mariadb,
+    requires_postgresql,
 )
 
 pytestmark = pytest.mark.usefixtures("configure")
 
 SERVERS = [
-    pytest.param(PostgreSQL, marks=on_postgresql, id="postgresql"),
-    pytest.param(MariaDB, marks=on_mariadb, id="mariadb"),
+    pytest.param(PostgreSQL, marks=requires_postgresql, id="postgresql"),
+    pytest.param(MariaDB, marks=requires_mariadb, id="mariadb"),
 ]
 if program("pgbouncer"):
-    SERVERS.append(pytest.param(PgBouncer, marks=[on_postgresql, pytest.mark.long], id="pgbouncer"))
+    SERVERS.append(
+        pytest.param(PgBouncer, marks=[requires_postgresql, pytest.mark.long], id="pgbouncer")
+    )
 # A statement that waits for another's transaction fails, and is told.
 WAIT_FOR_NOBODY = {
     "postgresql": "SET lock_timeout = 500",

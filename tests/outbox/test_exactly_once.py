@@ -38,7 +38,7 @@ def claim(batch: int = 1) -> InFlight:
     """Lease the next messages of the group, as a worker does."""
     [lease] = get_transport().turn("worker", [], 1, visibility=300, batch=batch).leases
     now = time.monotonic()
-    return InFlight(get_config(), lease, now + 300, now, goes_on=batch > 1)
+    return InFlight(get_config(), lease, now + 300, now, handles_all=batch > 1)
 
 
 def work(in_flight: InFlight) -> str:

@@ -32,13 +32,13 @@ from tests.worker.databases import (
     PostgreSQL,
     SQLite,
     as_default,
-    on_mariadb,
-    on_postgresql,
+    requires_mariadb,
+    requires_postgresql,
 )
 
 SERVERS = [
-    pytest.param(PostgreSQL, marks=on_postgresql),
-    pytest.param(MariaDB, marks=[on_mariadb, pytest.mark.long]),
+    pytest.param(PostgreSQL, marks=requires_postgresql),
+    pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long]),
 ]
 pytestmark = pytest.mark.usefixtures("default_client", "database", "django_db_setup")
 
@@ -156,7 +156,7 @@ def test_batch_error_is_not_blamed_on_a_handled_message() -> None:
     in_flight = claim(batch=2)
 
     assert work(in_flight) == "retry"
-    assert [delivery.id for delivery in in_flight.at_hand] == [second]
+    assert [delivery.id for delivery in in_flight.current_batch] == [second]
     assert effects() == [1]
 
 

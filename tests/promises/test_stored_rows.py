@@ -30,8 +30,8 @@ from tests.worker.databases import (
     PostgreSQL,
     SQLite,
     as_default,
-    on_mariadb,
-    on_postgresql,
+    requires_mariadb,
+    requires_postgresql,
 )
 
 FILE = Path(__file__).with_name("migration-0001.json")
@@ -52,8 +52,8 @@ def shift_ms(settings: Any, default_server: Server, default_client: redis.Redis)
 @pytest.fixture(
     params=[
         SQLite,
-        pytest.param(PostgreSQL, marks=[on_postgresql, pytest.mark.long]),
-        pytest.param(MariaDB, marks=[on_mariadb, pytest.mark.long]),
+        pytest.param(PostgreSQL, marks=[requires_postgresql, pytest.mark.long]),
+        pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long]),
     ]
 )
 def migrated(

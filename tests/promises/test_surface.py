@@ -216,7 +216,7 @@ def test_every_setting_is_accepted(settings: Settings) -> None:
 
 
 def test_a_project_refers_to_the_same_names(request: pytest.FixtureRequest) -> None:
-    assert SURFACE["environment"] == [child.LINES]
+    assert SURFACE["environment"] == [child.WORKER_ENV_VAR]
     models = [model._meta for model in apps.get_app_config("groupqueue").get_models()]
     permissions = {
         f"groupqueue.{name}"

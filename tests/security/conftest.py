@@ -12,7 +12,7 @@ from pytest_django import Settings
 from tests.management.conftest import QueueHelper
 from tests.servers import Server
 from tests.tls import Certificates, Endpoint, endpoint, endpoint_kinds
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 
 @pytest.fixture(scope="session")
@@ -31,13 +31,13 @@ def tls(
 
 
 @pytest.fixture
-def stage(default_server: Server, tmp_path: Path, settings: Settings) -> Iterator[Stage]:
+def harness(default_server: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
     """A queue on the shared server, and the workers of this test."""
-    stage = Stage(default_server.url, tmp_path, settings)
+    harness = WorkerHarness(default_server.url, tmp_path, settings)
     try:
-        yield stage
+        yield harness
     finally:
-        stage.end()
+        harness.close()
 
 
 @pytest.fixture

@@ -13,13 +13,15 @@ from groupqueue.transport.connections import get_async_transport, get_transport,
 from tests.management.conftest import run_cli
 from tests.markdown import DOCS, blocks
 from tests.servers import Server
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 QUEUE = "minimal"
 
 
 @pytest.fixture
-def minimal(stage: Stage, server: Server, redis_client: redis.Redis) -> Iterator[redis.Redis]:
+def minimal(
+    harness: WorkerHarness, server: Server, redis_client: redis.Redis
+) -> Iterator[redis.Redis]:
     """The queue "minimal", reached as the user of the documentation's recipe; gives a client of
     a user who may do everything."""
     [recipe] = blocks((DOCS / "operations/security.md").read_text(), "text")
@@ -29,29 +31,29 @@ def minimal(stage: Stage, server: Server, redis_client: redis.Redis) -> Iterator
     )
     redis_client.acl_log_reset()
     url = server.url.replace("redis://", f"redis://{user}:password@")
-    stage.add_queue(QUEUE, CONNECTION=url)
+    harness.add_queue(QUEUE, CONNECTION=url)
     yield redis_client
-    stage.end()
+    harness.close()
     reset_transports()
     redis_client.acl_deluser(user)
 
 
-def test_workers_have_all_that_they_need(stage: Stage, minimal: redis.Redis) -> None:
-    stage.add_queue(
+def test_workers_have_all_that_they_need(harness: WorkerHarness, minimal: redis.Redis) -> None:
+    harness.add_queue(
         QUEUE,
-        **stage.plan.queues[QUEUE],
+        **harness.config.queues[QUEUE],
         RATE="1000/s",
         DEAD_RETENTION={"age": 3600, "count": 10},
         ON_EXHAUSTED="dead_letter",
         MAX_ATTEMPTS=1,
     )
     for topic in ("note", "note.async", "fail", "snooze", "steer"):
-        stage.publish(topic, topic, queue=QUEUE, error="reject", until="seconds")
-    worker = stage.work("--concurrency", 4, queues=[QUEUE])
-    stage.wait_for_ended(2)
-    stage.open_gate()
-    stage.wait_for_ended(3)
-    stage.traces.wait_for("message_dead", 2)
+        harness.publish(topic, topic, queue=QUEUE, error="reject", until="seconds")
+    worker = harness.start_worker("--concurrency", 4, queues=[QUEUE])
+    harness.wait_for_ended(2)
+    harness.open_gate()
+    harness.wait_for_ended(3)
+    harness.traces.wait_for("message_dead", 2)
 
     worker.signal()
 
@@ -61,7 +63,7 @@ def test_workers_have_all_that_they_need(stage: Stage, minimal: redis.Redis) -> 
     assert refusals(minimal) == []
 
 
-def test_operators_have_all_that_they_need(stage: Stage, minimal: redis.Redis) -> None:
+def test_operators_have_all_that_they_need(harness: WorkerHarness, minimal: redis.Redis) -> None:
     for verb in [
         ["stats"],
         ["groups"],
@@ -87,7 +89,7 @@ def test_operators_have_all_that_they_need(stage: Stage, minimal: redis.Redis) -
         ["doctor", "--repair", "--yes"],
         ["watch", "--count", "1"],
     ]:
-        stage.publish("note", "g", queue=QUEUE)
+        harness.publish("note", "g", queue=QUEUE)
 
         said = run_cli(*verb, "--queue", QUEUE)
 
@@ -95,7 +97,9 @@ def test_operators_have_all_that_they_need(stage: Stage, minimal: redis.Redis) -
         assert refusals(minimal) == [], verb
 
 
-async def test_coroutines_have_all_that_they_need(stage: Stage, minimal: redis.Redis) -> None:
+async def test_coroutines_have_all_that_they_need(
+    harness: WorkerHarness, minimal: redis.Redis
+) -> None:
     await apublish("note", {}, group="g", queue=QUEUE, on_commit=False)
     transport = get_async_transport(QUEUE)
     lease = await transport.claim("worker", 60)
@@ -108,7 +112,7 @@ async def test_coroutines_have_all_that_they_need(stage: Stage, minimal: redis.R
     assert refusals(minimal) == []
 
 
-def test_the_user_may_do_nothing_else(stage: Stage, minimal: redis.Redis) -> None:
+def test_the_user_may_do_nothing_else(harness: WorkerHarness, minimal: redis.Redis) -> None:
     client = get_transport(QUEUE).client
     others = (
         ["FLUSHALL"],

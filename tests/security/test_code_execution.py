@@ -20,7 +20,7 @@ from groupqueue.transport.connections import get_transport
 from tests.management.conftest import QueueHelper, run_cli
 from tests.table_rows import row
 from tests.transport import lua_files
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 PACKAGE = Path(groupqueue.__file__).parent
 # Reading with these runs what the writer wants.
@@ -178,21 +178,21 @@ def test_strange_json_means_what_it_says() -> None:
         assert JSONCodec().decode(JSONCodec().encode(*content)) == content, what
 
 
-def test_hostile_json_is_set_aside_and_its_group_goes_on(stage: Stage) -> None:
-    stage.configure(ON_EXHAUSTED="dead_letter")
-    transport = get_transport(stage.queue)
+def test_hostile_json_is_set_aside_and_its_group_goes_on(harness: WorkerHarness) -> None:
+    harness.configure(ON_EXHAUSTED="dead_letter")
+    transport = get_transport(harness.queue)
     strange = [written for written, _ in HARMLESS.values()]
     for number, written in enumerate([*REFUSED.values(), *strange]):
         transport.publish(f"group-{number}", written)
-        stage.publish("note", f"group-{number}", n="good")
-    worker = stage.work("--concurrency", 2, "--batch", 10)
+        harness.publish("note", f"group-{number}", n="good")
+    worker = harness.start_worker("--concurrency", 2, "--batch", 10)
 
-    ended = stage.wait_for_ended(len(REFUSED) + 2 * len(strange))
-    stage.wait_until_drained()
+    ended = harness.wait_for_ended(len(REFUSED) + 2 * len(strange))
+    harness.wait_until_drained()
 
     assert sum(trace.n == "good" for trace in ended) == len(REFUSED) + len(strange)
-    assert [letter["reason"] for letter in stage.dead_letters()] == ["corrupt"] * len(REFUSED)
-    assert len(stage.wait_for_processes()) == 1
+    assert [letter["reason"] for letter in harness.dead_letters()] == ["corrupt"] * len(REFUSED)
+    assert len(harness.wait_for_processes()) == 1
     worker.signal()
     assert worker.wait() == 0
 

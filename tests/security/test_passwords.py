@@ -29,7 +29,7 @@ from groupqueue.transport.redis import RedisTransport
 from tests.management.conftest import run_cli
 from tests.servers import Server, free_port, start_server
 from tests.table_rows import row
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 PASSWORD = "moonlit harbour/quay:seventeen"
 WRONG = f"{PASSWORD}!"
@@ -150,17 +150,17 @@ def test_nothing_that_is_said_has_the_password_in_it(
 
 
 def test_a_worker_says_nothing_of_it(
-    stage: Stage, settings: Settings, tmp_path: Path, guarded: Server
+    harness: WorkerHarness, settings: Settings, tmp_path: Path, guarded: Server
 ) -> None:
     socket = tmp_path / "socket"
     right = connection(settings, "query", guarded.port, socket, PASSWORD)
     wrong = connection(settings, "unix", guarded.port, socket, WRONG)
-    stage.add_queue("guarded", CONNECTION=right)
-    stage.add_queue("refused", CONNECTION=wrong)
-    worker = stage.work("--verbosity", 3, queues=["guarded", "refused"])
+    harness.add_queue("guarded", CONNECTION=right)
+    harness.add_queue("refused", CONNECTION=wrong)
+    worker = harness.start_worker("--verbosity", 3, queues=["guarded", "refused"])
 
     worker.wait_for_logged("refuses the credentials")
-    stage.publish("fail", queue="guarded")
+    harness.publish("fail", queue="guarded")
     worker.wait_for_logged("message failed")
     told = [view.fields for view in get_queue("guarded").snapshot().workers]
     worker.signal()

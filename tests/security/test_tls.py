@@ -17,7 +17,7 @@ from groupqueue.transport.connections import get_async_transport, location, rese
 from groupqueue.transport.redis import RedisTransport
 from tests.management.conftest import run_cli
 from tests.tls import PASSWORD, Certificates, Endpoint, endpoint, endpoint_kinds
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 QUEUE = "safe"
 NOT_ITS_HOST = r"certificate is not valid for '127\.0\.0\.1'"
@@ -35,23 +35,25 @@ def strangers(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     return Certificates(tmp_path_factory.mktemp("certificates") / "strangers")
 
 
-def test_messages_get_through_published_handled_and_looked_at(stage: Stage, tls: Endpoint) -> None:
-    stage.add_queue(QUEUE, CONNECTION=tls.url())
-    stage.publish("note", "sync", queue=QUEUE)
+def test_messages_get_through_published_handled_and_looked_at(
+    harness: WorkerHarness, tls: Endpoint
+) -> None:
+    harness.add_queue(QUEUE, CONNECTION=tls.url())
+    harness.publish("note", "sync", queue=QUEUE)
     assert run_cli("stats", "--queue", QUEUE, "--json").document["totals"]["messages"] == 1
 
-    worker = stage.work("--burst", queues=[QUEUE])
+    worker = harness.start_worker("--burst", queues=[QUEUE])
 
     assert worker.wait() == 0
-    assert [trace.group for trace in stage.traces.all("ended")] == ["sync"]
+    assert [trace.group for trace in harness.traces.all("ended")] == ["sync"]
     assert run_cli(
         "doctor", QUEUE
     ).stdout == f"queue {QUEUE}\ngroups with messages looked at: 0" + ("\nall is well\n")
     assert PASSWORD not in worker.printed + worker.log
 
 
-async def test_coroutines_get_through_as_well(stage: Stage, tls: Endpoint) -> None:
-    stage.add_queue(QUEUE, CONNECTION=tls.url())
+async def test_coroutines_get_through_as_well(harness: WorkerHarness, tls: Endpoint) -> None:
+    harness.add_queue(QUEUE, CONNECTION=tls.url())
 
     await apublish("note", {}, group="async", queue=QUEUE, on_commit=False)
     lease = await get_async_transport(QUEUE).claim("worker", 60)
@@ -80,9 +82,12 @@ async def test_transports_take_clients_that_speak_tls(tls: Endpoint, queue_prefi
 
 
 def test_a_server_of_another_authority_is_refused_everywhere(
-    stage: Stage, tls: Endpoint, strangers: Certificates, capsys: pytest.CaptureFixture[str]
+    harness: WorkerHarness,
+    tls: Endpoint,
+    strangers: Certificates,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    stage.add_queue(QUEUE, CONNECTION=tls.url(authority=strangers.authority))
+    harness.add_queue(QUEUE, CONNECTION=tls.url(authority=strangers.authority))
 
     said = [
         run_cli("stats", "--queue", QUEUE),
@@ -92,7 +97,7 @@ def test_a_server_of_another_authority_is_refused_everywhere(
     call_command("check", "--deploy", "--fail-level", "CRITICAL")
     checked = capsys.readouterr()
     with pytest.raises(ServerUnavailable) as refusal:
-        stage.publish("note", queue=QUEUE)
+        harness.publish("note", queue=QUEUE)
 
     assert [each.code for each in said] == [3, 3, 3]
     told = [said[0].error, said[1].stdout, said[2].error, checked.err, str(refusal.value)]
@@ -103,10 +108,10 @@ def test_a_server_of_another_authority_is_refused_everywhere(
 
 
 def test_a_worker_waits_for_a_server_that_it_does_not_trust(
-    stage: Stage, tls: Endpoint, strangers: Certificates
+    harness: WorkerHarness, tls: Endpoint, strangers: Certificates
 ) -> None:
-    stage.add_queue(QUEUE, CONNECTION=tls.url(authority=strangers.authority))
-    worker = stage.work("--verbosity", 3, queues=[QUEUE])
+    harness.add_queue(QUEUE, CONNECTION=tls.url(authority=strangers.authority))
+    worker = harness.start_worker("--verbosity", 3, queues=[QUEUE])
 
     worker.wait_for_logged("trying again")
     worker.signal()
@@ -117,9 +122,9 @@ def test_a_worker_waits_for_a_server_that_it_does_not_trust(
 
 
 async def test_coroutines_do_not_trust_it_either(
-    stage: Stage, tls: Endpoint, strangers: Certificates
+    harness: WorkerHarness, tls: Endpoint, strangers: Certificates
 ) -> None:
-    stage.add_queue(QUEUE, CONNECTION=tls.url(authority=strangers.authority))
+    harness.add_queue(QUEUE, CONNECTION=tls.url(authority=strangers.authority))
 
     with pytest.raises(ServerUnavailable, match="certificate verify failed") as refusal:
         await apublish("note", {}, group="async", queue=QUEUE, on_commit=False)
@@ -131,28 +136,28 @@ async def test_coroutines_do_not_trust_it_either(
 
 @pytest.mark.parametrize("kind", endpoint_kinds())
 async def test_a_certificate_for_another_host_is_refused(
-    stage: Stage, tmp_path: Path, kind: str
+    harness: WorkerHarness, tmp_path: Path, kind: str
 ) -> None:
     elsewhere = Certificates(tmp_path / "elsewhere", "elsewhere.invalid")
     with endpoint(kind, tmp_path / "tls", elsewhere) as found:
-        stage.add_queue(QUEUE, CONNECTION=found.url())
+        harness.add_queue(QUEUE, CONNECTION=found.url())
 
         with pytest.raises(ServerUnavailable, match=NOT_ITS_HOST):
-            stage.publish("note", queue=QUEUE)
+            harness.publish("note", queue=QUEUE)
         with pytest.raises(ServerUnavailable, match=NOT_ITS_HOST):
             await apublish("note", {}, group="async", queue=QUEUE, on_commit=False)
         await get_async_transport(QUEUE).close()
 
 
 def test_a_connection_that_cannot_be_made_is_an_error_without_the_password(
-    stage: Stage, tls: Endpoint
+    harness: WorkerHarness, tls: Endpoint
 ) -> None:
     for url, told in [
         # Without TLS.
         (tls.url().replace("rediss://", "redis://").split("?")[0], "Redis is not available"),
         (tls.url(authority=Path("/nowhere/authority.pem")), "No such file or directory"),
     ]:
-        stage.add_queue(QUEUE, CONNECTION=url)
+        harness.add_queue(QUEUE, CONNECTION=url)
 
         said = run_cli("stats", "--queue", QUEUE)
 

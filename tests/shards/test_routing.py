@@ -15,7 +15,7 @@ from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.periodic import run_now, upcoming
 from groupqueue.testing import capture_published, reset_fake_redis, run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.services.scheduler import Ticking
+from groupqueue.worker.services.scheduler import Scheduler
 from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, group_in, payloads, reshard
 
@@ -134,7 +134,7 @@ def test_a_schedule_lives_with_its_group_and_moves_with_it() -> None:
     @handler("report", every="300d", group=GROUPS[3])
     def report(delivery: Delivery) -> None: ...
 
-    Ticking("default", get_transport(), tell=print).look()
+    Scheduler("default", get_transport(), send_signal=print).publish_due()
     before = upcoming(get_queue())
 
     reshard(2)

@@ -14,24 +14,26 @@ from pytest_django import Settings
 
 from tests.conftest import Servers
 from tests.servers import Server, start_server
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 
 @pytest.fixture
-def stage(default_server: Server, tmp_path: Path, settings: Settings) -> Iterator[Stage]:
+def harness(default_server: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
     """A queue on the shared server, for workers of this test alone."""
     yield from _stage(default_server, tmp_path, settings)
 
 
 @pytest.fixture(scope="module")
-def lasting_stage(servers: Servers, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
+def lasting_stage(
+    servers: Servers, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[WorkerHarness]:
     """A queue on the shared server, for one worker that serves all tests of a module.
 
     They publish to a `group` of their own each.
     """
     server = servers.get(servers.default_kind)
     with contextlib.ExitStack() as settings:
-        yield from _stage(server, tmp_path_factory.mktemp("stage"), _LastingSettings(settings))
+        yield from _stage(server, tmp_path_factory.mktemp("harness"), _LastingSettings(settings))
 
 
 class _LastingSettings:
@@ -51,7 +53,7 @@ def group() -> str:
 
 
 @pytest.fixture
-def own_stage(own_server: Server, tmp_path: Path, settings: Settings) -> Iterator[Stage]:
+def own_stage(own_server: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
     """A queue on a server that this test may hurt, of each kind in turn."""
     yield from _stage(own_server, tmp_path, settings)
 
@@ -67,14 +69,14 @@ def valkey(tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.fixture
-def valkey_stage(valkey: Server, tmp_path: Path, settings: Settings) -> Iterator[Stage]:
+def valkey_stage(valkey: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
     """A queue on a server that this test may hurt."""
     yield from _stage(valkey, tmp_path, settings)
 
 
-def _stage(server: Server, directory: Path, settings: Any) -> Iterator[Stage]:
-    stage = Stage(server.url, directory, settings)
+def _stage(server: Server, directory: Path, settings: Any) -> Iterator[WorkerHarness]:
+    harness = WorkerHarness(server.url, directory, settings)
     try:
-        yield stage
+        yield harness
     finally:
-        stage.end()
+        harness.close()

@@ -175,13 +175,13 @@ def as_default(database: Database) -> Iterator[None]:
         connections.settings["default"] = kept
 
 
-on_postgresql = pytest.mark.skipif(
+requires_postgresql = pytest.mark.skipif(
     not (URL or program("initdb")),
     reason="PostgreSQL is not installed and GROUPQUEUE_TEST_POSTGRESQL is not set",
 )
-on_mariadb = pytest.mark.skipif(
+requires_mariadb = pytest.mark.skipif(
     not (find_spec("pymysql") and (MYSQLD or program("mariadbd"))),
     reason="MariaDB or PyMySQL is not installed",
 )
-EACH = ("sqlite", pytest.param("postgresql", marks=on_postgresql))
+DATABASE_PARAMS = ("sqlite", pytest.param("postgresql", marks=requires_postgresql))
 """The parameters of a test for each kind of database."""

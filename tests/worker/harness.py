@@ -28,7 +28,7 @@ from tests.worker.process_config import VARIABLE, Plan
 from tests.worker.traces import GIVE_UP_SECONDS, Trace, Traces, wait_until
 
 EVERY_GATE = "every"
-PATIENT = {"groupqueue.worker.dispatch.shard_client.LONGEST_IDLE_SECONDS": 3600}
+PATIENT = {"groupqueue.worker.dispatch.shard_client.MAX_IDLE_SECONDS": 3600}
 """Constants with which only a hint, or a moment that the server named, wakes an idle worker."""
 REPOSITORY = Path(__file__).parents[2]
 
@@ -149,14 +149,14 @@ class Worker:
         return reader
 
 
-class Stage:
+class WorkerHarness:
     """A queue of the test's own, its traces, and the workers on it."""
 
     def __init__(self, url: str, directory: Path, settings: Any) -> None:
         self.queue = f"stage-{uuid.uuid4().hex[:12]}"
         self.traces = Traces(directory)
         self.directory = directory
-        self.plan = Plan(directory=str(directory))
+        self.config = Plan(directory=str(directory))
         self.workers: list[Worker] = []
         self.client = redis.Redis.from_url(url, retry=None)
         self._url = url
@@ -174,16 +174,16 @@ class Stage:
             "VISIBILITY_TIMEOUT": 6,
             "BACKOFF": (0.05, 0.2),
         }
-        self.plan.queues[name] = defaults | keys
-        self._settings.GROUPQUEUE = suite.GROUPQUEUE | self.plan.queues
+        self.config.queues[name] = defaults | keys
+        self._settings.GROUPQUEUE = suite.GROUPQUEUE | self.config.queues
 
     def configure(self, **keys: Any) -> None:
         """Change keys of the stage's queue."""
-        self.add_queue(self.queue, **self.plan.queues[self.queue] | keys)
+        self.add_queue(self.queue, **self.config.queues[self.queue] | keys)
 
     def work_through(self, url: str) -> None:
         """Let workers reach the stage's queue at another address than the test does."""
-        self.plan.queues[self.queue] = self.plan.queues[self.queue] | {"CONNECTION": url}
+        self.config.queues[self.queue] = self.config.queues[self.queue] | {"CONNECTION": url}
 
     def add_app(self, name: str, handlers: str) -> Path:
         """Write an app with these handlers; workers started from now on have it installed."""
@@ -191,10 +191,10 @@ class Stage:
         app.mkdir(parents=True)
         (app / "__init__.py").write_text('"""An app of one test."""\n')
         (app / "handlers.py").write_text(handlers)
-        self.plan.apps.append(name)
+        self.config.apps.append(name)
         return app / "handlers.py"
 
-    def work(
+    def start_worker(
         self,
         *options: object,
         queues: Iterable[str] | None = None,
@@ -210,7 +210,7 @@ class Stage:
         """Return what hands the plan down, as it is now."""
         return {
             "DJANGO_SETTINGS_MODULE": "tests.worker.settings",
-            VARIABLE: str(self.plan.write()),
+            VARIABLE: str(self.config.write()),
             "PYTHONPATH": str(self.directory / "apps"),
         }
 
@@ -365,7 +365,7 @@ class Stage:
 
     # Afterwards -----------------------------------------------------------------------------
 
-    def end(self) -> None:
+    def close(self) -> None:
         """End the workers, and show what they said should the test have failed."""
         self.open_gate(EVERY_GATE)
         for worker in self.workers:

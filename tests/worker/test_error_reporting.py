@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from groupqueue.transport.connections import get_transport
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import Trace
 
 APP = """
@@ -76,27 +76,29 @@ GROUPS = ("sync", "async", "batch", "forwarded", "typed", "corrupt")
 
 
 @pytest.fixture(scope="module")
-def worked(lasting_stage: Stage) -> Stage:
+def worked(lasting_stage: WorkerHarness) -> WorkerHarness:
     """A stage whose worker has Sentry; it has given up one message of each group, and ended."""
-    stage = lasting_stage
-    stage.add_app("shop", APP)
-    stage.configure(MAX_ATTEMPTS=2, ON_EXHAUSTED="dead_letter")
-    stage.publish("charge", "sync", n=17)
-    stage.publish("charge.async", "async", n=18)
-    stage.publish_numbered("charge.all", ["batch"], 3)
-    stage.publish("forward", "first", options={"headers": {"sentry-trace": f"{TRACE}-{'1' * 16}"}})
-    stage.publish("typed", "typed")
-    get_transport(stage.queue).publish("corrupt", b"no message")
-    worker = stage.work("--concurrency", 2)
-    stage.traces.wait_for("message_dead", len(GROUPS))
+    harness = lasting_stage
+    harness.add_app("shop", APP)
+    harness.configure(MAX_ATTEMPTS=2, ON_EXHAUSTED="dead_letter")
+    harness.publish("charge", "sync", n=17)
+    harness.publish("charge.async", "async", n=18)
+    harness.publish_numbered("charge.all", ["batch"], 3)
+    harness.publish(
+        "forward", "first", options={"headers": {"sentry-trace": f"{TRACE}-{'1' * 16}"}}
+    )
+    harness.publish("typed", "typed")
+    get_transport(harness.queue).publish("corrupt", b"no message")
+    worker = harness.start_worker("--concurrency", 2)
+    harness.traces.wait_for("message_dead", len(GROUPS))
     worker.signal()
     assert worker.wait() == 0
-    return stage
+    return harness
 
 
-def event_of(stage: Stage, group: str) -> Trace:
+def event_of(harness: WorkerHarness, group: str) -> Trace:
     """Return the one event that Sentry got of a group."""
-    [event] = [each for each in stage.traces.all("event") if each.message["group"] == group]
+    [event] = [each for each in harness.traces.all("event") if each.message["group"] == group]
     return event
 
 
@@ -105,7 +107,7 @@ def event_of(stage: Stage, group: str) -> Trace:
     [("sync", "charge", 17), ("async", "charge.async", 18), ("batch", "charge.all", 1)],
 )
 def test_sentry_gets_one_event_of_a_message_whose_last_attempt_failed(
-    worked: Stage, group: str, topic: str, order: int
+    worked: WorkerHarness, group: str, topic: str, order: int
 ) -> None:
     event = event_of(worked, group)
 
@@ -122,7 +124,9 @@ def test_sentry_gets_one_event_of_a_message_whose_last_attempt_failed(
     }
 
 
-def test_sentry_gets_one_event_of_a_message_that_no_handler_was_called_with(worked: Stage) -> None:
+def test_sentry_gets_one_event_of_a_message_that_no_handler_was_called_with(
+    worked: WorkerHarness,
+) -> None:
     corrupt, typed = event_of(worked, "corrupt"), event_of(worked, "typed")
 
     assert corrupt.errors[-1] == "CorruptMessage"
@@ -130,11 +134,11 @@ def test_sentry_gets_one_event_of_a_message_that_no_handler_was_called_with(work
     assert typed.text.startswith("message given up, payload: ")
 
 
-def test_sentry_gets_nothing_else(worked: Stage) -> None:
+def test_sentry_gets_nothing_else(worked: WorkerHarness) -> None:
     assert sorted(each.message["group"] for each in worked.traces.all("event")) == sorted(GROUPS)
 
 
-def test_an_event_belongs_to_the_trace_of_the_publisher(worked: Stage) -> None:
+def test_an_event_belongs_to_the_trace_of_the_publisher(worked: WorkerHarness) -> None:
     assert event_of(worked, "forwarded").trace == TRACE
 
 
@@ -142,7 +146,7 @@ def test_an_event_belongs_to_the_trace_of_the_publisher(worked: Stage) -> None:
     ("group", "error"), [("sync", "ValueError"), ("corrupt", "CorruptMessage"), ("typed", None)]
 )
 def test_one_error_in_the_log_has_the_exception(
-    worked: Stage, group: str, error: str | None
+    worked: WorkerHarness, group: str, error: str | None
 ) -> None:
     records = worked.traces.all("record", group=group)
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from groupqueue.queues import get_queue
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import Trace
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: Stage) -> Stage:
+def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
     """A stage with a worker of two processes."""
     lasting_stage.configure(MAX_ATTEMPTS=1)
-    lasting_stage.work("--processes", 2, "--concurrency", 3)
+    lasting_stage.start_worker("--processes", 2, "--concurrency", 3)
     lasting_stage.wait_for_processes(2)
     return lasting_stage
 
@@ -28,7 +28,7 @@ def most_at_once(traces: list[Trace]) -> int:
 
 
 def test_processes_together_never_have_more_in_hand_than_the_width(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     at_work.publish_numbered("note", [group], 30, width=3)
     at_work.publish_numbered("note.async", [group], 30, width=3)
@@ -43,7 +43,7 @@ def test_processes_together_never_have_more_in_hand_than_the_width(
 
 
 def test_messages_are_started_in_order_with_as_many_in_hand_as_the_width(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     for n in range(5):
         at_work.publish("gate", group, width=2, n=n, gate=f"{group}.{n}")
@@ -55,7 +55,7 @@ def test_messages_are_started_in_order_with_as_many_in_hand_as_the_width(
 
 
 def test_what_is_given_up_is_told_under_the_groups_own_name_and_the_rest_goes_on(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     identifier = at_work.publish("fail", group, width=2)
     at_work.publish_numbered("note", [group], 5)

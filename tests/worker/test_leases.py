@@ -5,72 +5,72 @@ from __future__ import annotations
 from groupqueue import get_queue
 from tests.servers import Server
 from tests.transport.proxy import Proxy
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 
-def test_handlers_keep_their_groups_for_longer_than_a_lease_lasts(stage: Stage) -> None:
-    stage.configure(VISIBILITY_TIMEOUT=4)
+def test_handlers_keep_their_groups_for_longer_than_a_lease_lasts(harness: WorkerHarness) -> None:
+    harness.configure(VISIBILITY_TIMEOUT=4)
     for topic in ("gate", "gate.async"):
-        stage.publish(topic, topic)
-        stage.publish(topic, "wide", width=2)
-    stage.work("--concurrency", 4)
-    tokens = {trace.token for trace in stage.wait_for_started(4)}
+        harness.publish(topic, topic)
+        harness.publish(topic, "wide", width=2)
+    harness.start_worker("--concurrency", 4)
+    tokens = {trace.token for trace in harness.wait_for_started(4)}
     # It would take the groups if they came free.
-    stage.work("--concurrency", 4)
+    harness.start_worker("--concurrency", 4)
 
     def are_overdue(_: object) -> bool:
-        leased = stage.snapshot()
+        leased = harness.snapshot()
         assert {view.token for view in leased.leased} == tokens
         # A token is the server's clock in µs at the claim.
         return leased.taken_at.timestamp() > max(tokens) / 1e6 + 4.5
 
-    stage.wait_until(are_overdue, "the time of a lease")
-    stage.open_gate()
+    harness.wait_until(are_overdue, "the time of a lease")
+    harness.open_gate()
 
-    assert not any(trace.lease_lost for trace in stage.wait_for_ended(4))
-    stage.wait_until_drained()
-    assert stage.snapshot().counters["delivered"] == 4
+    assert not any(trace.lease_lost for trace in harness.wait_for_ended(4))
+    harness.wait_until_drained()
+    assert harness.snapshot().counters["delivered"] == 4
 
 
 def test_failure_06_a_handler_that_lets_no_thread_run_for_seconds_costs_no_lease(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
-    stage.configure(VISIBILITY_TIMEOUT=5)
-    stage.publish("gate", "beside")
+    harness.configure(VISIBILITY_TIMEOUT=5)
+    harness.publish("gate", "beside")
     # Again and again, for longer than a lease lasts.
-    stage.publish("freeze", "freezing", seconds=1, times=6)
-    stage.work("--concurrency", 2)
+    harness.publish("freeze", "freezing", seconds=1, times=6)
+    harness.start_worker("--concurrency", 2)
 
-    stage.wait_for_ended(group="freezing")
-    stage.open_gate()
+    harness.wait_for_ended(group="freezing")
+    harness.open_gate()
 
-    assert not any(trace.lease_lost for trace in stage.wait_for_ended(2))
-    stage.wait_until_drained()
-    counters = stage.snapshot().counters
+    assert not any(trace.lease_lost for trace in harness.wait_for_ended(2))
+    harness.wait_until_drained()
+    counters = harness.snapshot().counters
     assert (counters["delivered"], counters["acked"]) == (2, 2)
 
 
 def test_failure_18_the_lease_keeper_does_not_depend_on_connections_that_handlers_exhaust(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
-    stage.configure(CONNECTION="tests.worker.project.connections.one_connection")
-    stage.publish("hog")
-    stage.work("--concurrency", 2)
-    stage.wait_for_started()
+    harness.configure(CONNECTION="tests.worker.project.connections.one_connection")
+    harness.publish("hog")
+    harness.start_worker("--concurrency", 2)
+    harness.wait_for_started()
 
-    stage.wait_for_renewal()
-    stage.open_gate()
+    harness.wait_for_renewal()
+    harness.open_gate()
 
-    [ended] = stage.wait_for_ended()
+    [ended] = harness.wait_for_ended()
     assert not ended.lease_lost
 
 
 def test_failure_05_renewal_survives_an_outage_shorter_than_the_lease(
-    valkey_stage: Stage, valkey: Server
+    valkey_stage: WorkerHarness, valkey: Server
 ) -> None:
     valkey_stage.configure(VISIBILITY_TIMEOUT=9)
     valkey_stage.publish("gate")
-    worker = valkey_stage.work()
+    worker = valkey_stage.start_worker()
     valkey_stage.wait_for_started()
 
     valkey.pause()
@@ -86,11 +86,11 @@ def test_failure_05_renewal_survives_an_outage_shorter_than_the_lease(
 
 
 def test_failure_05_a_handler_learns_that_its_lease_ended_in_an_outage(
-    valkey_stage: Stage, valkey: Server
+    valkey_stage: WorkerHarness, valkey: Server
 ) -> None:
     valkey_stage.configure(VISIBILITY_TIMEOUT=2)
     valkey_stage.publish("mind_lease")
-    worker = valkey_stage.work()
+    worker = valkey_stage.start_worker()
     [started] = valkey_stage.wait_for_started()
 
     valkey.pause()
@@ -106,15 +106,15 @@ def test_failure_05_a_handler_learns_that_its_lease_ended_in_an_outage(
 
 
 def test_failure_05_an_error_that_is_none_of_the_servers_does_not_end_renewal(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
-    stage.add_app("breaking", BREAKING_RENEWAL)
-    stage.publish("gate")
-    worker = stage.work()
-    stage.wait_for_started()
+    harness.add_app("breaking", BREAKING_RENEWAL)
+    harness.publish("gate")
+    worker = harness.start_worker()
+    harness.wait_for_started()
 
     worker.wait_for_logged("the lease keeper met an error")
-    stage.wait_for_renewal()
+    harness.wait_for_renewal()
 
 
 BREAKING_RENEWAL = """
@@ -134,23 +134,23 @@ RedisTransport.renew = breaking_renew
 
 
 def test_a_lease_that_an_operator_ends_is_noticed_once_while_its_handler_runs(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
     for group, width in (("plain", None), ("wide", 2), ("wide", 2)):
-        stage.publish("mind_lease", group, width=width)
-    stage.work("--concurrency", 3)
-    started = stage.wait_for_started(3)
+        harness.publish("mind_lease", group, width=width)
+    harness.start_worker("--concurrency", 3)
+    started = harness.wait_for_started(3)
     taken = [trace for trace in started if trace.group == "plain"] + [
         next(trace for trace in started if trace.group == "wide")
     ]
 
     for trace in taken:
-        assert get_queue(stage.queue).release(trace.group, trace.token)
+        assert get_queue(harness.queue).release(trace.group, trace.token)
 
-    gave_way = stage.traces.wait_for("gave way", 2)
-    stage.wait_for_started(5)  # so the results of the first ones were refused by now
+    gave_way = harness.traces.wait_for("gave way", 2)
+    harness.wait_for_started(5)  # so the results of the first ones were refused by now
     assert {trace.token for trace in gave_way} == {trace.token for trace in taken}
-    lost = stage.traces.all("lease_lost")
+    lost = harness.traces.all("lease_lost")
     assert sorted((trace.group, trace.sender) for trace in lost) == [
         ("plain", "mind_lease"),
         ("wide", "mind_lease"),
@@ -158,17 +158,17 @@ def test_a_lease_that_an_operator_ends_is_noticed_once_while_its_handler_runs(
     assert [trace.details["arguments"] for trace in lost] == [["delivery"]] * 2
 
 
-def test_a_claim_whose_reply_comes_after_the_lease_is_not_handled(stage: Stage) -> None:
-    stage.configure(VISIBILITY_TIMEOUT=2)
-    stage.add_app("late", LATE_REPLY)
-    stage.publish("note")
-    stage.work()
+def test_a_claim_whose_reply_comes_after_the_lease_is_not_handled(harness: WorkerHarness) -> None:
+    harness.configure(VISIBILITY_TIMEOUT=2)
+    harness.add_app("late", LATE_REPLY)
+    harness.publish("note")
+    harness.start_worker()
 
-    [ended] = stage.wait_for_ended()
+    [ended] = harness.wait_for_ended()
 
-    [claimed] = stage.traces.all("claimed")
+    [claimed] = harness.traces.all("claimed")
     assert ended.token > claimed.token
-    assert [trace.token for trace in stage.traces.all("started")] == [ended.token]
+    assert [trace.token for trace in harness.traces.all("started")] == [ended.token]
 
 
 LATE_REPLY = """
@@ -200,13 +200,13 @@ RedisTransport.begin = begin_late
 
 
 def test_failure_09_a_finished_message_is_acknowledged_after_an_outage_longer_than_many_retries(
-    own_stage: Stage, own_server: Server
+    own_stage: WorkerHarness, own_server: Server
 ) -> None:
     own_stage.configure(VISIBILITY_TIMEOUT=60)
-    own_stage.plan.constants["groupqueue.worker.logs.REMIND_SECONDS"] = 0
+    own_stage.config.constants["groupqueue.worker.logs.REMIND_SECONDS"] = 0
     own_stage.publish("gate", n=0)
     own_stage.publish("note", n=1)
-    worker = own_stage.work()
+    worker = own_stage.start_worker()
     own_stage.wait_for_started()
     own_server.kill()
 
@@ -221,36 +221,36 @@ def test_failure_09_a_finished_message_is_acknowledged_after_an_outage_longer_th
 
 
 def test_failure_09_a_result_whose_answer_was_lost_is_told_to_be_unknown(
-    valkey_stage: Stage, valkey: Server
+    valkey_stage: WorkerHarness, valkey: Server
 ) -> None:
-    stage = valkey_stage
-    stage.configure(VISIBILITY_TIMEOUT=60)
+    harness = valkey_stage
+    harness.configure(VISIBILITY_TIMEOUT=60)
     # What the worker sends while its only place is taken is the result.
-    stage.plan.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
-    stage.publish("gate", n=0)
-    stage.publish("note", n=1)
+    harness.config.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
+    harness.publish("gate", n=0)
+    harness.publish("note", n=1)
     with Proxy(valkey.port) as proxy:
-        stage.work_through(proxy.url)
-        worker = stage.work()
-        stage.wait_for_started()
+        harness.work_through(proxy.url)
+        worker = harness.start_worker()
+        harness.wait_for_started()
         proxy.lose_reply()
-        stage.open_gate()
+        harness.open_gate()
 
         worker.wait_for_logged("whether the settlement took effect is unknown")
-        stage.wait_for_ended(n=1)
-        stage.wait_until_drained()
+        harness.wait_for_ended(n=1)
+        harness.wait_until_drained()
 
     # It had, and the group has gone on.
-    assert [trace.n for trace in stage.traces.all("started")] == [0, 1]
-    assert stage.snapshot().counters["acked"] == 2
+    assert [trace.n for trace in harness.traces.all("started")] == [0, 1]
+    assert harness.snapshot().counters["acked"] == 2
 
 
 def test_failure_09_a_result_that_outlasts_its_lease_is_told_to_be_unknown_and_the_lease_lost(
-    own_stage: Stage, own_server: Server
+    own_stage: WorkerHarness, own_server: Server
 ) -> None:
     own_stage.configure(VISIBILITY_TIMEOUT=2)
     own_stage.publish("gate", n=0)
-    worker = own_stage.work()
+    worker = own_stage.start_worker()
     [started] = own_stage.wait_for_started()
     own_server.kill()
 

@@ -11,8 +11,8 @@ import pytest
 
 from groupqueue import conf
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.worker.dispatch.shard_client import LONGEST_PAUSE_SECONDS, Demand, Source
-from groupqueue.worker.metrics import WorkDone
+from groupqueue.worker.dispatch.shard_client import LONGEST_PAUSE_SECONDS, Demand, ShardClient
+from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.supervisor import main
 from groupqueue.worker.supervisor.main import LONGEST_RESTART_SECONDS, Supervisor
@@ -35,22 +35,22 @@ class AwayTransport:
 
 def test_failure_28_a_source_goes_on_asking_however_long_redis_is_away() -> None:
     config = conf.get_config()
-    source = Source(
+    client = ShardClient(
         config,
         cast(Any, AwayTransport()),
         cast(Any, None),
         worker_id="worker",
         shares=ClaimShares(OPTIONS, config),
         visibility_seconds=30,
-        work=WorkDone(),
+        metrics=HandlerMetrics(),
     )
 
     demand = Demand(groups=1, free_threads=1, messages_left=None, is_stopping=lambda: False)
 
     for _ in range(TIMES):
-        assert source.begin_turn(demand).result() == []
+        assert client.start_fetch(demand).result() == []
 
-    assert source.paused_until <= time.monotonic() + LONGEST_PAUSE_SECONDS
+    assert client.paused_until <= time.monotonic() + LONGEST_PAUSE_SECONDS
 
 
 def test_a_signal_keeps_further_processes_from_being_started(

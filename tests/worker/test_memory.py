@@ -7,7 +7,7 @@ import pytest
 from benchmarks.memory import resident_bytes
 from benchmarks.metrics import fill
 from groupqueue.transport.connections import get_transport
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -38,42 +38,44 @@ def leaking(delivery):
 """
 
 
-def growth_per_message(stage: Stage, topic: str, count: int, *, warm_up: int) -> float:
+def growth_per_message(harness: WorkerHarness, topic: str, count: int, *, warm_up: int) -> float:
     """Have a worker drain so many messages; return by how many bytes each after the first grew it.
 
     All the while it meets groups that it has not met before.
     """
-    stage.configure(VISIBILITY_TIMEOUT=30)
-    stage.add_app("leaking", PLAIN_AND_LEAKING)
+    harness.configure(VISIBILITY_TIMEOUT=30)
+    harness.add_app("leaking", PLAIN_AND_LEAKING)
     body = b'["%s",{"flight":1545,"delay_minutes":11}]' % topic.encode()
-    fill(get_transport(stage.queue), count, groups=count // MESSAGES_PER_GROUP, body=body)
-    stage.work("--concurrency", 16, "--batch", 32)
-    [pid] = stage.wait_for_processes()
-    wait_for_acked(stage, warm_up)
+    fill(get_transport(harness.queue), count, groups=count // MESSAGES_PER_GROUP, body=body)
+    harness.start_worker("--concurrency", 16, "--batch", 32)
+    [pid] = harness.wait_for_processes()
+    wait_for_acked(harness, warm_up)
     warm = resident_bytes(pid)
-    wait_for_acked(stage, count)
+    wait_for_acked(harness, count)
     return (resident_bytes(pid) - warm) / (count - warm_up)
 
 
-def wait_for_acked(stage: Stage, count: int) -> None:
+def wait_for_acked(harness: WorkerHarness, count: int) -> None:
     """Return once so many messages are handled and settled."""
-    stats = stage.keys.named("stats")
+    stats = harness.keys.named("stats")
     wait_until(
-        lambda: int(stage.client.hget(stats, "acked") or 0) >= count,
+        lambda: int(harness.client.hget(stats, "acked") or 0) >= count,
         f"{count} handled messages",
         seconds=250,
     )
 
 
 def test_a_worker_does_not_grow_with_the_messages_and_groups_that_it_has_handled(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
-    growth = growth_per_message(stage, "plain", 150_000, warm_up=30_000)
+    growth = growth_per_message(harness, "plain", 150_000, warm_up=30_000)
 
     assert growth < FLAT_BYTES
 
 
-def test_a_handler_that_keeps_a_hundred_bytes_of_each_message_is_noticed(stage: Stage) -> None:
-    growth = growth_per_message(stage, "leaking", 40_000, warm_up=10_000)
+def test_a_handler_that_keeps_a_hundred_bytes_of_each_message_is_noticed(
+    harness: WorkerHarness,
+) -> None:
+    growth = growth_per_message(harness, "leaking", 40_000, warm_up=10_000)
 
     assert FLAT_BYTES * 2 < growth < LEAKED_BYTES * 2

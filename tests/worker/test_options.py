@@ -12,109 +12,117 @@ from groupqueue.conf import get_config
 from groupqueue.core.calls import Preference
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from tests.servers import Server
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 
-def test_a_burst_ends_when_no_group_is_due_and_waits_for_none(stage: Stage) -> None:
-    stage.configure(BACKOFF=(3600, 3600))
-    stage.publish("fail", "parked")
-    stage.publish_numbered("note", ["g1", "g2", "g3"], 5)
-    worker = stage.work("--burst", "--processes", 2, "--concurrency", 2)
+def test_a_burst_ends_when_no_group_is_due_and_waits_for_none(harness: WorkerHarness) -> None:
+    harness.configure(BACKOFF=(3600, 3600))
+    harness.publish("fail", "parked")
+    harness.publish_numbered("note", ["g1", "g2", "g3"], 5)
+    worker = harness.start_worker("--burst", "--processes", 2, "--concurrency", 2)
 
     assert worker.wait() == 0
-    assert len(stage.traces.all("ended")) == 15
-    assert stage.backlog() == 1
-    assert {trace.reason for trace in stage.traces.all("worker_stopping")} == {"burst"}
+    assert len(harness.traces.all("ended")) == 15
+    assert harness.backlog() == 1
+    assert {trace.reason for trace in harness.traces.all("worker_stopping")} == {"burst"}
 
 
-def test_a_burst_takes_in_what_handlers_publish_to_any_of_its_queues(stage: Stage) -> None:
-    other = f"{stage.queue}.other"
-    stage.add_queue(other)
-    stage.publish("relay", n=1, to=other)
-    stage.publish("relay", queue=other, n=2, to=stage.queue)
+def test_a_burst_takes_in_what_handlers_publish_to_any_of_its_queues(
+    harness: WorkerHarness,
+) -> None:
+    other = f"{harness.queue}.other"
+    harness.add_queue(other)
+    harness.publish("relay", n=1, to=other)
+    harness.publish("relay", queue=other, n=2, to=harness.queue)
 
-    assert stage.work("--burst", queues=[stage.queue, other]).wait() == 0
+    assert harness.start_worker("--burst", queues=[harness.queue, other]).wait() == 0
 
-    assert {trace.n for trace in stage.traces.all("ended", topic="note")} == {1, 2}
+    assert {trace.n for trace in harness.traces.all("ended", topic="note")} == {1, 2}
 
 
 @pytest.mark.parametrize(
     ("number", "options"), [(7, ["--processes", 2, "--concurrency", 2]), (4, ["--batch", 3])]
 )
 def test_max_messages_handles_exactly_so_many_over_all_processes(
-    stage: Stage, number: int, options: list[object]
+    harness: WorkerHarness, number: int, options: list[object]
 ) -> None:
-    stage.publish_numbered("note", ["g1", "g2", "g3"], 5)
-    worker = stage.work("--max-messages", number, *options)
+    harness.publish_numbered("note", ["g1", "g2", "g3"], 5)
+    worker = harness.start_worker("--max-messages", number, *options)
 
     assert worker.wait() == 0
-    assert len(stage.traces.all("ended")) == number
-    assert stage.backlog() == 15 - number
+    assert len(harness.traces.all("ended")) == number
+    assert harness.backlog() == 15 - number
     assert f"{number} processed, 0 failed" in worker.printed
-    assert {trace.reason for trace in stage.traces.all("worker_stopping")} == {"max_messages"}
+    assert {trace.reason for trace in harness.traces.all("worker_stopping")} == {"max_messages"}
 
 
-def test_max_messages_counts_what_a_process_that_died_has_claimed(stage: Stage) -> None:
-    stage.publish("crash.once", "deadly", priority=4)
-    stage.publish_numbered("note", ["g"], 5)
-    worker = stage.work("--max-messages", 3)
+def test_max_messages_counts_what_a_process_that_died_has_claimed(harness: WorkerHarness) -> None:
+    harness.publish("crash.once", "deadly", priority=4)
+    harness.publish_numbered("note", ["g"], 5)
+    worker = harness.start_worker("--max-messages", 3)
 
     assert worker.wait() == 0
-    assert len(stage.traces.all("started")) == 3
+    assert len(harness.traces.all("started")) == 3
     assert "2 processed, 0 failed, 1 restart in" in worker.printed
     assert "; the figures of 1 process that died are missing" in worker.printed
 
 
-def test_a_process_that_dies_of_its_last_message_is_not_replaced(stage: Stage) -> None:
-    stage.publish("crash.once")
-    worker = stage.work("--max-messages", 1)
+def test_a_process_that_dies_of_its_last_message_is_not_replaced(harness: WorkerHarness) -> None:
+    harness.publish("crash.once")
+    worker = harness.start_worker("--max-messages", 1)
 
     assert worker.wait() == 0
-    assert len(stage.traces.all("started")) == 1
+    assert len(harness.traces.all("started")) == 1
     worker.wait_for_logged("nothing of its share of --max-messages is left")
 
 
-def test_max_seconds_ends_a_worker_once_its_handlers_have_finished(stage: Stage) -> None:
-    stage.publish("gate")
-    stage.publish("note", n=1)
-    worker = stage.work("--max-seconds", 2)
-    stage.wait_for_started()
-    [stopping] = stage.traces.wait_for("worker_stopping")
+def test_max_seconds_ends_a_worker_once_its_handlers_have_finished(harness: WorkerHarness) -> None:
+    harness.publish("gate")
+    harness.publish("note", n=1)
+    worker = harness.start_worker("--max-seconds", 2)
+    harness.wait_for_started()
+    [stopping] = harness.traces.wait_for("worker_stopping")
 
-    stage.open_gate()
+    harness.open_gate()
 
     assert worker.wait() == 0
     assert stopping.reason == "max_seconds"
-    assert [trace.topic for trace in stage.traces.all("ended")] == ["gate"]
+    assert [trace.topic for trace in harness.traces.all("ended")] == ["gate"]
 
 
 # Shares ------------------------------------------------------------------------------------
 
 
-def test_options_win_over_the_settings_and_show_in_the_order_of_handling(stage: Stage) -> None:
-    stage.configure(VISIBILITY_TIMEOUT=3600, PRIORITY_SHARE=0)
+def test_options_win_over_the_settings_and_show_in_the_order_of_handling(
+    harness: WorkerHarness,
+) -> None:
+    harness.configure(VISIBILITY_TIMEOUT=3600, PRIORITY_SHARE=0)
     for name, priority in (("lowest", 0), ("low", 1), ("mid", 2), ("high", 4)):
         for number in (1, 2):
-            stage.publish("note", f"{name}{number}", priority=priority)
+            harness.publish("note", f"{name}{number}", priority=priority)
     options = ("--min-priority", 1, "--priority-share", 0.5, "--visibility", 2.5)
-    worker = stage.work("--burst", *options)
+    worker = harness.start_worker("--burst", *options)
 
     assert worker.wait() == 0
-    handled = [trace.group for trace in stage.traces.all("ended")]
+    handled = [trace.group for trace in harness.traces.all("ended")]
     assert handled == ["high1", "low1", "high2", "low2", "mid1", "mid2"]
-    assert {tier.tier: tier.messages for tier in stage.snapshot().tiers if tier.messages} == {0: 2}
+    assert {tier.tier: tier.messages for tier in harness.snapshot().tiers if tier.messages} == {
+        0: 2
+    }
     assert "visibility 2.5 s" in worker.printed
 
 
-def test_a_fresh_worker_begins_with_the_most_urgent_of_all_that_are_due(stage: Stage) -> None:
+def test_a_fresh_worker_begins_with_the_most_urgent_of_all_that_are_due(
+    harness: WorkerHarness,
+) -> None:
     low = [Outgoing("note", {}, group=f"low{number}", delay=3600) for number in range(1100)]
     urgent = Outgoing("note", {}, group="urgent", delay=3600, priority=4)
-    publish_many([*low, urgent], queue=stage.queue, on_commit=False)
-    scheduled = stage.keys.named("scheduled")
-    stage.client.zadd(scheduled, dict.fromkeys(stage.client.zrange(scheduled, 0, -1), 1))
+    publish_many([*low, urgent], queue=harness.queue, on_commit=False)
+    scheduled = harness.keys.named("scheduled")
+    harness.client.zadd(scheduled, dict.fromkeys(harness.client.zrange(scheduled, 0, -1), 1))
 
-    assert stage.work("--max-messages", 1).wait() == 0
-    assert [trace.group for trace in stage.traces.all("ended")] == ["urgent"]
+    assert harness.start_worker("--max-messages", 1).wait() == 0
+    assert [trace.group for trace in harness.traces.all("ended")] == ["urgent"]
 
 
 def test_the_share_of_urgent_claims_comes_out_over_several_turns() -> None:
@@ -135,41 +143,41 @@ def test_the_share_of_urgent_claims_comes_out_over_several_turns() -> None:
 
 
 def test_the_banner_tells_what_is_run_and_the_end_sums_it_up(
-    stage: Stage, default_server: Server
+    harness: WorkerHarness, default_server: Server
 ) -> None:
-    stage.publish_numbered("note", ["g1", "g2"], 2)
-    stage.publish("steer", "g3", error="reject")
+    harness.publish_numbered("note", ["g1", "g2"], 2)
+    harness.publish("steer", "g3", error="reject")
     options = ("--burst", "--processes", 2, "--concurrency", 3)
-    worker = stage.work(*options, queues=[stage.queue, stage.queue])
+    worker = harness.start_worker(*options, queues=[harness.queue, harness.queue])
 
     assert worker.wait() == 0
 
     assert "2 processes, each handling 3 messages at once" in worker.printed
     address = f"redis://127.0.0.1:{default_server.port}/0"
-    assert worker.printed.count(f"queue    {stage.queue} at {address}, visibility 6 s") == 1
+    assert worker.printed.count(f"queue    {harness.queue} at {address}, visibility 6 s") == 1
     assert "handler  note: tests.worker.project.handlers.note" in worker.printed
     assert "stop with Ctrl-C or SIGTERM" in worker.printed
     assert "groupqueue: 4 processed, 1 failed, 0 restarts in" in worker.printed
 
 
 def test_without_queues_named_all_configured_ones_are_worked_on_in_silence_if_asked_to(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
-    second = f"{stage.queue}.second"
-    stage.add_queue(second)
-    stage.publish("note")
-    stage.publish("note", queue=second)
-    worker = stage.work("--burst", "--verbosity", 0, queues=[])
+    second = f"{harness.queue}.second"
+    harness.add_queue(second)
+    harness.publish("note")
+    harness.publish("note", queue=second)
+    worker = harness.start_worker("--burst", "--verbosity", 0, queues=[])
 
     assert worker.wait() == 0
-    assert len(stage.traces.all("ended")) == 2
+    assert len(harness.traces.all("ended")) == 2
     assert worker.printed == ""
     assert "started" not in worker.log
 
 
-def test_verbosity_2_tells_of_every_message_but_not_what_it_holds(stage: Stage) -> None:
-    message = stage.publish("note", "g1", secret="moonlight")
-    worker = stage.work("--burst", "--verbosity", 2)
+def test_verbosity_2_tells_of_every_message_but_not_what_it_holds(harness: WorkerHarness) -> None:
+    message = harness.publish("note", "g1", secret="moonlight")
+    worker = harness.start_worker("--burst", "--verbosity", 2)
 
     assert worker.wait() == 0
     assert message in worker.log
@@ -226,15 +234,15 @@ def test_what_contradicts_itself_or_the_settings_is_refused() -> None:
         call_command("run_group_workers", queues=["nowhere"])
 
 
-def test_refusals_end_the_command_with_an_error(stage: Stage) -> None:
-    bad_name = stage.work("--name", os.fsdecode(b"\xff"))
-    unknown_queue = stage.work(queues=["nowhere"])
+def test_refusals_end_the_command_with_an_error(harness: WorkerHarness) -> None:
+    bad_name = harness.start_worker("--name", os.fsdecode(b"\xff"))
+    unknown_queue = harness.start_worker(queues=["nowhere"])
     assert (bad_name.wait(), unknown_queue.wait()) == (2, 1)
-    stage.plan.queues[stage.queue]["VISIBILITY_TIMEOUT"] = "soon"
-    wrong_setting = stage.work("--skip-checks")
+    harness.config.queues[harness.queue]["VISIBILITY_TIMEOUT"] = "soon"
+    wrong_setting = harness.start_worker("--skip-checks")
 
     assert wrong_setting.wait() == 1
     assert "argument --name: '\\udcff' is not valid UTF-8" in bad_name.log
     assert "CommandError: 'nowhere' is not a queue" in unknown_queue.log
-    assert f"GROUPQUEUE['{stage.queue}']['VISIBILITY_TIMEOUT']" in wrong_setting.log
+    assert f"GROUPQUEUE['{harness.queue}']['VISIBILITY_TIMEOUT']" in wrong_setting.log
     assert "Traceback" not in bad_name.log + unknown_queue.log + wrong_setting.log

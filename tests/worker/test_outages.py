@@ -15,19 +15,19 @@ import redis
 
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport import scripts
-from groupqueue.worker.logs import Outage
+from groupqueue.worker.logs import OutageLogger
 from tests.servers import Server, start_server
 from tests.transport.proxy import Proxy
-from tests.worker.harness import PATIENT, Stage, Worker
+from tests.worker.harness import PATIENT, Worker, WorkerHarness
 from tests.worker.traces import by_group, wait_until, without_repeats
 
 GROUPS = [f"g{number}" for number in range(10)]
 
 
-def publish_load(stage: Stage, count: int) -> None:
+def publish_load(harness: WorkerHarness, count: int) -> None:
     """Publish messages that take a moment each, so that there is time for mishaps."""
     for n, group in itertools.product(range(count), GROUPS):
-        stage.publish("work", group, n=n, seconds=0.002)
+        harness.publish("work", group, n=n, seconds=0.002)
 
 
 @contextmanager
@@ -50,10 +50,10 @@ def repeatedly(mishap: Callable[[], object]) -> Iterator[None]:
 
 @pytest.mark.long
 def test_a_worker_comes_back_after_every_restart_of_the_server(
-    own_stage: Stage, own_server: Server
+    own_stage: WorkerHarness, own_server: Server
 ) -> None:
     publish_load(own_stage, 60)
-    worker = own_stage.work("--processes", 2, "--concurrency", 3)
+    worker = own_stage.start_worker("--processes", 2, "--concurrency", 3)
     own_stage.wait_for_processes(2)
 
     for restart in range(2):
@@ -69,11 +69,11 @@ def test_a_worker_comes_back_after_every_restart_of_the_server(
 
 
 def test_failure_17_an_idle_worker_comes_back_after_a_restart_and_tells_of_the_outage_once(
-    valkey_stage: Stage, valkey: Server
+    valkey_stage: WorkerHarness, valkey: Server
 ) -> None:
-    valkey_stage.plan.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 1
+    valkey_stage.config.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 1
     valkey_stage.publish("note", "before")
-    worker = valkey_stage.work("--concurrency", 2)
+    worker = valkey_stage.start_worker("--concurrency", 2)
     valkey_stage.wait_for_ended(group="before")
     unreachable = f"queue {valkey_stage.queue!r} cannot be reached"
 
@@ -93,7 +93,7 @@ def test_an_outage_that_lasts_is_recalled_now_and_then(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, logger="groupqueue.worker")
-    outage = Outage("orders")
+    outage = OutageLogger("orders")
     outage.answered()
     for _ in range(100):
         outage.failed(ServerUnavailable("gone"))
@@ -115,12 +115,12 @@ def test_an_outage_that_lasts_is_recalled_now_and_then(
     assert anew == "queue 'orders' cannot be reached; trying again: gone again"
 
 
-def test_failure_22_flushed_scripts_are_sent_again(stage: Stage) -> None:
-    worker = stage.work()
+def test_failure_22_flushed_scripts_are_sent_again(harness: WorkerHarness) -> None:
+    worker = harness.start_worker()
     for n in range(3):
-        stage.client.script_flush()
-        stage.publish("note", n=n)
-        stage.wait_for_ended(n=n)
+        harness.client.script_flush()
+        harness.publish("note", n=n)
+        harness.wait_for_ended(n=n)
 
     assert "trying again" not in worker.log
 
@@ -128,13 +128,13 @@ def test_failure_22_flushed_scripts_are_sent_again(stage: Stage) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 3])
 def test_failure_10_no_message_is_handled_twice_when_all_connections_are_killed_again_and_again(
-    own_stage: Stage, concurrency: int
+    own_stage: WorkerHarness, concurrency: int
 ) -> None:
     own_stage.configure(VISIBILITY_TIMEOUT=60)
     for group in GROUPS:
         own_stage.publish("gate", group, n=-1)
     publish_load(own_stage, 50)
-    own_stage.work("--processes", 2, "--concurrency", concurrency)
+    own_stage.start_worker("--processes", 2, "--concurrency", concurrency)
     own_stage.wait_for_started(2 * concurrency)
 
     killed: list[int] = []
@@ -163,10 +163,10 @@ def kill_connections(client: redis.Redis) -> int:
 
 
 def test_a_worker_goes_on_when_its_server_is_replaced_by_one_without_the_data(
-    valkey_stage: Stage, valkey: Server
+    valkey_stage: WorkerHarness, valkey: Server
 ) -> None:
     valkey_stage.publish("gate", "gone")
-    valkey_stage.work("--concurrency", 2)
+    valkey_stage.start_worker("--concurrency", 2)
     valkey_stage.wait_for_started(group="gone")
 
     valkey_stage.client.flushall()
@@ -178,12 +178,12 @@ def test_a_worker_goes_on_when_its_server_is_replaced_by_one_without_the_data(
 
 
 def test_failure_28_a_worker_waits_while_its_server_is_a_replica_or_busy_with_a_script(
-    valkey_stage: Stage,
+    valkey_stage: WorkerHarness,
 ) -> None:
     valkey_stage.configure(VISIBILITY_TIMEOUT=60)
     for group in ("replica", "busy"):
         valkey_stage.publish("gate", group, gate=group)
-    worker = valkey_stage.work("--concurrency", 2)
+    worker = valkey_stage.start_worker("--concurrency", 2)
     valkey_stage.wait_for_started(2)
 
     valkey_stage.client.replicaof("127.0.0.1", "1")
@@ -218,7 +218,7 @@ def endless_script(client: redis.Redis) -> Iterator[None]:
 
 @pytest.mark.long
 def test_failure_22_a_worker_goes_on_after_a_failover_to_a_server_without_its_scripts(
-    own_stage: Stage, own_server: Server, tmp_path: Path
+    own_stage: WorkerHarness, own_server: Server, tmp_path: Path
 ) -> None:
     own_stage.configure(VISIBILITY_TIMEOUT=60)
     own_stage.client.config_set("repl-diskless-sync-delay", 0)
@@ -231,7 +231,7 @@ def test_failure_22_a_worker_goes_on_after_a_failover_to_a_server_without_its_sc
             own_stage.publish("gate", n=0)
             own_stage.publish_numbered("note", ["g", "other"], 5)
             own_stage.work_through(proxy.url)
-            worker = own_stage.work()
+            worker = own_stage.start_worker()
             own_stage.wait_for_started(topic="gate")
             # All that was answered is there; what is not would be lost with the primary.
             own_stage.client.set("the last word", 1)
@@ -259,11 +259,11 @@ def test_failure_22_a_worker_goes_on_after_a_failover_to_a_server_without_its_sc
 
 
 def test_failure_25_results_are_delivered_to_a_server_that_is_out_of_memory(
-    valkey_stage: Stage,
+    valkey_stage: WorkerHarness,
 ) -> None:
     valkey_stage.publish("gate", n=0)
     valkey_stage.publish("note", n=1)
-    valkey_stage.work()
+    valkey_stage.start_worker()
     valkey_stage.wait_for_started()
 
     valkey_stage.client.config_set("maxmemory", "1mb")
@@ -277,24 +277,24 @@ def test_failure_25_results_are_delivered_to_a_server_that_is_out_of_memory(
 
 
 def test_a_server_that_hangs_does_not_hold_up_the_queue_on_another(
-    stage: Stage, valkey: Server
+    harness: WorkerHarness, valkey: Server
 ) -> None:
-    worker = work_on_two(stage, valkey)
+    worker = work_on_two(harness, valkey)
 
     valkey.pause()
-    stage.open_gate()
+    harness.open_gate()
     worker.wait_for_logged("cannot be reached")
     # Were each turn to wait for the server that hangs, this would take minutes.
     for n in range(30):
-        stage.publish("note", "healthy", n=n)
-        stage.wait_for_ended(n + 1, group="healthy")
-    assert stage.traces.all("started", group="elsewhere", topic="note") == []
+        harness.publish("note", "healthy", n=n)
+        harness.wait_for_ended(n + 1, group="healthy")
+    assert harness.traces.all("started", group="elsewhere", topic="note") == []
     valkey.resume()
 
-    stage.wait_for_ended(2, group="elsewhere", topic="note")
-    wait_until(lambda: not stage.backlog("elsewhere"), "an empty queue on the healed server")
-    assert [trace.n for trace in stage.traces.all("ended", group="healthy")] == list(range(30))
-    started = stage.traces.all("started", group="elsewhere")
+    harness.wait_for_ended(2, group="elsewhere", topic="note")
+    wait_until(lambda: not harness.backlog("elsewhere"), "an empty queue on the healed server")
+    assert [trace.n for trace in harness.traces.all("ended", group="healthy")] == list(range(30))
+    started = harness.traces.all("started", group="elsewhere")
     assert [(trace.topic, trace.n, trace.crashes) for trace in started] == [
         ("gate", None, 0),
         ("note", 0, 0),
@@ -302,85 +302,89 @@ def test_a_server_that_hangs_does_not_hold_up_the_queue_on_another(
     ]
 
 
-def test_a_suspect_does_not_wait_for_a_server_that_hangs(stage: Stage, valkey: Server) -> None:
-    stage.configure(MAX_CRASHES=2)
-    stage.plan.constants |= {
+def test_a_suspect_does_not_wait_for_a_server_that_hangs(
+    harness: WorkerHarness, valkey: Server
+) -> None:
+    harness.configure(MAX_CRASHES=2)
+    harness.config.constants |= {
         "groupqueue.worker.dispatch.quarantine.PATIENCE_SECONDS": 0.1,
         "groupqueue.worker.dispatch.quarantine.PARKED_SECONDS": 0.1,
     }
-    stage.publish_suspect("note", "suspect")
-    worker = work_on_two(stage, valkey)
+    harness.publish_suspect("note", "suspect")
+    worker = work_on_two(harness, valkey)
     valkey.pause()
-    stage.open_gate()
+    harness.open_gate()
     worker.wait_for_logged("cannot be reached")
 
-    stage.let_go("suspect")
-    stage.wait_until(lambda snapshot: snapshot.counters.get("released"), "the suspect handed back")
-    stage.publish("note", "healthy")
-    stage.wait_for_ended(group="healthy")
+    harness.let_go("suspect")
+    harness.wait_until(
+        lambda snapshot: snapshot.counters.get("released"), "the suspect handed back"
+    )
+    harness.publish("note", "healthy")
+    harness.wait_for_ended(group="healthy")
     # Something is beside it: what the other server has not been told yet.
-    assert stage.traces.all("started", group="suspect") == []
+    assert harness.traces.all("started", group="suspect") == []
     valkey.resume()
 
-    stage.wait_for_ended(group="suspect")
+    harness.wait_for_ended(group="suspect")
 
 
-def work_on_two(stage: Stage, valkey: Server) -> Worker:
+def work_on_two(harness: WorkerHarness, valkey: Server) -> Worker:
     """Start a worker of two queues; a message of the one on the other server is at the gate."""
-    stage.add_queue("elsewhere", CONNECTION=valkey.url, VISIBILITY_TIMEOUT=60)
-    stage.publish("gate", "elsewhere", queue="elsewhere")
+    harness.add_queue("elsewhere", CONNECTION=valkey.url, VISIBILITY_TIMEOUT=60)
+    harness.publish("gate", "elsewhere", queue="elsewhere")
     for n in range(2):
-        stage.publish("note", "elsewhere", queue="elsewhere", n=n)
-    worker = stage.work("--concurrency", 2, queues=[stage.queue, "elsewhere"])
-    stage.wait_for_started(group="elsewhere")
+        harness.publish("note", "elsewhere", queue="elsewhere", n=n)
+    worker = harness.start_worker("--concurrency", 2, queues=[harness.queue, "elsewhere"])
+    harness.wait_for_started(group="elsewhere")
     return worker
 
 
 def test_failure_10_a_turn_that_comes_late_leases_nothing_and_counts_no_crash(
-    valkey_stage: Stage, valkey: Server
+    valkey_stage: WorkerHarness, valkey: Server
 ) -> None:
-    stage = valkey_stage
+    harness = valkey_stage
     # What the worker sends when it is idle are turns alone.
-    stage.plan.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
+    harness.config.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
     with Proxy(valkey.port) as proxy:
-        stage.work_through(proxy.url)
-        worker = stage.work()
-        stage.wait_for_processes()
+        harness.work_through(proxy.url)
+        worker = harness.start_worker()
+        harness.wait_for_processes()
         proxy.hold_request()
         worker.wait_for_logged("trying again")
-        stage.publish("gate", "busy")
-        stage.wait_for_started(group="busy")
-        stage.publish("note", "late")
+        harness.publish("gate", "busy")
+        harness.wait_for_started(group="busy")
+        harness.publish("note", "late")
 
         answer = proxy.deliver_held()
 
         assert not answer.startswith(b"-")
-        assert [view.group for view in stage.snapshot().leased] == ["busy"]
-        stage.open_gate()
-        [ended] = stage.wait_for_ended(group="late")
+        assert [view.group for view in harness.snapshot().leased] == ["busy"]
+        harness.open_gate()
+        [ended] = harness.wait_for_ended(group="late")
         assert (ended.deliveries, ended.crashes) == (1, 0)
-        assert len(stage.traces.all("started")) == 2
+        assert len(harness.traces.all("started")) == 2
 
 
 def test_failure_10_a_claim_whose_reply_was_lost_is_found_and_handed_back_at_once(
-    valkey_stage: Stage, valkey: Server
+    valkey_stage: WorkerHarness, valkey: Server
 ) -> None:
-    stage = valkey_stage
-    stage.configure(VISIBILITY_TIMEOUT=3600)
-    stage.plan.constants |= PATIENT
-    stage.plan.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
+    harness = valkey_stage
+    harness.configure(VISIBILITY_TIMEOUT=3600)
+    harness.config.constants |= PATIENT
+    harness.config.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
     with Proxy(valkey.port) as proxy:
-        stage.work_through(proxy.url)
-        worker = stage.work()
-        stage.wait_for_processes()
-        stage.wait_until_idle()
+        harness.work_through(proxy.url)
+        worker = harness.start_worker()
+        harness.wait_for_processes()
+        harness.wait_until_idle()
         proxy.lose_reply()
 
-        stage.publish("note")
+        harness.publish("note")
 
-        [ended] = stage.wait_for_ended()
-        stage.wait_until_drained()
+        [ended] = harness.wait_for_ended()
+        harness.wait_until_drained()
     assert (ended.deliveries, ended.crashes) == (1, 0)
-    counters = stage.snapshot().counters
+    counters = harness.snapshot().counters
     assert (counters["delivered"], counters["released"]) == (2, 1)
     worker.wait_for_logged("leases of a turn without a reply were handed back")

@@ -8,7 +8,7 @@ from django.db import connection
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.publishing import publish
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 HANDLERS = """
 from groupqueue import handler
@@ -23,21 +23,21 @@ def kept(delivery):
 
 @pytest.mark.django_db(transaction=True)
 def test_a_burst_ends_only_when_the_outbox_has_nothing_more_for_it(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+    harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queries, "_names", {})
-    stage.configure(OUTBOX=True, MAX_GROUP_DEPTH=1)
-    stage.add_app("keeping", HANDLERS)
-    stage.plan.apps.append("groupqueue.outbox")
+    harness.configure(OUTBOX=True, MAX_GROUP_DEPTH=1)
+    harness.add_app("keeping", HANDLERS)
+    harness.config.apps.append("groupqueue.outbox")
     shared = {key: str(connection.settings_dict[key]) for key in ("ENGINE", "NAME")}
-    stage.plan.databases = {"default": shared}
+    harness.config.databases = {"default": shared}
     for number in range(4):
-        publish("kept", {"n": number}, group="g", queue=stage.queue)
-    stage.client.set(
-        stage.keys.named(f"relay:{queries.get_database_name('default')}"), "an earlier one", ex=60
+        publish("kept", {"n": number}, group="g", queue=harness.queue)
+    harness.client.set(
+        harness.keys.named(f"relay:{queries.get_database_name('default')}"), "an earlier one", ex=60
     )
 
-    assert stage.work("--burst").wait() == 0
+    assert harness.start_worker("--burst").wait() == 0
 
-    assert (OutgoingMessage.objects.count(), stage.backlog()) == (0, 0)
-    assert [trace.n for trace in stage.traces.wait_for("kept", 4)] == [0, 1, 2, 3]
+    assert (OutgoingMessage.objects.count(), harness.backlog()) == (0, 0)
+    assert [trace.n for trace in harness.traces.wait_for("kept", 4)] == [0, 1, 2, 3]

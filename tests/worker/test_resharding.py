@@ -8,23 +8,23 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.management.conftest import run_cli
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import by_group
 
 GROUPS = [f"g{number}" for number in range(20)]
 
 
 @pytest.mark.long
-def test_each_group_keeps_its_order_there_and_back(stage: Stage) -> None:
-    stage.plan.constants |= {"groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.2}
-    stage.configure(SHARDS=2)
-    worker, is_over = stage.work("--processes", 2, "--concurrency", 2), threading.Event()
+def test_each_group_keeps_its_order_there_and_back(harness: WorkerHarness) -> None:
+    harness.config.constants |= {"groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.2}
+    harness.configure(SHARDS=2)
+    worker, is_over = harness.start_worker("--processes", 2, "--concurrency", 2), threading.Event()
 
     def publish() -> int:
         rounds = 0
         while not is_over.wait(0.02):
             for group in GROUPS:
-                stage.publish("note", group, n=rounds)
+                harness.publish("note", group, n=rounds)
             rounds += 1
         return rounds
 
@@ -32,14 +32,16 @@ def test_each_group_keeps_its_order_there_and_back(stage: Stage) -> None:
         publishing = pool.submit(publish)
         try:
             for shards in (5, 2):
-                stage.wait_for_ended(len(stage.traces.all("ended")) + 100)
-                said = run_cli("reshard", "--to", shards, "--allow-former", "--queue", stage.queue)
+                harness.wait_for_ended(len(harness.traces.all("ended")) + 100)
+                said = run_cli(
+                    "reshard", "--to", shards, "--allow-former", "--queue", harness.queue
+                )
                 assert said.code == 0
         finally:
             is_over.set()
 
-    ended = by_group(stage.wait_for_ended(publishing.result() * len(GROUPS)))
+    ended = by_group(harness.wait_for_ended(publishing.result() * len(GROUPS)))
     for group in GROUPS:
         assert [trace.n for trace in ended[group]] == list(range(publishing.result()))
     assert worker.is_running
-    assert len(stage.wait_for_processes()) == 2
+    assert len(harness.wait_for_processes()) == 2

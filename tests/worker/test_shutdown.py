@@ -18,51 +18,53 @@ from groupqueue import Delivery
 from groupqueue.worker.logs import naming_interrupted
 from tests.core.test_delivery import CONTENT, LEASE
 from tests.servers import Server
-from tests.worker.harness import Stage, Worker
+from tests.worker.harness import Worker, WorkerHarness
 from tests.worker.traces import wait_until
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 def expect_draining_then_leaving(
-    stage: Stage, worker: Worker, send: Callable[[], object], *, processes: int = 1
+    harness: WorkerHarness, worker: Worker, send: Callable[[], object], *, processes: int = 1
 ) -> None:
     """Expect the first signal to let handlers finish, and the second to hand back the rest.
 
     The worker was just started, and handles two messages at once in so many processes.
     """
-    stage.publish("gate", "finished", gate="first")
-    stage.publish("note", "finished", n=1)
-    unfinished = stage.publish("gate.async", "unfinished")
-    stage.publish("note", "unfinished", n=1)
-    stage.wait_for_started(2)
+    harness.publish("gate", "finished", gate="first")
+    harness.publish("note", "finished", n=1)
+    unfinished = harness.publish("gate.async", "unfinished")
+    harness.publish("note", "unfinished", n=1)
+    harness.wait_for_started(2)
 
     send()
-    stage.traces.wait_for("worker_stopping", processes)
-    stage.publish("note", "new")
-    stage.open_gate("first")
-    stage.wait_until(lambda snapshot: snapshot.counters.get("acked"), "an acknowledgement")
+    harness.traces.wait_for("worker_stopping", processes)
+    harness.publish("note", "new")
+    harness.open_gate("first")
+    harness.wait_until(lambda snapshot: snapshot.counters.get("acked"), "an acknowledgement")
     send()
     worker.wait_until_gone()
 
-    assert [trace.group for trace in stage.traces.all("ended")] == ["finished"]
-    assert stage.backlog() == 4
-    view = stage.group("unfinished")
+    assert [trace.group for trace in harness.traces.all("ended")] == ["finished"]
+    assert harness.backlog() == 4
+    view = harness.group("unfinished")
     assert (view.state, view.head_id, view.depth) == ("due", unfinished, 2)
     assert (view.deliveries, view.failures) == (0, 0)
-    assert stage.snapshot().workers == ()
+    assert harness.snapshot().workers == ()
 
 
 @pytest.mark.parametrize("number", SIGNALS)
 def test_failure_35_the_first_signal_drains_and_the_second_hands_back_uncounted(
-    stage: Stage, number: signal.Signals
+    harness: WorkerHarness, number: signal.Signals
 ) -> None:
-    worker = stage.work("--concurrency", 2)
+    worker = harness.start_worker("--concurrency", 2)
 
-    expect_draining_then_leaving(stage, worker, lambda: worker.signal(number))
+    expect_draining_then_leaving(harness, worker, lambda: worker.signal(number))
 
     assert worker.wait() == 0
-    assert len(stage.traces.all("worker_stopping")) == len(stage.traces.all("worker_stopped")) == 1
+    assert (
+        len(harness.traces.all("worker_stopping")) == len(harness.traces.all("worker_stopped")) == 1
+    )
     worker.wait_for_logged("left at once; 1 lease was handed back")
     assert "1 processed, 0 failed, 0 restarts" in worker.printed
     assert "Traceback" not in worker.log
@@ -70,11 +72,11 @@ def test_failure_35_the_first_signal_drains_and_the_second_hands_back_uncounted(
 
 @pytest.mark.parametrize("number", SIGNALS)
 def test_failure_35_a_signal_that_reaches_all_processes_counts_once(
-    stage: Stage, number: signal.Signals
+    harness: WorkerHarness, number: signal.Signals
 ) -> None:
-    worker = stage.work("--processes", 2)
+    worker = harness.start_worker("--processes", 2)
 
-    expect_draining_then_leaving(stage, worker, lambda: worker.signal_all(number), processes=2)
+    expect_draining_then_leaving(harness, worker, lambda: worker.signal_all(number), processes=2)
 
     assert worker.wait() == 0
     assert "Traceback" not in worker.log
@@ -85,13 +87,13 @@ def test_failure_35_a_signal_that_reaches_all_processes_counts_once(
 
 @pytest.mark.long
 def test_failure_35_a_worker_under_a_shell_heeds_both_signals_when_all_get_them(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
     # As service managers send it; the shell itself is gone with the first.
     script = '"$@"; echo "the shell has something to do afterwards"'
-    worker = stage.work("--concurrency", 2, started_by=("sh", "-c", script, "sh"))
+    worker = harness.start_worker("--concurrency", 2, started_by=("sh", "-c", script, "sh"))
 
-    expect_draining_then_leaving(stage, worker, lambda: worker.signal_all(signal.SIGTERM))
+    expect_draining_then_leaving(harness, worker, lambda: worker.signal_all(signal.SIGTERM))
 
 
 def as_process_1() -> tuple[str, ...] | None:
@@ -108,14 +110,16 @@ def as_process_1() -> tuple[str, ...] | None:
 
 if (isolating := as_process_1()) is not None:
 
-    def test_failure_35_a_worker_that_is_process_1_heeds_both_signals(stage: Stage) -> None:
-        worker = stage.work("--concurrency", 2, started_by=isolating)
-        stage.wait_for_processes()
+    def test_failure_35_a_worker_that_is_process_1_heeds_both_signals(
+        harness: WorkerHarness,
+    ) -> None:
+        worker = harness.start_worker("--concurrency", 2, started_by=isolating)
+        harness.wait_for_processes()
         children = Path(f"/proc/{worker.pid}/task/{worker.pid}/children")
         [first] = map(int, children.read_text().split())
         assert Path(f"/proc/{first}/status").read_text().split("NSpid:")[1].split()[1] == "1"
 
-        expect_draining_then_leaving(stage, worker, lambda: os.kill(first, signal.SIGTERM))
+        expect_draining_then_leaving(harness, worker, lambda: os.kill(first, signal.SIGTERM))
 
         assert worker.wait() == 0
 
@@ -124,46 +128,46 @@ if (isolating := as_process_1()) is not None:
 
 
 def test_sigterm_to_one_process_drains_and_replaces_it_and_leaves_the_others_at_work(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
-    stage.publish("gate", "finished", gate="first")
-    stage.publish("gate", "unfinished")
-    worker = stage.work("--concurrency", 2)
-    [one, _] = stage.wait_for_started(2)
-    other = stage.work()
-    stage.wait_for_processes(2)
+    harness.publish("gate", "finished", gate="first")
+    harness.publish("gate", "unfinished")
+    worker = harness.start_worker("--concurrency", 2)
+    [one, _] = harness.wait_for_started(2)
+    other = harness.start_worker()
+    harness.wait_for_processes(2)
 
     os.kill(one.pid, signal.SIGTERM)
-    [stopping] = stage.traces.wait_for("worker_stopping")
+    [stopping] = harness.traces.wait_for("worker_stopping")
     assert (stopping.pid, stopping.reason) == (one.pid, "SIGTERM")
-    stage.publish("note", "new")
-    assert stage.wait_for_ended(group="new")[0].pid != one.pid
-    stage.open_gate("first")
-    assert stage.wait_for_ended(group="finished")[0].pid == one.pid
+    harness.publish("note", "new")
+    assert harness.wait_for_ended(group="new")[0].pid != one.pid
+    harness.open_gate("first")
+    assert harness.wait_for_ended(group="finished")[0].pid == one.pid
     os.kill(one.pid, signal.SIGTERM)
 
-    again = stage.wait_for_started(2, group="unfinished")[1]
+    again = harness.wait_for_started(2, group="unfinished")[1]
     assert again.pid != one.pid
     assert (again.deliveries, again.crashes) == (1, 0)
     worker.wait_for_logged("INFO a worker process left on a SIGTERM of its own; it is replaced")
-    stage.wait_for_processes(3)
+    harness.wait_for_processes(3)
     assert "replaced" not in other.log
 
 
 @pytest.mark.parametrize("whose", ["supervisor", "process"])
 def test_failure_35_a_signal_that_comes_just_before_the_main_thread_waits_is_heeded(
-    stage: Stage, whose: str
+    harness: WorkerHarness, whose: str
 ) -> None:
-    worker = stage.work()
-    [process] = stage.wait_for_processes()
+    worker = harness.start_worker()
+    [process] = harness.wait_for_processes()
     pid = worker.pid if whose == "supervisor" else process
-    stage.wait_until_idle()
+    harness.wait_until_idle()
 
     # A signal that another thread takes does not interrupt that wait either.
     other = next(int(thread) for thread in os.listdir(f"/proc/{pid}/task") if int(thread) != pid)
     ctypes.CDLL(None).tgkill(pid, other, signal.SIGTERM)
 
-    [stopping] = stage.traces.wait_for("worker_stopping")
+    [stopping] = harness.traces.wait_for("worker_stopping")
     assert stopping.pid == process
 
 
@@ -171,28 +175,28 @@ def test_failure_35_a_signal_that_comes_just_before_the_main_thread_waits_is_hee
 
 
 def test_failure_04_what_is_unfinished_when_the_shutdown_timeout_ends_is_handed_back(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
     for topic in ("gate", "gate.async"):
-        stage.publish(topic, topic)
-    worker = stage.work("--concurrency", 2, "--shutdown-timeout", 0.2)
-    stage.wait_for_started(2)
+        harness.publish(topic, topic)
+    worker = harness.start_worker("--concurrency", 2, "--shutdown-timeout", 0.2)
+    harness.wait_for_started(2)
 
     worker.signal()
 
     assert worker.wait() == 0
-    waiting = stage.snapshot().waiting
+    waiting = harness.snapshot().waiting
     assert {(view.group, view.deliveries) for view in waiting} == {("gate", 0), ("gate.async", 0)}
     worker.wait_for_logged("left at once; 2 leases were handed back")
 
 
-def test_the_log_names_what_was_interrupted_up_to_a_readable_number(stage: Stage) -> None:
+def test_the_log_names_what_was_interrupted_up_to_a_readable_number(harness: WorkerHarness) -> None:
     ids = {
-        stage.publish("gate.async", f"group {number}", secret="moonlight"): f"group {number}"
+        harness.publish("gate.async", f"group {number}", secret="moonlight"): f"group {number}"
         for number in range(22)
     }
-    worker = stage.work("--concurrency", 22, "--shutdown-timeout", 0.2)
-    stage.wait_for_started(22)
+    worker = harness.start_worker("--concurrency", 22, "--shutdown-timeout", 0.2)
+    harness.wait_for_started(22)
 
     worker.signal()
 
@@ -220,43 +224,45 @@ def test_what_was_interrupted_after_it_had_lost_its_lease_is_not_called_handed_b
     assert "handed back" not in caplog.text
 
 
-def test_the_second_signal_hands_back_what_a_turn_in_flight_has_claimed(stage: Stage) -> None:
-    stage.configure(VISIBILITY_TIMEOUT=3600)
-    stage.add_app("slow", SLOW_CLAIMS)
-    stage.publish("note", "slow")
-    worker = stage.work()
-    stage.traces.wait_for("claimed")
+def test_the_second_signal_hands_back_what_a_turn_in_flight_has_claimed(
+    harness: WorkerHarness,
+) -> None:
+    harness.configure(VISIBILITY_TIMEOUT=3600)
+    harness.add_app("slow", SLOW_CLAIMS)
+    harness.publish("note", "slow")
+    worker = harness.start_worker()
+    harness.traces.wait_for("claimed")
 
     worker.signal()
-    stage.traces.wait_for("worker_stopping")
+    harness.traces.wait_for("worker_stopping")
     worker.signal()
 
     assert worker.wait() == 0
-    view = stage.group("slow")
+    view = harness.group("slow")
     assert (view.state, view.deliveries) == ("due", 0)
-    assert stage.traces.all("started") == []
+    assert harness.traces.all("started") == []
 
 
 def test_a_process_that_leaves_an_overdue_handler_hands_back_what_a_turn_in_flight_has_claimed(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
-    stage.configure(VISIBILITY_TIMEOUT=3600)
-    stage.add_app("slow", SLOW_CLAIMS + OVERDUE_ONCE_CLAIMED)
-    stage.publish("gate", "overdue")
-    stage.work("--concurrency", 2)
-    [started] = stage.wait_for_started(group="overdue")
+    harness.configure(VISIBILITY_TIMEOUT=3600)
+    harness.add_app("slow", SLOW_CLAIMS + OVERDUE_ONCE_CLAIMED)
+    harness.publish("gate", "overdue")
+    harness.start_worker("--concurrency", 2)
+    [started] = harness.wait_for_started(group="overdue")
 
-    stage.publish("note", "slow")
-    stage.bury(started.pid)
-    stage.open_gate("claim")
-    stage.open_gate()
+    harness.publish("note", "slow")
+    harness.bury(started.pid)
+    harness.open_gate("claim")
+    harness.open_gate()
 
-    [note] = stage.wait_for_ended(group="slow")
-    [overdue] = stage.wait_for_ended(group="overdue")
-    assert stage.traces.all("claimed")[0].pid == started.pid != note.pid
+    [note] = harness.wait_for_ended(group="slow")
+    [overdue] = harness.wait_for_ended(group="overdue")
+    assert harness.traces.all("claimed")[0].pid == started.pid != note.pid
     assert (note.deliveries, note.crashes) == (1, 0)
     assert (overdue.deliveries, overdue.crashes) == (2, 1)
-    [failed] = stage.traces.all("message_failed")
+    [failed] = harness.traces.all("message_failed")
     assert failed.retry_seconds <= 10  # its lease ends with its process
 
 
@@ -296,24 +302,26 @@ Handler.timeout_for = timeout_for
 """
 
 
-def test_a_process_that_dies_while_draining_is_not_replaced(stage: Stage) -> None:
-    stage.publish("gate")
-    worker = stage.work()
-    [started] = stage.wait_for_started()
+def test_a_process_that_dies_while_draining_is_not_replaced(harness: WorkerHarness) -> None:
+    harness.publish("gate")
+    worker = harness.start_worker()
+    [started] = harness.wait_for_started()
     worker.signal()
-    stage.traces.wait_for("worker_stopping")
+    harness.traces.wait_for("worker_stopping")
 
     os.kill(started.pid, signal.SIGKILL)
 
     assert worker.wait() == 0
-    assert len(stage.traces.all("worker_started")) == 1
-    assert stage.backlog() == 1
+    assert len(harness.traces.all("worker_started")) == 1
+    assert harness.backlog() == 1
 
 
-def test_a_process_that_can_do_nothing_any_more_is_ended_by_the_supervisor(stage: Stage) -> None:
-    stage.plan.constants["groupqueue.worker.supervisor.main.LEAVING_SECONDS"] = 0.3
-    worker = stage.work("--shutdown-timeout", 0.2)
-    [process] = stage.wait_for_processes()
+def test_a_process_that_can_do_nothing_any_more_is_ended_by_the_supervisor(
+    harness: WorkerHarness,
+) -> None:
+    harness.config.constants["groupqueue.worker.supervisor.main.EXIT_GRACE_SECONDS"] = 0.3
+    worker = harness.start_worker("--shutdown-timeout", 0.2)
+    [process] = harness.wait_for_processes()
     os.kill(process, signal.SIGSTOP)
 
     worker.signal()
@@ -322,9 +330,11 @@ def test_a_process_that_can_do_nothing_any_more_is_ended_by_the_supervisor(stage
     worker.wait_for_logged("it is killed")
 
 
-def test_signals_end_a_worker_whose_server_is_gone(valkey_stage: Stage, valkey: Server) -> None:
+def test_signals_end_a_worker_whose_server_is_gone(
+    valkey_stage: WorkerHarness, valkey: Server
+) -> None:
     valkey_stage.publish("gate")
-    worker = valkey_stage.work("--shutdown-timeout", 1)
+    worker = valkey_stage.start_worker("--shutdown-timeout", 1)
     valkey_stage.wait_for_started()
     valkey.kill()
 
@@ -343,17 +353,17 @@ def test_signals_end_a_worker_whose_server_is_gone(valkey_stage: Stage, valkey: 
 
 @pytest.mark.parametrize("number", SIGNALS)
 def test_a_signal_during_the_checks_before_the_start_ends_the_worker(
-    stage: Stage, number: signal.Signals
+    harness: WorkerHarness, number: signal.Signals
 ) -> None:
-    stage.add_app("checked", SLOW_CHECK)
-    worker = stage.work()
-    stage.traces.wait_for("checking")
+    harness.add_app("checked", SLOW_CHECK)
+    worker = harness.start_worker()
+    harness.traces.wait_for("checking")
 
     worker.signal(number)
 
     assert worker.wait() == 0
     assert "Traceback" not in worker.log
-    assert stage.traces.all("worker_started") == []
+    assert harness.traces.all("worker_started") == []
 
 
 SLOW_CHECK = """
@@ -372,9 +382,9 @@ def check(**_):
 
 @pytest.mark.parametrize("number", SIGNALS)
 def test_a_signal_before_the_processes_are_ready_is_heeded(
-    stage: Stage, number: signal.Signals
+    harness: WorkerHarness, number: signal.Signals
 ) -> None:
-    worker = stage.work("--processes", 2)
+    worker = harness.start_worker("--processes", 2)
     worker.wait_for_printed("stop with Ctrl-C")
 
     worker.signal_all(number)
@@ -383,9 +393,9 @@ def test_a_signal_before_the_processes_are_ready_is_heeded(
     assert "Traceback" not in worker.log
 
 
-def test_signals_that_come_until_the_very_end_make_no_failure_of_it(stage: Stage) -> None:
-    worker = stage.work()
-    stage.wait_for_processes()
+def test_signals_that_come_until_the_very_end_make_no_failure_of_it(harness: WorkerHarness) -> None:
+    worker = harness.start_worker()
+    harness.wait_for_processes()
 
     def has_ended() -> bool:
         with contextlib.suppress(ProcessLookupError):  # it ended just now
@@ -397,16 +407,16 @@ def test_signals_that_come_until_the_very_end_make_no_failure_of_it(stage: Stage
     assert worker.wait() == 0
 
 
-def test_signals_that_were_blocked_at_the_start_are_heeded(stage: Stage) -> None:
+def test_signals_that_were_blocked_at_the_start_are_heeded(harness: WorkerHarness) -> None:
     before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     try:
-        worker = stage.work()
+        worker = harness.start_worker()
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
-    [process] = stage.wait_for_processes()
+    [process] = harness.wait_for_processes()
 
     os.kill(process, signal.SIGTERM)
-    stage.wait_for_processes(2)
+    harness.wait_for_processes(2)
     worker.signal()
 
     assert worker.wait() == 0
@@ -415,46 +425,46 @@ def test_signals_that_were_blocked_at_the_start_are_heeded(stage: Stage) -> None
 # Handlers that have to do with signals, too -----------------------------------------------------
 
 
-def test_processes_that_handlers_start_can_be_ended_by_signals(stage: Stage) -> None:
-    worker = stage.work()
+def test_processes_that_handlers_start_can_be_ended_by_signals(harness: WorkerHarness) -> None:
+    worker = harness.start_worker()
     for number, by in itertools.product(SIGNALS, ("fork", "program")):
         group = f"{by} {number}"
-        stage.publish("parent", group, by=by)
-        [child] = stage.traces.wait_for("child", group=group)
+        harness.publish("parent", group, by=by)
+        [child] = harness.traces.wait_for("child", group=group)
 
         os.kill(child.details.get("child_pid", child.pid), number)
 
-        assert stage.wait_for_ended(group=group)[0].exit_code != 0
-    assert len(stage.traces.all("worker_started")) == 1
+        assert harness.wait_for_ended(group=group)[0].exit_code != 0
+    assert len(harness.traces.all("worker_started")) == 1
     worker.signal()
     assert worker.wait() == 0
 
 
 @pytest.mark.parametrize("by", ["loop", "hand", "mask"])
 def test_signals_are_heeded_again_after_a_handler_that_has_caught_them(
-    stage: Stage, by: str
+    harness: WorkerHarness, by: str
 ) -> None:
-    stage.publish("catch", by=by)
-    stage.publish("gate")
-    worker = stage.work()
-    [started] = stage.wait_for_started(topic="gate")
+    harness.publish("catch", by=by)
+    harness.publish("gate")
+    worker = harness.start_worker()
+    [started] = harness.wait_for_started(topic="gate")
 
     # Ctrl-C is the supervisor's alone, and fails no message.
     os.kill(started.pid, signal.SIGINT)
     os.kill(started.pid, signal.SIGTERM)
-    [stopping] = stage.traces.wait_for("worker_stopping")
-    stage.open_gate()
+    [stopping] = harness.traces.wait_for("worker_stopping")
+    harness.open_gate()
 
-    [ended] = stage.wait_for_ended(topic="gate")
+    [ended] = harness.wait_for_ended(topic="gate")
     assert (stopping.reason, ended.pid, ended.attempt) == ("SIGTERM", started.pid, 1)
     worker.signal()
     assert worker.wait() == 0
 
 
-def test_ctrl_c_under_reload_drains_and_hands_back_as_without_it(stage: Stage) -> None:
-    worker = stage.work("--reload", "--concurrency", 2)
+def test_ctrl_c_under_reload_drains_and_hands_back_as_without_it(harness: WorkerHarness) -> None:
+    worker = harness.start_worker("--reload", "--concurrency", 2)
 
-    expect_draining_then_leaving(stage, worker, lambda: worker.signal_all(signal.SIGINT))
+    expect_draining_then_leaving(harness, worker, lambda: worker.signal_all(signal.SIGINT))
 
     assert worker.wait() == 0
-    assert len(stage.traces.all("worker_started")) == 1
+    assert len(harness.traces.all("worker_started")) == 1

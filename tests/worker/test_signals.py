@@ -6,7 +6,7 @@ import pytest
 
 from groupqueue import get_queue
 from groupqueue.transport.connections import get_transport
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import Trace
 
 BOTH = pytest.mark.parametrize("suffix", ["", ".async"])
@@ -14,10 +14,10 @@ OF_A_MESSAGE = ["error", "exception", "group", "message_id", "queue", "reason"]
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: Stage) -> Stage:
+def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
     """A stage whose worker sets aside what has failed twice."""
     lasting_stage.configure(MAX_ATTEMPTS=2, ON_EXHAUSTED="dead_letter")
-    lasting_stage.work("--concurrency", 3)
+    lasting_stage.start_worker("--concurrency", 3)
     return lasting_stage
 
 
@@ -28,7 +28,7 @@ def arguments(trace: Trace) -> list[str]:
 
 @BOTH
 def test_a_message_that_succeeds_is_started_then_succeeded(
-    at_work: Stage, group: str, suffix: str
+    at_work: WorkerHarness, group: str, suffix: str
 ) -> None:
     message = at_work.publish(f"note{suffix}", group)
 
@@ -44,7 +44,7 @@ def test_a_message_that_succeeds_is_started_then_succeeded(
 
 @BOTH
 def test_a_message_that_fails_is_told_of_with_its_error_and_the_wait(
-    at_work: Stage, group: str, suffix: str
+    at_work: WorkerHarness, group: str, suffix: str
 ) -> None:
     message = at_work.publish(f"fail{suffix}", group)
     [dead] = at_work.traces.wait_for("message_dead", group=group)
@@ -59,7 +59,9 @@ def test_a_message_that_fails_is_told_of_with_its_error_and_the_wait(
     assert (dead.reason, dead.error) == ("max_attempts", "RuntimeError: out of paint")
 
 
-def test_a_failure_is_logged_with_its_queue_and_what_comes_next(at_work: Stage, group: str) -> None:
+def test_a_failure_is_logged_with_its_queue_and_what_comes_next(
+    at_work: WorkerHarness, group: str
+) -> None:
     message = at_work.publish("fail", group)
     at_work.traces.wait_for("message_dead", group=group)
 
@@ -74,7 +76,7 @@ def test_a_failure_is_logged_with_its_queue_and_what_comes_next(at_work: Stage, 
 
 
 def test_bytes_that_are_no_message_are_told_of_without_a_delivery(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     get_transport(at_work.queue).publish(group, b"no message")
 
@@ -85,7 +87,7 @@ def test_bytes_that_are_no_message_are_told_of_without_a_delivery(
 
 
 def test_a_message_that_came_too_late_is_told_of_once_and_never_handled(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     queue = get_queue(at_work.queue)
     queue.pause(group)
@@ -104,15 +106,15 @@ def test_a_message_that_came_too_late_is_told_of_once_and_never_handled(
     worker.wait_for_logged(f"message {late} of group {group!r} in queue {at_work.queue!r} was dro")
 
 
-def wait_for_the_next_moment(stage: Stage) -> None:
+def wait_for_the_next_moment(harness: WorkerHarness) -> None:
     """Return once the server's clock has gone on by more than a millisecond."""
-    now = stage.snapshot().taken_at
-    stage.wait_until(
+    now = harness.snapshot().taken_at
+    harness.wait_until(
         lambda snapshot: (snapshot.taken_at - now).total_seconds() > 0.002, "two milliseconds"
     )
 
 
-def test_messages_that_handlers_publish_are_told_of(at_work: Stage, group: str) -> None:
+def test_messages_that_handlers_publish_are_told_of(at_work: WorkerHarness, group: str) -> None:
     at_work.publish("relay", group, n=7, to=at_work.queue)
     [note] = at_work.wait_for_ended(topic="note", group="relayed")
 
@@ -122,37 +124,39 @@ def test_messages_that_handlers_publish_are_told_of(at_work: Stage, group: str) 
     assert (published.message_id, published.topic) == (note.id, "note")
 
 
-def test_a_worker_process_tells_of_its_start_and_of_both_steps_of_its_end(stage: Stage) -> None:
-    worker = stage.work()
-    [started] = stage.traces.wait_for("worker_started")
-    [registered] = stage.snapshot().workers
+def test_a_worker_process_tells_of_its_start_and_of_both_steps_of_its_end(
+    harness: WorkerHarness,
+) -> None:
+    worker = harness.start_worker()
+    [started] = harness.traces.wait_for("worker_started")
+    [registered] = harness.snapshot().workers
 
     worker.signal()
     worker.wait()
 
-    [stopping] = stage.traces.all("worker_stopping")
-    [stopped] = stage.traces.all("worker_stopped")
+    [stopping] = harness.traces.all("worker_stopping")
+    [stopped] = harness.traces.all("worker_stopped")
     assert arguments(started) == arguments(stopped) == ["queues", "worker_id"]
     assert arguments(stopping) == ["queues", "reason", "worker_id"]
     for trace in (started, stopping, stopped):
         told = (trace.sender, trace.worker_id, trace.queues)
-        assert told == ("WorkerProcess", registered.id, repr((stage.queue,)))
+        assert told == ("WorkerProcess", registered.id, repr((harness.queue,)))
     assert started.at < stopping.at < stopped.at
 
 
 # Receivers that misbehave -----------------------------------------------------------------------
 
 
-def test_a_receiver_that_raises_disturbs_neither_message_nor_worker(stage: Stage) -> None:
-    stage.add_app("rude", RUDE_RECEIVERS)
+def test_a_receiver_that_raises_disturbs_neither_message_nor_worker(harness: WorkerHarness) -> None:
+    harness.add_app("rude", RUDE_RECEIVERS)
     for topic in ("note", "note.async"):
-        stage.publish_numbered(topic, [topic], 2)
-    worker = stage.work("--burst")
+        harness.publish_numbered(topic, [topic], 2)
+    worker = harness.start_worker("--burst")
 
     assert worker.wait() == 0
-    assert [trace.attempt for trace in stage.traces.all("ended")] == [1] * 4
+    assert [trace.attempt for trace in harness.traces.all("ended")] == [1] * 4
     worker.wait_for_logged("a receiver of a signal raised an error")
-    assert stage.backlog() == 0
+    assert harness.backlog() == 0
 
 
 RUDE_RECEIVERS = """
@@ -169,19 +173,21 @@ for name in (
 
 
 @pytest.mark.parametrize("signal", ["message_failed", "group_halted"])
-def test_a_receiver_that_would_end_the_program_costs_no_message(stage: Stage, signal: str) -> None:
-    stage.configure(MAX_ATTEMPTS=1)
-    stage.add_app("final", EXITING_RECEIVER.replace("SIGNAL", signal))
-    stage.publish("fail", group="failing")
-    stage.publish("note", group="other")
-    worker = stage.work()
+def test_a_receiver_that_would_end_the_program_costs_no_message(
+    harness: WorkerHarness, signal: str
+) -> None:
+    harness.configure(MAX_ATTEMPTS=1)
+    harness.add_app("final", EXITING_RECEIVER.replace("SIGNAL", signal))
+    harness.publish("fail", group="failing")
+    harness.publish("note", group="other")
+    worker = harness.start_worker()
 
-    [ended] = stage.wait_for_ended()
+    [ended] = harness.wait_for_ended()
 
     assert (ended.attempt, ended.crashes) == (1, 0)
-    stage.traces.wait_for("group_halted")
+    harness.traces.wait_for("group_halted")
     # Where the pump itself tells of something, its process is replaced.
-    is_replaced = ended.pid != stage.traces.all("started")[0].pid
+    is_replaced = ended.pid != harness.traces.all("started")[0].pid
     assert is_replaced or signal == "message_failed"
     worker.signal()
     assert worker.wait() == 0
@@ -197,16 +203,16 @@ signals.SIGNAL.connect(leave)
 """
 
 
-def test_a_receiver_that_hangs_keeps_no_lease_from_being_renewed(stage: Stage) -> None:
-    stage.add_app("hanging", HANGING_RECEIVER)
-    stage.publish("gate", "patient")
-    stage.publish("mind_lease", "other")
-    stage.work("--concurrency", 2)
-    stage.wait_for_started(2)
-    get_queue(stage.queue).release("other")
-    stage.traces.wait_for("hanging")
+def test_a_receiver_that_hangs_keeps_no_lease_from_being_renewed(harness: WorkerHarness) -> None:
+    harness.add_app("hanging", HANGING_RECEIVER)
+    harness.publish("gate", "patient")
+    harness.publish("mind_lease", "other")
+    harness.start_worker("--concurrency", 2)
+    harness.wait_for_started(2)
+    get_queue(harness.queue).release("other")
+    harness.traces.wait_for("hanging")
 
-    stage.wait_for_renewal("patient")
+    harness.wait_for_renewal("patient")
 
 
 HANGING_RECEIVER = """

@@ -5,21 +5,23 @@ from __future__ import annotations
 import pytest
 
 from tests import settings
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
 
 if not hasattr(settings, "TASKS"):
     pytest.skip("there is no Tasks framework", allow_module_level=True)
 
 
-def test_a_task_outlives_its_worker_and_fails_when_it_has_killed_too_many(stage: Stage) -> None:
+def test_a_task_outlives_its_worker_and_fails_when_it_has_killed_too_many(
+    harness: WorkerHarness,
+) -> None:
     from tests.tasks.shop import kill_worker
 
-    stage.configure(VISIBILITY_TIMEOUT=3600, MAX_CRASHES=2)
-    on_stage = kill_worker.using(queue_name=stage.queue)
+    harness.configure(VISIBILITY_TIMEOUT=3600, MAX_CRASHES=2)
+    on_stage = kill_worker.using(queue_name=harness.queue)
     survivor, killer = on_stage.enqueue(1), on_stage.enqueue(100)
 
-    stage.work()
+    harness.start_worker()
 
     for result in (survivor, killer):
         wait_until(lambda result=result: result.refresh() or result.is_finished, "a result")

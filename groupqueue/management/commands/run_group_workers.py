@@ -19,11 +19,16 @@ from groupqueue.management.output import write_into_nothing
 from groupqueue.worker import child
 from groupqueue.worker.logs import configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
-from groupqueue.worker.os_signals import on_signals, react_until_exit
+from groupqueue.worker.os_signals import handle_signals, handle_signals_until_exit
 from groupqueue.worker.supervisor import autoreload, probes
 from groupqueue.worker.supervisor.entry_point import EntryPoint, find_entry_point
 from groupqueue.worker.supervisor.main import Supervisor
-from groupqueue.worker.supervisor.startup import UnsafeServer, banner, closing_line, server_warnings
+from groupqueue.worker.supervisor.startup import (
+    UnsafeServer,
+    check_servers,
+    format_banner,
+    format_summary,
+)
 
 UNSAFE_HELP = "--unsafe-server runs although the server could lose messages"
 
@@ -114,7 +119,7 @@ class Command(BaseCommand):
         """
         if child.is_worker_process():
             sys.exit(child.work())
-        react_until_exit(_leave)
+        handle_signals_until_exit(_leave)
         self._entry_point = find_entry_point(argv[1])
         super().run_from_argv(argv)
 
@@ -124,7 +129,7 @@ class Command(BaseCommand):
         The system checks before `handle` take some time. Without this, process 1 of a container
         would ignore a SIGTERM meanwhile.
         """
-        with on_signals(_leave):
+        with handle_signals(_leave):
             return super().execute(*args, **options)
 
     def handle(self, **values: Any) -> None:
@@ -146,20 +151,22 @@ class Command(BaseCommand):
             except OSError as error:
                 raise CommandError(f"argument --http: {options.http}: {error.strerror}") from error
         if is_reloading:
-            autoreload.watch(supervisor.note_changed_code)
+            autoreload.watch(supervisor.request_reload)
         try:
-            for warning in server_warnings(options):
+            for warning in check_servers(options):
                 self._say(options, self.style.WARNING(warning), self.stderr)
-            summary = supervisor.run(lambda: self._say(options, banner(options), self.stdout))
+            summary = supervisor.run(
+                lambda: self._say(options, format_banner(options), self.stdout)
+            )
         except UnsafeServer as error:
             raise CommandError(f"{error} ({UNSAFE_HELP})") from error
         except GroupQueueError as error:
             raise CommandError(str(error)) from error
-        self._say(options, closing_line(summary), self.stdout)
+        self._say(options, format_summary(summary), self.stdout)
         if summary.gave_up:
             raise CommandError("a worker process died for good; see the log")
-        if summary.is_to_start_anew:
-            autoreload.start_anew(self._entry_point)
+        if summary.should_reload:
+            autoreload.restart(self._entry_point)
 
     def _say(self, options: WorkerOptions, text: str, to: OutputWrapper) -> None:
         if not options.verbosity:

@@ -12,16 +12,16 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import blames_neighbours
-from groupqueue.worker.dispatch.fetcher import Turns
+from groupqueue.worker.dispatch.fetcher import Fetcher
 from groupqueue.worker.dispatch.prefetch import PREFETCHED_SECONDS, PrefetchQueue
-from groupqueue.worker.dispatch.quarantine import Suspects
-from groupqueue.worker.dispatch.shard_client import Demand, Source
-from groupqueue.worker.dispatch.shard_rotation import Round
-from groupqueue.worker.dispatch.wakeup import PAUSE_AFTER_ERROR_SECONDS, HintListener
+from groupqueue.worker.dispatch.quarantine import Quarantine
+from groupqueue.worker.dispatch.shard_client import Demand, ShardClient
+from groupqueue.worker.dispatch.shard_rotation import ShardRotation
+from groupqueue.worker.dispatch.wakeup import PAUSE_AFTER_ERROR_SECONDS, WakeupListener
 from groupqueue.worker.execution.executor import prepare
-from groupqueue.worker.execution.pool import Pool
+from groupqueue.worker.execution.pool import HandlerPool
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.leases import LeaseKeeper
+from groupqueue.worker.leases import LeaseRenewer
 from groupqueue.worker.options import WorkerOptions
 
 FAILURES = ("retry", "dead", "dead_group", "halt")
@@ -33,17 +33,17 @@ class Wake(enum.Enum):
     NOW = enum.auto()
 
 
-Event = InFlight | Source | Wake
+Event = InFlight | ShardClient | Wake
 """A lease to be settled, a shard that may have a due group, or another change."""
 
 
-class Pump:
+class Dispatcher:
     """Claims, has handled and settles, until it is told to stop or has nothing left to do."""
 
     def __init__(
         self,
-        sources: Sequence[Source],
-        keeper: LeaseKeeper,
+        clients: Sequence[ShardClient],
+        renewer: LeaseRenewer,
         options: WorkerOptions,
         *,
         on_stopping: Callable[[str], None],
@@ -52,26 +52,26 @@ class Pump:
     ) -> None:
         """`sources` has the first shard of each queue. `on_claimed` is told how many messages may
         still be claimed, if they are counted."""
-        self.rounds = {source.config.name: Round(source) for source in sources}
-        self._keeper = keeper
+        self.rounds = {client.config.name: ShardRotation(client) for client in clients}
+        self._keeper = renewer
         self._threads = options.concurrency
-        self._limits = Limits(options, on_claimed)
+        self._limits = ProcessLimits(options, on_claimed)
         self._events: SimpleQueue[Event] = SimpleQueue()
         # Where one crash exhausts a message, none may wait beside another: it would be blamed.
-        is_prefetching = not any(blames_neighbours(source.config) for source in sources)
+        is_prefetching = not any(blames_neighbours(client.config) for client in clients)
         self._prefetched = (
             PrefetchQueue(self._hand_back, threads=self._threads) if is_prefetching else None
         )
-        self._pool = Pool(
+        self._pool = HandlerPool(
             self._threads,
             self._events.put,
             on_loop_ended,
             handle_next=self._handle_next,
         )
-        self._suspects = Suspects(self._pool.start, self._events.put)
+        self._suspects = Quarantine(self._pool.start, self._events.put)
         # Where messages are counted, the last ones have to be known before more are claimed.
         overlaps = is_prefetching and options.max_messages is None
-        self._turns = Turns(
+        self._turns = Fetcher(
             list(self.rounds.values()),
             demand=self._demand,
             wanted=self._groups_wanted,
@@ -80,7 +80,7 @@ class Pump:
             meanwhile=self._collect_handled if overlaps else None,
             on_back=self._events.put,
         )
-        self._listeners: dict[Source, HintListener] = {}
+        self._listeners: dict[ShardClient, WakeupListener] = {}
         self._on_stopping = on_stopping
         self._has_told = False
         self._in_flight = 0
@@ -102,14 +102,14 @@ class Pump:
         self.stop_reason = self.stop_reason or reason
         self.wake()
 
-    def wake(self, source: Source | None = None) -> None:
+    def wake(self, client: ShardClient | None = None) -> None:
         """Have the pump see what has changed, or look at a shard; from any thread."""
-        self._events.put(source or Wake.NOW)
+        self._events.put(client or Wake.NOW)
 
     @property
-    def sources(self) -> list[Source]:
+    def clients(self) -> list[ShardClient]:
         """The shards that are claimed from, of all queues."""
-        return [source for queue in self.rounds.values() for source in queue.served]
+        return [client for queue in self.rounds.values() for client in queue.active]
 
     @property
     def has_free_thread(self) -> bool:
@@ -136,7 +136,7 @@ class Pump:
             self.moved_at = time.monotonic()
             self._collect()
             for queue in self.rounds.values():
-                queue.follow()
+                queue.sync_layout()
             self._check_limits()
             if self.stop_reason and not self._has_told:
                 self._has_told = True
@@ -160,11 +160,11 @@ class Pump:
 
     def _is_drained(self) -> bool:
         """Say whether a burst is over; else have the shards asked that may have more."""
-        in_doubt = [source for source in self.sources if not source.is_exhausted]
+        in_doubt = [client for client in self.clients if not client.is_exhausted]
         if not in_doubt and self.refill():
-            in_doubt = self.sources
-        for source in in_doubt:
-            source.is_exhausted, source.next_due = False, 0.0
+            in_doubt = self.clients
+        for client in in_doubt:
+            client.is_exhausted, client.next_due = False, 0.0
         return not in_doubt
 
     # Claiming -----------------------------------------------------------------------------
@@ -205,7 +205,7 @@ class Pump:
         """Have a lease handled, or settled at once."""
         self._limits.count(1 + len(in_flight.lease.rest))
         self._keeper.keep(in_flight)
-        if time.monotonic() >= in_flight.lasts_until:
+        if time.monotonic() >= in_flight.expires_at:
             # The reply came after the lease's end: another worker may have the group by now.
             in_flight.settlement = Settlement.release(in_flight.lease)
         if in_flight.settlement is not None or not prepare(in_flight):
@@ -213,8 +213,8 @@ class Pump:
                 self._prefetched.ended(self._prefetched.begun())
             self._events.put(in_flight)
         elif in_flight.is_suspect:
-            source = self._source_of(in_flight)
-            self._suspects.add(in_flight, source, is_alone=self._in_flight == 1)
+            client = self._source_of(in_flight)
+            self._suspects.add(in_flight, client, is_alone=self._in_flight == 1)
         elif self._prefetched:
             self._prefetched.add(in_flight)
             self._pool.call_next()
@@ -232,7 +232,7 @@ class Pump:
             return False
         if not prefetched.is_empty:
             self._pool.call_next()
-        if self.stop_reason or in_flight.is_lost or time.monotonic() >= in_flight.lasts_until:
+        if self.stop_reason or in_flight.is_lost or time.monotonic() >= in_flight.expires_at:
             in_flight.settlement = Settlement.release(in_flight.lease)
             self._events.put(in_flight)
         else:
@@ -243,8 +243,8 @@ class Pump:
 
     def _hand_back(self, waiting: Sequence[InFlight]) -> None:
         """Release leases that wait behind slow handlers; called by the prefetch queue's thread."""
-        for source in dict.fromkeys(map(self._source_of, waiting)):
-            source.hand_back([each for each in waiting if self._source_of(each) is source])
+        for client in dict.fromkeys(map(self._source_of, waiting)):
+            client.hand_back([each for each in waiting if self._source_of(each) is client])
         for in_flight in waiting:
             self._events.put(in_flight)
 
@@ -286,9 +286,9 @@ class Pump:
             self._events.put(event)
 
     def _take(self, event: Event) -> None:
-        if isinstance(event, Source):
+        if isinstance(event, ShardClient):
             event.next_due = 0.0
-            event.is_hinted = True
+            event.has_wakeup = True
         elif isinstance(event, InFlight):
             self._in_flight -= 1
             if event.is_handed_back:
@@ -313,16 +313,16 @@ class Pump:
         if self._limits.is_burst:
             # Its handler may have published anywhere.
             for queue in self.rounds.values():
-                for source in queue.served:
-                    source.is_exhausted = False
-                if len(queue.served) == 1:  # several are asked when the worker is idle
-                    queue.served[0].next_due = 0.0
+                for client in queue.active:
+                    client.is_exhausted = False
+                if len(queue.active) == 1:  # several are asked when the worker is idle
+                    queue.active[0].next_due = 0.0
 
-    def _source_of(self, in_flight: InFlight) -> Source:
-        return self.rounds[in_flight.queue.name].sources[in_flight.shard]
+    def _source_of(self, in_flight: InFlight) -> ShardClient:
+        return self.rounds[in_flight.queue.name].clients[in_flight.shard]
 
     def _unsettled(self) -> bool:
-        return any(source.finished for queue in self.rounds.values() for source in queue.sources)
+        return any(client.finished for queue in self.rounds.values() for client in queue.clients)
 
     # Waiting --------------------------------------------------------------------------------
 
@@ -333,45 +333,45 @@ class Pump:
             self._collect(turn_due - now)
             return
         wakes = [] if self._limits.ends_at is None else [self._limits.ends_at]
-        sources, has_room = self.sources, self._groups_wanted()
-        for source in sources:
-            if source.is_away:
+        clients, has_capacity = self.clients, self._groups_wanted()
+        for client in clients:
+            if client.is_away:
                 continue
-            if source.paused_until > now:
-                wakes.append(source.paused_until)
-            elif has_room:
-                wakes.append(source.next_due)
-                if not source.is_to_listen(now):
+            if client.paused_until > now:
+                wakes.append(client.paused_until)
+            elif has_capacity:
+                wakes.append(client.next_due)
+                if not client.should_listen(now):
                     continue
-                is_only = not self._in_flight and len(sources) == 1
-                if is_only and source.transport.breaks_off:
-                    self._listen(source, min(wakes) - now)
+                is_only = not self._in_flight and len(clients) == 1
+                if is_only and client.transport.breaks_off:
+                    self._listen(client, min(wakes) - now)
                     return
-                self._listener(source).listen(source.next_due - now)
+                self._listener(client).listen(client.next_due - now)
         self._collect(max(min([now + 1.0, *wakes]) - now, 0.001))
 
-    def _listener(self, source: Source) -> HintListener:
-        if source not in self._listeners:
-            self._listeners[source] = HintListener(source, self.wake, self.wake)
-            self._listeners[source].start()
-        return self._listeners[source]
+    def _listener(self, client: ShardClient) -> WakeupListener:
+        if client not in self._listeners:
+            self._listeners[client] = WakeupListener(client, self.wake, self.wake)
+            self._listeners[client].start()
+        return self._listeners[client]
 
-    def _listen(self, source: Source, seconds: float) -> None:
+    def _listen(self, client: ShardClient, seconds: float) -> None:
         """Wait for a hint in this thread, as nothing else but a stop is to be expected: by way of
         another thread it would come later."""
         try:
-            is_hinted = source.wait_for_hint(seconds, goes_on=self._events.empty)
+            has_wakeup = client.wait_for_hint(seconds, goes_on=self._events.empty)
         except GroupQueueError:
             self._collect(PAUSE_AFTER_ERROR_SECONDS)  # the next turn meets the same error
             return
-        if is_hinted:
-            self._take(source)
+        if has_wakeup:
+            self._take(client)
 
 
 # Process limits ---------------------------------------------------------------------------
 
 
-class Limits:
+class ProcessLimits:
     """--max-messages, --max-seconds and --burst, as one process keeps to them."""
 
     def __init__(self, options: WorkerOptions, on_counted: Callable[[int], None]) -> None:

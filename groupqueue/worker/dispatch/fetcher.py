@@ -10,27 +10,27 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from groupqueue.worker.dispatch.shard_client import Claim, Demand, Recovery, Source
-from groupqueue.worker.dispatch.shard_rotation import Round
+from groupqueue.worker.dispatch.shard_client import Claim, Demand, ShardClient, ShardRecovery
+from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.in_flight import InFlight
 
 # A turn that fails after so long has met a server that hangs.
 HANGING_SECONDS = 1.0
 
 
-class Turns:
+class Fetcher:
     """The turns of all queues of a process; used by the pump's thread, but for `close`."""
 
     def __init__(
         self,
-        rounds: Sequence[Round],
+        rounds: Sequence[ShardRotation],
         *,
         demand: Callable[[], Demand],
         wanted: Callable[[], int],
         claimed: Callable[[int], None],
         begin: Callable[[InFlight], None],
         meanwhile: Callable[[], None] | None,
-        on_back: Callable[[Source], None],
+        on_back: Callable[[ShardClient], None],
     ) -> None:
         """`demand` says what may be claimed now, `wanted` only how many groups; `claimed` is told
         how many leases were, and `begin` is given each. `meanwhile` is called while the server
@@ -49,7 +49,7 @@ class Turns:
         self._under_way = threading.Lock()
         self._to_begin: list[Claim] = []
         """Leases that nothing has been done with yet, all from one shard."""
-        self._claimed_from: Source | None = None
+        self._claimed_from: ShardClient | None = None
 
     def close(self, seconds: float) -> None:
         """Let no turn begin any more; wait so long, at most, for one that is under way.
@@ -67,11 +67,11 @@ class Turns:
             self._rounds.append(self._rounds.pop(0))
             self._has_claimed = False
         for queue in self._rounds:
-            if len(queue.sources) == 1:
-                has_turned |= self._offer(queue, queue.sources[0], now, may_claim=True)
+            if len(queue.clients) == 1:
+                has_turned |= self._offer(queue, queue.clients[0], now, may_claim=True)
                 continue
-            for source, may_claim in queue.candidates(now, has_room=self._wanted() > 0):
-                has_turned |= self._offer(queue, source, now, may_claim=may_claim)
+            for client, may_claim in queue.candidates(now, has_capacity=self._wanted() > 0):
+                has_turned |= self._offer(queue, client, now, may_claim=may_claim)
         return has_turned
 
     def begin_claimed(self) -> bool:
@@ -81,32 +81,34 @@ class Turns:
             self._begin(claim())
         return bool(claims)
 
-    def _offer(self, queue: Round, source: Source, now: float, *, may_claim: bool) -> bool:
+    def _offer(
+        self, queue: ShardRotation, client: ShardClient, now: float, *, may_claim: bool
+    ) -> bool:
         """Make a turn if the shard needs one; say if it did."""
         # A hint that comes while all threads are busy is passed on by a turn without claims.
         is_needed = (
-            source.finished or source.is_hinted or (source.next_due <= now and self._wanted())
+            client.finished or client.has_wakeup or (client.next_due <= now and self._wanted())
         )
-        if not is_needed or not source.is_ready(now):
+        if not is_needed or not client.is_ready(now):
             return False
-        self._make_one(source, may_claim=may_claim)
-        if source.is_away:
-            doubted = [source]
+        self._make_one(client, may_claim=may_claim)
+        if client.is_away:
+            doubted = [client]
             if self.made_at - now >= HANGING_SECONDS:
                 # Other shards may be on that server, and each would keep this thread as long.
-                doubted += [other for other in queue.served if not other.is_away]
+                doubted += [other for other in queue.active if not other.is_away]
             for each in doubted:
                 each.is_away = True
-                Recovery(each, self._on_back).start()
+                ShardRecovery(each, self._on_back).start()
         return True
 
-    def _make_one(self, source: Source, *, may_claim: bool) -> None:
-        if self._claimed_from is not source:
+    def _make_one(self, client: ShardClient, *, may_claim: bool) -> None:
+        if self._claimed_from is not client:
             self.begin_claimed()  # another server may keep this thread waiting
         with self._under_way:
             # Something to settle takes a turn anyway: claim with it what may have come.
             demand = self._demand()
-            turn = source.begin_turn(demand if may_claim else demand._replace(groups=0))
+            turn = client.start_fetch(demand if may_claim else demand._replace(groups=0))
             if self._meanwhile:
                 self.begin_claimed()
                 self._meanwhile()
@@ -115,6 +117,6 @@ class Turns:
         self._claimed(len(claims))
         self._has_claimed |= bool(claims)
         self._to_begin += claims
-        self._claimed_from = source
+        self._claimed_from = client
         if not self._meanwhile:
             self.begin_claimed()

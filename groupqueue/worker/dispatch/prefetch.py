@@ -71,7 +71,7 @@ class PrefetchQueue:
             self._has_any.set()
             if self._watcher is None:
                 self._watcher = threading.Thread(
-                    target=self._watch, name="groupqueue-prefetched", daemon=True
+                    target=self._watch, name="groupqueue-prefetch", daemon=True
                 )
                 self._watcher.start()
 

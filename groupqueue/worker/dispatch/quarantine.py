@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 
 from groupqueue.core.calls import Settlement
-from groupqueue.worker.dispatch.shard_client import Source
+from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.in_flight import InFlight
 
 # A second suspect is left to another process, or to this one a little later.
@@ -22,7 +22,7 @@ PATIENCE_SECONDS = 2.0
 PARKED_SECONDS = 10.0
 
 
-class Suspects:
+class Quarantine:
     """At most one suspect at a time; used by the pump's thread alone."""
 
     def __init__(
@@ -32,7 +32,7 @@ class Suspects:
         self._begin = begin
         self._finished = finished
         self._suspect: InFlight | None = None
-        self._source: Source | None = None
+        self._source: ShardClient | None = None
         self._waits_until = 0.0
         self._has_begun = self._has_ended = False
 
@@ -41,31 +41,31 @@ class Suspects:
         """Whether there is no suspect, so that messages may be claimed."""
         return self._suspect is None
 
-    def add(self, suspect: InFlight, source: Source, *, is_alone: bool) -> None:
+    def add(self, suspect: InFlight, client: ShardClient, *, is_alone: bool) -> None:
         """Let a suspect wait for its turn, or hand it back where there is one already."""
         if self._suspect is not None:
             # Not to be beside the first one even while it waits.
             suspect.settlement = Settlement.release(suspect.lease, PAUSE_SECONDS)
             self._finished(suspect)
             return
-        self._suspect, self._source = suspect, source
+        self._suspect, self._source = suspect, client
         self._has_begun = self._has_ended = False
         self._waits_until = time.monotonic() + PATIENCE_SECONDS
-        if not is_alone and not source.recount(suspect, is_begun=False):
+        if not is_alone and not client.recount(suspect, is_begun=False):
             self.hand_back(PARKED_SECONDS)
 
     def tend(self, *, is_alone: bool) -> None:
         """Begin the suspect once nothing is beside it; go on without it once it is settled."""
-        suspect, source = self._suspect, self._source
-        if suspect is None or source is None:
+        suspect, client = self._suspect, self._source
+        if suspect is None or client is None:
             return
         if self._has_ended:
-            if not source.awaits_answer(suspect):
+            if not client.awaits_answer(suspect):
                 self._suspect = None
         elif self._has_begun:
             return
         elif is_alone:
-            if suspect.is_counted or source.recount(suspect, is_begun=True):
+            if suspect.is_counted or client.recount(suspect, is_begun=True):
                 self._has_begun = True
                 self._begin(suspect)
             else:
@@ -79,11 +79,11 @@ class Suspects:
 
     def hand_back(self, parked_seconds: float) -> None:
         """Release the suspect, unless its handler was called already."""
-        suspect, source = self._suspect, self._source
-        if suspect is None or source is None or self._has_begun:
+        suspect, client = self._suspect, self._source
+        if suspect is None or client is None or self._has_begun:
             return
         self._has_begun = True
         if not suspect.is_counted:  # a release takes the delivery back itself
-            source.recount(suspect, is_begun=True)
+            client.recount(suspect, is_begun=True)
         suspect.settlement = Settlement.release(suspect.lease, parked_seconds)
         self._finished(suspect)

@@ -15,7 +15,7 @@ import random
 WATCHERS = 8
 
 
-class Watch:
+class ShardAssignment:
     """One worker's part in watching the shards of a queue; at first it watches all."""
 
     def __init__(self, shards: int) -> None:
@@ -37,7 +37,7 @@ class Watch:
         others = self.shards - len(self.watched)
         return usual_seconds * others * (0.5 + random.random())  # noqa: S311 - jitter
 
-    def next_visits(self) -> set[int]:
+    def next_heartbeat_shards(self) -> set[int]:
         """Return the shards for one heartbeat: as many as are watched, and all in turn."""
         first, self._visits = self._visits, self._visits + len(self.watched)
         return {self.order[visit % self.shards] for visit in range(first, self._visits)}

@@ -19,17 +19,17 @@ from groupqueue.core.calls import Preference, Settled, Settlement, Turned
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.handlers import largest_batch
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.dispatch.shard_assignment import Watch
+from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.leases import LeaseKeeper, mark_lost
-from groupqueue.worker.logs import Outage
-from groupqueue.worker.metrics import WorkDone
+from groupqueue.worker.leases import LeaseRenewer, mark_lost
+from groupqueue.worker.logs import OutageLogger
+from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares
 
 log = logging.getLogger("groupqueue.worker")
 
 # An idle worker looks for itself this often, whatever hints say.
-LONGEST_IDLE_SECONDS = 2.0
+MAX_IDLE_SECONDS = 2.0
 # A worker that leaves low tiers alone would take hints that are not for it, so it looks this often.
 POLL_SECONDS = 0.05
 # With more shards to watch than this, it looks at each less often.
@@ -53,32 +53,32 @@ class Demand(NamedTuple):
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.1, 5.0
 
 
-class Source:
+class ShardClient:
     """Settles to and claims from one shard of a queue; used by one thread, the pump's."""
 
     def __init__(
         self,
         config: QueueConfig,
         transport: RedisTransport,
-        keeper: LeaseKeeper,
+        renewer: LeaseRenewer,
         *,
         worker_id: str,
         shares: ClaimShares,
         visibility_seconds: float,
-        work: WorkDone,
+        metrics: HandlerMetrics,
         batch: int | None = None,
         shard: int = 0,
     ) -> None:
         self.config = config
         self.shard = shard
-        self.watch = Watch(1)
+        self.assignment = ShardAssignment(1)
         """Shared by the shards of the queue; their Round sets it."""
         self.asked_at = 0.0
         """When a turn last wanted to claim, monotonic."""
         self.is_behind = False
         """Whether the last turn left due groups behind."""
         self.is_listening = False
-        """Whether a HintListener waits."""
+        """Whether a WakeupListener waits."""
         self.transport = transport
         self.finished: list[InFlight] = []
         """Handled messages whose settlement has not been answered yet."""
@@ -92,34 +92,34 @@ class Source:
         """Whether the server has answered the last turn."""
         self.is_exhausted = False
         """Whether the last turn left nothing due behind."""
-        self.is_hinted = False
+        self.has_wakeup = False
         """Whether a hint has come since the last turn."""
         self.min_priority = shares.min_priority
         """Above 0 it waits for no hints when idle, and looks every POLL_SECONDS."""
         self._worker_id = worker_id
         self._prefix = config.shards.prefix(shard)
-        self._keeper = keeper
+        self._keeper = renewer
         self._shares = shares
         self._visibility_seconds = visibility_seconds
-        self._work = work
+        self._work = metrics
         self._visibility_ms = calls.milliseconds(visibility_seconds, "visibility", positive=True)
         self._goes_on = batch is not None
         self._lease_size = batch or largest_batch()
         self._last_token = 0
         self._turn_number = 0
         self._errors_in_a_row = 0
-        self._outage = Outage(config.name, shard)
+        self._outage = OutageLogger(config.name, shard)
 
-    def beside(self, shard: int) -> Source:
+    def beside(self, shard: int) -> ShardClient:
         """Return the source for another shard of the queue."""
-        return Source(
+        return ShardClient(
             self.config,
             self.transport,
             self._keeper,
             worker_id=self._worker_id,
             shares=copy.copy(self._shares),
             visibility_seconds=self._visibility_seconds,
-            work=self._work,
+            metrics=self._work,
             batch=self._lease_size if self._goes_on else None,
             shard=shard,
         )
@@ -128,13 +128,13 @@ class Source:
         """Say whether a turn may be made."""
         return not self.is_away and self.paused_until <= now
 
-    def is_to_listen(self, now: float) -> bool:
+    def should_listen(self, now: float) -> bool:
         """Say whether a worker with a free thread should begin to wait for a hint."""
         if self.is_listening or self.min_priority:
             return False
-        return self.next_due > now and self.shard in self.watch.watched
+        return self.next_due > now and self.shard in self.assignment.watched
 
-    def begin_turn(self, demand: Demand) -> Turn:
+    def start_fetch(self, demand: Demand) -> PendingFetch:
         """Ask to settle what is finished and to claim what is wanted."""
         preference = self._shares.preference(demand.groups)
         lease_size = self._lease_size
@@ -160,19 +160,19 @@ class Source:
                 decode_leases=False,
             )
         )
-        return Turn(self, demand, preference, finished, asked_at, answer)
+        return PendingFetch(self, demand, preference, finished, asked_at, answer)
 
-    def answered(self, turn: Turn, turned: Turned) -> None:
+    def answered(self, turn: PendingFetch, turned: Turned) -> None:
         """Take in what the server says of a turn: settlements, losses, and when to come again."""
         self._errors_in_a_row = 0
         self._outage.answered()
         self.is_reached = True
-        self.is_hinted = False
+        self.has_wakeup = False
         del self.finished[: len(turn.finished)]
         for in_flight, settled in zip(turn.finished, turned.settled, strict=True):
             # Until now its lease was renewed: an outage must not cost a finished message.
-            self._keeper.let_go(in_flight)
-            note_settled(in_flight, settled)
+            self._keeper.untrack(in_flight)
+            report_settlement(in_flight, settled)
         signals.send_expired(self.config.name, turned.expired)
         signals.send_dead_lettered(self.config.name, turned.dead_lettered)
         self._shares.charge(turn.preference, len(turned.rows))
@@ -185,13 +185,13 @@ class Source:
 
     def _rest(self, wait_ms: int) -> float:
         """Return the seconds until the next look, given those that the server has named."""
-        usual_seconds = LONGEST_IDLE_SECONDS
+        usual_seconds = MAX_IDLE_SECONDS
         if self.min_priority:
-            usual_seconds = POLL_SECONDS * max(1, len(self.watch.watched) / MOST_POLLED)
-        seconds = self.watch.rest_seconds(self.shard, usual_seconds)
+            usual_seconds = POLL_SECONDS * max(1, len(self.assignment.watched) / MOST_POLLED)
+        seconds = self.assignment.rest_seconds(self.shard, usual_seconds)
         return seconds if wait_ms < 0 else min(wait_ms / 1000, seconds)
 
-    def failed(self, turn: Turn, error: GroupQueueError) -> None:
+    def failed(self, turn: PendingFetch, error: GroupQueueError) -> None:
         """Take in that a turn has no answer, or an error for one."""
         self.is_reached = self.is_behind = False
         if isinstance(error, ServerUnavailable):
@@ -203,13 +203,13 @@ class Source:
                 in_flight.is_uncertain = True
         self.paused_until = time.monotonic() + self.note_error(error)
 
-    def claimed(self, row: calls.Row, turn: Turn) -> InFlight:
+    def claimed(self, row: calls.Row, turn: PendingFetch) -> InFlight:
         """Decode a lease that a turn has claimed."""
-        lasts_until = turn.asked_at + self._visibility_seconds
+        expires_at = turn.asked_at + self._visibility_seconds
         return InFlight(
             self.config,
             calls.lease_of(row),
-            lasts_until,
+            expires_at,
             turn.asked_at,
             self._goes_on,
             turn.demand.is_stopping,
@@ -240,7 +240,7 @@ class Source:
             return
         for in_flight in waiting:
             in_flight.is_handed_back = True
-            self._keeper.let_go(in_flight)
+            self._keeper.untrack(in_flight)
 
     def recount(self, in_flight: InFlight, *, is_begun: bool) -> bool:
         """Count a message as being handled only from when it is; False if that cannot be said."""
@@ -285,10 +285,10 @@ class Source:
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class PendingFetch:
     """A turn that the server is at."""
 
-    source: Source
+    client: ShardClient
     demand: Demand
     preference: Preference
     finished: Sequence[InFlight]
@@ -305,13 +305,13 @@ class Turn:
         try:
             turned = self.answer()
         except GroupQueueError as error:
-            self.source.failed(self, error)
+            self.client.failed(self, error)
             return []
-        self.source.answered(self, turned)
-        return [partial(self.source.claimed, row, self) for row in turned.rows]
+        self.client.answered(self, turned)
+        return [partial(self.client.claimed, row, self) for row in turned.rows]
 
 
-def note_settled(in_flight: InFlight, settled: Settled) -> None:
+def report_settlement(in_flight: InFlight, settled: Settled) -> None:
     """Tell what the server answered to a settlement."""
     settlement = in_flight.settlement
     if settlement is None:
@@ -358,30 +358,30 @@ def _tell_exhausted(in_flight: InFlight, exception: BaseException | None) -> Non
     )
 
 
-class Recovery(threading.Thread):
+class ShardRecovery(threading.Thread):
     """Brings a shard back whose Redis did not answer, while the pump serves the others."""
 
-    def __init__(self, source: Source, on_back: Callable[[Source], None]) -> None:
+    def __init__(self, client: ShardClient, on_back: Callable[[ShardClient], None]) -> None:
         super().__init__(
-            name=f"groupqueue-recovery-{source.config.name}-{source.shard}", daemon=True
+            name=f"groupqueue-recovery-{client.config.name}-{client.shard}", daemon=True
         )
-        self._source = source
+        self._source = client
         self._on_back = on_back
 
     def run(self) -> None:
         """Ask until Redis answers, for ever; then let the pump have the shard again."""
-        source = self._source
-        time.sleep(max(0.0, source.paused_until - time.monotonic()))
+        client = self._source
+        time.sleep(max(0.0, client.paused_until - time.monotonic()))
         while True:
             try:
-                source.recover()
+                client.recover()
                 break
             except GroupQueueError as error:
-                pause_seconds = source.note_error(error)
+                pause_seconds = client.note_error(error)
             except Exception:
                 # Whatever it was, no other thread would bring the shard back.
                 log.exception("a recovery broke off", extra={"action": "recovery_failed"})
                 pause_seconds = LONGEST_PAUSE_SECONDS
             time.sleep(pause_seconds)
-        source.is_away = False
-        self._on_back(source)
+        client.is_away = False
+        self._on_back(client)

@@ -7,19 +7,22 @@ import time
 from collections.abc import Callable
 
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.worker.dispatch.shard_client import Source
+from groupqueue.worker.dispatch.shard_client import ShardClient
 
 PAUSE_AFTER_ERROR_SECONDS = 0.5
 
 
-class HintListener(threading.Thread):
+class WakeupListener(threading.Thread):
     """Waits for hints on one shard while the pump has nothing to do, on its own connection."""
 
     def __init__(
-        self, source: Source, on_hint: Callable[[Source], None], on_none: Callable[[], None]
+        self,
+        client: ShardClient,
+        on_hint: Callable[[ShardClient], None],
+        on_none: Callable[[], None],
     ) -> None:
-        super().__init__(name=f"groupqueue-hints-{source.config.name}-{source.shard}", daemon=True)
-        self._source = source
+        super().__init__(name=f"groupqueue-wakeup-{client.config.name}-{client.shard}", daemon=True)
+        self._source = client
         self._on_hint = on_hint
         self._wanted = threading.Semaphore(0)
         self._on_none = on_none

@@ -30,7 +30,7 @@ from groupqueue.worker.execution.databases import (
     refuse_open_transactions,
 )
 from groupqueue.worker.execution.failures import exhausted, note_failure
-from groupqueue.worker.execution.middleware import surroundings
+from groupqueue.worker.execution.middleware import get_middleware_stack
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.os_signals import restore_reactions
 
@@ -78,7 +78,7 @@ def prepare(in_flight: InFlight) -> bool:
     in_flight.is_suspect = lease.crashes > 0 and policy.is_poison(lease.crashes + 1)
     if policy.is_poison(1):
         # A crash counts at the head, which might not have caused it: this one must go alone.
-        in_flight.goes_on = False
+        in_flight.handles_all = False
     elif in_flight.handler.batch is not None:
         _fill_batch(in_flight, in_flight.handler, in_flight.handler.batch)
     return True
@@ -89,10 +89,10 @@ def advance(in_flight: InFlight) -> bool:
 
     What is not taken is handed back with the settlement, as if never delivered.
     """
-    if not (in_flight.goes_on and in_flight.has_gone_well):
+    if not (in_flight.handles_all and in_flight.has_gone_well):
         return False
     now = time.monotonic()
-    is_over = now >= in_flight.lasts_until or (
+    is_over = now >= in_flight.expires_at or (
         in_flight.run_until is not None and now >= in_flight.run_until
     )
     if is_over or in_flight.is_lost or in_flight.is_stopping():
@@ -111,7 +111,7 @@ def advance(in_flight: InFlight) -> bool:
         _fill_batch(in_flight, found, found.batch)
     if in_flight.is_lost:
         # The lease keeper found out meanwhile, and has told those that were there.
-        for delivery in in_flight.at_hand:
+        for delivery in in_flight.current_batch:
             delivery.mark_lost()
     in_flight.settlement = None
     return True
@@ -164,7 +164,9 @@ def handle(in_flight: InFlight) -> None:
 
 
 def _handle_next(in_flight: InFlight) -> None:
-    if (stack := surroundings(in_flight)) is None:  # a null context costs as much as a quick call
+    if (
+        stack := get_middleware_stack(in_flight)
+    ) is None:  # a null context costs as much as a quick call
         _call_next(in_flight, None)
     else:
         with stack as middleware_error:
@@ -185,7 +187,7 @@ async def handle_async(in_flight: InFlight) -> bool:
     """
     if in_flight.run_until is None:  # else they were cleaned after the call before this one
         await aclean_connections()
-    async with surroundings(in_flight) or contextlib.nullcontext() as middleware_error:
+    async with get_middleware_stack(in_flight) or contextlib.nullcontext() as middleware_error:
         try:
             await call_async(in_flight, middleware_error, check=arefuse_open_transactions)
         except BaseException as error:
@@ -222,7 +224,7 @@ def call(
         if middleware_error is not None:
             raise middleware_error
         if signals.message_started.receivers:
-            for delivery in in_flight.at_hand:
+            for delivery in in_flight.current_batch:
                 signals.send(signals.message_started, handler, delivery=delivery)
         try:
             _caller(in_flight, handler)(argument)
@@ -249,7 +251,7 @@ async def call_async(
         if middleware_error is not None:
             raise middleware_error
         if signals.message_started.receivers:
-            for delivery in in_flight.at_hand:
+            for delivery in in_flight.current_batch:
                 await signals.asend(signals.message_started, handler, delivery=delivery)
         try:
             await _caller(in_flight, handler)(argument)
@@ -274,7 +276,7 @@ def _caller(in_flight: InFlight, handler: Handler[Any]) -> Callable[[Any], Any]:
         acall_once if handler.is_async else call_once,
         handler,
         using=handler.once,
-        is_held=lambda: in_flight.lasts_until > time.monotonic(),
+        is_held=lambda: in_flight.expires_at > time.monotonic(),
     )
 
 
@@ -308,7 +310,7 @@ def _begun(in_flight: InFlight) -> tuple[Handler[Any], Any]:
         in_flight.run_until = in_flight.started_at + LONGEST_RUN_SECONDS
     return handler, in_flight.deliveries[
         in_flight.done
-    ] if handler.batch is None else in_flight.at_hand
+    ] if handler.batch is None else in_flight.current_batch
 
 
 def _returned(in_flight: InFlight) -> Sequence[dict[str, Any]]:
@@ -318,20 +320,20 @@ def _returned(in_flight: InFlight) -> Sequence[dict[str, Any]]:
     # The handler may have stopped early on `lease_lost`. Redis can still hold the lease, for
     # example if only the reply to a renewal was lost, and would then accept an ack.
     facts = _acknowledged(in_flight)
-    if in_flight.at_hand:
+    if in_flight.current_batch:
         in_flight.settlement = Settlement.release(in_flight.lease, done=in_flight.done)
     return facts
 
 
 def _finished(in_flight: InFlight, count: int) -> Sequence[dict[str, Any]]:
     """Note the first ones at hand as finished; return what to tell of each, if anybody asks."""
-    finished = in_flight.at_hand[:count] if signals.message_succeeded.receivers else ()
+    finished = in_flight.current_batch[:count] if signals.message_succeeded.receivers else ()
     in_flight.done += count
     in_flight.has_gone_well = True
     now = time.monotonic()
     seconds = now - (in_flight.started_at or now)
     if in_flight.handler:
-        ended = in_flight.work.handled[in_flight.handler.topic]
+        ended = in_flight.metrics.handled[in_flight.handler.topic]
         ended.append(seconds)
         if count > 1:
             ended.extend([seconds] * (count - 1))
@@ -371,7 +373,7 @@ def _acknowledged(in_flight: InFlight) -> Sequence[dict[str, Any]]:
     if not count or in_flight.settlement is not None:
         return []
     facts = _finished(in_flight, count)
-    if in_flight.at_hand:
+    if in_flight.current_batch:
         in_flight.settlement = None  # that of the first one which is not acknowledged is to come
     return facts
 

@@ -78,7 +78,7 @@ def note_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] | 
         )
     in_flight.settlement = settlement.with_details(delivery.topic, _traceback_of(error))
     seconds = now - (in_flight.started_at or now)
-    in_flight.work.failed[handler.topic].append(seconds)
+    in_flight.metrics.failed[handler.topic].append(seconds)
     return {
         "delivery": delivery,
         "error": error,

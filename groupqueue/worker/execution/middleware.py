@@ -27,13 +27,13 @@ _ENDINGS: Mapping[Outcome, Ending] = {
 }
 
 
-def surroundings(in_flight: InFlight) -> MiddlewareStack | None:
+def get_middleware_stack(in_flight: InFlight) -> MiddlewareStack | None:
     """Return the middleware to enter around the next handler call, or None if there is none."""
     middleware = installed(in_flight.queue)
     if not middleware or in_flight.handler is None:
         return None
     in_flight.started_at = time.monotonic()  # The handler's timeout also covers stuck middleware.
-    call = Call(handler=in_flight.handler, deliveries=tuple(in_flight.at_hand))
+    call = Call(handler=in_flight.handler, deliveries=tuple(in_flight.current_batch))
     return _ReportingStack(with_commit_check(middleware), call, in_flight)
 
 

@@ -23,7 +23,7 @@ log = logging.getLogger("groupqueue.worker")
 LONGEST_WAIT_SECONDS = 1.0
 
 
-class Pool:
+class HandlerPool:
     """A fixed number of threads for sync handlers, and one event loop for async ones.
 
     The first of them is the thread that calls `serve`, the others are the pool's own.
@@ -85,7 +85,7 @@ class Pool:
     def run(self, in_flight: InFlight) -> None:
         """Handle a message in the thread that calls."""
         try:
-            self._loop.handle_in_turn(in_flight)
+            self._loop.run_blocking(in_flight)
         except BaseException:
             # Ours to mend: without a settlement the lease is handed back.
             log.exception("handling broke off", extra={"action": "handling_broke_off"})
@@ -120,7 +120,7 @@ class EventLoop:
         self._free: list[Context] = []
         """What handlers that have ended began with, each with a thread for its sync calls."""
 
-    def handle_in_turn(self, in_flight: InFlight) -> None:
+    def run_blocking(self, in_flight: InFlight) -> None:
         """Handle a message: here, or on the loop, and wait until that is done."""
         if in_flight.handler is not None and in_flight.handler.is_async:
             self.run(in_flight).result()

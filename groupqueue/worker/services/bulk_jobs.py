@@ -16,7 +16,7 @@ log = logging.getLogger("groupqueue.worker")
 AFTER_ERROR_SECONDS = 5.0
 
 
-class Jobs:
+class BulkJobService:
     """Carries out operators' jobs, each in a thread of its own, beside the handlers.
 
     The threads end with the process: then its worker leaves the registry, and others take over.
@@ -33,7 +33,7 @@ class Jobs:
         thread = threading.Thread(
             target=self._carry_out,
             args=(queue, job_id),
-            name=f"groupqueue-job-{job_id}",
+            name=f"groupqueue-bulk-job-{job_id}",
             daemon=True,
         )
         self._under_way.add(job_id)

@@ -24,27 +24,27 @@ from groupqueue.core.inspection.snapshot import running_text
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.leases import LeaseKeeper
-from groupqueue.worker.logs import Outage, place
-from groupqueue.worker.metrics import WorkDone
-from groupqueue.worker.services.scheduler import Ticking
-from groupqueue.worker.shard_threads import Errands
+from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.logs import OutageLogger, place
+from groupqueue.worker.metrics import HandlerMetrics
+from groupqueue.worker.services.scheduler import Scheduler
+from groupqueue.worker.shard_threads import ShardThreads
 
 if TYPE_CHECKING:
-    from groupqueue.worker.dispatch.dispatcher import Pump
+    from groupqueue.worker.dispatch.dispatcher import Dispatcher
 
 log = logging.getLogger("groupqueue.worker")
 
 HEARTBEAT_SECONDS = 5.0
 # A worker that has been silent for twelve heartbeats is forgotten.
-REGISTRY_KEPT_MS = 60_000
+REGISTRY_TTL_MS = 60_000
 # Of the messages that handlers are at: the longest running ones are worth a look.
 MOST_RUNNING = 10
 # Of 500 letters or so each: renewals must not wait for long.
 MOST_TRIMS_PER_BEAT = 10
 
 
-class Heartbeats:
+class HeartbeatSender:
     """Says in every queue's registry that this worker is alive, and does what the answers ask for.
 
     Called by the lease keeper's thread, so on its connections.
@@ -54,35 +54,36 @@ class Heartbeats:
         self,
         worker_id: str,
         transports: Mapping[str, RedisTransport],
-        outages: Mapping[tuple[str, int], Outage],
+        outages: Mapping[tuple[str, int], OutageLogger],
         *,
-        pump: Pump,
-        keeper: LeaseKeeper,
+        dispatcher: Dispatcher,
+        renewer: LeaseRenewer,
         describe: Callable[[], dict[str, str | int]],
-        work: Mapping[str, WorkDone],
+        metrics: Mapping[str, HandlerMetrics],
         on_unknown_schema: Callable[[int | str], None],
         on_wrong_shards: Callable[[WrongShards], None],
         begin_job: Callable[[str, str], None],
-        tell: Callable[..., None],
+        send_signal: Callable[..., None],
         report: Callable[[dict[str, object]], None],
     ) -> None:
         """`report` tells the supervisor."""
         self._worker_id = worker_id
         self._transports = transports
         self._outages = outages
-        self._pump = pump
-        self._keeper = keeper
+        self._pump = dispatcher
+        self._keeper = renewer
         self._describe = describe
         self._on_wrong_shards = on_wrong_shards
-        self._work = work
+        self._work = metrics
         self._on_unknown_schema = on_unknown_schema
         self._begin_job = begin_job
         self._ticking = {
-            name: Ticking(name, transport, tell=tell) for name, transport in transports.items()
+            name: Scheduler(name, transport, send_signal=send_signal)
+            for name, transport in transports.items()
         }
         self._report = report
         self._clocks_back_ms: dict[tuple[str, int], int] = {}
-        self._errands = Errands("heartbeat")
+        self._errands = ShardThreads("heartbeat")
         self._served = dict.fromkeys(transports, 0)
         """How many shards of each queue were served at the last heartbeat."""
         self._grown: dict[str, int] = {}
@@ -91,10 +92,10 @@ class Heartbeats:
 
     def beat_if_due(self) -> None:
         """Beat if the last time is long enough ago; to be called at least once a second."""
-        for work in self._work.values():
-            work.add_up()
+        for metrics in self._work.values():
+            metrics.add_up()
         rounds = self._pump.rounds
-        has_changed = any(len(rounds[name].served) != told for name, told in self._served.items())
+        has_changed = any(len(rounds[name].active) != told for name, told in self._served.items())
         if has_changed or time.monotonic() >= self._due:
             self._beat()
         self.tick(wait=False)
@@ -102,7 +103,7 @@ class Heartbeats:
     def tick(self, *, wait: bool = True) -> None:
         """Publish the periodic messages that are due; any thread may call this."""
         for ticking in list(self._ticking.values()):
-            ticking.look(wait=wait)
+            ticking.publish_due(wait=wait)
 
     def enter(self) -> None:
         """Send the first heartbeats, and wait for what the answers say."""
@@ -112,9 +113,9 @@ class Heartbeats:
     def depart(self) -> None:
         """Take this worker out of the registries."""
         self._errands.finish()
-        errands = Errands("departure")
+        errands = ShardThreads("deregistration")
         for name, queue in self._pump.rounds.items():
-            for shard in range(len(queue.sources)):
+            for shard in range(len(queue.clients)):
                 errands.run(name, shard, partial(self._depart_from, name, shard))
         errands.finish()
 
@@ -123,9 +124,9 @@ class Heartbeats:
         self._due = time.monotonic() + HEARTBEAT_SECONDS
         leased = self._keeper.by_shard()
         for name, queue in self._pump.rounds.items():
-            former, self._served[name] = self._served[name], len(queue.served)
+            former, self._served[name] = self._served[name], len(queue.active)
             self._note_growth(name)
-            visits = queue.watch.next_visits()
+            visits = queue.assignment.next_heartbeat_shards()
             for shard in range(max(former, self._served[name])):
                 if shard >= self._served[name]:
                     self._errands.run(name, shard, partial(self._depart_from, name, shard))
@@ -138,7 +139,7 @@ class Heartbeats:
             return
         fields = self._fields(name, shard)
         heartbeat = partial(
-            calls.heartbeat, worker_id=self._worker_id, fields=fields, kept_ms=REGISTRY_KEPT_MS
+            calls.heartbeat, worker_id=self._worker_id, fields=fields, kept_ms=REGISTRY_TTL_MS
         )
         try:
             answer = calls.run_flow(shards.at(shard, heartbeat), transport.perform, time.sleep)
@@ -169,7 +170,7 @@ class Heartbeats:
             for delivery, seconds in longest[:MOST_RUNNING]
         )
         if not shard:
-            fields |= self._pump.rounds[name].news(is_idle=self._pump.has_free_thread)
+            fields |= self._pump.rounds[name].get_peer_fields(is_idle=self._pump.has_free_thread)
         return fields
 
     def _act_on(self, answer: calls.Heartbeat, name: str, shard: int) -> None:
@@ -183,9 +184,9 @@ class Heartbeats:
             for job_id in answer.jobs:
                 self._begin_job(name, job_id)
             self._note_growth(name)
-            for source in queue.hear(answer):
-                self._pump.wake(source)
-            if queue.config.shards.layout.in_use != len(queue.served):
+            for client in queue.update_from_heartbeat(answer):
+                self._pump.wake(client)
+            if queue.config.shards.layout.in_use != len(queue.active):
                 self._pump.wake()
         if queue.config.dead_retention != Retention():
             self._trim(name, shard)
@@ -209,10 +210,10 @@ class Heartbeats:
     def _tell_work(self, name: str, transport: RedisTransport) -> None:
         """Tell what was handled since the last time; if the server does not answer, it is not told
         again: it might count twice."""
-        work = self._work[name].take()
-        for topic, figures in work:
+        metrics = self._work[name].take()
+        for topic, figures in metrics:
             self._report({"work": (name, topic, figures_text(figures))})
-        for chunk in calls.in_chunks(work, calls.MAX_TOPICS_PER_CALL):
+        for chunk in calls.in_chunks(metrics, calls.MAX_TOPICS_PER_CALL):
             transport.perform(calls.report(transport.prefix, chunk))
 
     def _adopt(self, transport: RedisTransport, prefix: str) -> None:

@@ -6,15 +6,15 @@ import threading
 import time
 from collections.abc import Callable
 
-from groupqueue.worker.dispatch.dispatcher import Pump
-from groupqueue.worker.leases import LeaseKeeper
+from groupqueue.worker.dispatch.dispatcher import Dispatcher
+from groupqueue.worker.leases import LeaseRenewer
 
 PULSE_SECONDS = 1.0
 # For each queue: its server may keep a thread waiting.
 LONGEST_STANDSTILL_SECONDS = 60.0
 
 
-class Pulse(threading.Thread):
+class LivenessReporter(threading.Thread):
     """Says again and again whether the threads of this process move, and whether it claims.
 
     That it speaks at all tells that no handler keeps the interpreter to itself.
@@ -22,13 +22,13 @@ class Pulse(threading.Thread):
 
     def __init__(
         self,
-        pump: Pump,
-        keeper: LeaseKeeper,
+        dispatcher: Dispatcher,
+        renewer: LeaseRenewer,
         report: Callable[[dict[str, object]], None],
     ) -> None:
-        super().__init__(name="groupqueue-pulse", daemon=True)
-        self._pump = pump
-        self._keeper = keeper
+        super().__init__(name="groupqueue-liveness", daemon=True)
+        self._pump = dispatcher
+        self._keeper = renewer
         self._report = report
 
     def run(self) -> None:
@@ -55,9 +55,9 @@ class Pulse(threading.Thread):
         if self._pump.stop_reason:
             return f"leaving: {self._pump.stop_reason}"
         away = [
-            f"{name} (shard {source.shard})" if len(queue.served) > 1 else name
+            f"{name} (shard {client.shard})" if len(queue.active) > 1 else name
             for name, queue in self._pump.rounds.items()
-            for source in queue.served
-            if source.is_away or not source.is_reached
+            for client in queue.active
+            if client.is_away or not client.is_reached
         ]
         return f"has no answer from the server of {', '.join(away)}" if away else ""

@@ -35,8 +35,8 @@ from groupqueue.periodic import (
 )
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.execution.databases import clean_connections
-from groupqueue.worker.logs import Outage
-from groupqueue.worker.shard_threads import Errands
+from groupqueue.worker.logs import OutageLogger
+from groupqueue.worker.shard_threads import ShardThreads
 
 T = TypeVar("T")
 
@@ -57,23 +57,25 @@ LEFT_OUT = {
 }
 
 
-class Ticking:
+class Scheduler:
     """Publishes the messages of one queue's schedules when they are due, by the server's clock."""
 
-    def __init__(self, queue: str, transport: RedisTransport, *, tell: Callable[..., None]) -> None:
+    def __init__(
+        self, queue: str, transport: RedisTransport, *, send_signal: Callable[..., None]
+    ) -> None:
         """`tell` sends a signal without waiting for its receivers."""
         self._queue = queue
         self._transport = transport
-        self._tell = tell
+        self._tell = send_signal
         self._shards = conf.get_config(queue).shards
         self._started_at = time.monotonic()
         self._cursors: dict[str, _Cursor] = {}
         self._clocks: defaultdict[int, _ServerClock] = defaultdict(_ServerClock)
-        self._outages: dict[int, Outage] = {}
-        self._errands = Errands("schedule")
+        self._outages: dict[int, OutageLogger] = {}
+        self._errands = ShardThreads("scheduler")
         self._lock = threading.Lock()
 
-    def look(self, *, wait: bool = True) -> None:
+    def publish_due(self, *, wait: bool = True) -> None:
         """Publish the ticks that are due. Errors are logged, and the tick is retried later.
 
         With `wait=False`, a slow shard is left to finish in the background.
@@ -99,7 +101,9 @@ class Ticking:
         return due
 
     def _serve(self, shard: int, cursors: Sequence[_Cursor], caller: threading.Thread) -> None:
-        outage = self._outages.setdefault(shard, Outage(self._queue, shard, by="the scheduler"))
+        outage = self._outages.setdefault(
+            shard, OutageLogger(self._queue, shard, by="the scheduler")
+        )
         for cursor in cursors:
             if time.monotonic() < cursor.retry_at:
                 continue

@@ -25,7 +25,7 @@ class SignalThread:
         self._thread: threading.Thread | None = None
         self._starting = threading.Lock()
 
-    def tell(self, signal: Signal, sender: object, **arguments: Any) -> None:
+    def send_signal(self, signal: Signal, sender: object, **arguments: Any) -> None:
         """Have the receivers called; returns at once."""
         self._untold.put((signal, sender, arguments))
         with self._starting:

@@ -32,7 +32,7 @@ def watch(on_change: Callable[[], None]) -> None:
     ).start()
 
 
-def start_anew(entry_point: EntryPoint | None) -> NoReturn:
+def restart(entry_point: EntryPoint | None) -> NoReturn:
     """Run the same command again in this process, with the code as it is now."""
     sys.stdout.flush()
     sys.stderr.flush()

@@ -27,27 +27,27 @@ class Health:
 
     def __init__(self, slots: Sequence[ProcessSlot]) -> None:
         self._slots = slots
-        self.work: defaultdict[tuple[str, str], Figures] = defaultdict(Figures)
+        self.metrics: defaultdict[tuple[str, str], Figures] = defaultdict(Figures)
         """What was handled since the worker began, by queue and topic."""
 
-    def add_work(self, queue: str, topic: str, figures: str) -> None:
+    def add_metrics(self, queue: str, topic: str, figures: str) -> None:
         """Take in what a process has handled since it last told."""
-        self.work[queue, topic].update(figures_of(figures))
+        self.metrics[queue, topic].update(figures_of(figures))
 
-    def troubles(self) -> list[str]:
+    def liveness_errors(self) -> list[str]:
         """Return why the worker is to be started anew; nothing while its threads move.
 
         A process that starts is given any time, and Redis has no part in it.
         """
         return self._found(_trouble)
 
-    def hindrances(self) -> list[str]:
+    def readiness_errors(self) -> list[str]:
         """Return why a part of the worker neither claims nor waits to claim; nothing if all do."""
         return self._found(_hindrance)
 
-    def longest(self) -> list[Longest]:
+    def longest_running(self) -> list[Longest]:
         """Return the longest running call of each process."""
-        told = [slot.told for slot in self._slots if slot.process is not None]
+        told = [slot.status for slot in self._slots if slot.process is not None]
         return [Longest(*call) for facts in told for call in facts.get("longest", ())]
 
     def _found(self, judge: Callable[[ProcessSlot], str]) -> list[str]:
@@ -59,15 +59,15 @@ class Health:
 
 
 def _trouble(slot: ProcessSlot) -> str:
-    if slot.restart_at is not None or "trouble" not in slot.told:
+    if slot.restart_at is not None or "trouble" not in slot.status:
         return ""
     silent_seconds = time.monotonic() - slot.heard_at
     if silent_seconds > LONGEST_SILENCE_SECONDS:
         return f"silent for {silent_seconds:.0f} seconds"
-    return str(slot.told["trouble"])
+    return str(slot.status["trouble"])
 
 
 def _hindrance(slot: ProcessSlot) -> str:
     if slot.restart_at is not None:
         return "died, and is started again"
-    return _trouble(slot) or str(slot.told.get("hindrance", "starting"))
+    return _trouble(slot) or str(slot.status.get("hindrance", "starting"))

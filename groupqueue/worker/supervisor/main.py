@@ -18,11 +18,11 @@ from dataclasses import dataclass, replace
 from groupqueue.worker import child
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_OVERDUE, FINISHED
 from groupqueue.worker.options import WorkerOptions
-from groupqueue.worker.os_signals import on_signals
+from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor.entry_point import EntryPoint, import_path
 from groupqueue.worker.supervisor.health import Health
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
-from groupqueue.worker.supervisor.reaper import Burials
+from groupqueue.worker.supervisor.reaper import Reaper
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -32,7 +32,7 @@ HEALTHY_SECONDS = 10.0
 FAILED_STARTS_TOLERATED = 5
 FIRST_RESTART_SECONDS, LONGEST_RESTART_SECONDS = 0.1, 10.0
 # What a child needs beyond --shutdown-timeout to hand its leases back.
-LEAVING_SECONDS = 10.0
+EXIT_GRACE_SECONDS = 10.0
 # What the supervisor itself needs beyond its processes to end the leases of a dead one.
 BURIAL_SECONDS = 1.0
 MOST_REPORT_BYTES = 65536
@@ -50,7 +50,7 @@ class Summary:
     """How many processes ended without telling their figures, which are missing here."""
     gave_up: bool = False
     """Whether a process died for good."""
-    is_to_start_anew: bool = False
+    should_reload: bool = False
     """Whether it ended because its code has changed."""
 
 
@@ -66,7 +66,7 @@ class Supervisor:
         ]
         self.health = Health(self._slots)
         self._summary = Summary()
-        self._burials = Burials(options.queues)
+        self._burials = Reaper(options.queues)
         self._orders_given: list[str] = []
         self._kill_at: float | None = None
         """When processes that were told to leave have had time enough, monotonic."""
@@ -87,7 +87,7 @@ class Supervisor:
         `announce` tells people of the start, once signals are heeded.
         """
         self._began_at = time.monotonic()
-        with on_signals(self._note_signal, wakes=self._ring):
+        with handle_signals(self._note_signal, wakes=self._ring):
             try:
                 announce()
                 for slot in self._slots:
@@ -104,10 +104,10 @@ class Supervisor:
                 self._burials.wait(BURIAL_SECONDS)
         self._summary.seconds = time.monotonic() - self._began_at
         # Who has pressed Ctrl-C meanwhile wants it to end.
-        self._summary.is_to_start_anew = self._has_code_changed and not self._signals_seen
+        self._summary.should_reload = self._has_code_changed and not self._signals_seen
         return self._summary
 
-    def note_changed_code(self) -> None:
+    def request_reload(self) -> None:
         """Drain and end, to be started anew; may be called from any thread."""
         self._has_code_changed = True
         self._ring_bell()
@@ -116,7 +116,7 @@ class Supervisor:
         """Tell all processes to "drain" or to "stop" (hand back and leave at once)."""
         self._orders_given.append(order)
         patience = self._options.shutdown_timeout if order == "drain" else 0.0
-        self._kill_at = time.monotonic() + patience + LEAVING_SECONDS
+        self._kill_at = time.monotonic() + patience + EXIT_GRACE_SECONDS
         for slot in self._slots:
             if slot.restart_at is not None:
                 slot.restart_at, slot.is_done = None, True
@@ -167,7 +167,7 @@ class Supervisor:
             self._start_later(slot, error)
             return
         self._selector.register(slot.report, selectors.EVENT_READ, slot)
-        slot.told, slot.unread = {}, b""
+        slot.status, slot.unread = {}, b""
         slot.started_at, slot.restart_at = time.monotonic(), None
         start = {"path": import_path(), "report_to": report_to, "program": None}
         if program := slot.entry_point:
@@ -225,9 +225,9 @@ class Supervisor:
                 for line in lines:
                     facts = json.loads(line)
                     if "work" in facts:
-                        self.health.add_work(*facts["work"])
+                        self.health.add_metrics(*facts["work"])
                     else:
-                        slot.told |= facts
+                        slot.status |= facts
             # Closed at the other end, it would be ready to be read for ever.
             self._listen_no_more(slot.report)
 
@@ -257,11 +257,11 @@ class Supervisor:
         code = slot.process.returncode
         self._close(slot)
         slot.failed_starts_in_a_row = (
-            0 if "started" in slot.told else slot.failed_starts_in_a_row + 1
+            0 if "started" in slot.status else slot.failed_starts_in_a_row + 1
         )
-        left = slot.told.get("claims_left", slot.options.max_messages)
+        left = slot.status.get("claims_left", slot.options.max_messages)
         slot.options = replace(slot.options, max_messages=left)
-        has_finished = code == 0 and slot.told.get("reason") in FINISHED
+        has_finished = code == 0 and slot.status.get("reason") in FINISHED
         if has_finished or self._orders_given:
             slot.is_done = True
         elif left == 0:
@@ -288,7 +288,7 @@ class Supervisor:
         slot.restart_at = time.monotonic() + pause
         self._summary.restarts += 1
         fields = {"action": "process_replaced", "exit_code": code, "pause_seconds": pause}
-        if code == 0 and slot.told.get("reason") == "SIGTERM":
+        if code == 0 and slot.status.get("reason") == "SIGTERM":
             log.info("a worker process left on a SIGTERM of its own; it is replaced", extra=fields)
             return
         how = _died_how(slot, code)
@@ -315,18 +315,18 @@ class Supervisor:
             self._listen_no_more(slot.report)
             os.close(slot.report)
         has_left = (
-            slot.process is not None and slot.process.returncode == 0 and "reason" in slot.told
+            slot.process is not None and slot.process.returncode == 0 and "reason" in slot.status
         )
-        if not has_left and "worker_id" in slot.told:
-            self._burials.begin(slot.told["worker_id"], slot.told.get("shards", {}))
+        if not has_left and "worker_id" in slot.status:
+            self._burials.begin(slot.status["worker_id"], slot.status.get("shards", {}))
         slot.process = slot.report = None
-        self._summary.processed += slot.told.get("processed", 0)
-        self._summary.failed += slot.told.get("failed", 0)
-        self._summary.untold += "started" in slot.told and "processed" not in slot.told
+        self._summary.processed += slot.status.get("processed", 0)
+        self._summary.failed += slot.status.get("failed", 0)
+        self._summary.untold += "started" in slot.status and "processed" not in slot.status
 
     def _end_all(self) -> None:
         """Leave no process behind, whatever ended the supervisor."""
-        deadline = time.monotonic() + self._options.shutdown_timeout + LEAVING_SECONDS
+        deadline = time.monotonic() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
         for slot in self._slots:
             if slot.process is None:
                 continue
@@ -396,5 +396,5 @@ def _interpreter_flags() -> Sequence[str]:
 def _died_how(slot: ProcessSlot, code: int) -> str:
     if code < 0:
         return f"signal {signal.Signals(-code).name}"
-    reason = slot.told.get("reason")
+    reason = slot.status.get("reason")
     return f"exit code {code}, {reason}" if reason else f"exit code {code}"

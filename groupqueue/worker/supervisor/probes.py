@@ -30,8 +30,8 @@ def serve(address: str, health: Health) -> None:
     Raises OSError when the address cannot be had.
     """
     routes = {
-        "/healthz": lambda: _judged(health.troubles()),
-        "/readyz": lambda: _judged(health.hindrances()),
+        "/healthz": lambda: _judged(health.liveness_errors()),
+        "/readyz": lambda: _judged(health.readiness_errors()),
         "/metrics": lambda: _metrics(health),
     }
     server = _Server(_listening(address), routes)

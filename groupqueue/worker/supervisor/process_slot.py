@@ -21,7 +21,7 @@ class ProcessSlot:
     """The file descriptor on which the process tells of its start, and its figures."""
     unread: bytes = b""
     """The beginning of a line that has not arrived completely."""
-    told: dict[str, Any] = field(default_factory=dict)
+    status: dict[str, Any] = field(default_factory=dict)
     """What the process has reported, the latest of each kind."""
     heard_at: float = 0.0
     """When it last reported anything, monotonic."""

@@ -19,7 +19,7 @@ from groupqueue.worker.logs import place
 log = logging.getLogger("groupqueue.worker")
 
 
-class Burials:
+class Reaper:
     """What the supervisor does for its dead; it never waits for a server meanwhile."""
 
     def __init__(self, queues: Sequence[str]) -> None:
@@ -41,7 +41,7 @@ class Burials:
             thread = threading.Thread(
                 target=_bury,
                 args=(queue, shard, worker_id),
-                name=f"groupqueue-burial-{queue}-{shard}",
+                name=f"groupqueue-reaper-{queue}-{shard}",
                 daemon=True,
             )
             try:

@@ -30,7 +30,7 @@ class UnsafeServer(GroupQueueError):
     """The server is set up in a way that could lose messages."""
 
 
-def server_warnings(options: WorkerOptions) -> Iterator[str]:
+def check_servers(options: WorkerOptions) -> Iterator[str]:
     """Ask each queue's server and tell what an operator should know.
 
     A server that does not answer is only reported: the processes wait for it. Raises
@@ -53,7 +53,7 @@ def server_warnings(options: WorkerOptions) -> Iterator[str]:
         _check_shards(queue)
 
 
-def banner(options: WorkerOptions) -> str:
+def format_banner(options: WorkerOptions) -> str:
     """Return what the worker says when it starts."""
     lines = [
         f"groupqueue {__version__}: {_counted(options.processes, 'process', 'processes')}, "
@@ -75,7 +75,7 @@ def banner(options: WorkerOptions) -> str:
     return "\n".join([*lines, "  stop with Ctrl-C or SIGTERM; a second one leaves at once"])
 
 
-def closing_line(summary: Summary) -> str:
+def format_summary(summary: Summary) -> str:
     """Return what the worker says when it ends."""
     rate = summary.processed / summary.seconds if summary.seconds else 0.0
     line = (

@@ -16,10 +16,10 @@ import pytest
 from groupqueue import conf
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
-from groupqueue.worker.dispatch.dispatcher import Pump
+from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.prefetch import MOST_PREFETCHED, PREFETCHED_SECONDS, PrefetchQueue
-from groupqueue.worker.dispatch.shard_assignment import Watch
-from groupqueue.worker.dispatch.shard_client import Claim, Demand, Source
+from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
+from groupqueue.worker.dispatch.shard_client import Claim, Demand, ShardClient
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.options import WorkerOptions
 
@@ -30,22 +30,22 @@ def always_quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("groupqueue.worker.dispatch.prefetch.PREFETCHED_SECONDS", 3600)
 
 
-class Queue(Source):
+class Queue(ShardClient):
     """A queue that always has another group, and notes what is asked of it."""
 
     def __init__(self, name: str, told: list[str], *, is_generous: bool = False) -> None:
         """It gives one group a turn, or as many as are wanted."""
         self.config = dataclasses.replace(conf.get_config(), name=name)
-        self.watch = Watch(1)
+        self.watch = ShardAssignment(1)
         self.finished = []
         self.next_due = self.paused_until = 0.0
-        self.is_away = self.is_hinted = self.is_exhausted = False
+        self.is_away = self.has_wakeup = self.is_exhausted = False
         self.demands: list[Demand] = []
         self._is_generous = is_generous
         self._name = name
         self._told = told
 
-    def begin_turn(self, demand: Demand) -> Any:
+    def start_fetch(self, demand: Demand) -> Any:
         self.demands.append(demand)
         number = len(self.demands)
         self._told.append(f"{self._name}{number} begins")
@@ -73,34 +73,34 @@ class Emptied(Queue):
     """A queue that has nothing more to give, as far as a turn can tell."""
 
     def _result(self, number: int, count: int) -> Sequence[Claim]:
-        self.is_hinted, self.is_exhausted, self.next_due = False, True, math.inf
+        self.has_wakeup, self.is_exhausted, self.next_due = False, True, math.inf
         return []
 
 
-def pump_of(*sources: Source, **options: Any) -> tuple[Pump, PrefetchQueue]:
+def pump_of(*clients: ShardClient, **options: Any) -> tuple[Dispatcher, PrefetchQueue]:
     """Return a pump whose handlers have been quick and whose threads do not run, and its queue."""
-    pump = Pump(
-        sources,
+    dispatcher = Dispatcher(
+        clients,
         SimpleNamespace(keep=lambda _: None),  # type: ignore[arg-type]
         WorkerOptions(queues=("default",), **options),
         on_stopping=lambda _: None,
         on_claimed=lambda _: None,
         on_loop_ended=lambda: None,
     )
-    prefetched = pump._prefetched
+    prefetched = dispatcher._prefetched
     assert prefetched
     for _ in range(60):
         prefetched.ended(prefetched.begun())
-    return pump, prefetched
+    return dispatcher, prefetched
 
 
 def told_of(count: int, **options: Any) -> list[str]:
     """Return what happens when so many queues are given two turns."""
     told: list[str] = []
-    pump, _ = pump_of(*(Queue(name, told) for name in "ab"[:count]), **options)
+    dispatcher, _ = pump_of(*(Queue(name, told) for name in "ab"[:count]), **options)
     for _ in range(2):
-        pump._turns.make()
-        pump._collect()
+        dispatcher._turns.make()
+        dispatcher._collect()
     return told
 
 
@@ -129,73 +129,75 @@ def test_half_of_what_may_be_claimed_is_claimed_at_a_time_and_free_threads_are_t
         (16, False, [(40, 16), (40, 15)]),
     ):
         queue = Queue("a", [], is_generous=is_generous)
-        pump, _ = pump_of(queue, concurrency=concurrency)
+        dispatcher, _ = pump_of(queue, concurrency=concurrency)
         for _ in expected:
-            pump._turns.make()
+            dispatcher._turns.make()
         found = [(demand.groups, demand.free_threads) for demand in queue.demands]
         assert found == expected, (concurrency, is_generous)
 
 
 def test_a_turn_waits_for_more_to_settle_while_many_leases_wait_but_not_for_long() -> None:
-    pump, prefetched = pump_of(Queue("a", []), concurrency=1)
+    dispatcher, prefetched = pump_of(Queue("a", []), concurrency=1)
     for _ in range(MOST_PREFETCHED // 2 + 1):
         prefetched.add(a_lease())
 
-    pump._turns.made_at = now = time.monotonic()
-    assert pump._turn_due() == now + PREFETCHED_SECONDS
+    dispatcher._turns.made_at = now = time.monotonic()
+    assert dispatcher._turn_due() == now + PREFETCHED_SECONDS
     prefetched.take()
-    assert pump._turn_due() == 0
+    assert dispatcher._turn_due() == 0
 
 
 def test_the_answer_to_a_turn_is_read_once_no_lease_waits_for_a_thread(monkeypatch) -> None:
     monkeypatch.setattr("groupqueue.worker.dispatch.dispatcher.PREFETCHED_SECONDS", 3600)
     queue = Queue("a", [])
-    pump, prefetched = pump_of(queue, concurrency=1)
+    dispatcher, prefetched = pump_of(queue, concurrency=1)
     in_flight = queue.in_flight(1)
     prefetched.add(in_flight)
 
-    handler = threading.Thread(target=lambda: pump._events.put(prefetched.take() or in_flight))
+    handler = threading.Thread(
+        target=lambda: dispatcher._events.put(prefetched.take() or in_flight)
+    )
     handler.start()
-    pump._turns.make()
+    dispatcher._turns.make()
 
     handler.join()
-    pump._collect()
+    dispatcher._collect()
     assert queue.finished == [in_flight]
 
 
 def test_the_answer_to_a_turn_is_read_after_a_while_at_the_latest() -> None:
-    pump, prefetched = pump_of(Queue("a", told := []), concurrency=1)
+    dispatcher, prefetched = pump_of(Queue("a", told := []), concurrency=1)
     prefetched.add(a_lease())
 
-    assert pump._turns.make()
+    assert dispatcher._turns.make()
 
     assert told == ["a1 begins", "a1 ends"]
 
 
 def test_a_hint_that_comes_while_a_turn_is_under_way_is_not_forgotten() -> None:
     emptied = Emptied("a", [])
-    pump, prefetched = pump_of(emptied, concurrency=1)
+    dispatcher, prefetched = pump_of(emptied, concurrency=1)
     prefetched.add(a_lease())
-    pump._events.put(emptied)
+    dispatcher._events.put(emptied)
 
-    assert pump._turns.make()
-    pump._collect()
+    assert dispatcher._turns.make()
+    dispatcher._collect()
 
-    assert (emptied.is_hinted, emptied.next_due) == (True, 0.0)
+    assert (emptied.has_wakeup, emptied.next_due) == (True, 0.0)
 
 
 def test_a_burst_goes_on_where_a_handler_may_have_published_while_a_turn_was_under_way() -> None:
     other, emptied = Queue("a", []), Emptied("b", [])
-    pump, prefetched = pump_of(other, emptied, concurrency=1, burst=True)
+    dispatcher, prefetched = pump_of(other, emptied, concurrency=1, burst=True)
     prefetched.add(a_lease())
-    pump._events.put(other.in_flight(1))
+    dispatcher._events.put(other.in_flight(1))
 
-    assert pump._turns.make()
-    pump._collect()
+    assert dispatcher._turns.make()
+    dispatcher._collect()
 
     assert (emptied.is_exhausted, emptied.next_due) == (False, 0.0)
 
 
 def a_lease() -> InFlight:
     """A lease that is never looked into."""
-    return InFlight(queue=None, lease=None, lasts_until=0, renewed_at=0)  # type: ignore[arg-type]
+    return InFlight(queue=None, lease=None, expires_at=0, renewed_at=0)  # type: ignore[arg-type]

@@ -11,7 +11,7 @@ import pytest
 from groupqueue.worker.dispatch import prefetch
 from groupqueue.worker.dispatch.prefetch import MOST_PREFETCHED, PrefetchQueue
 from groupqueue.worker.in_flight import InFlight
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import GIVE_UP_SECONDS, wait_until
 
 QUICK = [f"quick-{number:02d}" for number in range(40)]
@@ -20,7 +20,7 @@ BEHIND = [f"behind-{number}" for number in range(MOST_PREFETCHED - 3)]
 
 def a_lease() -> InFlight:
     """A lease that is never looked into."""
-    return InFlight(queue=None, lease=None, lasts_until=0, renewed_at=0)  # type: ignore[arg-type]
+    return InFlight(queue=None, lease=None, expires_at=0, renewed_at=0)  # type: ignore[arg-type]
 
 
 def refuse(waiting: Sequence[InFlight]) -> None:
@@ -113,82 +113,84 @@ ALWAYS_QUICK = {"groupqueue.worker.dispatch.prefetch.PREFETCHED_SECONDS": 3600}
 ALWAYS_PATIENT = {"groupqueue.worker.dispatch.prefetch.PATIENCE_SECONDS": 3600}
 
 
-def fill(stage: Stage) -> None:
+def fill(harness: WorkerHarness) -> None:
     """Publish quick messages, one at a gate for each thread, then quick ones again."""
-    stage.publish_numbered("note", QUICK, 2)
-    stage.publish_numbered("gate", SLOW, 1)
-    stage.publish_numbered("note", BEHIND, 1)
+    harness.publish_numbered("note", QUICK, 2)
+    harness.publish_numbered("gate", SLOW, 1)
+    harness.publish_numbered("note", BEHIND, 1)
 
 
 def test_quick_messages_cost_far_fewer_turns_than_there_are(
-    valkey_stage: Stage,
+    valkey_stage: WorkerHarness,
 ) -> None:
-    valkey_stage.plan.constants |= ALWAYS_QUICK | ALWAYS_PATIENT
+    valkey_stage.config.constants |= ALWAYS_QUICK | ALWAYS_PATIENT
     valkey_stage.publish_numbered("note", QUICK, 10)
 
-    assert valkey_stage.work("--burst", "--concurrency", THREADS).wait() == 0
+    assert valkey_stage.start_worker("--burst", "--concurrency", THREADS).wait() == 0
 
     ended = valkey_stage.traces.all("ended")
     assert [trace.deliveries for trace in ended] == [1] * 400
     assert valkey_stage.client.info("commandstats")["cmdstat_evalsha"]["calls"] < 300
 
 
-def test_what_waits_behind_slow_handlers_goes_to_another_worker(stage: Stage) -> None:
-    stage.plan.constants |= ALWAYS_QUICK
-    fill(stage)
-    stage.work("--concurrency", THREADS)
-    [pid] = {trace.pid for trace in stage.wait_for_started(THREADS, topic="gate")}
+def test_what_waits_behind_slow_handlers_goes_to_another_worker(harness: WorkerHarness) -> None:
+    harness.config.constants |= ALWAYS_QUICK
+    fill(harness)
+    harness.start_worker("--concurrency", THREADS)
+    [pid] = {trace.pid for trace in harness.wait_for_started(THREADS, topic="gate")}
 
-    stage.work("--concurrency", THREADS)
+    harness.start_worker("--concurrency", THREADS)
 
     for group in BEHIND:
-        [trace] = stage.wait_for_ended(group=group)
+        [trace] = harness.wait_for_ended(group=group)
         assert trace.pid != pid
         # It was handed back as if it had never been claimed.
         assert (trace.deliveries, trace.attempt) == (1, 1)
 
 
 @pytest.mark.long
-def test_a_worker_that_comes_late_gets_its_share_of_a_few_groups(stage: Stage) -> None:
-    stage.plan.constants |= ALWAYS_QUICK
+def test_a_worker_that_comes_late_gets_its_share_of_a_few_groups(harness: WorkerHarness) -> None:
+    harness.config.constants |= ALWAYS_QUICK
     for group in QUICK[:16]:
-        stage.publish("again", group, to=stage.queue)
-    stage.work("--concurrency", THREADS)
+        harness.publish("again", group, to=harness.queue)
+    harness.start_worker("--concurrency", THREADS)
     # It takes all of them at once by now.
-    [first] = {trace.pid for trace in stage.wait_for_ended(100)}
+    [first] = {trace.pid for trace in harness.wait_for_ended(100)}
 
-    stage.work("--concurrency", THREADS)
+    harness.start_worker("--concurrency", THREADS)
 
     def shares() -> Counter[int]:
-        return Counter(trace.pid for trace in stage.traces.all("ended"))
+        return Counter(trace.pid for trace in harness.traces.all("ended"))
 
     wait_until(lambda: shares().total() - shares()[first] > 30, "a share for the second worker")
-    stage.open_gate()
+    harness.open_gate()
 
 
-def test_a_worker_that_drains_hands_back_what_it_prefetched(stage: Stage) -> None:
-    stage.plan.constants |= ALWAYS_QUICK | ALWAYS_PATIENT
-    fill(stage)
-    worker = stage.work("--concurrency", THREADS)
-    stage.wait_for_started(THREADS, topic="gate")
-    stage.wait_until(lambda snapshot: len(snapshot.leased) > THREADS, "leases that wait in line")
+def test_a_worker_that_drains_hands_back_what_it_prefetched(harness: WorkerHarness) -> None:
+    harness.config.constants |= ALWAYS_QUICK | ALWAYS_PATIENT
+    fill(harness)
+    worker = harness.start_worker("--concurrency", THREADS)
+    harness.wait_for_started(THREADS, topic="gate")
+    harness.wait_until(lambda snapshot: len(snapshot.leased) > THREADS, "leases that wait in line")
 
     worker.signal()
     worker.wait_for_logged("takes no new messages")
-    stage.open_gate()
+    harness.open_gate()
 
     assert worker.wait() == 0
-    assert not stage.snapshot().leased
-    assert stage.work("--burst").wait() == 0
-    assert {trace.deliveries for trace in stage.traces.all("ended")} == {1}
-    assert stage.backlog() == 0
+    assert not harness.snapshot().leased
+    assert harness.start_worker("--burst").wait() == 0
+    assert {trace.deliveries for trace in harness.traces.all("ended")} == {1}
+    assert harness.backlog() == 0
 
 
-def test_where_one_crash_is_too_many_nothing_waits_beside_a_running_message(stage: Stage) -> None:
-    stage.plan.constants |= ALWAYS_QUICK | ALWAYS_PATIENT
-    stage.configure(MAX_CRASHES=1)
-    fill(stage)
-    stage.work("--concurrency", THREADS)
-    stage.wait_for_started(THREADS, topic="gate")
+def test_where_one_crash_is_too_many_nothing_waits_beside_a_running_message(
+    harness: WorkerHarness,
+) -> None:
+    harness.config.constants |= ALWAYS_QUICK | ALWAYS_PATIENT
+    harness.configure(MAX_CRASHES=1)
+    fill(harness)
+    harness.start_worker("--concurrency", THREADS)
+    harness.wait_for_started(THREADS, topic="gate")
 
-    assert {view.group for view in stage.snapshot().leased} == set(SLOW)
+    assert {view.group for view in harness.snapshot().leased} == set(SLOW)

@@ -8,36 +8,36 @@ import pytest
 
 from groupqueue import Outgoing, get_queue, publish_many
 from tests.servers import Server
-from tests.worker.harness import PATIENT, Stage
+from tests.worker.harness import PATIENT, WorkerHarness
 from tests.worker.traces import wait_until
 
 HOUR = 3600
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: Stage) -> Stage:
+def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
     """A stage whose worker does not look for messages by itself."""
-    lasting_stage.plan.constants |= PATIENT
+    lasting_stage.config.constants |= PATIENT
     lasting_stage.configure(BACKOFF=(0.3, 0.3))
-    lasting_stage.work("--concurrency", 2)
+    lasting_stage.start_worker("--concurrency", 2)
     return lasting_stage
 
 
 @pytest.fixture
-def idle(at_work: Stage) -> Stage:
+def idle(at_work: WorkerHarness) -> WorkerHarness:
     """The same, once it waits."""
     at_work.wait_until_idle()
     return at_work
 
 
-def test_each_publish_wakes_an_idle_worker(idle: Stage, group: str) -> None:
+def test_each_publish_wakes_an_idle_worker(idle: WorkerHarness, group: str) -> None:
     for n in range(3):
         idle.wait_until_idle()
         idle.publish("note", group, n=n)
         idle.wait_for_ended(group=group, n=n)
 
 
-def test_a_publish_wakes_the_free_hand_of_a_worker(idle: Stage, group: str) -> None:
+def test_a_publish_wakes_the_free_hand_of_a_worker(idle: WorkerHarness, group: str) -> None:
     idle.publish("gate", group, gate=group)
     idle.wait_for_started(group=group)
     idle.wait_until_idle()
@@ -48,7 +48,9 @@ def test_a_publish_wakes_the_free_hand_of_a_worker(idle: Stage, group: str) -> N
     idle.open_gate(group)
 
 
-def test_what_an_operator_allows_again_wakes_an_idle_worker(idle: Stage, group: str) -> None:
+def test_what_an_operator_allows_again_wakes_an_idle_worker(
+    idle: WorkerHarness, group: str
+) -> None:
     queue = get_queue(idle.queue)
     for n, (forbid, allow) in enumerate(
         (
@@ -67,7 +69,7 @@ def test_what_an_operator_allows_again_wakes_an_idle_worker(idle: Stage, group: 
         idle.wait_for_ended(2 * n + 2, group=group)
 
 
-def test_a_message_is_handled_when_it_is_due(idle: Stage, group: str) -> None:
+def test_a_message_is_handled_when_it_is_due(idle: WorkerHarness, group: str) -> None:
     idle.publish("note", f"{group}.later", options={"delay": HOUR})
     idle.wait_until_idle()
     published_at = time.monotonic()
@@ -81,7 +83,7 @@ def test_a_message_is_handled_when_it_is_due(idle: Stage, group: str) -> None:
 
 
 def test_what_is_rescheduled_or_no_longer_held_up_wakes_an_idle_worker(
-    idle: Stage, group: str
+    idle: WorkerHarness, group: str
 ) -> None:
     queue = get_queue(idle.queue)
     for change in (lambda one: queue.reschedule(one, delay=0), queue.cancel):
@@ -95,7 +97,7 @@ def test_what_is_rescheduled_or_no_longer_held_up_wakes_an_idle_worker(
         idle.wait_for_ended(group=name, n=2)
 
 
-def test_a_parked_group_is_handled_when_it_is_due(idle: Stage, group: str) -> None:
+def test_a_parked_group_is_handled_when_it_is_due(idle: WorkerHarness, group: str) -> None:
     idle.publish("fail", group, times=2)
 
     idle.wait_for_ended(group=group)
@@ -103,47 +105,49 @@ def test_a_parked_group_is_handled_when_it_is_due(idle: Stage, group: str) -> No
     assert [trace.attempt for trace in idle.traces.all("started", group=group)] == [1, 2, 3]
 
 
-def test_a_burst_handles_all_that_is_due_however_much_and_leaves_the_rest(stage: Stage) -> None:
+def test_a_burst_handles_all_that_is_due_however_much_and_leaves_the_rest(
+    harness: WorkerHarness,
+) -> None:
     def send(group: str, count: int, **options: float) -> None:
         messages = [Outgoing("note", {"n": n}, group=group, **options) for n in range(count)]
-        publish_many(messages, queue=stage.queue, on_commit=False)
+        publish_many(messages, queue=harness.queue, on_commit=False)
 
     send("late", 1_200, expires_in=0.001)
     send("scheduled", 150, delay=0.001)
     send("g", 1, delay=HOUR)
     time.sleep(0.002)
 
-    assert stage.work("--burst").wait() == 0
+    assert harness.start_worker("--burst").wait() == 0
 
-    assert [trace.n for trace in stage.traces.all("ended")] == list(range(150))
-    assert len(stage.traces.all("message_expired")) == 1_200
-    assert get_queue(stage.queue).scheduled().total == 1
+    assert [trace.n for trace in harness.traces.all("ended")] == list(range(150))
+    assert len(harness.traces.all("message_expired")) == 1_200
+    assert get_queue(harness.queue).scheduled().total == 1
 
 
 # Several workers ---------------------------------------------------------------------------
 
 
-def test_a_hint_that_a_busy_worker_took_reaches_an_idle_one(stage: Stage) -> None:
-    stage.plan.constants |= PATIENT
-    stage.publish("gate", "busy")
-    stage.work()
-    stage.wait_for_started(group="busy")
-    stage.work()
-    stage.wait_for_processes(2)
+def test_a_hint_that_a_busy_worker_took_reaches_an_idle_one(harness: WorkerHarness) -> None:
+    harness.config.constants |= PATIENT
+    harness.publish("gate", "busy")
+    harness.start_worker()
+    harness.wait_for_started(group="busy")
+    harness.start_worker()
+    harness.wait_for_processes(2)
 
     for number in range(6):
-        stage.publish("note", f"g{number}")
+        harness.publish("note", f"g{number}")
 
-    stage.wait_for_ended(6, topic="note")
+    harness.wait_for_ended(6, topic="note")
 
 
 def test_a_worker_that_leaves_low_tiers_alone_takes_no_hint_from_the_others(
-    valkey_stage: Stage,
+    valkey_stage: WorkerHarness,
 ) -> None:
-    valkey_stage.plan.constants |= PATIENT
-    valkey_stage.work("--min-priority", 3)
+    valkey_stage.config.constants |= PATIENT
+    valkey_stage.start_worker("--min-priority", 3)
     [high] = valkey_stage.wait_for_processes()
-    valkey_stage.work()
+    valkey_stage.start_worker()
 
     for n in range(3):
         valkey_stage.wait_until_idle()
@@ -159,12 +163,12 @@ def test_a_worker_that_leaves_low_tiers_alone_takes_no_hint_from_the_others(
         assert trace.pid == high
 
 
-def test_an_idle_worker_sends_few_commands(valkey_stage: Stage, valkey: Server) -> None:
-    valkey_stage.plan.constants |= {
-        "groupqueue.worker.dispatch.shard_client.LONGEST_IDLE_SECONDS": 0.1,
+def test_an_idle_worker_sends_few_commands(valkey_stage: WorkerHarness, valkey: Server) -> None:
+    valkey_stage.config.constants |= {
+        "groupqueue.worker.dispatch.shard_client.MAX_IDLE_SECONDS": 0.1,
         "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": HOUR,
     }
-    valkey_stage.work("--concurrency", 4)
+    valkey_stage.start_worker("--concurrency", 4)
     valkey_stage.wait_until_idle()
 
     def calls(*names: str) -> int:

@@ -20,7 +20,7 @@ from groupqueue.worker.execution.executor import advance, call, prepare
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import mark_lost
 from tests.worker.databases import SQLite
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import Trace
 
 BOTH = pytest.mark.parametrize("topic", ["batch", "batch.async"])
@@ -28,30 +28,30 @@ APP = "tests.worker.batching"
 
 
 @pytest.fixture
-def batching(stage: Stage) -> Stage:
+def batching(harness: WorkerHarness) -> WorkerHarness:
     """A stage whose workers have batch handlers."""
-    stage.plan.apps.append(APP)
-    return stage
+    harness.config.apps.append(APP)
+    return harness
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: Stage) -> Stage:
+def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
     """A stage with a worker that takes what its batch handlers ask for, and one with --batch."""
-    lasting_stage.plan.apps.append(APP)
-    lasting_stage.plan.constants |= {
+    lasting_stage.config.apps.append(APP)
+    lasting_stage.config.constants |= {
         "groupqueue.worker.execution.failures.SHORTEST_PAUSE_SECONDS": 3600,
         "groupqueue.worker.execution.failures.LONGEST_PAUSE_SECONDS": 3600,
         "groupqueue.worker.execution.executor.LONGEST_RUN_SECONDS": 3600,
     }
     lasting_stage.add_queue(tens(lasting_stage), ON_EXHAUSTED="dead_letter")
-    lasting_stage.work("--concurrency", 2)
-    lasting_stage.work("--concurrency", 2, "--batch", 10, queues=[tens(lasting_stage)])
+    lasting_stage.start_worker("--concurrency", 2)
+    lasting_stage.start_worker("--concurrency", 2, "--batch", 10, queues=[tens(lasting_stage)])
     return lasting_stage
 
 
-def tens(stage: Stage) -> str:
+def tens(harness: WorkerHarness) -> str:
     """Return the name of the queue whose worker takes ten messages at once."""
-    return f"{stage.queue}.tens"
+    return f"{harness.queue}.tens"
 
 
 @contextlib.contextmanager
@@ -62,9 +62,9 @@ def at_once(queue: str, group: str) -> Iterator[None]:
     get_queue(queue).resume(group)
 
 
-def calls_of(stage: Stage, group: str = "g") -> list[list[int]]:
+def calls_of(harness: WorkerHarness, group: str = "g") -> list[list[int]]:
     """Return the numbers that batch handlers were called with, call by call."""
-    return [trace.numbers for trace in stage.traces.all("called", group=group)]
+    return [trace.numbers for trace in harness.traces.all("called", group=group)]
 
 
 def numbers(traces: list[Trace]) -> list[int]:
@@ -81,7 +81,7 @@ def tries(traces: list[Trace]) -> list[tuple[int, int, int, int]]:
 
 @BOTH
 def test_a_batch_handler_gets_lists_in_order_and_no_more_than_it_asks_for(
-    at_work: Stage, group: str, topic: str
+    at_work: WorkerHarness, group: str, topic: str
 ) -> None:
     with at_once(at_work.queue, group):
         at_work.publish_numbered(topic, [group], 7)
@@ -95,7 +95,7 @@ def test_a_batch_handler_gets_lists_in_order_and_no_more_than_it_asks_for(
     assert len({trace.duration_seconds for trace in succeeded[:3]}) == 1
 
 
-def test_a_list_has_messages_of_one_topic(at_work: Stage, group: str) -> None:
+def test_a_list_has_messages_of_one_topic(at_work: WorkerHarness, group: str) -> None:
     for queue, leases in ((at_work.queue, 5), (tens(at_work), 1)):
         name = f"{group}.{leases}"
         with at_once(queue, name):
@@ -113,7 +113,7 @@ def test_a_list_has_messages_of_one_topic(at_work: Stage, group: str) -> None:
 
 @BOTH
 def test_what_was_acknowledged_before_an_error_is_finished_and_the_next_one_has_failed(
-    at_work: Stage, group: str, topic: str
+    at_work: WorkerHarness, group: str, topic: str
 ) -> None:
     with at_once(at_work.queue, group):
         at_work.publish(topic, group, n=0, acknowledge=True)
@@ -130,7 +130,7 @@ def test_what_was_acknowledged_before_an_error_is_finished_and_the_next_one_has_
 
 
 def test_only_what_was_acknowledged_from_the_first_one_on_is_finished(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     with at_once(at_work.queue, group):
         at_work.publish("batch", group, n=0)
@@ -145,7 +145,7 @@ def test_only_what_was_acknowledged_from_the_first_one_on_is_finished(
 
 
 def test_what_ends_a_delivery_on_purpose_concerns_the_first_that_is_not_acknowledged(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     queue = tens(at_work)
     ids = {}
@@ -174,7 +174,9 @@ def test_what_ends_a_delivery_on_purpose_concerns_the_first_that_is_not_acknowle
     assert (view.head_id, view.deliveries, view.depth) == (ids["snooze"], 0, 2)
 
 
-def test_an_error_after_all_were_acknowledged_changes_nothing(at_work: Stage, group: str) -> None:
+def test_an_error_after_all_were_acknowledged_changes_nothing(
+    at_work: WorkerHarness, group: str
+) -> None:
     with at_once(at_work.queue, group):
         at_work.publish("batch", group, n=0, acknowledge=True)
         at_work.publish("batch", group, n=1, acknowledge=True, late=True)
@@ -190,14 +192,14 @@ def test_an_error_after_all_were_acknowledged_changes_nothing(at_work: Stage, gr
 
 
 def test_what_was_acknowledged_in_a_transaction_left_open_is_not_finished(
-    batching: Stage, tmp_path: Path
+    batching: WorkerHarness, tmp_path: Path
 ) -> None:
     database = SQLite(tmp_path)
-    batching.plan.databases["default"] = database.settings()
+    batching.config.databases["default"] = database.settings()
     for group, error in (("returns", None), ("raises", "raised")):
         batching.publish("batch.leave_open", group, n=0)
         batching.publish("batch.leave_open", group, n=1, error=error)
-    batching.work()
+    batching.start_worker()
 
     batching.wait_until_drained()
 
@@ -212,7 +214,7 @@ def test_what_was_acknowledged_in_a_transaction_left_open_is_not_finished(
 
 
 def test_plain_handlers_go_through_a_lease_one_by_one_and_settle_it_once(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     queue = tens(at_work)
     topics = ["note", "note", "fail", "note", "note.async", "fail.async", "note.async"]
@@ -231,7 +233,7 @@ def test_plain_handlers_go_through_a_lease_one_by_one_and_settle_it_once(
 
 
 def test_what_cannot_be_handled_in_the_middle_ends_the_lease_before_it(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     queue = tens(at_work)
     with at_once(queue, group):
@@ -250,7 +252,7 @@ def test_what_cannot_be_handled_in_the_middle_ends_the_lease_before_it(
 
 
 def test_a_payload_of_another_type_ends_the_lease_before_it_and_is_exhausted(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     pytest.importorskip("msgspec")
     queue = tens(at_work)
@@ -265,13 +267,15 @@ def test_a_payload_of_another_type_ends_the_lease_before_it_and_is_exhausted(
     assert [letter["reason"] for letter in at_work.dead_letters(group, queue)] == ["payload"]
 
 
-def test_a_lease_is_settled_after_some_time_however_much_it_has_left(stage: Stage) -> None:
-    stage.plan.constants["groupqueue.worker.execution.executor.LONGEST_RUN_SECONDS"] = 0
-    stage.publish_numbered("note", ["g"], 4)
+def test_a_lease_is_settled_after_some_time_however_much_it_has_left(
+    harness: WorkerHarness,
+) -> None:
+    harness.config.constants["groupqueue.worker.execution.executor.LONGEST_RUN_SECONDS"] = 0
+    harness.publish_numbered("note", ["g"], 4)
 
-    assert stage.work("--batch", 3, "--burst").wait() == 0
+    assert harness.start_worker("--batch", 3, "--burst").wait() == 0
 
-    ended = stage.traces.all("ended")
+    ended = harness.traces.all("ended")
     assert tries(ended) == [(n, 1, 1, 0) for n in range(4)]
     assert len({trace.token for trace in ended}) == 4
 
@@ -279,10 +283,12 @@ def test_a_lease_is_settled_after_some_time_however_much_it_has_left(stage: Stag
 # Limits and ends ----------------------------------------------------------------------------------
 
 
-def test_max_messages_counts_messages_and_the_option_bounds_the_lists(batching: Stage) -> None:
+def test_max_messages_counts_messages_and_the_option_bounds_the_lists(
+    batching: WorkerHarness,
+) -> None:
     batching.publish_numbered("batch", ["g1", "g2", "g3"], 5)
     options = ("--batch", 2, "--max-messages", 7, "--processes", 2, "--concurrency", 2)
-    worker = batching.work(*options)
+    worker = batching.start_worker(*options)
 
     assert worker.wait() == 0
     assert len(batching.traces.all("ended")) == 7
@@ -292,7 +298,7 @@ def test_max_messages_counts_messages_and_the_option_bounds_the_lists(batching: 
 
 
 def test_a_worker_that_leaves_settles_what_is_finished_and_hands_the_rest_back(
-    batching: Stage,
+    batching: WorkerHarness,
 ) -> None:
     heads = {}
     for topic in ("gate", "gate.async"):
@@ -305,7 +311,7 @@ def test_a_worker_that_leaves_settles_what_is_finished_and_hands_the_rest_back(
         heads[topic] = batching.publish(topic, topic, n=1, gate="shut")
     for n, topic in enumerate(("gate", "note")):
         batching.publish(topic, "drained", n=n, gate="first")
-    worker = batching.work("--batch", 10, "--concurrency", 5)
+    worker = batching.start_worker("--batch", 10, "--concurrency", 5)
     batching.wait_for_started(8)
 
     # What is under way is finished, and no further message of its lease begun.
@@ -327,13 +333,13 @@ def test_a_worker_that_leaves_settles_what_is_finished_and_hands_the_rest_back(
 
 @pytest.mark.parametrize("topic", ["note", "batch"])
 def test_failure_08_after_a_crash_each_message_goes_alone_and_only_the_guilty_one_is_poison(
-    batching: Stage, topic: str
+    batching: WorkerHarness, topic: str
 ) -> None:
     batching.configure(MAX_CRASHES=2, ON_EXHAUSTED="dead_letter")
     batching.publish(topic, n=0)
     guilty = batching.publish("crash" if topic == "note" else topic, n=1, kill=True)
     batching.publish(topic, n=2)
-    batching.work("--batch", 10)
+    batching.start_worker("--batch", 10)
 
     for n in range(3):  # once with the others, then twice alone
         [*_, victim] = batching.traces.wait_for("started", n + 1, id=guilty)
@@ -349,12 +355,12 @@ def test_failure_08_after_a_crash_each_message_goes_alone_and_only_the_guilty_on
 
 
 def test_where_one_crash_is_too_many_a_message_is_never_the_head_of_others(
-    batching: Stage,
+    batching: WorkerHarness,
 ) -> None:
     batching.publish("batch.wary", n=0)
     guilty = batching.publish("batch.wary", n=1, kill=True)
     batching.publish("batch.wary", n=2)
-    batching.work("--batch", 10)
+    batching.start_worker("--batch", 10)
     [started] = batching.wait_for_started(n=1)
     batching.bury(started.pid)
 
@@ -365,10 +371,10 @@ def test_where_one_crash_is_too_many_a_message_is_never_the_head_of_others(
 
 
 def test_a_batch_handler_out_of_time_costs_its_process_and_its_messages_go_alone(
-    batching: Stage,
+    batching: WorkerHarness,
 ) -> None:
     batching.publish_numbered("batch.overrun", ["g"], 4)
-    worker = batching.work()
+    worker = batching.start_worker()
     [called] = batching.traces.wait_for("called")
     batching.bury(called.pid)
 
@@ -384,7 +390,7 @@ def test_a_batch_handler_out_of_time_costs_its_process_and_its_messages_go_alone
 
 
 def test_a_lease_that_is_lost_is_not_gone_on_with_and_all_its_messages_are_told(
-    batching: Stage,
+    batching: WorkerHarness,
 ) -> None:
     for topic in ("batch", "batch.async"):
         batching.publish(topic, topic, n=0)
@@ -392,7 +398,7 @@ def test_a_lease_that_is_lost_is_not_gone_on_with_and_all_its_messages_are_told(
     batching.publish("note", "plain", n=0)
     batching.publish("gate", "plain", n=1)
     batching.publish("note", "plain", n=2)
-    worker = batching.work("--batch", 10, "--concurrency", 3)
+    worker = batching.start_worker("--batch", 10, "--concurrency", 3)
     tokens = {trace.group: trace.token for trace in batching.wait_for_started(6)}
 
     for group, token in tokens.items():
@@ -424,7 +430,7 @@ def held(monkeypatch: pytest.MonkeyPatch) -> InFlight:
     rest = (Leased(b"1" * 32 + b"1".zfill(13) + b"0" * 13 + second),)
     lease = Lease("g", 1, "0" * 32, first, 0, 1, 0, 1, 0, rest)
     now = time.monotonic()
-    return InFlight(get_config("default"), lease, now + 60, now, goes_on=True)
+    return InFlight(get_config("default"), lease, now + 60, now, handles_all=True)
 
 
 def test_the_time_of_one_message_is_not_held_against_the_next(held: InFlight) -> None:
@@ -453,4 +459,4 @@ def test_a_loss_between_two_messages_is_told_to_the_next_one(held: InFlight) -> 
     assert advance(held)
 
     assert len(seen) == 1
-    assert [delivery.lease_lost for delivery in held.at_hand] == [True]
+    assert [delivery.lease_lost for delivery in held.current_batch] == [True]

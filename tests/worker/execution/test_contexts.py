@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 BOTH = pytest.mark.parametrize("suffix", ["", ".async"])
 
@@ -67,16 +67,16 @@ def query(delivery):
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: Stage) -> Stage:
+def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
     """A stage whose worker has handlers that change all that is kept in a context."""
     lasting_stage.add_app("changing", APP)
-    lasting_stage.work("--concurrency", 3)
+    lasting_stage.start_worker("--concurrency", 3)
     return lasting_stage
 
 
 @BOTH
 def test_each_delivery_begins_with_what_was_set_up_for_all(
-    at_work: Stage, group: str, suffix: str
+    at_work: WorkerHarness, group: str, suffix: str
 ) -> None:
     at_work.publish_numbered(f"set{suffix}", [f"{group}-{n}" for n in range(9)], 3)
 
@@ -88,7 +88,7 @@ def test_each_delivery_begins_with_what_was_set_up_for_all(
     assert len(clients) == len({trace.thread for trace in looks})
 
 
-def test_queries_do_not_pile_up(at_work: Stage, group: str) -> None:
+def test_queries_do_not_pile_up(at_work: WorkerHarness, group: str) -> None:
     at_work.publish_numbered("query", [group], 3)
 
     ended = at_work.wait_for_ended(3, topic="query")
@@ -97,12 +97,12 @@ def test_queries_do_not_pile_up(at_work: Stage, group: str) -> None:
 
 
 @BOTH
-def test_messages_of_one_lease_have_a_context_each(stage: Stage, suffix: str) -> None:
-    stage.add_app("changing", APP)
-    stage.publish_numbered(f"set{suffix}", ["g"], 5)
-    stage.work("--burst", "--batch", 5).wait()
+def test_messages_of_one_lease_have_a_context_each(harness: WorkerHarness, suffix: str) -> None:
+    harness.add_app("changing", APP)
+    harness.publish_numbered(f"set{suffix}", ["g"], 5)
+    harness.start_worker("--burst", "--batch", 5).wait()
 
-    looks = stage.traces.all("looked")
+    looks = harness.traces.all("looked")
 
     assert [trace.n for trace in looks] == [0, 1, 2, 3, 4]
     assert len({trace.token for trace in looks}) == 1

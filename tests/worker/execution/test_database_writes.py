@@ -17,14 +17,14 @@ from tests.worker.databases import (
     PostgreSQL,
     SQLite,
     as_default,
-    on_mariadb,
-    on_postgresql,
+    requires_mariadb,
+    requires_postgresql,
 )
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
-POSTGRESQL = pytest.param("postgresql", marks=[on_postgresql, pytest.mark.long])
-POOL = pytest.param("pool", marks=[on_postgresql, pytest.mark.long])
-MARIADB = pytest.param("mariadb", marks=[on_mariadb, pytest.mark.long])
+POSTGRESQL = pytest.param("postgresql", marks=[requires_postgresql, pytest.mark.long])
+POOL = pytest.param("pool", marks=[requires_postgresql, pytest.mark.long])
+MARIADB = pytest.param("mariadb", marks=[requires_mariadb, pytest.mark.long])
 
 
 @pytest.fixture
@@ -38,45 +38,45 @@ def database(kind: str, tmp_path, django_db_setup, django_db_blocker) -> Iterato
 
 
 @pytest.fixture
-def options(kind: str, database: Database, stage: Stage) -> dict[str, Any]:
+def options(kind: str, database: Database, harness: WorkerHarness) -> dict[str, Any]:
     """Set the stage up, and return its database settings."""
-    options = stage.plan.databases["default"] = database.settings(CONN_MAX_AGE=None)
+    options = harness.config.databases["default"] = database.settings(CONN_MAX_AGE=None)
     if kind == "pool":
         options["CONN_MAX_AGE"] = 0
         options["OPTIONS"]["pool"] = {"min_size": 2, "max_size": 2}
-    stage.plan.apps += ["tests.worker.writers", "groupqueue.outbox"]
-    stage.configure(ON_EXHAUSTED="dead_letter", BACKOFF=(0.001, 0.002))
+    harness.config.apps += ["tests.worker.writers", "groupqueue.outbox"]
+    harness.configure(ON_EXHAUSTED="dead_letter", BACKOFF=(0.001, 0.002))
     return options
 
 
 @pytest.mark.parametrize("kind", [POSTGRESQL, POOL, MARIADB])
-def test_one_retry_reaches_the_new_primary(database, options, stage: Stage) -> None:
-    stage.configure(MAX_ATTEMPTS=2)
+def test_one_retry_reaches_the_new_primary(database, options, harness: WorkerHarness) -> None:
+    harness.configure(MAX_ATTEMPTS=2)
     cases = [("steps", step) for step in ("write", "wrapped", "caught", "driver")]
     cases += [("steps.async", "write"), ("steps.once", "write")]
     if hasattr(suite, "TASKS"):
         cases.append(("steps", "enqueue"))
     for topic, step in cases:
-        stage.publish(topic.removesuffix(".once"), steps=["demote"])
-        stage.publish(topic, steps=[step])
+        harness.publish(topic.removesuffix(".once"), steps=["demote"])
+        harness.publish(topic, steps=[step])
 
-    stage.work()
-    stage.wait_until_drained()
+    harness.start_worker()
+    harness.wait_until_drained()
 
-    assert stage.dead_letters() == []
-    assert database.count_notes() == stage.snapshot().counters["retried"] == len(cases)
+    assert harness.dead_letters() == []
+    assert database.count_notes() == harness.snapshot().counters["retried"] == len(cases)
 
 
 @pytest.mark.parametrize("kind", [POSTGRESQL])
-def test_read_only_errors_do_not_use_up_attempts(database, options, stage: Stage) -> None:
-    stage.publish("steps", steps=["demote", "wrapped"])
+def test_read_only_errors_do_not_use_up_attempts(database, options, harness: WorkerHarness) -> None:
+    harness.publish("steps", steps=["demote", "wrapped"])
 
-    stage.work()
+    harness.start_worker()
 
-    stage.wait_until(
-        lambda now: now.counters.get("retried", 0) > 6 or stage.dead_letters(), "retries"
+    harness.wait_until(
+        lambda now: now.counters.get("retried", 0) > 6 or harness.dead_letters(), "retries"
     )
-    assert stage.dead_letters() == []
+    assert harness.dead_letters() == []
 
 
 def test_only_the_read_only_options_of_mysql_count() -> None:
@@ -87,10 +87,10 @@ def test_only_the_read_only_options_of_mysql_count() -> None:
 
 @pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, POOL, MARIADB])
 def test_without_autocommit_only_uncommitted_work_fails(
-    kind, database, options, stage: Stage
+    kind, database, options, harness: WorkerHarness
 ) -> None:
     options["AUTOCOMMIT"] = False
-    stage.configure(MAX_ATTEMPTS=1)
+    harness.configure(MAX_ATTEMPTS=1)
     good = [
         ["write", "commit", "read"],
         ["toggle"],
@@ -113,59 +113,63 @@ def test_without_autocommit_only_uncommitted_work_fails(
     topics = ("steps", "steps.async")
     for topic in topics:
         for steps in good:
-            stage.publish(topic, steps=steps)
-    stage.publish("steps.once", steps=["write"])
+            harness.publish(topic, steps=steps)
+    harness.publish("steps.once", steps=["write"])
 
-    worker = stage.work()
-    stage.wait_until_drained()
+    worker = harness.start_worker()
+    harness.wait_until_drained()
 
-    assert stage.dead_letters() == []
-    assert len(stage.traces.all("ended")) == 6  # the messages that the handlers published
+    assert harness.dead_letters() == []
+    assert len(harness.traces.all("ended")) == 6  # the messages that the handlers published
     assert "transaction open" not in worker.log
     if not isinstance(database, PostgreSQL):
-        assert len(stage.traces.all("reconnected")) == 2  # after "close"
+        assert len(harness.traces.all("reconnected")) == 2  # after "close"
 
     for topic in topics:
         for steps in bad:
-            stage.publish(topic, steps=steps)
-            stage.publish(topic, steps=["commit"])
-    stage.wait_until_drained()
+            harness.publish(topic, steps=steps)
+            harness.publish(topic, steps=["commit"])
+    harness.wait_until_drained()
 
-    assert ["AUTOCOMMIT" in letter["error"] for letter in stage.dead_letters()] == [True] * 2 * len(
-        bad
-    )
+    assert ["AUTOCOMMIT" in letter["error"] for letter in harness.dead_letters()] == [
+        True
+    ] * 2 * len(bad)
     assert database.count_notes() == 3
 
 
 @pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, MARIADB])
-def test_without_autocommit_middleware_can_commit(kind, database, options, stage: Stage) -> None:
+def test_without_autocommit_middleware_can_commit(
+    kind, database, options, harness: WorkerHarness
+) -> None:
     options["AUTOCOMMIT"] = False
-    stage.configure(MAX_ATTEMPTS=1)
+    harness.configure(MAX_ATTEMPTS=1)
     for topic in ("steps", "steps.async"):
         for after in ([], ["rollback"], ["INVALID", "commit"], ["commit"]):
-            stage.publish(topic, steps=["write", "publish"], after=after)
+            harness.publish(topic, steps=["write", "publish"], after=after)
         if kind == "postgresql":  # Rolling the RESET back would hide the table from the next one.
-            stage.publish(topic, steps=["SET search_path = a", "commit"], after=["RESET ALL"])
-            stage.publish(topic, steps=["read"])
-    stage.plan.queues[stage.queue] = stage.plan.queues[stage.queue] | {
+            harness.publish(topic, steps=["SET search_path = a", "commit"], after=["RESET ALL"])
+            harness.publish(topic, steps=["read"])
+    harness.config.queues[harness.queue] = harness.config.queues[harness.queue] | {
         "MIDDLEWARE": ["tests.worker.writers.middleware.StepsMiddleware"],
     }
 
-    stage.work()
-    stage.wait_until_drained()
+    harness.start_worker()
+    harness.wait_until_drained()
 
-    assert ["AUTOCOMMIT" in letter["error"] for letter in stage.dead_letters()] == [True] * 6
-    assert database.count_notes() == len(stage.traces.all("ended")) == 2
+    assert ["AUTOCOMMIT" in letter["error"] for letter in harness.dead_letters()] == [True] * 6
+    assert database.count_notes() == len(harness.traces.all("ended")) == 2
 
 
 @pytest.mark.parametrize("kind", ["sqlite"])
-def test_middleware_cannot_commit_a_failed_attempt(database, options, stage: Stage) -> None:
-    stage.publish("steps", steps=["write"])
-    stage.plan.queues[stage.queue] = stage.plan.queues[stage.queue] | {
+def test_middleware_cannot_commit_a_failed_attempt(
+    database, options, harness: WorkerHarness
+) -> None:
+    harness.publish("steps", steps=["write"])
+    harness.config.queues[harness.queue] = harness.config.queues[harness.queue] | {
         "MIDDLEWARE": ["tests.worker.writers.middleware.AtomicMiddleware"],
     }
 
-    stage.work()
-    stage.wait_until_drained()
+    harness.start_worker()
+    harness.wait_until_drained()
 
-    assert (len(stage.dead_letters()), database.count_notes()) == (1, 0)
+    assert (len(harness.dead_letters()), database.count_notes()) == (1, 0)

@@ -10,14 +10,21 @@ import pytest
 from django.db import DataError, connection
 
 from groupqueue.worker.execution.databases import clean_connections
-from tests.worker.databases import EACH, Database, PostgreSQL, SQLite, as_default, on_postgresql
-from tests.worker.harness import Stage
+from tests.worker.databases import (
+    DATABASE_PARAMS,
+    Database,
+    PostgreSQL,
+    SQLite,
+    as_default,
+    requires_postgresql,
+)
+from tests.worker.harness import WorkerHarness
 
 BOTH = pytest.mark.parametrize("suffix", ["", ".async"])
 PERSISTENT = {"CONN_MAX_AGE": None}
 
 
-@pytest.fixture(params=EACH)
+@pytest.fixture(params=DATABASE_PARAMS)
 def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Database]:
     """Each database that this machine has."""
     database: Database = SQLite(tmp_path) if request.param == "sqlite" else PostgreSQL()
@@ -29,14 +36,14 @@ def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Databas
 
 # The database first: it goes when the workers have gone.
 @pytest.fixture
-def its_stage(database: Database, stage: Stage) -> Stage:
+def its_stage(database: Database, harness: WorkerHarness) -> WorkerHarness:
     """A stage whose workers keep their connections for ever, and use that database."""
-    stage.plan.databases["default"] = database.settings(**PERSISTENT)
-    return stage
+    harness.config.databases["default"] = database.settings(**PERSISTENT)
+    return harness
 
 
 def test_failure_34_a_transaction_that_a_handler_left_open_is_rolled_back(
-    its_stage: Stage, database: Database
+    its_stage: WorkerHarness, database: Database
 ) -> None:
     its_stage.configure(MAX_ATTEMPTS=1, ON_EXHAUSTED="dead_letter")
     for mess in ("leave_open", "autocommit_off", "break"):
@@ -44,7 +51,7 @@ def test_failure_34_a_transaction_that_a_handler_left_open_is_rolled_back(
             its_stage.publish(f"database.{mess}{suffix}", f"g{suffix}")
             its_stage.publish(f"database.look{suffix}", f"g{suffix}")
     # One hand, and one event loop: what is looked at is the connection that was left.
-    worker = its_stage.work()
+    worker = its_stage.start_worker()
 
     looks = its_stage.wait_for_ended(3, topic="database.look")
     looks += its_stage.wait_for_ended(3, topic="database.look.async")
@@ -61,14 +68,14 @@ def test_failure_34_a_transaction_that_a_handler_left_open_is_rolled_back(
     ids=["kept", "not kept"],
 )
 def test_a_connection_is_kept_where_the_settings_say_so(
-    database: Database, stage: Stage, options: dict[str, None], was_connected: list[bool]
+    database: Database, harness: WorkerHarness, options: dict[str, None], was_connected: list[bool]
 ) -> None:
-    stage.plan.databases["default"] = database.settings(**options)
+    harness.config.databases["default"] = database.settings(**options)
     for _ in was_connected:
-        stage.publish("database.connections")
-    stage.work()
+        harness.publish("database.connections")
+    harness.start_worker()
 
-    ended = stage.wait_for_ended(len(was_connected))
+    ended = harness.wait_for_ended(len(was_connected))
 
     assert [trace.was_connected for trace in ended] == was_connected
 
@@ -84,19 +91,19 @@ def postgresql() -> Iterator[PostgreSQL]:
 
 
 @pytest.fixture
-def cut_stage(postgresql: PostgreSQL, stage: Stage) -> Stage:
+def cut_stage(postgresql: PostgreSQL, harness: WorkerHarness) -> WorkerHarness:
     """A stage whose workers keep connections that the test may cut."""
-    stage.plan.databases["default"] = postgresql.settings(**PERSISTENT)
-    return stage
+    harness.config.databases["default"] = postgresql.settings(**PERSISTENT)
+    return harness
 
 
-@on_postgresql
+@requires_postgresql
 @BOTH
 def test_failure_34_a_connection_that_died_between_messages_is_replaced(
-    cut_stage: Stage, postgresql: PostgreSQL, suffix: str
+    cut_stage: WorkerHarness, postgresql: PostgreSQL, suffix: str
 ) -> None:
     cut_stage.publish(f"database.identify{suffix}", "before")
-    cut_stage.work("--concurrency", 2)
+    cut_stage.start_worker("--concurrency", 2)
     [before] = cut_stage.wait_for_ended(group="before")
     cut_stage.wait_until_drained()
 
@@ -116,7 +123,7 @@ def session_of_next_message() -> int:
         return int(cursor.execute("SELECT pg_backend_pid()").fetchone()[0])
 
 
-@on_postgresql
+@requires_postgresql
 def test_a_busy_connection_is_checked_without_a_query_and_still_replaced_when_broken(
     postgresql: PostgreSQL, django_db_blocker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,33 +145,33 @@ def test_a_busy_connection_is_checked_without_a_query_and_still_replaced_when_br
             assert len({first, second, session_of_next_message()}) == 3
 
 
-@on_postgresql
+@requires_postgresql
 @BOTH
 def test_a_pooled_connection_that_died_between_messages_costs_no_attempt(
-    postgresql: PostgreSQL, stage: Stage, suffix: str
+    postgresql: PostgreSQL, harness: WorkerHarness, suffix: str
 ) -> None:
-    database = stage.plan.databases["default"] = postgresql.settings()
+    database = harness.config.databases["default"] = postgresql.settings()
     database["OPTIONS"] |= {"pool": {"min_size": 1, "max_size": 2}}
-    stage.publish(f"database.identify{suffix}", "before")
-    stage.work()
-    [before] = stage.wait_for_ended(group="before")
-    stage.wait_until_drained()
+    harness.publish(f"database.identify{suffix}", "before")
+    harness.start_worker()
+    [before] = harness.wait_for_ended(group="before")
+    harness.wait_until_drained()
 
     postgresql.cut(before.session)
-    stage.publish(f"database.identify{suffix}", "after")
+    harness.publish(f"database.identify{suffix}", "after")
 
-    [after] = stage.wait_for_ended(group="after")
+    [after] = harness.wait_for_ended(group="after")
     assert after.attempt == 1
     assert after.session != before.session
 
 
-@on_postgresql
+@requires_postgresql
 @BOTH
 def test_a_connection_that_dies_under_a_handler_costs_its_attempt_and_nothing_else(
-    cut_stage: Stage, postgresql: PostgreSQL, suffix: str
+    cut_stage: WorkerHarness, postgresql: PostgreSQL, suffix: str
 ) -> None:
     cut_stage.publish(f"database.write_at_gate{suffix}", "cut")
-    cut_stage.work("--concurrency", 2)
+    cut_stage.start_worker("--concurrency", 2)
     [started] = cut_stage.wait_for_started(group="cut")
 
     postgresql.cut(started.session)

@@ -8,24 +8,24 @@ from groupqueue import get_queue
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.keys import ShardKeys, shard_prefix
 from groupqueue.core.messages import split_element
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import Trace
 
 BOTH = pytest.mark.parametrize("suffix", ["", ".async"])
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: Stage) -> Stage:
+def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
     """A stage whose worker halts groups, or sets messages aside in the queue of `letters`."""
     lasting_stage.configure(MAX_ATTEMPTS=2)
     lasting_stage.add_queue(letters(lasting_stage), MAX_ATTEMPTS=2, ON_EXHAUSTED="dead_letter")
-    lasting_stage.work("--concurrency", 3, queues=lasting_stage.plan.queues)
+    lasting_stage.start_worker("--concurrency", 3, queues=lasting_stage.config.queues)
     return lasting_stage
 
 
-def letters(stage: Stage) -> str:
+def letters(harness: WorkerHarness) -> str:
     """Return the name of the queue whose exhausted messages become dead letters."""
-    return f"{stage.queue}.letters"
+    return f"{harness.queue}.letters"
 
 
 def counts(traces: list[Trace]) -> list[tuple[int, int, int]]:
@@ -33,11 +33,11 @@ def counts(traces: list[Trace]) -> list[tuple[int, int, int]]:
     return [(trace.attempt, trace.deliveries, trace.crashes) for trace in traces]
 
 
-def reasons(stage: Stage, group: str) -> list[tuple[str, str]]:
+def reasons(harness: WorkerHarness, group: str) -> list[tuple[str, str]]:
     """Return id and reason of a group's dead letters, oldest first."""
     return [
         (split_element(letter["element"].encode())[0], letter["reason"])
-        for letter in stage.dead_letters(group, letters(stage))
+        for letter in harness.dead_letters(group, letters(harness))
     ]
 
 
@@ -46,7 +46,7 @@ def reasons(stage: Stage, group: str) -> list[tuple[str, str]]:
 
 @BOTH
 def test_failure_11_a_failed_message_keeps_its_place_and_is_tried_again(
-    at_work: Stage, group: str, suffix: str
+    at_work: WorkerHarness, group: str, suffix: str
 ) -> None:
     at_work.publish(f"fail{suffix}", group, n=0, times=1)
     at_work.publish_numbered(f"note{suffix}", [group], 3)
@@ -61,7 +61,7 @@ def test_failure_11_a_failed_message_keeps_its_place_and_is_tried_again(
 
 @pytest.mark.parametrize("error", ["plain", "retry"])
 def test_failure_11_a_failed_message_parks_its_group_and_no_other(
-    at_work: Stage, group: str, error: str
+    at_work: WorkerHarness, group: str, error: str
 ) -> None:
     at_work.publish("steer.slowly", group, error=error)
     at_work.publish("note", group)
@@ -77,7 +77,7 @@ def test_failure_11_a_failed_message_parks_its_group_and_no_other(
 
 
 def test_exhausted_attempts_halt_the_group_until_an_operator_resumes_it(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     message = at_work.publish("recover", group, n=0, gate=group)
     at_work.publish_numbered("note", [group], 2)
@@ -110,7 +110,7 @@ def test_exhausted_attempts_halt_the_group_until_an_operator_resumes_it(
 
 
 def test_exhausted_attempts_set_the_message_aside_where_the_queue_says_so(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     queue = letters(at_work)
     message = at_work.publish("fail", group, queue=queue)
@@ -125,7 +125,7 @@ def test_exhausted_attempts_set_the_message_aside_where_the_queue_says_so(
     assert letter["traceback"].endswith("RuntimeError: out of paint\n")
 
 
-def test_each_error_has_the_policy_of_its_class(at_work: Stage, group: str) -> None:
+def test_each_error_has_the_policy_of_its_class(at_work: WorkerHarness, group: str) -> None:
     queue = letters(at_work)
     ids = {
         error: [
@@ -157,7 +157,7 @@ def test_each_error_has_the_policy_of_its_class(at_work: Stage, group: str) -> N
     assert reasons(at_work, f"{group}.key") == [(ids["key"][0], "max_attempts")]
 
 
-def test_retries_hold_a_group_for_max_block_at_most(at_work: Stage, group: str) -> None:
+def test_retries_hold_a_group_for_max_block_at_most(at_work: WorkerHarness, group: str) -> None:
     at_work.publish("fail.briefly", group, queue=letters(at_work))
     at_work.publish("note", group, queue=letters(at_work))
 
@@ -169,7 +169,7 @@ def test_retries_hold_a_group_for_max_block_at_most(at_work: Stage, group: str) 
 
 @BOTH
 def test_whatever_a_handler_raises_counts_as_a_failed_attempt(
-    at_work: Stage, group: str, suffix: str
+    at_work: WorkerHarness, group: str, suffix: str
 ) -> None:
     errors = ("exit", "cancelled", "interrupt", "unprintable", "too_long", "naive")
     for error in errors:
@@ -187,7 +187,7 @@ def test_whatever_a_handler_raises_counts_as_a_failed_attempt(
 
 @BOTH
 def test_retry_asks_for_a_delay_of_its_own_and_counts_an_attempt(
-    at_work: Stage, group: str, suffix: str
+    at_work: WorkerHarness, group: str, suffix: str
 ) -> None:
     at_work.publish(f"steer{suffix}", group, error="retry", delay=0.01)
 
@@ -201,7 +201,7 @@ def test_retry_asks_for_a_delay_of_its_own_and_counts_an_attempt(
 
 @pytest.mark.parametrize(("error", "reason"), [("reject", "no such order"), ("no_reason", "None")])
 def test_a_rejected_message_is_exhausted_at_once(
-    at_work: Stage, group: str, error: str, reason: str
+    at_work: WorkerHarness, group: str, error: str, reason: str
 ) -> None:
     at_work.publish("steer", group, error=error)
     at_work.publish("steer.async", group, queue=letters(at_work), error=error)
@@ -215,7 +215,7 @@ def test_a_rejected_message_is_exhausted_at_once(
 
 @BOTH
 def test_a_snoozed_message_keeps_its_place_and_its_counts(
-    at_work: Stage, group: str, suffix: str
+    at_work: WorkerHarness, group: str, suffix: str
 ) -> None:
     topic = f"snooze{suffix}"
     at_work.publish(topic, group, n=0, failures=1, gate=group)
@@ -236,7 +236,7 @@ def test_a_snoozed_message_keeps_its_place_and_its_counts(
 
 
 def test_a_snoozed_message_parks_its_group_for_as_long_as_it_says(
-    at_work: Stage, group: str
+    at_work: WorkerHarness, group: str
 ) -> None:
     at_work.publish("snooze", group, seconds=3600)
 
@@ -251,7 +251,9 @@ def test_a_snoozed_message_parks_its_group_for_as_long_as_it_says(
 # What cannot be handled ------------------------------------------------------------------------
 
 
-def test_bytes_that_are_no_message_are_exhausted_at_once(at_work: Stage, group: str) -> None:
+def test_bytes_that_are_no_message_are_exhausted_at_once(
+    at_work: WorkerHarness, group: str
+) -> None:
     for queue in (at_work.queue, letters(at_work)):
         get_queue(queue).pause(group)
         at_work.publish("note", group, queue=queue, n=0)
@@ -275,12 +277,14 @@ def test_bytes_that_are_no_message_are_exhausted_at_once(at_work: Stage, group: 
     at_work.wait_for_ended(2, group=group, n=1)
 
 
-def test_a_codec_that_breaks_exhausts_the_message_and_not_the_worker(stage: Stage) -> None:
-    stage.configure(CODEC="tests.worker.project.codecs.BrokenCodec")
-    stage.publish("note")
-    worker = stage.work()
+def test_a_codec_that_breaks_exhausts_the_message_and_not_the_worker(
+    harness: WorkerHarness,
+) -> None:
+    harness.configure(CODEC="tests.worker.project.codecs.BrokenCodec")
+    harness.publish("note")
+    worker = harness.start_worker()
 
-    [halted] = stage.traces.wait_for("group_halted")
+    [halted] = harness.traces.wait_for("group_halted")
 
     assert halted.reason == "codec"
     assert "ZeroDivisionError" in halted.error
@@ -289,26 +293,26 @@ def test_a_codec_that_breaks_exhausts_the_message_and_not_the_worker(stage: Stag
 
 
 def test_failure_36_a_topic_without_a_handler_is_put_off_uncounted_until_a_worker_knows_it(
-    stage: Stage,
+    harness: WorkerHarness,
 ) -> None:
     # So long that only the start of the other worker can end it.
-    stage.plan.constants |= {
+    harness.config.constants |= {
         "groupqueue.worker.execution.failures.SHORTEST_PAUSE_SECONDS": 3600,
         "groupqueue.worker.execution.failures.LONGEST_PAUSE_SECONDS": 3600,
     }
-    stage.publish("unheard_of", n=0)
-    stage.publish("note", n=1)
-    old = stage.work()
-    stage.wait_until(lambda snapshot: snapshot.unhandled, "the group is parked")
-    assert stage.backlog() == 2
+    harness.publish("unheard_of", n=0)
+    harness.publish("note", n=1)
+    old = harness.start_worker()
+    harness.wait_until(lambda snapshot: snapshot.unhandled, "the group is parked")
+    assert harness.backlog() == 2
     old.wait_for_logged("has no handler for topic")
     old.signal()
     assert old.wait() == 0
 
-    stage.add_app("newcomer", LATE_HANDLER)
-    stage.work()
+    harness.add_app("newcomer", LATE_HANDLER)
+    harness.start_worker()
 
-    first, second = stage.wait_for_ended(2)
+    first, second = harness.wait_for_ended(2)
     assert (first.topic, first.n, *counts([first])) == ("unheard_of", 0, (1, 1, 0))
     assert (second.topic, second.n) == ("note", 1)
 
@@ -323,7 +327,7 @@ def unheard_of(delivery):
 """
 
 
-def test_handlers_find_nothing_on_standard_input(at_work: Stage, group: str) -> None:
+def test_handlers_find_nothing_on_standard_input(at_work: WorkerHarness, group: str) -> None:
     at_work.publish("read_input", group)
 
     [ended] = at_work.wait_for_ended(group=group)

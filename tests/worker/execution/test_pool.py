@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from groupqueue.worker.dispatch.prefetch import PrefetchQueue
-from groupqueue.worker.execution.pool import Pool
+from groupqueue.worker.execution.pool import HandlerPool
 from groupqueue.worker.in_flight import InFlight
 from tests.worker.traces import GIVE_UP_SECONDS, wait_until
 
@@ -26,11 +26,11 @@ def test_threads_join_those_that_wait_and_go_when_the_pool_is_closed() -> None:
         names.append(threading.current_thread().name)
         return True
 
-    pool = Pool(THREADS, lambda _: None, lambda: None, handle_next=handle_next)
+    pool = HandlerPool(THREADS, lambda _: None, lambda: None, handle_next=handle_next)
     serving = threading.Thread(target=pool.serve, daemon=True)
     serving.start()
     for _ in range(THREADS):
-        prefetched.add(InFlight(queue=None, lease=None, lasts_until=0, renewed_at=0))  # type: ignore[arg-type]
+        prefetched.add(InFlight(queue=None, lease=None, expires_at=0, renewed_at=0))  # type: ignore[arg-type]
         pool.call_next()
 
     wait_until(lambda: len(names) == THREADS, "all at once")

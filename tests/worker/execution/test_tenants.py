@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from tests import settings as suite
-from tests.worker.databases import PostgreSQL, _postgresql_url, on_postgresql
-from tests.worker.harness import REPOSITORY, Stage, Worker
+from tests.worker.databases import PostgreSQL, _postgresql_url, requires_postgresql
+from tests.worker.harness import REPOSITORY, Worker, WorkerHarness
 from tests.worker.traces import wait_until
 
-pytestmark = [on_postgresql, pytest.mark.long]
+pytestmark = [requires_postgresql, pytest.mark.long]
 PROJECT = "tests.worker.tenants"
 
 
@@ -35,10 +35,12 @@ def database() -> Iterator[tuple[dict[str, Any], Any]]:
     server.drop()
 
 
-def test_every_kind_of_handler_writes_to_the_publishers_schema(database, stage: Stage) -> None:
-    stage.plan.databases["default"], session = database
-    stage.publish("plain", "no header")
-    stage.plan.queues[stage.queue] = stage.plan.queues[stage.queue] | {
+def test_every_kind_of_handler_writes_to_the_publishers_schema(
+    database, harness: WorkerHarness
+) -> None:
+    harness.config.databases["default"], session = database
+    harness.publish("plain", "no header")
+    harness.config.queues[harness.queue] = harness.config.queues[harness.queue] | {
         "MIDDLEWARE": [
             f"{PROJECT}.middleware.{name}" for name in ("TenantMiddleware", "BrokenSchedule")
         ],
@@ -46,20 +48,20 @@ def test_every_kind_of_handler_writes_to_the_publishers_schema(database, stage: 
         "MAX_ATTEMPTS": 1,
         "ON_EXHAUSTED": "dead_letter",
     }
-    environment = stage.environment() | {"DJANGO_SETTINGS_MODULE": f"{PROJECT}.settings"}
+    environment = harness.environment() | {"DJANGO_SETTINGS_MODULE": f"{PROJECT}.settings"}
     subprocess.run(
         [sys.executable, "-m", PROJECT], env=os.environ | environment, cwd=REPOSITORY, check=True
     )
-    stage.publish("abatch", "no header")
+    harness.publish("abatch", "no header")
 
     def notes(schema: str) -> Counter[str]:
         return Counter(text for (text,) in session.execute(f"SELECT text FROM {schema}.notes"))
 
-    worker = Worker([stage.queue, "--concurrency", 4, "--batch", 10], environment)
-    stage.workers.append(worker)
+    worker = Worker([harness.queue, "--concurrency", 4, "--batch", 10], environment)
+    harness.workers.append(worker)
     wait_until(lambda: "tick" in notes("public"), "a periodic message")
     worker.wait_for_logged("no headers for this schedule")
-    stage.wait_until_drained()
+    harness.wait_until_drained()
 
     kinds = ["plain", "batch", "abatch", "once", "aonce", "once child", "aonce child"]
     if hasattr(suite, "TASKS"):
@@ -67,5 +69,5 @@ def test_every_kind_of_handler_writes_to_the_publishers_schema(database, stage: 
     for schema in "ab":
         assert notes(schema) == {f"{schema} {kind}": 4 for kind in kinds}
     assert set(notes("public")) == {"tick"}
-    reasons = Counter(letter["reason"] for letter in stage.dead_letters())
+    reasons = Counter(letter["reason"] for letter in harness.dead_letters())
     assert reasons == {"no_tenant": 2, "max_attempts": 2}

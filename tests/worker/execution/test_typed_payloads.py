@@ -116,7 +116,7 @@ def test_a_lease_of_several_ends_before_what_does_not_fit(handled: list[Any]) ->
     rest = tuple(Leased(b"1" * 32 + b"1".zfill(13) + b"0" * 13 + body) for body in bodies[1:])
     now = time.monotonic()
     lease = Lease("g", 1, "0" * 32, bodies[0], 0, 1, 0, 1, 0, rest)
-    held = InFlight(get_config(), lease, now + 60, now, goes_on=True)
+    held = InFlight(get_config(), lease, now + 60, now, handles_all=True)
 
     assert prepare(held)
     call(held)

@@ -5,19 +5,21 @@ from __future__ import annotations
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.queues import get_queue
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
 
 
-def test_a_killed_workers_job_is_taken_over_and_every_group_goes_on_once(stage: Stage) -> None:
-    stage.plan.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 0.1
-    stage.configure(MAX_ATTEMPTS=1)
+def test_a_killed_workers_job_is_taken_over_and_every_group_goes_on_once(
+    harness: WorkerHarness,
+) -> None:
+    harness.config.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 0.1
+    harness.configure(MAX_ATTEMPTS=1)
     for number in range(60):
-        stage.publish("recover" if number % 6 else "fail", f"group-{number}")
-    queue = get_queue(stage.queue)
-    stage.work("--processes", 2)
-    stage.wait_until(lambda snapshot: snapshot.halted == 60, "60 halted groups")
-    stage.open_gate()
+        harness.publish("recover" if number % 6 else "fail", f"group-{number}")
+    queue = get_queue(harness.queue)
+    harness.start_worker("--processes", 2)
+    harness.wait_until(lambda snapshot: snapshot.halted == 60, "60 halted groups")
+    harness.open_gate()
 
     wanted = HaltFilter(error="out of paint")
     job_id = queue.submit(BulkJob(kind="resume", wanted=wanted, per_second=30))
@@ -27,13 +29,13 @@ def test_a_killed_workers_job_is_taken_over_and_every_group_goes_on_once(stage: 
         return found
 
     wait_until(lambda: job().done >= 10, "the job's beginning")
-    worker = stage.client.hget(stage.keys.named(f"job:{job_id}"), "worker").decode()
-    stage.kill(int(worker.split(":")[-2]))
+    worker = harness.client.hget(harness.keys.named(f"job:{job_id}"), "worker").decode()
+    harness.kill(int(worker.split(":")[-2]))
     wait_until(lambda: not job().is_open, "the job's end")
 
     ended = job()
     assert (ended.state, ended.total, ended.done, ended.failed) == ("done", 60, 60, 0)
     assert (ended.handled, ended.failed_again, ended.waiting) == (50, 10, 0)
-    stage.wait_for_ended(50)
+    harness.wait_for_ended(50)
     assert {view.group for view in queue.halted()} == {f"group-{n}" for n in range(0, 60, 6)}
-    assert stage.client.hget(stage.keys.named(f"job:{job_id}"), "worker").decode() != worker
+    assert harness.client.hget(harness.keys.named(f"job:{job_id}"), "worker").decode() != worker

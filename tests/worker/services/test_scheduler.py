@@ -8,7 +8,7 @@ import sys
 from datetime import datetime, timedelta
 
 from tests.servers import wait_until
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 
 HANDLERS = """
 from groupqueue import handler
@@ -21,32 +21,34 @@ def tick(delivery):
 """
 
 
-def test_each_tick_is_handled_once_and_in_order_by_two_workers(stage: Stage) -> None:
-    stage.add_app("ticking", HANDLERS.format(every="1s", queue=stage.queue))
-    stage.work("--processes", 2)
+def test_each_tick_is_handled_once_and_in_order_by_two_workers(harness: WorkerHarness) -> None:
+    harness.add_app("ticking", HANDLERS.format(every="1s", queue=harness.queue))
+    harness.start_worker("--processes", 2)
 
-    ticks = [datetime.fromisoformat(trace.tick) for trace in stage.traces.wait_for("ticked", 3)]
+    ticks = [datetime.fromisoformat(trace.tick) for trace in harness.traces.wait_for("ticked", 3)]
 
     assert ticks == [ticks[0] + timedelta(seconds=number) for number in range(len(ticks))]
     assert all(tick.microsecond == 0 and tick.utcoffset() == timedelta(0) for tick in ticks)
 
 
-def test_a_burst_publishes_and_handles_what_became_due_since_the_last_one(stage: Stage) -> None:
-    stage.add_app("ticking", HANDLERS.format(every="1000d", queue=stage.queue))
-    assert stage.work("--burst").wait() == 0
-    stage.client.hset(stage.keys.named("schedule:tick"), "tick", "1")  # a tick later
+def test_a_burst_publishes_and_handles_what_became_due_since_the_last_one(
+    harness: WorkerHarness,
+) -> None:
+    harness.add_app("ticking", HANDLERS.format(every="1000d", queue=harness.queue))
+    assert harness.start_worker("--burst").wait() == 0
+    harness.client.hset(harness.keys.named("schedule:tick"), "tick", "1")  # a tick later
 
-    assert stage.work("--burst").wait() == 0
+    assert harness.start_worker("--burst").wait() == 0
 
-    assert len(stage.traces.wait_for("ticked", 1)) == 1
+    assert len(harness.traces.wait_for("ticked", 1)) == 1
 
 
-def test_the_check_of_a_project_names_a_schedule_that_is_wrong(stage: Stage) -> None:
-    stage.add_app("ticking", HANDLERS.format(every="15 minutes", queue=stage.queue))
+def test_the_check_of_a_project_names_a_schedule_that_is_wrong(harness: WorkerHarness) -> None:
+    harness.add_app("ticking", HANDLERS.format(every="15 minutes", queue=harness.queue))
 
     checked = subprocess.run(
         [sys.executable, "-m", "django", "check"],
-        env=os.environ | stage.environment(),
+        env=os.environ | harness.environment(),
         capture_output=True,
         text=True,
         check=False,
@@ -56,12 +58,12 @@ def test_the_check_of_a_project_names_a_schedule_that_is_wrong(stage: Stage) -> 
     assert "@handler('tick', every=…) must be a length of time such as '90s'" in checked.stderr
 
 
-def test_a_schedule_is_logged_as_halted_as_soon_as_its_run_fails(stage: Stage) -> None:
-    source = HANDLERS.format(every="1000d", queue=stage.queue)
-    stage.add_app("ticking", source.replace("every=", "max_attempts=1, every="))
-    worker = stage.work()
-    wait_until(lambda: stage.client.exists(stage.keys.named("schedule:tick")), "the first tick")
+def test_a_schedule_is_logged_as_halted_as_soon_as_its_run_fails(harness: WorkerHarness) -> None:
+    source = HANDLERS.format(every="1000d", queue=harness.queue)
+    harness.add_app("ticking", source.replace("every=", "max_attempts=1, every="))
+    worker = harness.start_worker()
+    wait_until(lambda: harness.client.exists(harness.keys.named("schedule:tick")), "the first tick")
 
-    stage.publish("tick", "tick")  # Fails, because its payload has no "tick".
+    harness.publish("tick", "tick")  # Fails, because its payload has no "tick".
 
     worker.wait_for_logged('on_exhausted="dead_letter"')

@@ -15,7 +15,7 @@ import pytest
 from groupqueue.worker.supervisor import entry_point
 from groupqueue.worker.supervisor.entry_point import find_entry_point
 from tests.table_rows import row
-from tests.worker.harness import REPOSITORY, Stage
+from tests.worker.harness import REPOSITORY, WorkerHarness
 
 SETTINGS = """
 SECRET_KEY = "x"
@@ -68,16 +68,16 @@ NAMED = {"DJANGO_SETTINGS_MODULE": "the_settings", "PYTHONPATH": "site"}
 class Project:
     """A project in files of its own, whose programs start workers."""
 
-    def __init__(self, stage: Stage) -> None:
-        self._stage = stage
-        self.folder = stage.directory / "project"
+    def __init__(self, harness: WorkerHarness) -> None:
+        self._stage = harness
+        self.folder = harness.directory / "project"
 
     def write(self) -> None:
         """Write the project, with the queues that the stage has now."""
         for name, text in {
             "manage.py": MANAGE,
             "alone.py": ALONE,
-            "site/the_settings.py": SETTINGS.format(queues=self._stage.plan.queues),
+            "site/the_settings.py": SETTINGS.format(queues=self._stage.config.queues),
             # It moves when the relative paths of the command line have been used.
             "more/moving.py": "import os\nfrom the_settings import *\nos.chdir('/')\n",
             "site/shop/__init__.py": "",
@@ -86,7 +86,7 @@ class Project:
             (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
             (self.folder / name).write_text(text)
 
-    def work(self, *command: str, **environment: str) -> subprocess.Popen[str]:
+    def start_worker(self, *command: str, **environment: str) -> subprocess.Popen[str]:
         """Start a worker by one of the project's programs."""
         paths = [environment.pop("PYTHONPATH", ""), str(REPOSITORY)]
         return subprocess.Popen(
@@ -101,9 +101,9 @@ class Project:
 
 
 @pytest.fixture
-def project(stage: Stage) -> Project:
+def project(harness: WorkerHarness) -> Project:
     """A project of this test alone."""
-    return Project(stage)
+    return Project(harness)
 
 
 class Way(NamedTuple):
@@ -125,18 +125,18 @@ WAYS = (
 
 
 def test_worker_processes_are_set_up_by_the_program_that_was_started(
-    stage: Stage, project: Project
+    harness: WorkerHarness, project: Project
 ) -> None:
     for way in WAYS:
-        stage.add_queue(f"{stage.queue}-{way.queue}")
+        harness.add_queue(f"{harness.queue}-{way.queue}")
     project.write()
     workers = []
     for way in WAYS:
-        queue, to = f"{stage.queue}-{way.queue}", project.folder / way.queue
-        stage.publish("tell", queue=queue, to=str(to))
+        queue, to = f"{harness.queue}-{way.queue}", project.folder / way.queue
+        harness.publish("tell", queue=queue, to=str(to))
         options = MOVING if way.queue == "script" else ()
         command = (*way.command, "run_group_workers", queue, *options)
-        workers.append(project.work(*command, **way.environment))
+        workers.append(project.start_worker(*command, **way.environment))
 
     for way, worker in zip(WAYS, workers, strict=True):
         with row(way.queue):
@@ -149,11 +149,15 @@ def test_worker_processes_are_set_up_by_the_program_that_was_started(
             assert told == expected | way.told
 
 
-def test_a_program_that_cannot_run_twice_is_done_without(stage: Stage, project: Project) -> None:
+def test_a_program_that_cannot_run_twice_is_done_without(
+    harness: WorkerHarness, project: Project
+) -> None:
     project.write()
-    stage.publish("tell", to=str(project.folder / "told"))
+    harness.publish("tell", to=str(project.folder / "told"))
 
-    worker = project.work(sys.executable, "alone.py", "run_group_workers", stage.queue, **NAMED)
+    worker = project.start_worker(
+        sys.executable, "alone.py", "run_group_workers", harness.queue, **NAMED
+    )
     output, _ = worker.communicate()
 
     assert worker.returncode == 0

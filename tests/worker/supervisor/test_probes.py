@@ -10,7 +10,7 @@ import urllib.request
 from typing import NamedTuple
 
 from tests.servers import Server, free_port
-from tests.worker.harness import Stage
+from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
 
 
@@ -24,9 +24,9 @@ class Answer(NamedTuple):
 class Probed:
     """A worker that answers on a port."""
 
-    def __init__(self, stage: Stage, *options: object) -> None:
+    def __init__(self, harness: WorkerHarness, *options: object) -> None:
         self.port = free_port()
-        self.worker = stage.work("--http", f"127.0.0.1:{self.port}", *options)
+        self.worker = harness.start_worker("--http", f"127.0.0.1:{self.port}", *options)
 
     def get(self, path: str) -> Answer:
         """Ask for a path; status 0 while nothing listens there."""
@@ -50,7 +50,7 @@ class Probed:
 
 
 def test_a_worker_is_alive_without_redis_but_ready_only_while_it_can_claim(
-    valkey_stage: Stage, valkey: Server
+    valkey_stage: WorkerHarness, valkey: Server
 ) -> None:
     probed = Probed(valkey_stage, "--processes", 2)
     probed.wait_for("/readyz", 200)
@@ -63,14 +63,14 @@ def test_a_worker_is_alive_without_redis_but_ready_only_while_it_can_claim(
     probed.wait_for("/readyz", 200)
 
 
-def test_a_process_that_stands_still_makes_the_worker_dead(stage: Stage) -> None:
-    stage.plan.constants |= {
+def test_a_process_that_stands_still_makes_the_worker_dead(harness: WorkerHarness) -> None:
+    harness.config.constants |= {
         "groupqueue.worker.supervisor.health.LONGEST_SILENCE_SECONDS": 1,
         "groupqueue.worker.services.liveness.PULSE_SECONDS": 0.05,
     }
-    probed = Probed(stage)
+    probed = Probed(harness)
     probed.wait_for("/readyz", 200)
-    [pid] = stage.wait_for_processes()
+    [pid] = harness.wait_for_processes()
 
     os.kill(pid, signal.SIGSTOP)
     try:
@@ -81,22 +81,22 @@ def test_a_process_that_stands_still_makes_the_worker_dead(stage: Stage) -> None
     probed.wait_for("/healthz", 200)
 
 
-def test_metrics_add_up_over_processes_that_come_and_go(stage: Stage) -> None:
-    stage.plan.constants |= {
+def test_metrics_add_up_over_processes_that_come_and_go(harness: WorkerHarness) -> None:
+    harness.config.constants |= {
         "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1,
         "groupqueue.worker.services.liveness.PULSE_SECONDS": 0.05,
     }
-    probed = Probed(stage)
-    labels = f'{{queue="{stage.queue}",topic="%s"}}'
+    probed = Probed(harness)
+    labels = f'{{queue="{harness.queue}",topic="%s"}}'
     handled = f"groupqueue_worker_handled_messages_total{labels}"
-    stage.publish_numbered("note", ["g1"], 3)
+    harness.publish_numbered("note", ["g1"], 3)
     probed.wait_for("/metrics", 200, handled % "note" + " 3.0")
-    [pid] = stage.wait_for_processes()
-    stage.kill(pid)
-    stage.wait_for_processes(2)
+    [pid] = harness.wait_for_processes()
+    harness.kill(pid)
+    harness.wait_for_processes(2)
 
-    stage.publish("note", "g2")
-    stage.publish("gate", "g3")
+    harness.publish("note", "g2")
+    harness.publish("gate", "g3")
 
     probed.wait_for("/metrics", 200, handled % "note" + " 4.0")
     longest = f"groupqueue_worker_longest_running_seconds{labels}"
@@ -104,12 +104,12 @@ def test_metrics_add_up_over_processes_that_come_and_go(stage: Stage) -> None:
     assert "g3" not in probed.get("/metrics").text
 
 
-def test_a_port_that_is_taken_is_refused(stage: Stage) -> None:
+def test_a_port_that_is_taken_is_refused(harness: WorkerHarness) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        worker = stage.work("--http", f"127.0.0.1:{port}")
+        worker = harness.start_worker("--http", f"127.0.0.1:{port}")
 
         assert worker.wait() == 1
 
     worker.wait_for_logged(f"CommandError: argument --http: 127.0.0.1:{port}: Address already in")
-    assert stage.traces.all("worker_started") == []
+    assert harness.traces.all("worker_started") == []
