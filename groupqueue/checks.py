@@ -30,7 +30,7 @@ Messages = list[checks.CheckMessage]
 def check_settings(**_kwargs: Any) -> Messages:
     """E001: a setting is wrong. W001: leases are so short that a busy worker may lose them."""
     runner_hooks.attend()
-    faults = conf.faults()
+    faults = conf.get_errors()
     if faults:
         return [checks.Error(text, hint=hint, id=f"{TAG}.E001") for text, hint in faults]
     return [
@@ -82,7 +82,7 @@ def check_handlers(**_kwargs: Any) -> Messages:
 @checks.register(TAG)
 def check_tasks(**_kwargs: Any) -> Messages:
     """E008: a backend for Django's tasks has a wrong option, or a queue that does not exist."""
-    if conf.faults():
+    if conf.get_errors():
         return []
     return [checks.Error(text, hint=hint, id=f"{TAG}.E008") for text, hint in conf.task_faults()]
 

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from groupqueue.core.delivery import Delivery
     from groupqueue.handlers import Handler
 
-Ending = Literal["handled", "retried", "snoozed", "exhausted"]
+CallOutcome = Literal["handled", "retried", "snoozed", "exhausted"]
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -20,7 +20,7 @@ class Call:
     handler: Handler[Any]
     deliveries: Sequence[Delivery]
     """What the handler gets: one delivery, or those of a batch."""
-    outcome: Ending | None = None
+    outcome: CallOutcome | None = None
     """How the call ended; None while the handler runs, and when it was broken off."""
     done: int = 0
     """How many of the deliveries are finished: with success all, else those acknowledged."""

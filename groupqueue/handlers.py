@@ -299,7 +299,7 @@ def largest_batch() -> int:
     return max((declared.batch or 1 for declared in _handlers.values()), default=1)
 
 
-def blames_neighbours(config: conf.QueueConfig) -> bool:
+def exhausts_on_first_crash(config: conf.QueueConfig) -> bool:
     """Say whether a queue or a handler gives a message up after a single crash.
 
     The crash may have been caused by another message that was in flight in the same process.
@@ -325,17 +325,17 @@ def autodiscover() -> None:
     _is_complete = True
 
 
-def note_published(topic: str) -> None:
+def warn_if_unhandled(topic: str) -> None:
     """Warn, once, of a topic that none of the project's handlers has: it may be mistyped.
 
     A process without any handler of its own only publishes, for workers of another project.
     """
-    if topic in _handlers or not _is_complete or topic in _warned_of:
+    if topic in _handlers or not _is_complete or topic in _warned_topics:
         return
     if all(_where(declared).startswith("groupqueue.") for declared in _handlers.values()):
         return  # they run tasks
-    if len(_warned_of) < MOST_WARNINGS:
-        _warned_of.add(topic)
+    if len(_warned_topics) < MOST_WARNINGS:
+        _warned_topics.add(topic)
         log.warning(
             "a message is published for topic %r, which no handler of this project has",
             topic,
@@ -352,13 +352,15 @@ def set_publishing(publish: Publish, apublish: APublish) -> None:
     _publishing = publish, apublish
 
 
-def announce(queue: str, envelopes: Sequence[Envelope], left_out: Collection[int]) -> None:
+def send_published_signals(
+    queue: str, envelopes: Sequence[Envelope], left_out: Collection[int]
+) -> None:
     """Send the signal message_published for messages that a queue has taken."""
-    for sender, arguments in announcements(queue, envelopes, left_out):
+    for sender, arguments in published_signal_arguments(queue, envelopes, left_out):
         signals.send(signals.message_published, sender, **arguments)
 
 
-def announcements(
+def published_signal_arguments(
     queue: str, envelopes: Sequence[Envelope], left_out: Collection[int]
 ) -> Iterator[tuple[Handler[Any] | None, dict[str, str]]]:
     """Return sender and arguments of message_published for each message that was stored.
@@ -383,7 +385,7 @@ def announcements(
 _handlers: dict[str, Handler[Any]] = {}
 _declared_at: dict[str, Sequence[CallSite]] = {}
 _is_complete = False
-_warned_of: set[str] = set()
+_warned_topics: set[str] = set()
 _publishing: tuple[Publish, APublish] | None = None
 
 

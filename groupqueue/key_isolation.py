@@ -39,7 +39,7 @@ def current() -> str:
 
     It is the run's name, and in parallel processes of the run that name and their own.
     """
-    if _known_name() is None and are_run_by_django():
+    if _known_name() is None and is_django_test_run():
         begin()
     return _known_name() or ""
 
@@ -56,10 +56,10 @@ def begin(part: str = "") -> None:
         _name = os.environ[VARIABLE] = f"{name}-{part}"
 
 
-def has_to_tidy() -> bool:
+def needs_cleanup() -> bool:
     """Say whether the run began in this process, which outlives its others, and used a server; or
     whether this is a parallel process of it that did."""
-    return bool(_places if is_parallel() else _first_pid == os.getpid() and noted_places())
+    return bool(_places if is_parallel() else _first_pid == os.getpid() and recorded_servers())
 
 
 def is_parallel() -> bool:
@@ -67,7 +67,7 @@ def is_parallel() -> bool:
     return bool(_part)
 
 
-def are_run_by_django() -> bool:
+def is_django_test_run() -> bool:
     """Say whether Django's environment for tests is set up, or `manage.py test` about to do it."""
     program, command = [*sys.argv, "", ""][:2]
     if command == "test" and _DJANGO_COMMAND.search(program):
@@ -77,7 +77,7 @@ def are_run_by_django() -> bool:
     return hasattr(state, "saved_data")
 
 
-def is_over(name: str) -> bool:
+def is_finished_run(name: str) -> bool:
     """Say whether what has this name is left of a run: of this one, which ends, or of another.
 
     A run that was killed is known by its notes, which its processes no longer hold; on another
@@ -93,7 +93,7 @@ def is_over(name: str) -> bool:
     return False
 
 
-def note_place(place: str) -> None:
+def record_server(place: str) -> None:
     """Note for all processes of the run that one of them may have used a server."""
     if place not in _places:
         _places.add(place)
@@ -104,14 +104,14 @@ def note_place(place: str) -> None:
             _lock(notes, alone=False)
 
 
-def noted_places() -> set[str]:
+def recorded_servers() -> set[str]:
     """Return the places that processes of the run have noted."""
     with contextlib.suppress(OSError):
         return set(_notes().read_text().splitlines())
     return set()
 
 
-def forget_places() -> None:
+def clear_recorded_servers() -> None:
     """Forget what was noted."""
     _places.clear()
     with contextlib.suppress(OSError):

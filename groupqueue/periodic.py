@@ -21,7 +21,7 @@ from groupqueue.core.router import Shards
 from groupqueue.core.schedules import Schedule, ScheduleState, Upcoming, tick_payload
 from groupqueue.core.text import text_of
 from groupqueue.exceptions import GroupFull, GroupQueueError, InvalidArgument, ServerUnavailable
-from groupqueue.handlers import Handler, announce, registered
+from groupqueue.handlers import Handler, registered, send_published_signals
 from groupqueue.middleware import installed, with_headers
 from groupqueue.queues import PartialQueue, Queue
 
@@ -75,16 +75,18 @@ def run_now(queue: Queue, topic: str) -> Envelope:
         known = ", ".join(found) or "none"
         raise InvalidArgument(f"topic {topic!r} has no schedule here; those with one: {known}")
     handler, schedule = found[topic]
-    envelope = message_of(handler, schedule, datetime.datetime.now(datetime.UTC))
+    envelope = build_tick_envelope(handler, schedule, datetime.datetime.now(datetime.UTC))
     ticked = queue.run(tick_flow(handler, schedule, envelope, tick_ms=None))
     if ticked.word == "full":
         limit = get_config(queue.name).max_group_depth or 0
         raise GroupFull(schedule.group, limit, limit)
-    announce(queue.name, [envelope], ())
+    send_published_signals(queue.name, [envelope], ())
     return envelope
 
 
-def message_of(handler: Handler[Any], schedule: Schedule, tick: datetime.datetime) -> Envelope:
+def build_tick_envelope(
+    handler: Handler[Any], schedule: Schedule, tick: datetime.datetime
+) -> Envelope:
     """Return a tick's message; its payload says when it was due, in the schedule's time zone."""
     config = get_config(handler.queue)
     payload = tick_payload(tick.astimezone(schedule.times.zone))

@@ -117,14 +117,14 @@ async def apublish_many(
     return _ids(envelopes, await _adispatch(queue, envelopes, on_commit=on_commit, using=using))
 
 
-def publish_counting(messages: Iterable[Outgoing], *, queue: str) -> int:
+def publish_and_count_duplicates(messages: Iterable[Outgoing], *, queue: str) -> int:
     """Publish as `publish_many` does; return how many messages were left out as duplicates."""
     envelopes = _all_prepared(get_config(queue), messages)
     stored = _ids(envelopes, _dispatch(queue, envelopes, on_commit=True, using=None))
     return sum(own.id != first for own, first in zip(envelopes, stored, strict=True))
 
 
-def refuse_unfit(message: Outgoing, *, queue: str = "default") -> None:
+def validate_message(message: Outgoing, *, queue: str = "default") -> None:
     """Raise InvalidMessage for a message that `publish_many` would refuse, and send nothing."""
     _prepared(get_config(queue), message)
 
@@ -148,7 +148,7 @@ def after_sending(tell: Callable[[], object]) -> None:
 
 def _prepared(config: QueueConfig, message: Outgoing) -> Envelope:
     topic, group = checked_topic(message.topic), message.group
-    handlers.note_published(topic)
+    handlers.warn_if_unhandled(topic)
     tier = config.default_priority if message.priority is None else checked_tier(message.priority)
     if message.headers is not None:
         _check_headers(topic, message.headers)
@@ -308,7 +308,7 @@ def _send(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
         except WrongShards:
             pass
         else:
-            handlers.announce(queue, envelopes, left_out)
+            handlers.send_published_signals(queue, envelopes, left_out)
             return left_out
     sending = _Sending(queue, envelopes)
 
@@ -320,7 +320,7 @@ def _send(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
         except NotConfirmed as error:
             left_out = sending.note_unconfirmed(step.envelopes, error)
         sending.stored.append((step.envelopes, left_out))
-        return handlers.announce(queue, step.envelopes, left_out)
+        return handlers.send_published_signals(queue, step.envelopes, left_out)
 
     flow = sending.flow(is_captured=not hasattr(via, "prefix"))
     with shared_replica_wait():
@@ -340,7 +340,9 @@ async def _asend(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
         except NotConfirmed as error:
             left_out = sending.note_unconfirmed(step.envelopes, error)
         sending.stored.append((step.envelopes, left_out))
-        for sender, arguments in handlers.announcements(queue, step.envelopes, left_out):
+        for sender, arguments in handlers.published_signal_arguments(
+            queue, step.envelopes, left_out
+        ):
             await signals.asend(signals.message_published, sender, **arguments)
         return None
 

@@ -30,7 +30,7 @@ def pytest_addoption() -> None:
 @pytest.hookimpl(trylast=True)
 def pytest_unconfigure() -> None:
     """Delete what tests have left in Redis, if they have used it at all."""
-    if key_isolation.has_to_tidy():
+    if key_isolation.needs_cleanup():
         from groupqueue.transport import cleanup  # noqa: PLC0415 - see above
 
         cleanup.clear()

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LONGEST_LIST = calls.MAX_GROUPS_LISTED_PER_CALL
+MAX_PAGE_SIZE = calls.MAX_GROUPS_LISTED_PER_CALL
 IMPATIENT_SECONDS = 2.0
 
 
@@ -592,7 +592,7 @@ def _checked_long_limit(limit: int) -> int:
 
 
 def _checked_limit(limit: int) -> int:
-    return calls.checked_limit(limit, LONGEST_LIST)
+    return calls.checked_limit(limit, MAX_PAGE_SIZE)
 
 
 def _due(delay: float | datetime.timedelta | None, eta: datetime.datetime | None) -> str:

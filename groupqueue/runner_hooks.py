@@ -18,7 +18,7 @@ def attend() -> None:
 
     Nothing happens when no tests run, and from the second call on.
     """
-    if not key_isolation.are_run_by_django() or not key_isolation.current():
+    if not key_isolation.is_django_test_run() or not key_isolation.current():
         return
     runner: Any = importlib.import_module("django.test.runner")
     if runner.ParallelTestSuite.init_worker is not runner._init_worker:
@@ -26,7 +26,7 @@ def attend() -> None:
     runner.ParallelTestSuite.init_worker = begin_parallel_process
     atexit.register(_clear_leftovers)
     # The project may have published before, as it was imported, when this was no test yet.
-    conf.forget()
+    conf.reset()
 
 
 def begin_parallel_process(*arguments: Any) -> None:
@@ -36,13 +36,13 @@ def begin_parallel_process(*arguments: Any) -> None:
     runner: Any = importlib.import_module("django.test.runner")
     runner._init_worker(*arguments)
     key_isolation.begin(str(runner._worker_id))
-    conf.forget()
+    conf.reset()
     # Such a process ends without atexit.
     Finalize(None, _clear_leftovers, exitpriority=1)
 
 
 def _clear_leftovers() -> None:
-    if key_isolation.has_to_tidy():
+    if key_isolation.needs_cleanup():
         from groupqueue.transport import cleanup  # noqa: PLC0415 - loads the driver
 
         cleanup.clear()

@@ -17,7 +17,7 @@ SLOTS = 16384
 HOST = "127.0.0.1"
 
 
-def tell(server: Server, *command: object) -> Any:
+def send_command(server: Server, *command: object) -> Any:
     """Send a server one command; return its reply as it comes."""
     connection = redis.Connection(HOST, server.port, protocol=2, socket_timeout=DEADLINE_SECONDS)
     try:
@@ -27,9 +27,9 @@ def tell(server: Server, *command: object) -> Any:
         connection.disconnect()
 
 
-def is_in_step(replica: Server) -> bool:
+def is_in_sync(replica: Server) -> bool:
     """Say whether a server is a replica that has its primary's data."""
-    return b"master_link_status:up" in tell(replica, "INFO", "replication")
+    return b"master_link_status:up" in send_command(replica, "INFO", "replication")
 
 
 @contextlib.contextmanager
@@ -81,23 +81,25 @@ class Cluster:
     def form(self, primaries: int) -> None:
         """Share the slots out over the first nodes, and let the others replicate them."""
         for number, node in enumerate(self.nodes):
-            tell(node, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
+            send_command(node, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
             if number < primaries:
                 first, end = (SLOTS * part // primaries for part in (number, number + 1))
-                tell(node, "CLUSTER", "ADDSLOTSRANGE", first, end - 1)
+                send_command(node, "CLUSTER", "ADDSLOTSRANGE", first, end - 1)
         for node, other in itertools.permutations(self.nodes, 2):
-            bus = tell(other, "CONFIG", "GET", "cluster-port")[1]
-            tell(node, "CLUSTER", "MEET", HOST, other.port, bus)
+            bus = send_command(other, "CONFIG", "GET", "cluster-port")[1]
+            send_command(node, "CLUSTER", "MEET", HOST, other.port, bus)
         names = [_name(node) for node in self.nodes]
         wait_until(
-            lambda: all(n in tell(node, "CLUSTER", "NODES") for node in self.nodes for n in names),
+            lambda: all(
+                n in send_command(node, "CLUSTER", "NODES") for node in self.nodes for n in names
+            ),
             "the nodes to know each other",
         )
         for number, node in enumerate(self.nodes[primaries:]):
-            tell(node, "CLUSTER", "REPLICATE", names[number % primaries])
-        self.settle()
+            send_command(node, "CLUSTER", "REPLICATE", names[number % primaries])
+        self.wait_until_stable()
 
-    def settle(self) -> None:
+    def wait_until_stable(self) -> None:
         """Return once all nodes serve and agree on slots and replicas."""
 
         def is_settled() -> bool:
@@ -106,21 +108,21 @@ class Cluster:
             return (
                 all(view == views[0] for view in views)
                 and listed >= {node.port for node in self.nodes}
-                and all(b"state:ok" in tell(node, "CLUSTER", "INFO") for node in self.nodes)
-                and all(map(is_in_step, set(self.nodes) - set(self.primaries())))
+                and all(b"state:ok" in send_command(node, "CLUSTER", "INFO") for node in self.nodes)
+                and all(map(is_in_sync, set(self.nodes) - set(self.primaries())))
             )
 
         wait_until(is_settled, "the cluster to be of one mind")
 
     def primaries(self) -> list[Server]:
         """Return the nodes that take themselves for primaries."""
-        return [node for node in self.nodes if tell(node, "ROLE")[0] == b"master"]
+        return [node for node in self.nodes if send_command(node, "ROLE")[0] == b"master"]
 
-    def primary_of(self, prefix: str) -> Server:
+    def get_primary(self, prefix: str) -> Server:
         """Return the node that has a shard."""
         return self._nodes_of(prefix)[0]
 
-    def replica_of(self, prefix: str) -> Server:
+    def get_replica(self, prefix: str) -> Server:
         """Return a replica of it."""
         return self._nodes_of(prefix)[1]
 
@@ -128,23 +130,23 @@ class Cluster:
     def moving(self, prefix: str) -> Iterator[None]:
         """Move a shard's slot key by key; within the block half of its keys have moved."""
         slot, (source, target) = key_slot(prefix.encode()), self._way(prefix)
-        tell(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", _name(source))
-        tell(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", _name(target))
+        send_command(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", _name(source))
+        send_command(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", _name(target))
 
         def move(most: int) -> bool:
-            if keys := tell(source, "CLUSTER", "GETKEYSINSLOT", slot, most):
-                tell(source, "MIGRATE", HOST, target.port, "", 0, 60_000, "KEYS", *keys)
+            if keys := send_command(source, "CLUSTER", "GETKEYSINSLOT", slot, most):
+                send_command(source, "MIGRATE", HOST, target.port, "", 0, 60_000, "KEYS", *keys)
             return bool(keys)
 
-        move(tell(source, "CLUSTER", "COUNTKEYSINSLOT", slot) // 2)
+        move(send_command(source, "CLUSTER", "COUNTKEYSINSLOT", slot) // 2)
         try:
             yield
         finally:
             while move(10):
                 pass
             for node in dict.fromkeys((target, source, *self.primaries())):
-                tell(node, "CLUSTER", "SETSLOT", slot, "NODE", _name(target))
-            self.settle()
+                send_command(node, "CLUSTER", "SETSLOT", slot, "NODE", _name(target))
+            self.wait_until_stable()
 
     @property
     def moves_atomically(self) -> bool:
@@ -155,16 +157,18 @@ class Cluster:
         """Move a shard's slot as a whole."""
         slot, (source, target) = key_slot(prefix.encode()), self._way(prefix)
         if self._knows("cluster|migrateslots"):
-            tell(source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", _name(target))
+            send_command(
+                source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", _name(target)
+            )
         else:
-            tell(target, "CLUSTER", "MIGRATION", "IMPORT", slot, slot)
-        self.wait_for_another(prefix, source)
+            send_command(target, "CLUSTER", "MIGRATION", "IMPORT", slot, slot)
+        self.wait_for_new_primary(prefix, source)
 
     def fail_over(self, prefix: str, *how: str) -> None:
         """Have a replica take over from a shard's primary; `how` is such as TAKEOVER."""
-        former = self.primary_of(prefix)
-        tell(self.replica_of(prefix), "CLUSTER", "FAILOVER", *how)
-        self.wait_for_another(prefix, former)
+        former = self.get_primary(prefix)
+        send_command(self.get_replica(prefix), "CLUSTER", "FAILOVER", *how)
+        self.wait_for_new_primary(prefix, former)
 
     @contextlib.contextmanager
     def without(self, node: Server, *, hangs: bool = False) -> Iterator[None]:
@@ -176,12 +180,12 @@ class Cluster:
         (node.resume if hangs else node.start)()
         self.away.remove(node)
         self.nodes.append(node)
-        self.settle()
+        self.wait_until_stable()
 
-    def wait_for_another(self, prefix: str, former: Server) -> None:
+    def wait_for_new_primary(self, prefix: str, former: Server) -> None:
         """Return once all nodes know that a shard has left its former primary."""
-        wait_until(lambda: self.primary_of(prefix) is not former, f"another primary of {prefix}")
-        self.settle()
+        wait_until(lambda: self.get_primary(prefix) is not former, f"another primary of {prefix}")
+        self.wait_until_stable()
 
     def _nodes_of(self, prefix: str) -> list[Server]:
         slot = key_slot(prefix.encode())
@@ -190,20 +194,20 @@ class Cluster:
         return [by_port[port] for port in ports]
 
     def _way(self, prefix: str) -> tuple[Server, Server]:
-        source = self.primary_of(prefix)
+        source = self.get_primary(prefix)
         return source, next(node for node in self.primaries() if node is not source)
 
     def _knows(self, command: str) -> bool:
-        return tell(self.nodes[0], "COMMAND", "INFO", command) != [None]
+        return send_command(self.nodes[0], "COMMAND", "INFO", command) != [None]
 
 
 def _name(node: Server) -> bytes:
-    return tell(node, "CLUSTER", "MYID")
+    return send_command(node, "CLUSTER", "MYID")
 
 
 def _view(node: Server) -> set[tuple[range, int, frozenset[int]]]:
     """Return slots, and the ports of their primary and its replicas, as a node sees them."""
     return {
         (range(first, last + 1), primary[1], frozenset(replica[1] for replica in replicas))
-        for first, last, primary, *replicas in tell(node, "CLUSTER", "SLOTS")
+        for first, last, primary, *replicas in send_command(node, "CLUSTER", "SLOTS")
     }

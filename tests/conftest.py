@@ -75,7 +75,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
     def clean_up() -> None:
         servers.stop()
-        guardian.dismiss()
+        guardian.stop()
         shutil.rmtree(settings.DIRECTORY, ignore_errors=True)
 
     config.add_cleanup(clean_up)
@@ -109,7 +109,7 @@ def servers(pytestconfig: pytest.Config) -> Servers:
 def _isolate_module(servers: Servers) -> None:
     """Start each module without the data or cached queue state of earlier ones."""
     servers.flush()
-    conf.forget()
+    conf.reset()
 
 
 @pytest.fixture(autouse=True)

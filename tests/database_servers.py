@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.servers import free_port, guardian, wait_until
 
 
-def program(name: str) -> str | None:
+def find_program(name: str) -> str | None:
     """Return where a server's program is, also outside the PATH of an ordinary user."""
     places = [*os.get_exec_path(), "/usr/sbin", *Path("/usr/lib/postgresql").glob("*/bin")]
     default = os.pathsep.join(map(str, places))
@@ -25,7 +25,7 @@ def start_postgresql() -> str:
     from proof.commits.database import PostgreSQL
 
     server = PostgreSQL(_directory() / "postgresql", "-c", "fsync=off")
-    atexit.register(guardian.dismiss)
+    atexit.register(guardian.stop)
     atexit.register(server.kill)
     return "postgresql://{USER}@{HOST}:{PORT}/{NAME}".format(**server.settings())
 
@@ -52,7 +52,7 @@ def start_pgbouncer(target: str) -> int:
         f"[databases]\n* = {target}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
         "unix_socket_dir =\nauth_type = any\npool_mode = transaction\nserver_round_robin = 1\n"
     )
-    _serve([str(program("pgbouncer")), "--quiet", *_as_user("nobody"), str(settings)], port)
+    _serve([str(find_program("pgbouncer")), "--quiet", *_as_user("nobody"), str(settings)], port)
     return port
 
 

@@ -40,7 +40,7 @@ def sentinel(server: Server, directory: Path) -> Iterator[int]:
     finally:
         process.kill()
         process.wait()
-        guardian.forget(process.pid)
+        guardian.unwatch(process.pid)
 
 
 def _knows_primary(port: int) -> bool:

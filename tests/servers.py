@@ -223,7 +223,7 @@ class Server:
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
-        guardian.forget(process.pid)
+        guardian.unwatch(process.pid)
 
     def _is_up(self) -> bool:
         if self._process is None or self._process.poll() is not None:
@@ -281,11 +281,11 @@ for pid in pids:
         """End this process when the suite ends before it is forgotten."""
         self._tell(f"+{pid}\n")
 
-    def forget(self, pid: int) -> None:
+    def unwatch(self, pid: int) -> None:
         """The process is gone; its pid may come to be another's."""
         self._tell(f"-{pid}\n")
 
-    def dismiss(self) -> None:
+    def stop(self) -> None:
         """End the guardian, and with it what it still watches."""
         if self._pipe is not None and self._process is not None:
             self._pipe.close()

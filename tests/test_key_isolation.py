@@ -137,7 +137,7 @@ def _run_of_tests(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     key_isolation.begin()
     yield
     monkeypatch.undo()
-    conf.forget()
+    conf.reset()
 
 
 def test_only_an_empty_variable_gives_the_sites_messages_to_tests(
@@ -155,13 +155,13 @@ def test_a_server_that_is_gone_when_tests_end_is_left_alone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     gone, place = redis.Redis(port=1), "redis://127.0.0.1:1/0"
-    key_isolation.note_place(place)
+    key_isolation.record_server(place)
     monkeypatch.setattr(connections, "used_in_tests", {(place, "gq"): gone})
-    assert key_isolation.noted_places() == {place}
+    assert key_isolation.recorded_servers() == {place}
 
     cleanup.clear()
 
-    assert key_isolation.noted_places() == set()
+    assert key_isolation.recorded_servers() == set()
 
 
 PLUGINS = ("-p", "xdist.plugin", "-p", "pytest_django.plugin", "-p", "groupqueue.pytest_plugin")

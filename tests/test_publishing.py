@@ -80,7 +80,7 @@ def test_a_message_is_sent_at_once_outside_a_transaction(recorder: Recorder) -> 
 def test_a_topic_that_no_handler_of_the_project_has_is_warned_of_once(
     recorder: Recorder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(handlers, "_warned_of", set())
+    monkeypatch.setattr(handlers, "_warned_topics", set())
     monkeypatch.setattr(handlers, "_handlers", {"orders.paid": print})
     for topic in ("orders.piad", "orders.paid", "orders.piad"):
         publish(topic, 1, group="g")

@@ -28,7 +28,7 @@ from groupqueue.exceptions import ConfigurationError, UnknownQueue
 Arrival = Literal["fair", "front"]
 ResetCallback = Callable[[], object]
 ConnectionKind = Literal["callable", "embedded", "url", "alias", "dotted path"]
-LONGEST_TASK_SECONDS = 30 * 24 * 3600.0
+PENDING_RESULT_RETENTION_SECONDS = 30 * 24 * 3600.0
 """The result of a task that neither runs nor ends is kept for so long."""
 
 
@@ -76,7 +76,7 @@ class TaskOptions(NamedTuple):
         """Return how long a result is kept from now on, given how long its task waits at least."""
         seconds = self.result_retention
         if not is_over:
-            seconds = max(seconds, LONGEST_TASK_SECONDS) + max(waits_seconds, 0.0)
+            seconds = max(seconds, PENDING_RESULT_RETENTION_SECONDS) + max(waits_seconds, 0.0)
         return round(seconds * 1000)
 
 
@@ -109,12 +109,12 @@ def configured_queues() -> tuple[str, ...]:
     return tuple(_loaded())
 
 
-def faults() -> list[Fault]:
+def get_errors() -> list[Fault]:
     """Return everything that is wrong with the setting; an empty list when it is right."""
     return _read()[1]
 
 
-def forget() -> None:
+def reset() -> None:
     """Read the setting anew when it is needed next."""
     _configs.clear()
     for callback in _reset_callbacks:
@@ -373,7 +373,7 @@ def _key_prefix(given: Mapping[str, Any]) -> str:
 def _reset(*, setting: str, **_kwargs: object) -> None:
     # CACHES as well: a CONNECTION may be a cache alias.
     if setting in ("GROUPQUEUE", "CACHES"):
-        forget()
+        reset()
 
 
 setting_changed.connect(_reset, dispatch_uid="groupqueue.conf")

@@ -34,9 +34,9 @@ REQUIRED = object()
 class Retention(NamedTuple):
     """Which dead letters workers throw away: old ones, and the oldest of too many."""
 
-    longest_seconds: float | None = None
+    max_age_seconds: float | None = None
     """How long each one is kept; None for ever."""
-    most_dead_letters: int | None = None
+    max_count: int | None = None
     """How many are kept; None for all."""
 
 

@@ -23,7 +23,7 @@ from groupqueue.core.replication_timeout import shared_replica_wait
 from groupqueue.core.router import Batch
 from groupqueue.core.topology import MessagesMove
 from groupqueue.exceptions import DedupConflict, GroupQueueError, WrongShards
-from groupqueue.handlers import announce
+from groupqueue.handlers import send_published_signals
 from groupqueue.outbox import commit_times, ordering, queries
 from groupqueue.outbox.clocks import ClockReading
 from groupqueue.outbox.connections import discard_if_broken
@@ -254,7 +254,7 @@ class Sender:
         self._firsts |= {
             envelopes[number].id: first for number, first in relayed.duplicates.items()
         }
-        announce(self._queue, envelopes, {*left, *relayed.duplicates})
+        send_published_signals(self._queue, envelopes, {*left, *relayed.duplicates})
         self.sent += len(taken)
         for message_id in taken:
             self._own_times.pop(message_id, None)

@@ -32,11 +32,11 @@ def clear() -> None:
             _clear_what_only_this_process_reaches()
         return
     with contextlib.suppress(Exception):
-        _use_what_other_processes_used(key_isolation.noted_places())
+        _use_what_other_processes_used(key_isolation.recorded_servers())
     for (_, prefix), client in list(connections.used_in_tests.items()):
         with contextlib.suppress(Exception):
             _clear(client, prefix)
-    key_isolation.forget_places()
+    key_isolation.clear_recorded_servers()
 
 
 def _clear_what_only_this_process_reaches() -> None:
@@ -83,7 +83,7 @@ def _left(client: Any, prefix: str) -> Iterator[list[bytes]]:
     cursor = None
     while cursor != 0 and time.monotonic() < until:
         cursor, keys = client.scan(cursor or 0, match=f"{prefix}:test-*", count=5000)
-        if gone := [key for key in keys if key_isolation.is_over(_run_of(key))]:
+        if gone := [key for key in keys if key_isolation.is_finished_run(_run_of(key))]:
             yield gone
 
 

@@ -189,7 +189,7 @@ def _noted_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
     run = key_isolation.current()
     if run and run in config.prefix and (isinstance(client, Cluster) or not is_fake(client)):
         used_in_tests[_place(client), config.prefix.partition(":")[0]] = client
-        key_isolation.note_place(_place(client))
+        key_isolation.record_server(_place(client))
     return client
 
 

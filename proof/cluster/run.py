@@ -47,7 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parts = list(itertools.product(options.server, options.on, options.confirm))
         is_ok = sum(_run_part(*part, options, folder) for part in parts) == len(parts)
     finally:
-        guardian.dismiss()
+        guardian.stop()
         if is_ok and not options.keep:
             shutil.rmtree(folder)
         else:

@@ -14,7 +14,7 @@ from redis.sentinel import Sentinel
 
 from groupqueue.transport.driver.urls import cluster_from_url
 from proof.soak.config import current_plan
-from tests.clusters import HOST, Cluster, is_in_step, running_cluster, tell
+from tests.clusters import HOST, Cluster, is_in_sync, running_cluster, send_command
 from tests.sentinel import NAME, sentinel
 from tests.servers import Kind, Server, start_server, wait_until
 
@@ -68,8 +68,8 @@ def behind_sentinel(kind: Kind, folder: Path) -> Iterator[Stage]:
             at_once = ("--repl-diskless-sync-delay", "0")
             pair.append(start_server(kind, folder / name, extra_args=at_once))
             stack.callback(pair[-1].kill)
-        tell(pair[1], "REPLICAOF", HOST, pair[0].port)
-        wait_until(partial(is_in_step, pair[1]), "the replica")
+        send_command(pair[1], "REPLICAOF", HOST, pair[0].port)
+        wait_until(partial(is_in_sync, pair[1]), "the replica")
         port = stack.enter_context(sentinel(pair[0], folder / "sentinel"))
         watched = _Watched(stack.enter_context(redis.Redis(HOST, port)), pair)
         faults = [
@@ -104,7 +104,7 @@ class _Watched:
         self._primary.kill()
         self._change_places()
         self._replica.start()
-        tell(self._replica, "REPLICAOF", HOST, self._primary.port)
+        send_command(self._replica, "REPLICAOF", HOST, self._primary.port)
         self._settle()
 
     def _change_places(self) -> None:
@@ -118,7 +118,7 @@ class _Watched:
         def is_settled() -> bool:
             # Sentinel closes all connections of a server that it demotes.
             with contextlib.suppress(redis.ConnectionError):
-                return is_in_step(self._replica)
+                return is_in_sync(self._replica)
             return False
 
         wait_until(is_settled, "the former primary to follow")
@@ -130,14 +130,14 @@ def _move_by_keys(cluster: Cluster, prefix: str) -> None:
 
 
 def _kill_primary(cluster: Cluster, prefix: str) -> None:
-    primary = cluster.primary_of(prefix)
+    primary = cluster.get_primary(prefix)
     _cut_replicas_off(primary)
     with cluster.without(primary):
-        cluster.wait_for_another(prefix, primary)
+        cluster.wait_for_new_primary(prefix, primary)
 
 
 def _cut_replicas_off(primary: Server) -> None:
     """Let a primary write what no replica gets; on loopback none would be behind by itself."""
-    tell(primary, "ACL", "SETUSER", "default", "-psync", "-sync", "-replconf")
-    tell(primary, "CLIENT", "KILL", "TYPE", "replica")
+    send_command(primary, "ACL", "SETUSER", "default", "-psync", "-sync", "-replconf")
+    send_command(primary, "CLIENT", "KILL", "TYPE", "replica")
     time.sleep(UNSENT_SECONDS)

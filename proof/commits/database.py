@@ -49,7 +49,7 @@ class PostgreSQL:
 
         def is_up() -> bool:
             if self._process.poll() is not None:  # the last children of a killed one are leaving
-                guardian.forget(self._process.pid)
+                guardian.unwatch(self._process.pid)
                 time.sleep(0.1)
                 self._begin()
             try:
@@ -65,7 +65,7 @@ class PostgreSQL:
         """End it as a power cut would."""
         self._process.kill()
         self._process.wait()
-        guardian.forget(self._process.pid)
+        guardian.unwatch(self._process.pid)
 
     def _begin(self) -> None:
         options = ("-h", "127.0.0.1", "-k", "", "-p", self._port, *self._options)

@@ -24,7 +24,7 @@ from proof.commits.resharder import MAX_SHARDS, Resharder
 from proof.commits.state import PUBLISHING_PAUSED, record, seeded_random
 from proof.commits.workload import count_backlog
 from proof.soak.processes import Actor, Child, Processes
-from tests.clusters import HOST, Cluster, tell
+from tests.clusters import HOST, Cluster, send_command
 from tests.servers import Server, wait_until
 
 try:
@@ -170,15 +170,15 @@ class ClusterFaults:
     def _read_layout(self) -> Layout:
         prefix = self._prefixes[0]
         try:
-            stored = tell(self._cluster.primary_of(prefix), "GET", f"{prefix}:layout")
+            stored = send_command(self._cluster.get_primary(prefix), "GET", f"{prefix}:layout")
         except redis.ResponseError:  # A starved node may briefly consider the cluster down.
             stored = None
         return Layout.read((stored or b"").decode())
 
     def _choose_pair(self) -> tuple[Server, Server]:
-        self._cluster.settle()
+        self._cluster.wait_until_stable()
         prefix = self._rng.choice(self._prefixes[: self._read_layout().in_use])
-        primary, replica = self._cluster.primary_of(prefix), self._cluster.replica_of(prefix)
+        primary, replica = self._cluster.get_primary(prefix), self._cluster.get_replica(prefix)
         offset = _replication_offset(primary)
         wait_until(lambda: _replication_offset(replica) >= offset, "the replica to catch up")
         return primary, replica
@@ -187,11 +187,11 @@ class ClusterFaults:
     def _failover(self, primary: Server, replica: Server) -> Iterator[None]:
         """Lose what the primary writes within the block."""
         started = time.time()
-        tell(primary, "ACL", "SETUSER", "default", "-psync", "-sync", "-replconf")
-        tell(primary, "CLIENT", "KILL", "TYPE", "replica")
+        send_command(primary, "ACL", "SETUSER", "default", "-psync", "-sync", "-replconf")
+        send_command(primary, "CLIENT", "KILL", "TYPE", "replica")
         yield
         with self._cluster.without(primary):
-            tell(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
+            send_command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
             record("rolled_back", start=started, end=time.time(), port=primary.port)
 
     def _wait_for_unreplicated(
@@ -227,7 +227,7 @@ def _frozen(processes: Sequence[Actor | Child]) -> Iterator[bool]:
 
 
 def _replication_offset(server: Server) -> int:
-    role = tell(server, "ROLE")
+    role = send_command(server, "ROLE")
     return role[1] if role[0] == b"master" else role[4]
 
 

@@ -82,4 +82,4 @@ class Resharder:
             finally:
                 process.kill()
                 process.wait()
-                guardian.forget(process.pid)
+                guardian.unwatch(process.pid)

@@ -194,7 +194,7 @@ def _stop_worker(system: System, chance: random.Random, _: float) -> Iterator[di
             yield {"target": target.pid}
         finally:
             target.signal(signal.SIGCONT)
-            guardian.forget(target.pid)
+            guardian.unwatch(target.pid)
 
 
 @contextlib.contextmanager

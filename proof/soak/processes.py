@@ -72,7 +72,7 @@ class Actor:
         """Start it, if it does not run and is wanted."""
         with self._lock:
             if self._process is not None and self._process.poll() is not None:
-                guardian.forget(self._process.pid)
+                guardian.unwatch(self._process.pid)
                 self._process = None
             if self._process is None and self.is_wanted:
                 with self._log.open("ab") as log:
@@ -115,7 +115,7 @@ class Actor:
             process.wait()
             return False
         finally:
-            guardian.forget(process.pid)
+            guardian.unwatch(process.pid)
 
 
 class Child:

@@ -142,7 +142,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         exit_code = EXIT_INTERRUPTED
     finally:
-        guardian.dismiss()
+        guardian.stop()
         if exit_code == 0 and not options.keep:
             shutil.rmtree(folder)
         else:

@@ -126,11 +126,11 @@ class System:
     def _wait_until_in_step(self) -> None:
         """Return once the replica has what the primary had."""
 
-        def is_in_step() -> bool:
+        def is_in_sync() -> bool:
             if self._replica is None:
                 return False
             with redis.Redis.from_url(self._replica.url, retry=None) as client:
                 found: Any = client.info("replication")
             return bool(found["master_link_status"] == "up")
 
-        wait_until(is_in_step, "the replica to be in step", seconds=IN_STEP_SECONDS)
+        wait_until(is_in_sync, "the replica to be in step", seconds=IN_STEP_SECONDS)

@@ -84,7 +84,7 @@ class Site:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-            guardian.forget(process.pid)
+            guardian.unwatch(process.pid)
 
     def _answers(self) -> bool:
         try:

@@ -167,7 +167,7 @@ def test_every_key_arrives_in_its_field(
     assert config.prefix == "shop-staging:{default:0}"
 
     monkeypatch.setenv(key_isolation.VARIABLE, "test-1798124916-5f3a9c01")
-    conf.forget()
+    conf.reset()
     assert get_config().prefix == "shop-tests:{default:0}"
 
 
@@ -320,8 +320,8 @@ def test_a_rate_or_a_retention_may_have_one_part_alone(settings: Settings) -> No
 
     for given, retention in [
         (None, conf.Retention()),
-        ({"age": 60}, conf.Retention(longest_seconds=60.0)),
-        ({"count": 5}, conf.Retention(most_dead_letters=5)),
+        ({"age": 60}, conf.Retention(max_age_seconds=60.0)),
+        ({"count": 5}, conf.Retention(max_count=5)),
     ]:
         assert configure(settings, DEAD_RETENTION=given).dead_retention == retention
 
@@ -493,7 +493,7 @@ def test_every_fault_is_found_each_with_a_hint(settings: Settings) -> None:
         "a b": {},
     }
 
-    found = conf.faults()
+    found = conf.get_errors()
 
     assert [fault.text.partition(" ")[0] for fault in found] == [
         "GROUPQUEUE['default']['COLOUR']",
@@ -510,7 +510,7 @@ def test_every_fault_is_found_each_with_a_hint(settings: Settings) -> None:
 
 
 def test_a_right_setting_has_no_faults() -> None:
-    assert conf.faults() == []
+    assert conf.get_errors() == []
 
 
 def test_the_setting_is_read_once(settings: Settings) -> None:

@@ -31,7 +31,7 @@ PACKAGE = ROOT / "groupqueue"
 ALLOWED_IDENTIFIERS = {
     *("create_task", "current_task", "all_tasks", "Task", "TaskGroup", "tasks"),
     *("CONSUMER", "PRODUCER"),
-    *("LONGEST_TASK_SECONDS", "TASK_KEYS", "TaskOptions", "UnknownTask", "check_tasks"),
+    *("PENDING_RESULT_RETENTION_SECONDS", "TASK_KEYS", "TaskOptions", "UnknownTask", "check_tasks"),
     *("task_backends", "task_faults", "task_options", "task_results"),
 }
 

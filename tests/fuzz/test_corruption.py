@@ -19,7 +19,7 @@ from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.core.messages import Outgoing
 from groupqueue.management.base import EXIT_EXCEEDED
 from groupqueue.publishing import publish_many
-from groupqueue.queues import LONGEST_LIST, get_queue
+from groupqueue.queues import MAX_PAGE_SIZE, get_queue
 from tests.fuzz.inline_worker import work_off
 from tests.fuzz.strategies import ASKED_FOR, fuzzed, unhurried
 from tests.management.conftest import run_cli
@@ -103,7 +103,7 @@ def assert_dealt_with(
     letters = queue.dead_letters(limit=10**6).letters
     assert {letter.reason for letter in letters} <= {"corrupt"}
     assert all("is not" in letter.error for letter in letters)
-    parked = queue.snapshot(limit=LONGEST_LIST).parked
+    parked = queue.snapshot(limit=MAX_PAGE_SIZE).parked
     assert all(view.last_error.startswith(UNKNOWN_TOPIC) for view in parked)
     ways = Counter(
         good=len(good),
@@ -205,7 +205,7 @@ def test_scheduled_messages_can_be_damaged(
         assert ("good", {"n": "good"}) in handled
         letters = queue.dead_letters(limit=10**6).letters
         assert {letter.reason for letter in letters} == {"corrupt"}
-        parked = queue.snapshot(limit=LONGEST_LIST).parked
+        parked = queue.snapshot(limit=MAX_PAGE_SIZE).parked
         assert all(view.last_error.startswith(UNKNOWN_TOPIC) for view in parked)
         # What cannot be read at all stays where it is: the doctor names it, and no worker spins.
         named = Counter(fault.word for fault in queue.audit().faults)

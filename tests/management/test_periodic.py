@@ -236,14 +236,14 @@ def test_a_failing_schedule_does_not_stop_the_others(
     handler("broken", every="1h")(lambda delivery: None)
     declare(JUST_NOW)
     let_one_pass(helper)
-    message_of = scheduler.message_of
+    build_tick_envelope = scheduler.build_tick_envelope
 
     def fail_for_one(declared: Handler[None], *args: Any) -> Any:
         if declared.topic == "broken":
             raise LookupError("no tenant")
-        return message_of(declared, *args)
+        return build_tick_envelope(declared, *args)
 
-    monkeypatch.setattr(scheduler, "message_of", fail_for_one)
+    monkeypatch.setattr(scheduler, "build_tick_envelope", fail_for_one)
     a_worker(helper).publish_due()
 
     assert len(helper.waiting(TOPIC)) == 1

@@ -147,7 +147,7 @@ def test_a_table_that_cannot_be_told_is_refused_with_what_to_do(tmp_path: Path) 
 def test_a_run_that_broke_off_is_repeated_without_doubling_anything(
     helper: QueueHelper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, send = tmp_path / "orders.csv", command.publish_counting
+    path, send = tmp_path / "orders.csv", command.publish_and_count_duplicates
     path.write_text("number,n\n" + "".join(f"17,{n}\n" for n in range(7)))
     monkeypatch.setattr(command, "MESSAGES_AT_ONCE", 3)
     sent = []
@@ -158,7 +158,7 @@ def test_a_run_that_broke_off_is_repeated_without_doubling_anything(
             raise ServerUnavailable("no answer")
         return sent[-1]
 
-    monkeypatch.setattr(command, "publish_counting", lose_the_second_reply)
+    monkeypatch.setattr(command, "publish_and_count_duplicates", lose_the_second_reply)
 
     broken = publish(path)
     terminal = Terminal()
@@ -253,14 +253,14 @@ def test_a_doubtful_header_is_asked_for_and_wrong_options_are_named(
 def test_a_run_does_not_count_what_another_has_published_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, send = tmp_path / "orders.csv", command.publish_counting
+    path, send = tmp_path / "orders.csv", command.publish_and_count_duplicates
     path.write_text(PLAIN)
 
     def come_second(messages: list[Any], **options: Any) -> int:
         send(messages, **options)
         return send(messages, **options)
 
-    monkeypatch.setattr(command, "publish_counting", come_second)
+    monkeypatch.setattr(command, "publish_and_count_duplicates", come_second)
 
     assert publish(path).stdout.startswith("published 0 messages in 2 groups; 3 were published")
 

@@ -61,7 +61,7 @@ def outage(
                 publish("note", 3, group=group, delay=3600, on_commit=False)
                 queue.pause(group)
             entries = {letter.group: letter.entry for letter in queue.dead_letters().letters}
-            owners = [cluster.primary_of(prefix) for prefix in queue.shards.prefixes]
+            owners = [cluster.get_primary(prefix) for prefix in queue.shards.prefixes]
         failed = owners[0]
         if request.param == "other node":
             failed = next(node for node in owners if node is not owners[0])

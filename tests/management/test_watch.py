@@ -84,6 +84,6 @@ def test_ctrl_c_ends_watch_without_a_complaint(default_server: Server, helper: Q
     finally:
         process.kill()
         process.wait()
-        guardian.forget(process.pid)
+        guardian.unwatch(process.pid)
 
     assert (process.returncode, complaint) == (0, b"")

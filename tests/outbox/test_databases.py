@@ -27,7 +27,7 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution.executor import prepare
 from groupqueue.worker.execution.pool import EventLoop
 from groupqueue.worker.in_flight import InFlight
-from tests.database_servers import program
+from tests.database_servers import find_program
 from tests.outbox.conftest import Configure
 from tests.worker.databases import (
     Database,
@@ -45,7 +45,7 @@ SERVERS = [
     pytest.param(PostgreSQL, marks=requires_postgresql, id="postgresql"),
     pytest.param(MariaDB, marks=requires_mariadb, id="mariadb"),
 ]
-if program("pgbouncer"):
+if find_program("pgbouncer"):
     SERVERS.append(
         pytest.param(PgBouncer, marks=[requires_postgresql, pytest.mark.long], id="pgbouncer")
     )

@@ -11,7 +11,7 @@ import pytest
 from proof.commits.oracle import CHECKS, Effect, History, Publication, find_violations
 from proof.commits.verdict import summarize
 from proof.soak.processes import REPOSITORY
-from tests.database_servers import program
+from tests.database_servers import find_program
 
 
 def message(number, **fields):
@@ -98,7 +98,7 @@ def test_unexercised_feature_fails_the_run():
 
 @pytest.mark.long
 @pytest.mark.timeout(0)
-@pytest.mark.skipif(not program("initdb"), reason="needs PostgreSQL's server")
+@pytest.mark.skipif(not find_program("initdb"), reason="needs PostgreSQL's server")
 def test_short_run_exercises_everything_without_violations():
     pytest.importorskip("psycopg")
     command = [sys.executable, "-m", "proof.commits", "--seconds=10", "--seed=1"]

@@ -222,7 +222,7 @@ def test_what_is_no_connection_at_all_is_not_shown(settings: Settings) -> None:
 
         assert said.code == 2, given
         assert "night" not in said.error
-        assert "night" not in str(conf.faults())
+        assert "night" not in str(conf.get_errors())
 
 
 def test_what_a_callable_returns_instead_of_a_client_is_not_shown(settings: Settings) -> None:

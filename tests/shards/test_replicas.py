@@ -19,7 +19,7 @@ from groupqueue.exceptions import NotConfirmed
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.driver import replication
 from groupqueue.transport.replicas import ReplicaWaiter
-from tests.clusters import HOST, running_cluster, tell
+from tests.clusters import HOST, running_cluster, send_command
 from tests.management.conftest import CommandResult, run_cli
 from tests.sentinel import NAME, sentinel
 from tests.servers import Server, available_kinds, start_server, wait_until
@@ -47,7 +47,9 @@ def start(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
         stack.callback(server.kill)
         if primary:
             online = f"port={server.port},state=online".encode()
-            wait_until(lambda: online in tell(primary, "INFO", "replication"), "the replica")
+            wait_until(
+                lambda: online in send_command(primary, "INFO", "replication"), "the replica"
+            )
         return server
 
     with contextlib.ExitStack() as stack:
@@ -59,8 +61,8 @@ def reshard(*options: object, to: int = 2) -> CommandResult:
 
 
 def disconnect(primary: Server, replica: Server) -> None:
-    tell(replica, "CONFIG", "SET", "masterauth", "wrong")
-    tell(primary, "CLIENT", "KILL", "TYPE", "replica")
+    send_command(replica, "CONFIG", "SET", "masterauth", "wrong")
+    send_command(primary, "CLIENT", "KILL", "TYPE", "replica")
 
 
 def test_timeout_reports_paused_groups_and_a_resumed_run_remembers_the_replica(
@@ -118,7 +120,7 @@ def test_refused_discovery_names_the_opt_out(configure: Configure, start: Start)
     primary = start()
     configure(1, CONNECTION=primary.url)
     publish("t", 1, group=LEAVES)
-    tell(primary, "ACL", "SETUSER", "default", "-info", "-wait")
+    send_command(primary, "ACL", "SETUSER", "default", "-info", "-wait")
 
     assert "--ignore-replicas" in reshard().error
     assert reshard("--ignore-replicas").code == 0
@@ -129,7 +131,7 @@ def test_replicas_are_discovered_without_info(
     configure: Configure, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     primary = start()
-    tell(primary, "ACL", "SETUSER", "app", "on", ">secret", "~gq:*", "+@all", "-info")
+    send_command(primary, "ACL", "SETUSER", "app", "on", ">secret", "~gq:*", "+@all", "-info")
     configure(1, CONNECTION=f"redis://app:secret@{HOST}:{primary.port}")
     publish("t", 1, group=LEAVES)
 
@@ -162,8 +164,8 @@ def test_acknowledgements_during_a_sentinel_failover_do_not_count(
     primary = start()
     promoted, lagging = start(primary), start(primary)
     # Sentinel cannot reconfigure this replica, which holds the failover open.
-    tell(lagging, "CONFIG", "SET", "replica-priority", "0")
-    tell(lagging, "ACL", "SETUSER", "default", "-client|kill")
+    send_command(lagging, "CONFIG", "SET", "replica-priority", "0")
+    send_command(lagging, "ACL", "SETUSER", "default", "-client|kill")
     perform, failed = ReplicaWaiter.perform, []
 
     def count_linked_replicas() -> int:
@@ -172,7 +174,7 @@ def test_acknowledgements_during_a_sentinel_failover_do_not_count(
 
     def finish_failover(status: str) -> None:
         if "failover" in status:
-            tell(lagging, "REPLICAOF", HOST, str(promoted.port))
+            send_command(lagging, "REPLICAOF", HOST, str(promoted.port))
 
     def fail_over(waiter: ReplicaWaiter, call: Call[Any]) -> Any:
         if failed or call.script != "unpack" or "moving" not in call.route[0]:
@@ -180,7 +182,7 @@ def test_acknowledgements_during_a_sentinel_failover_do_not_count(
         failed.append(call)
         monkeypatch.setattr(waiter, "_report", finish_failover)
         client.sentinel_failover(NAME)
-        wait_until(lambda: b"connected_slaves:1" in tell(primary, "INFO"), "the promotion")
+        wait_until(lambda: b"connected_slaves:1" in send_command(primary, "INFO"), "the promotion")
         return perform(waiter, call)
 
     with sentinel(primary, tmp_path / "sentinel") as port, redis.Redis(HOST, port) as client:
@@ -192,7 +194,7 @@ def test_acknowledgements_during_a_sentinel_failover_do_not_count(
         assert reshard().code == 0
 
         assert failed
-        assert tell(promoted, "LLEN", f"gq:{{default:1}}:q:{LEAVES}") == 1
+        assert send_command(promoted, "LLEN", f"gq:{{default:1}}:q:{LEAVES}") == 1
 
 
 @pytest.mark.long
@@ -220,12 +222,12 @@ def test_cluster_failover_that_loses_a_step(
 
     def lose_step(transport: RedisTransport, call: Call[Any]) -> Any:
         is_due = call.script == script and "moving" in call.route[0]
-        is_remote = is_due and cluster.primary_of(call.prefix) is not cluster.primary_of(SOURCE)
+        is_remote = is_due and cluster.get_primary(call.prefix) is not cluster.get_primary(SOURCE)
         if failed or not (is_remote if script == "unpack" else is_due):
             return perform(transport, call)
         failed.append(call)
-        replica = cluster.replica_of(call.prefix)
-        disconnect(cluster.primary_of(call.prefix), replica)
+        replica = cluster.get_replica(call.prefix)
+        disconnect(cluster.get_primary(call.prefix), replica)
         with pytest.raises(NotConfirmed) as raised:
             perform(transport, call)
         cluster.fail_over(call.prefix, "TAKEOVER")
@@ -243,9 +245,9 @@ def test_cluster_failover_that_loses_a_step(
         assert get_queue().audit().faults == ()
 
         # A disconnected replica counts, with or without permission to list the nodes.
-        primary = cluster.primary_of(SOURCE)
-        disconnect(primary, cluster.replica_of(SOURCE))
+        primary = cluster.get_primary(SOURCE)
+        disconnect(primary, cluster.get_replica(SOURCE))
         for rule in ("+cluster|nodes", "-cluster|nodes"):
-            tell(primary, "ACL", "SETUSER", "default", rule)
-            tell(primary, "HDEL", f"{SOURCE}:meta", "replicated")
+            send_command(primary, "ACL", "SETUSER", "default", rule)
+            send_command(primary, "HDEL", f"{SOURCE}:meta", "replicated")
             assert f"replicas of {SOURCE}" in reshard("--replica-timeout", 0, to=1).error

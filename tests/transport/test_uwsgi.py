@@ -160,7 +160,7 @@ def test_uwsgi_workers_store_every_message(
     finally:
         os.killpg(uwsgi.pid, signal.SIGKILL)
         uwsgi.wait()
-        guardian.forget(uwsgi.pid)
+        guardian.unwatch(uwsgi.pid)
 
     [key] = redis_client.keys("*:q:child")
     assert sorted(element[:32] for element in redis_client.lrange(key, 0, -1)) == sorted(ids)

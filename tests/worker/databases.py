@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from django.db import connections
 
-from tests.database_servers import program, start_mysql, start_pgbouncer, start_postgresql
+from tests.database_servers import find_program, start_mysql, start_pgbouncer, start_postgresql
 
 TABLE = "CREATE TABLE notes (n INTEGER)"
 URL = os.environ.get("GROUPQUEUE_TEST_POSTGRESQL")
@@ -147,7 +147,7 @@ def _postgresql_url() -> str:
 
 @functools.cache
 def _mariadb_port() -> int:
-    return start_mysql(MYSQLD or str(program("mariadbd")))
+    return start_mysql(MYSQLD or str(find_program("mariadbd")))
 
 
 def _mariadb(port: int) -> Any:
@@ -176,11 +176,11 @@ def as_default(database: Database) -> Iterator[None]:
 
 
 requires_postgresql = pytest.mark.skipif(
-    not (URL or program("initdb")),
+    not (URL or find_program("initdb")),
     reason="PostgreSQL is not installed and GROUPQUEUE_TEST_POSTGRESQL is not set",
 )
 requires_mariadb = pytest.mark.skipif(
-    not (find_spec("pymysql") and (MYSQLD or program("mariadbd"))),
+    not (find_spec("pymysql") and (MYSQLD or find_program("mariadbd"))),
     reason="MariaDB or PyMySQL is not installed",
 )
 DATABASE_PARAMS = ("sqlite", pytest.param("postgresql", marks=requires_postgresql))

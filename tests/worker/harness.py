@@ -135,7 +135,7 @@ class Worker:
         self._process.wait()
         for reader in self._readers:
             reader.join(5)
-        guardian.forget(self.pid)
+        guardian.unwatch(self.pid)
 
     def _read(self, pipe: IO[bytes] | None, into: list[bytes]) -> threading.Thread:
         def read() -> None:

@@ -28,7 +28,7 @@ from groupqueue.management.subcommands.audit_log import LOG
 from groupqueue.management.subcommands.jobs import JOBS
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, rates_in_force, stop_and_rates
-from groupqueue.queues import LONGEST_LIST, Queue
+from groupqueue.queues import MAX_PAGE_SIZE, Queue
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
 MOST_PAYLOAD_CHARACTERS = 200
@@ -221,10 +221,10 @@ LOOKING = (
 
 def _every_held(queue: Queue) -> list[GroupView]:
     """Return all halted groups, then all paused ones, each in the order of time."""
-    page = queue.held(limit=LONGEST_LIST)
+    page = queue.held(limit=MAX_PAGE_SIZE)
     found = {(view.group, view.is_started and view.head_id): view for view in page.groups}
     while page.cursor:
-        page = queue.held(cursor=page.cursor, limit=LONGEST_LIST)
+        page = queue.held(cursor=page.cursor, limit=MAX_PAGE_SIZE)
         found |= {(view.group, view.is_started and view.head_id): view for view in page.groups}
 
     def order(view: GroupView) -> tuple[bool, str, str]:

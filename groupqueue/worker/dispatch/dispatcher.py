@@ -11,7 +11,7 @@ from queue import Empty, SimpleQueue
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.handlers import blames_neighbours
+from groupqueue.handlers import exhausts_on_first_crash
 from groupqueue.worker.dispatch.fetcher import Fetcher
 from groupqueue.worker.dispatch.prefetch import PREFETCHED_SECONDS, PrefetchQueue
 from groupqueue.worker.dispatch.quarantine import Quarantine
@@ -58,7 +58,7 @@ class Dispatcher:
         self._limits = ProcessLimits(options, on_claimed)
         self._events: SimpleQueue[Event] = SimpleQueue()
         # Where one crash exhausts a message, none may wait beside another: it would be blamed.
-        is_prefetching = not any(blames_neighbours(client.config) for client in clients)
+        is_prefetching = not any(exhausts_on_first_crash(client.config) for client in clients)
         self._prefetched = (
             PrefetchQueue(self._hand_back, threads=self._threads) if is_prefetching else None
         )

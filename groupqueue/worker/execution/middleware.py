@@ -9,7 +9,7 @@ from typing import Any
 
 from groupqueue import signals
 from groupqueue.core.calls import Outcome
-from groupqueue.handler_call import Ending
+from groupqueue.handler_call import CallOutcome
 from groupqueue.middleware import Call, MiddlewareStack, installed
 from groupqueue.worker.execution.databases import with_commit_check
 from groupqueue.worker.execution.failures import note_failure
@@ -17,7 +17,7 @@ from groupqueue.worker.in_flight import InFlight
 
 log = logging.getLogger("groupqueue.worker")
 
-_ENDINGS: Mapping[Outcome, Ending] = {
+_ENDINGS: Mapping[Outcome, CallOutcome] = {
     "ack": "handled",
     "retry": "retried",
     "release": "snoozed",

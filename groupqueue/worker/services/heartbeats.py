@@ -245,8 +245,8 @@ class HeartbeatSender:
         retention, layout = config.dead_retention, config.shards.layout
         # While letters move, a shard may have its part by either number.
         parts = min(layout.shards, layout.former) if layout.is_changing else layout.shards
-        most = retention.most_dead_letters
-        transport, age, trimmed = self._transports[name], retention.longest_seconds, 0
+        most = retention.max_count
+        transport, age, trimmed = self._transports[name], retention.max_age_seconds, 0
         call = calls.trim(
             config.shards.prefix(shard),
             max_age_ms=None if age is None else calls.milliseconds(age, "age"),

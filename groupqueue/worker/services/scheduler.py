@@ -24,11 +24,11 @@ from groupqueue.core import calls
 from groupqueue.core.messages import Envelope, moment
 from groupqueue.core.schedules import Schedule
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
-from groupqueue.handlers import Handler, announcements
+from groupqueue.handlers import Handler, published_signal_arguments
 from groupqueue.periodic import (
     ON_TIME_SECONDS,
+    build_tick_envelope,
     log_halted,
-    message_of,
     scheduled_handlers,
     status_flow,
     tick_flow,
@@ -156,7 +156,7 @@ class Scheduler:
             tick_flow(handler, schedule, envelope, tick_ms=tick_ms, since_ms=cursor.since_ms)
         )
         if result.word == "published":
-            for sender, arguments in announcements(self._queue, [envelope], ()):
+            for sender, arguments in published_signal_arguments(self._queue, [envelope], ()):
                 self._tell(signals.message_published, sender, **arguments)
         elif result.word in LEFT_OUT:
             log.log(
@@ -246,10 +246,10 @@ class _ServerClock:
 
 def _build_message(handler: Handler[Any], schedule: Schedule, tick: datetime.datetime) -> Envelope:
     if not conf.get_config(handler.queue).middleware:
-        return message_of(handler, schedule, tick)
+        return build_tick_envelope(handler, schedule, tick)
     clean_connections()  # Middleware may query the database.
     try:
-        return message_of(handler, schedule, tick)
+        return build_tick_envelope(handler, schedule, tick)
     finally:
         clean_connections()
 

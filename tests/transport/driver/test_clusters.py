@@ -27,7 +27,7 @@ from groupqueue.transport.diagnostics import doctor, preflight
 from groupqueue.transport.diagnostics.acl import COMMANDS
 from groupqueue.transport.driver.urls import cluster_from_url
 from tests import tls
-from tests.clusters import HOST, Cluster, running_cluster, tell
+from tests.clusters import HOST, Cluster, running_cluster, send_command
 from tests.servers import Server, available_kinds, free_port, wait_until
 from tests.transport.proxy import Proxy
 from tests.transport.shards import ONE_HOUR, row
@@ -75,7 +75,7 @@ async def done(method: Callable[..., Any], *given: Any, **named: Any) -> Any:
 
 def waiting(cluster: Cluster, prefix: str) -> int:
     """Return how many messages of `group` the shard's primary has."""
-    return tell(cluster.primary_of(prefix), "LLEN", f"{prefix}:q:group")
+    return send_command(cluster.get_primary(prefix), "LLEN", f"{prefix}:q:group")
 
 
 def claim(prefix: str) -> calls.Call[Any]:
@@ -119,7 +119,7 @@ def test_a_wrong_url_is_refused_with_the_reason_and_without_its_password():
 def test_the_wrong_kind_of_url_says_which_is_right(
     cluster: Cluster, default_server: Server, open_transport: Reach, queue_prefix: str
 ):
-    [other] = set(cluster.nodes) - {cluster.primary_of(queue_prefix)}
+    [other] = set(cluster.nodes) - {cluster.get_primary(queue_prefix)}
     with closing(RedisTransport(redis.Redis.from_url(other.url), queue_prefix)) as plain:
         for ask in (lambda: plain.publish("group", b"1"), lambda: preflight.check_transport(plain)):
             with pytest.raises(ServerRefused, match=r"write redis\+cluster://.*MOVED"):
@@ -147,11 +147,11 @@ async def test_patient_calls_wait_for_a_moving_slot_and_the_others_follow_it_lat
     cluster: Cluster, open_transport: Reach, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
-    source = cluster.primary_of(queue_prefix)
+    source = cluster.get_primary(queue_prefix)
     hurried = dataclasses.replace(calls.relay(queue_prefix), patient=False)
     first, second, third = (open_transport(cluster.url) for _ in range(3))
     first.publish("group", b"1")
-    tell(source, "DEL", f"{queue_prefix}:wake")
+    send_command(source, "DEL", f"{queue_prefix}:wake")
     impatient = [
         (lambda: first.begin(calls.relay(queue_prefix))(),),  # noqa: PLW0108 - begun each time
         (second.perform, hurried),
@@ -183,13 +183,13 @@ async def test_patient_calls_wait_for_a_moving_slot_and_the_others_follow_it_lat
     for call in impatient:
         await done(*call)
     assert waiting(cluster, queue_prefix) == 3
-    assert tell(source, "KEYS", f"{queue_prefix}*") == []
+    assert send_command(source, "KEYS", f"{queue_prefix}*") == []
 
 
-def tell_of_waiting(transport: Any, tell: Callable[[], object]) -> None:
+def tell_of_waiting(transport: Any, send_command: Callable[[], object]) -> None:
     """Have a function called whenever the first attempt of a call has failed."""
     repeated = transport._repeated
-    transport._repeated = lambda *given: (tell(), repeated(*given))[1]
+    transport._repeated = lambda *given: (send_command(), repeated(*given))[1]
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -216,7 +216,7 @@ async def test_a_drivers_client_says_where_the_cluster_is_and_how_to_reach_its_n
         queue, clients = f"driver-{number}", []
         settings.GROUPQUEUE = {queue: {"CONNECTION": clients.pop}}
         prefix = conf.get_config(queue).prefix
-        port = cluster.primary_of(prefix).port
+        port = cluster.get_primary(prefix).port
         with row(kind), Proxy(port) as proxy:
             ports = {port: int(proxy.url.split(":")[2].removesuffix("/0"))}
             client = kind(
@@ -244,7 +244,7 @@ async def test_a_drivers_client_says_where_the_cluster_is_and_how_to_reach_its_n
 def test_each_primary_with_a_shard_is_checked_once_and_named(cluster: Cluster, settings: Any):
     settings.GROUPQUEUE = {"checked": {"CONNECTION": cluster.url, "SHARDS": 16, "CONFIRM": 1}}
     last = conf.get_config("checked").shards.prefixes[-1]
-    tell(cluster.primary_of(last), "HSET", f"{last}:meta", "schema", 999)
+    send_command(cluster.get_primary(last), "HSET", f"{last}:meta", "schema", 999)
 
     found = {
         finding.text.partition(": ")[0]: finding.id for finding in preflight.check_queue("checked")
@@ -252,7 +252,7 @@ def test_each_primary_with_a_shard_is_checked_once_and_named(cluster: Cluster, s
     [schema] = [finding for finding in doctor.check_queue("checked") if finding.id == "schema"]
 
     assert found == {f"node {HOST}:{node.port}": "few-replicas" for node in cluster.nodes}
-    assert schema.text.startswith(f"node {HOST}:{cluster.primary_of(last).port}: shard {last}: ")
+    assert schema.text.startswith(f"node {HOST}:{cluster.get_primary(last).port}: shard {last}: ")
     with cluster.moving(last):
         assert sorted(one.id for one in preflight.check_queue("checked")) == [
             "few-replicas",
@@ -265,7 +265,7 @@ def test_a_user_needs_to_ask_for_slots_and_with_confirm_to_wait(
 ):
     def permit(*rules: str) -> None:
         for node in cluster.nodes:
-            tell(node, "ACL", "SETUSER", "app", *rules)
+            send_command(node, "ACL", "SETUSER", "app", *rules)
 
     url = cluster.url.replace("//", "//app:pass@")
     permit("on", ">pass", "~gq:*", *(f"+{name}" for name in COMMANDS))
@@ -284,12 +284,12 @@ def test_what_a_projects_tests_have_left_goes_from_all_primaries(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ):
     for key in (f"left:test-{run}:{{q:{shard}}}:meta" for run in "ab" for shard in range(8)):
-        tell(cluster.primary_of(key), "SET", key, "")
-    monkeypatch.setattr(key_isolation, "is_over", "test-a".__eq__)
+        send_command(cluster.get_primary(key), "SET", key, "")
+    monkeypatch.setattr(key_isolation, "is_finished_run", "test-a".__eq__)
 
     cleanup._clear(cluster_from_url(cluster.url, "URL"), "left")
 
-    left = [key[:11] for node in cluster.nodes for key in tell(node, "KEYS", "left:*")]
+    left = [key[:11] for node in cluster.nodes for key in send_command(node, "KEYS", "left:*")]
     assert left == [b"left:test-b"] * 8
 
 
@@ -312,7 +312,7 @@ async def test_calls_leave_a_primary_that_hangs_for_the_replica_that_takes_over(
         for transport in (*publishers, worker):
             await done(transport.perform, calls.relay(queue_prefix))
 
-        with cluster.without(cluster.primary_of(queue_prefix), hangs=True):
+        with cluster.without(cluster.get_primary(queue_prefix), hangs=True):
             sent = asyncio.gather(*(done(each.publish, "group", b"1") for each in publishers))
             assert not gets_through()
             with pytest.raises(ServerUnavailable, match="does not answer"):
@@ -334,7 +334,7 @@ async def test_nodes_are_reached_through_tls(
         running_cluster(available_kinds()[0], tmp_path, primaries=1) as cluster,
         tls._tunnel(port, cluster.nodes[0].port, certificates),
     ):
-        tell(cluster.nodes[0], "CONFIG", "SET", "cluster-announce-port", port)
+        send_command(cluster.nodes[0], "CONFIG", "SET", "cluster-announce-port", port)
         for mode, kind in zip(MODES, (redis.asyncio.RedisCluster, redis.RedisCluster), strict=True):
             client = kind(HOST, port, ssl=True, ssl_ca_certs=str(certificates.authority))
             by_url = open_transport(f"{url}?ssl_ca_certs={certificates.authority}", mode)

@@ -23,7 +23,7 @@ from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.driver import clients, node_health, replication
 from groupqueue.transport.driver.clusters import Search
 from groupqueue.transport.driver.urls import cluster_from_url
-from tests.clusters import HOST, Cluster, running_cluster, tell
+from tests.clusters import HOST, Cluster, running_cluster, send_command
 from tests.sentinel import NAME, sentinel
 from tests.servers import (
     DEADLINE_SECONDS,
@@ -62,7 +62,7 @@ async def connect(request: pytest.FixtureRequest, settings: Any) -> AsyncIterato
 def shards_on(cluster: Cluster, node: Server) -> list[str]:
     """Return the prefixes of several shards on a node."""
     prefixes = (f"gq:{{health:{shard}}}" for shard in range(8))
-    return [prefix for prefix in prefixes if cluster.primary_of(prefix) is node]
+    return [prefix for prefix in prefixes if cluster.get_primary(prefix) is node]
 
 
 async def send(transport: Any, prefix: str = "") -> None:
@@ -100,11 +100,11 @@ def frozen(server: Server) -> Iterator[None]:
 @contextmanager
 def rejecting_writes(server: Server) -> Iterator[None]:
     """Make a server unavailable to publishers without the cost of a restart."""
-    tell(server, "CONFIG", "SET", "min-replicas-to-write", 1)
+    send_command(server, "CONFIG", "SET", "min-replicas-to-write", 1)
     try:
         yield
     finally:
-        tell(server, "CONFIG", "SET", "min-replicas-to-write", 0)
+        send_command(server, "CONFIG", "SET", "min-replicas-to-write", 0)
 
 
 @pytest.mark.long
@@ -242,7 +242,7 @@ async def test_an_unknown_endpoint_is_not_taken_for_the_asked_host(
 ):
     def prefer(endpoint_type: str) -> None:
         for node in cluster.nodes:
-            tell(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", endpoint_type)
+            send_command(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", endpoint_type)
 
     prefix = shards_on(cluster, cluster.nodes[1])[0]
     transport = connect(cluster.url, FAILOVER_PATIENCE=0.01)
@@ -274,8 +274,8 @@ async def test_missing_replicas_are_awaited_once_per_node_and_never_confirm(
     monkeypatch.setattr(replication, "WAIT_MS", 1)
     transport = connect(cluster.url, CONFIRM=1)
     for node in cluster.nodes:
-        tell(node, "FLUSHALL")
-        tell(node, "SCRIPT", "FLUSH")
+        send_command(node, "FLUSHALL")
+        send_command(node, "SCRIPT", "FLUSH")
         count_waits(node)
 
     with shared_replica_wait():
@@ -283,7 +283,7 @@ async def test_missing_replicas_are_awaited_once_per_node_and_never_confirm(
             for prefix in shards_on(cluster, node):
                 with pytest.raises(NotConfirmed):
                     await send(transport, prefix)
-                assert tell(node, "LLEN", f"{prefix}:q:group") == 1
+                assert send_command(node, "LLEN", f"{prefix}:q:group") == 1
             assert count_waits(node) == 1
         with pytest.raises(NotConfirmed, match="within 1 ms"):
             await done(transport.perform, replace(calls.relay(prefix), replicas=1))
@@ -295,11 +295,13 @@ def test_a_syncing_replica_does_not_satisfy_confirm(
     own_server: Server, settings: Any, tmp_path: Path
 ):
     settings.GROUPQUEUE = {"default": {"CONNECTION": own_server.url, "CONFIRM": 1}}
-    tell(own_server, "CONFIG", "SET", "repl-diskless-sync", "yes", "repl-diskless-sync-delay", 3600)
+    send_command(
+        own_server, "CONFIG", "SET", "repl-diskless-sync", "yes", "repl-diskless-sync-delay", 3600
+    )
     options = ("--replicaof", HOST, str(own_server.port))
     replica = start_server(own_server.kind, tmp_path / "replica", extra_args=options)
     try:
-        wait_until(lambda: b"connected_slaves:1" in tell(own_server, "INFO"), "the replica")
+        wait_until(lambda: b"connected_slaves:1" in send_command(own_server, "INFO"), "the replica")
         findings = preflight.check_transport(connections.get_transport())
     finally:
         replica.kill()

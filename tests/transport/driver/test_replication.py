@@ -23,7 +23,7 @@ from groupqueue import (
 from groupqueue.core import calls
 from groupqueue.exceptions import DedupConflict, NotConfirmed, ServerUnavailable
 from groupqueue.transport.base import raw_envelope
-from tests.clusters import HOST, is_in_step, tell
+from tests.clusters import HOST, is_in_sync, send_command
 from tests.servers import Server, free_port, start_server, wait_until
 from tests.transport.shards import ONE_HOUR
 
@@ -34,11 +34,11 @@ pytestmark = pytest.mark.usefixtures("long_waits", "instant_retries")
 @pytest.fixture(scope="module")
 def replica(spare_server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """A replica of `spare_server`."""
-    tell(spare_server, "CONFIG", "SET", "repl-diskless-sync", "no")
+    send_command(spare_server, "CONFIG", "SET", "repl-diskless-sync", "no")
     follows = ("--replicaof", HOST, str(spare_server.port))
     server = start_server(spare_server.kind, tmp_path_factory.mktemp("replica"), extra_args=follows)
     try:
-        wait_until(lambda: is_in_step(server), "the replica")
+        wait_until(lambda: is_in_sync(server), "the replica")
         yield server
     finally:
         server.kill()
@@ -71,7 +71,7 @@ async def test_a_publish_returns_once_the_replica_has_it_or_names_what_may_be_lo
     key = f"{conf.get_config().prefix}:q:{group}"
 
     first = await send("topic", 1, group=group, dedup_key=group)
-    assert tell(replica, "LLEN", key) == 1
+    assert send_command(replica, "LLEN", key) == 1
 
     with behind(replica):
         with pytest.raises(NotConfirmed, match=r"replicas answered.*may be lost") as new:
@@ -80,7 +80,7 @@ async def test_a_publish_returns_once_the_replica_has_it_or_names_what_may_be_lo
             await send("topic", 1, group=group, dedup_key=group)
         with pytest.raises(DedupConflict):
             await send("topic", 3, group=group, dedup_key=group)
-    stored = [element[:32].decode() for element in tell(spare_server, "LRANGE", key, 0, -1)]
+    stored = [element[:32].decode() for element in send_command(spare_server, "LRANGE", key, 0, -1)]
     assert stored == [first, *new.value.ids]
     assert pickle.loads(pickle.dumps(duplicate.value)).ids == [first]
 
@@ -103,17 +103,17 @@ async def test_a_primary_that_is_demoted_during_the_wait_leaves_the_outcome_unkn
     own_server: Server, settings: Any, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(WAIT_MS, 3_600_000)
-    tell(own_server, "ACL", "SETUSER", "default", "-wait")
+    send_command(own_server, "ACL", "SETUSER", "default", "-wait")
     settings.GROUPQUEUE = {"default": {"CONNECTION": own_server.url, "CONFIRM": 1}}
     with pytest.raises(NotConfirmed, match="could not be asked"):
         publish("topic", 1, group=None)
-    tell(own_server, "ACL", "SETUSER", "default", "+wait")
+    send_command(own_server, "ACL", "SETUSER", "default", "+wait")
 
     sent = [asyncio.create_task(send("topic", 1, group=None)) for send in (in_thread, apublish)]
     await asyncio.to_thread(
-        wait_until, lambda: b"blocked_clients:2" in tell(own_server, "INFO"), "both to wait"
+        wait_until, lambda: b"blocked_clients:2" in send_command(own_server, "INFO"), "both to wait"
     )
-    tell(own_server, "REPLICAOF", HOST, free_port())
+    send_command(own_server, "REPLICAOF", HOST, free_port())
 
     for each in sent:
         with pytest.raises(ServerUnavailable, match="not known whether"):

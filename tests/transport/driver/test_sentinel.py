@@ -12,7 +12,7 @@ import redis.sentinel
 
 from groupqueue import AsyncRedisTransport, RedisTransport
 from groupqueue.exceptions import ServerUnavailable
-from tests.clusters import HOST, tell
+from tests.clusters import HOST, send_command
 from tests.sentinel import NAME, sentinel
 from tests.servers import Server, free_port
 from tests.transport.driver.test_clusters import done, tell_of_waiting
@@ -54,15 +54,15 @@ async def test_publishers_leave_a_former_primary_that_still_serves_and_wait_for_
         raw_client.sentinel_monitor(NAME, HOST, own_server.port, 1)
         await publish()
 
-        tell(own_server, "REPLICAOF", HOST, free_port())
+        send_command(own_server, "REPLICAOF", HOST, free_port())
         for each in both:
             tell_of_waiting(each, waiting.release)
         sent = publish()
         for _ in both:
             await asyncio.to_thread(waiting.acquire)
-        tell(own_server, "REPLICAOF", "NO", "ONE")
+        send_command(own_server, "REPLICAOF", "NO", "ONE")
         await sent
 
         for each in (*both, hasty):
             await done(each.close)
-    assert [tell(server, "LLEN", key) for server in (default_server, own_server)] == [4, 4]
+    assert [send_command(server, "LLEN", key) for server in (default_server, own_server)] == [4, 4]

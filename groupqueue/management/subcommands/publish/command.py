@@ -29,7 +29,7 @@ from groupqueue.management.base import EXIT_NOT_DONE, EXIT_USAGE, Options, Outpu
 from groupqueue.management.output import note
 from groupqueue.management.subcommands.publish.checkpoints import Run, chunked, name_of_run
 from groupqueue.management.subcommands.publish.readers import Layout, Record, layout_of, records
-from groupqueue.publishing import publish_counting, publish_many, refuse_unfit
+from groupqueue.publishing import publish_and_count_duplicates, publish_many, validate_message
 from groupqueue.queues import Queue
 
 MESSAGES_AT_ONCE = 500
@@ -68,7 +68,7 @@ def publish(queue: Queue, options: Options) -> Output:
         raise InvalidMessage(f"PAYLOAD is no JSON: {error}") from error
     message = _message(options, payload)
     if options["dry_run"]:
-        refuse_unfit(message, queue=queue.name)
+        validate_message(message, queue=queue.name)
         return _dry(Checked(1, 1, (), message), None)
     [identifier] = publish_many([message], queue=queue.name)
     return Output(
@@ -135,7 +135,9 @@ def _send(run: Run, options: Options, checked: Checked, layout: Layout) -> Outpu
     try:
         for chunk in chunked(_begun(run, options, checked).messages(), MESSAGES_AT_ONCE):
             line = chunk[0][0]
-            known += publish_counting([message for _, message in chunk], queue=run.queue)
+            known += publish_and_count_duplicates(
+                [message for _, message in chunk], queue=run.queue
+            )
             done += len(chunk)
             _tell(f"{done:,} of {checked.messages:,} messages")
     except KeyboardInterrupt:
@@ -201,7 +203,7 @@ def _check(queue: Queue, options: Options, found: Iterator[Record]) -> Checked:
         try:
             if not fault:
                 message = _message(options, record.payload)
-                refuse_unfit(message, queue=queue.name)
+                validate_message(message, queue=queue.name)
                 if read:
                     read(record.payload)
                 groups.add(message.group or record.line)
