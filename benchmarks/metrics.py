@@ -12,7 +12,7 @@ import redis
 
 from benchmarks.server import Meter, Server, ServerCost
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Settlement
+from groupqueue.core.calls import ScriptCall, Settlement
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
@@ -48,7 +48,7 @@ class Figure(NamedTuple):
 
     name: str
     measure: Callable[[Bench], Sequence[Reading]]
-    typical_call: Callable[[Bench], Call[Any]]
+    typical_call: Callable[[Bench], ScriptCall[Any]]
     """Makes a call like those of the figure. Bare round trips with the same arguments are measured
     right before and after it."""
 
@@ -85,7 +85,7 @@ def new_bench(server: Server, *, scale: float) -> Bench:
     return Bench(server, server.client(), new_transport("default"), scale)
 
 
-def bare_round_trips(bench: Bench, call: Call[Any]) -> float:
+def bare_round_trips(bench: Bench, call: ScriptCall[Any]) -> float:
     """Return how many calls of an empty script redis-py makes in a second."""
     sha = bench.client.script_load("return 1")
     words = ("EVALSHA", sha, 1, call.prefix, *call.arguments)
@@ -137,18 +137,18 @@ def drain(transport: RedisTransport, count: int, *, want: int = 1, batch: int = 
 # Typical calls -------------------------------------------------------------------------
 
 
-def smallest_call(bench: Bench) -> Call[Any]:
+def smallest_call(bench: Bench) -> ScriptCall[Any]:
     """Return a call without arguments."""
-    return Call("none", bench.transport.prefix, (), lambda reply: reply, repeatable=True)
+    return ScriptCall("none", bench.transport.prefix, (), lambda reply: reply, repeatable=True)
 
 
-def publish_call(count: int, bench: Bench) -> Call[Any]:
+def publish_call(count: int, bench: Bench) -> ScriptCall[Any]:
     """Return a publish of so many messages."""
     prefix = bench.transport.prefix
     return calls.publish(prefix, list(envelopes(count)), publisher=f"{1:032x}", sequence=1)
 
 
-def turn_call(want: int, bench: Bench) -> Call[Any]:
+def turn_call(want: int, bench: Bench) -> ScriptCall[Any]:
     """Return a turn that acks and claims so many."""
     lease = Lease("group-0000001", 1_790_000_000_000_000, f"{1:032x}", BODY, 0, 1, 0, 0, 0)
     return calls.turn(

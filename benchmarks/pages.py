@@ -27,8 +27,8 @@ from django.urls import reverse
 from benchmarks.server import Server, add_server_options
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.histogram import Figures
-from groupqueue.core.inspection.snapshot import running_text
+from groupqueue.core.histogram import TopicStats
+from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.topology import Layout
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
@@ -89,10 +89,10 @@ def _fill_shard(
     """Publish, let some groups fail and enter the workers."""
     body = b'["orders.paid",{"n":1}]'
     for _ in range(DEPTH):
-        for some in calls.in_chunks(groups, 1000):
+        for some in calls.chunked(groups, 1000):
             transport.publish_envelopes([raw_envelope(group, body, 2) for group in some])
     for end, count in ((Settlement.dead, DEAD), (Settlement.halt, HALTED)):
-        for some in calls.in_chunks(range(int(count * scale)), 400):
+        for some in calls.chunked(range(int(count * scale)), 400):
             leases = transport.turn("w", [], len(some), visibility=300).leases
             ends = [
                 end(lease, "max_attempts", f"ValueError: {lease.group} has no rate {number % 7}")
@@ -101,11 +101,11 @@ def _fill_shard(
             details = ("orders.paid", "  File\n" * 50)
             transport.turn("w", [each.with_details(*details) for each in ends], 0, visibility=300)
     for number in range(workers):
-        running = running_text([("orders.paid", groups[number % len(groups)], 1.5)])
+        running = encode_running([("orders.paid", groups[number % len(groups)], 1.5)])
         fields: dict[str, str | int] = {"host": f"web-{number}", "running": running}
         beat = calls.heartbeat(transport.prefix, f"w-{number}", fields, kept_ms=3_600_000)
         transport.perform(beat)
-        work = [(f"topic-{topic}", Figures({"handled": 9, 40: 9})) for topic in range(20)]
+        work = [(f"topic-{topic}", TopicStats({"handled": 9, 40: 9})) for topic in range(20)]
         if transport.prefix == get_queue().prefix:
             transport.perform(calls.report(transport.prefix, work))
 
@@ -133,7 +133,7 @@ def _measured() -> Iterator[tuple[str, float, int]]:
     client.force_login(get_user_model().objects.create_superuser("root"))
     evaluate = RedisTransport._evaluate
 
-    def counting(transport: RedisTransport, call: calls.Call[object]) -> object:
+    def counting(transport: RedisTransport, call: calls.ScriptCall[object]) -> object:
         made.append(call)
         return evaluate(transport, call)
 

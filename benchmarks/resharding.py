@@ -32,7 +32,7 @@ def measure(transport: RedisTransport) -> None:
         took.append(time.perf_counter() - began)
         return answer
 
-    for chunk in calls.in_chunks(range(GROUPS * MESSAGES_EACH), 1000):
+    for chunk in calls.chunked(range(GROUPS * MESSAGES_EACH), 1000):
         envelopes = [Envelope(new_id(), f"group-{n // MESSAGES_EACH}", 0, BODY) for n in chunk]
         calls.run_flow(shards.spread(envelopes), perform, time.sleep)
     began = time.perf_counter()

@@ -15,7 +15,7 @@ from django.core.cache import DEFAULT_CACHE_ALIAS
 from django.utils.module_loading import import_string
 
 from groupqueue import conf, handlers, runner_hooks
-from groupqueue.core.payload_types import Misfit
+from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.schedules import tick_payload
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.transport import embedded
@@ -233,7 +233,7 @@ def _misfit(handler: handlers.Handler[Any]) -> str:
     try:
         if handler.read_payload:
             handler.read_payload(tick_payload(datetime.datetime.now(datetime.UTC)))
-    except Misfit as error:
+    except PayloadMismatch as error:
         return str(error)
     return ""
 

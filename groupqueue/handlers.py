@@ -21,12 +21,12 @@ from django.utils.timezone import get_default_timezone_name
 from groupqueue import conf, signals
 from groupqueue.core.calls import MAX_BATCH
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.message_validation import checked_topic
+from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.messages import Envelope, Publication
-from groupqueue.core.payload_types import PayloadType, Reader, payload_type_of
+from groupqueue.core.payload_types import PayloadConverter, PayloadType, get_payload_type
 from groupqueue.core.retries import OnExhausted, RetryPolicy
-from groupqueue.core.schedules import Missed, Overlap, Schedule, schedule_of
-from groupqueue.core.signatures import further_parameters_of
+from groupqueue.core.schedules import Missed, Overlap, Schedule, build_schedule
+from groupqueue.core.signatures import copy_method_signature
 from groupqueue.core.source_locations import CallSite, call_sites, wrapped_callables
 from groupqueue.exceptions import (
     ConfigurationError,
@@ -112,10 +112,10 @@ class Handler(Generic[R_co]):
     @functools.cached_property
     def payload_type(self) -> PayloadType:
         """Which type the function's annotations give its payloads; found out when first asked."""
-        return payload_type_of(self.function)
+        return get_payload_type(self.function)
 
     @functools.cached_property
-    def read_payload(self) -> Reader | None:
+    def read_payload(self) -> PayloadConverter | None:
         """What makes payloads that type; None when the function takes them as they are decoded."""
         return self.payload_type.read
 
@@ -141,13 +141,13 @@ class Handler(Generic[R_co]):
         """Return the seconds that a call may take for a message of this queue."""
         return config.handler_timeout if self.timeout_seconds is None else self.timeout_seconds
 
-    @further_parameters_of(Publication)
+    @copy_method_signature(Publication)
     def publish(self, payload: Any, **options: Any) -> str:
         """Publish a message of this topic; return its id. Options as for `publish`."""
         publish, _ = _known_publishing()
         return publish(self.topic, payload, **{"queue": self.queue} | options)
 
-    @further_parameters_of(Publication)
+    @copy_method_signature(Publication)
     async def apublish(self, payload: Any, **options: Any) -> str:
         """Publish a message of this topic; return its id. Options as for `apublish`."""
         _, apublish = _known_publishing()
@@ -235,7 +235,7 @@ def handler(
     Raises HandlerError when it cannot be a handler, or when the topic has another.
     """
     try:
-        checked_topic(topic)
+        validate_topic(topic)
     except InvalidMessage as error:
         raise HandlerError(
             f'@handler needs a topic, as in @handler("orders.paid"): {error}'
@@ -259,7 +259,7 @@ def handler(
     if cron is not None and timezone is None:
         timezone = get_default_timezone_name()
     try:
-        schedule = schedule_of(
+        schedule = build_schedule(
             topic,
             cron=cron,
             every=every,

@@ -12,14 +12,14 @@ from typing import Any
 
 from groupqueue.conf import get_config
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, Ticked
+from groupqueue.core.calls import Flow, TickResult
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.partial_reads import read_shards
-from groupqueue.core.inspection.snapshot import GroupView, group_view
-from groupqueue.core.messages import Envelope, Outgoing, moment
+from groupqueue.core.inspection.snapshot import GroupView, decode_group
+from groupqueue.core.messages import Envelope, Outgoing, from_epoch_ms
 from groupqueue.core.router import Shards
 from groupqueue.core.schedules import Schedule, ScheduleState, Upcoming, tick_payload
-from groupqueue.core.text import text_of
+from groupqueue.core.text import format_error
 from groupqueue.exceptions import GroupFull, GroupQueueError, InvalidArgument, ServerUnavailable
 from groupqueue.handlers import Handler, registered, send_published_signals
 from groupqueue.middleware import installed, with_headers
@@ -56,7 +56,7 @@ def upcoming(queue: Queue) -> list[Upcoming]:
     found = [
         status
         for scheduled in by_route.values()
-        for chunk in calls.in_chunks(scheduled, calls.MAX_GROUPS_LISTED_PER_CALL)
+        for chunk in calls.chunked(scheduled, calls.MAX_GROUPS_LISTED_PER_CALL)
         for status in _read_statuses(queue, chunk)
     ]
     last = datetime.datetime.max.replace(tzinfo=datetime.UTC)
@@ -95,7 +95,7 @@ def build_tick_envelope(
     try:
         message = with_headers(middleware, message, config.name)
     except Exception as error:
-        raise GroupQueueError(f"a required middleware failed: {text_of(error)}") from error
+        raise GroupQueueError(f"a required middleware failed: {format_error(error)}") from error
     body = config.codec.encode(message.topic, message.payload, message.headers)
     return Envelope(new_id(), schedule.group, config.default_priority, body, topic=handler.topic)
 
@@ -107,7 +107,7 @@ def tick_flow(
     *,
     tick_ms: int | None,
     since_ms: int = 0,
-) -> Flow[Ticked]:
+) -> Flow[TickResult]:
     """Publish a tick's message in its group's shard, once; see `core.calls.tick`."""
     config = get_config(handler.queue)
     tick = partial(
@@ -131,11 +131,11 @@ def status_flow(shards: Shards, scheduled: Sequence[ScheduledHandler]) -> Flow[l
         local = [scheduled[index] for index in indexes]
         last = yield calls.ticks(prefix, [handler.topic for handler, _ in local])
         now_ms, rows = yield calls.describe(prefix, [schedule.group for _, schedule in local])
-        groups = [group_view(row, now_ms) for row in rows]
+        groups = [decode_group(row, now_ms) for row in rows]
         return [
             replace(
-                _unknown_status(handler, schedule, moment(now_ms)),
-                last_at=moment(tick.tick_ms) if tick.tick_ms else None,
+                _unknown_status(handler, schedule, from_epoch_ms(now_ms)),
+                last_at=from_epoch_ms(tick.tick_ms) if tick.tick_ms else None,
                 became=tick.became,
                 state=_state(group, tick),
                 backlog=group.depth + group.started,

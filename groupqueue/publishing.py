@@ -16,15 +16,15 @@ from django.utils.connection import ConnectionDoesNotExist
 
 from groupqueue import handlers, signals, transport
 from groupqueue.conf import QueueConfig, get_config, is_aware
-from groupqueue.core.calls import Call, Duplicates, Flow, arun_flow, run_flow
+from groupqueue.core.calls import Duplicates, Flow, ScriptCall, arun_flow, run_flow
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.message_options import envelope_options
-from groupqueue.core.message_validation import checked_group, checked_tier, checked_topic
+from groupqueue.core.message_options import build_envelope_options
+from groupqueue.core.message_validation import priority_to_tier, validate_group, validate_topic
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Outgoing, Publication
 from groupqueue.core.replication_timeout import shared_replica_wait
 from groupqueue.core.router import Batch, Shards
-from groupqueue.core.signatures import parameters_of
-from groupqueue.core.topology import id_beside
+from groupqueue.core.signatures import copy_signature
+from groupqueue.core.topology import colocate_id
 from groupqueue.exceptions import (
     GroupQueueError,
     InvalidMessage,
@@ -45,7 +45,7 @@ MAX_MESSAGES_PER_CALL = 500
 MAX_BYTES_PER_CALL = 4 * 1024 * 1024
 
 
-@parameters_of(Publication)
+@copy_signature(Publication)
 def publish(topic: str, payload: Any, **options: Any) -> str:
     """Publish one message and return its id.
 
@@ -79,7 +79,7 @@ def publish(topic: str, payload: Any, **options: Any) -> str:
     return _ids(envelopes, _dispatch(queue, envelopes, on_commit=on_commit, using=using))[0]
 
 
-@parameters_of(Publication)
+@copy_signature(Publication)
 async def apublish(topic: str, payload: Any, **options: Any) -> str:
     """Publish one message and return its id; the async twin of `publish`."""
     message = Publication(topic, payload, **options)
@@ -147,13 +147,15 @@ def after_sending(tell: Callable[[], object]) -> None:
 
 
 def _prepared(config: QueueConfig, message: Outgoing) -> Envelope:
-    topic, group = checked_topic(message.topic), message.group
+    topic, group = validate_topic(message.topic), message.group
     handlers.warn_if_unhandled(topic)
-    tier = config.default_priority if message.priority is None else checked_tier(message.priority)
+    tier = (
+        config.default_priority if message.priority is None else priority_to_tier(message.priority)
+    )
     if message.headers is not None:
         _check_headers(topic, message.headers)
     if group is not None:
-        checked_group(group)
+        validate_group(group)
     if middleware := installed(config):
         message = with_headers(middleware, message, config.name)
     body = config.codec.encode(topic, message.payload, message.headers)
@@ -166,9 +168,11 @@ def _prepared(config: QueueConfig, message: Outgoing) -> Envelope:
     options = _options(config, message, body) if given else None
     identifier = new_id()
     if group is None and message.dedup_key is not None:
-        identifier = id_beside(identifier, message.dedup_key)  # It has to meet the key's first use.
+        identifier = colocate_id(
+            identifier, message.dedup_key
+        )  # It has to meet the key's first use.
     elif group is not None and config.shards.setting > 1:
-        identifier = id_beside(identifier, group)  # So the id alone finds it at the first try.
+        identifier = colocate_id(identifier, group)  # So the id alone finds it at the first try.
     in_group = identifier if group is None else group
     return Envelope(identifier, in_group, tier, body, options, topic, given)
 
@@ -179,7 +183,7 @@ def _options(config: QueueConfig, message: Outgoing, body: bytes) -> EnvelopeOpt
         # Headers may differ when a message is published again, such as trace ids. Only another
         # topic or payload is a conflict.
         content = config.codec.encode(message.topic, message.payload, None)
-    return envelope_options(
+    return build_envelope_options(
         message,
         content,
         default_dedup_window=config.dedup_window,
@@ -312,8 +316,8 @@ def _send(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
             return left_out
     sending = _Sending(queue, envelopes)
 
-    def perform_step(step: Batch | Call[Any]) -> Any:
-        if isinstance(step, Call):
+    def perform_step(step: Batch | ScriptCall[Any]) -> Any:
+        if isinstance(step, ScriptCall):
             return via.perform(step)
         try:
             left_out = via.publish_envelopes(step.envelopes, prefix=step.prefix, route=step.route)
@@ -330,8 +334,8 @@ def _send(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
 async def _asend(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
     sending, via = _Sending(queue, envelopes), get_async_transport(queue)
 
-    async def perform_step(step: Batch | Call[Any]) -> Any:
-        if isinstance(step, Call):
+    async def perform_step(step: Batch | ScriptCall[Any]) -> Any:
+        if isinstance(step, ScriptCall):
             return await via.perform(step)
         try:
             left_out = await via.publish_envelopes(

@@ -15,29 +15,29 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.details import (
-    EVERY_DEAD_LETTER,
+    ALL_DEAD_LETTERS,
     Agenda,
     Explanation,
     LetterFilter,
     Letters,
     Peeked,
 )
-from groupqueue.core.inspection.message_status import Fate
-from groupqueue.core.inspection.pagination import read_agenda, read_held
-from groupqueue.core.inspection.partial_reads import Skipped
+from groupqueue.core.inspection.message_status import MessageStatus
+from groupqueue.core.inspection.pagination import read_held, read_scheduled
+from groupqueue.core.inspection.partial_reads import SkippedShards
 from groupqueue.core.inspection.ranking import Order, RankedGroups, rank_groups
-from groupqueue.core.inspection.search import Found, find_alike, find_in_queue
+from groupqueue.core.inspection.search import SearchResult, find_in_queue, find_similar_groups
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, Snapshot
 from groupqueue.core.inspection.trends import Trend, read_trend
-from groupqueue.core.message_options import due_text
-from groupqueue.core.message_validation import checked_group, checked_tier
-from groupqueue.core.operations.audit_log import Action, note_action, read_actions
+from groupqueue.core.message_options import encode_due_time
+from groupqueue.core.message_validation import priority_to_tier, validate_group
+from groupqueue.core.operations.audit_log import Action, read_actions, record_action
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, read_jobs
 from groupqueue.core.operations.dead_letters import newest_entries
 from groupqueue.core.operations.error_summary import ErrorOverview
 from groupqueue.core.operations.facade import Operations
-from groupqueue.core.operations.groups import move_group, purge_group, retry_group
-from groupqueue.core.operations.halted_groups import EVERY_HALT, HaltFilter, resume_halted
+from groupqueue.core.operations.groups import purge_group, retry_group, set_group_tier
+from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter, resume_halted
 from groupqueue.core.operations.integrity import Audit
 from groupqueue.core.router import Shards
 
@@ -70,7 +70,7 @@ class Queue:
         """Use `get_queue`, which checks the name."""
         self.name = name
         self._patient = patient
-        self._skipped: Skipped | None = None
+        self._skipped: SkippedShards | None = None
 
     def partial(self) -> PartialQueue:
         """Return a view of the queue whose reads skip unavailable shards instead of failing."""
@@ -151,32 +151,32 @@ class Queue:
         A running delivery may finish. A group without messages can be paused as well:
         messages published to it wait.
         """
-        return self.run(self._flows.of_group(calls.pause, group, why))
+        return self.run(self._flows.on_group_shard(calls.pause, group, why))
 
     async def apause(self, group: str, why: str = "") -> bool:
         """See `pause`."""
-        return await self.arun(self._flows.of_group(calls.pause, group, why))
+        return await self.arun(self._flows.on_group_shard(calls.pause, group, why))
 
     def resume(self, group: str) -> bool:
         """Let a paused or halted group go on; False when it is neither.
 
         The head of a halted group is tried again, with a new set of attempts.
         """
-        return self.run(self._flows.of_group(calls.resume, group))
+        return self.run(self._flows.on_group_shard(calls.resume, group))
 
     async def aresume(self, group: str) -> bool:
         """See `resume`."""
-        return await self.arun(self._flows.of_group(calls.resume, group))
+        return await self.arun(self._flows.on_group_shard(calls.resume, group))
 
     def retry(self, group: str) -> bool:
         """Let a group's head be tried now instead of after its wait; a halted one gets a new set of
         attempts. False when it does not wait for another attempt, or is paused.
         """
-        return self.run(self._flows.of_group(retry_group, group))
+        return self.run(self._flows.on_group_shard(retry_group, group))
 
     async def aretry(self, group: str) -> bool:
         """See `retry`."""
-        return await self.arun(self._flows.of_group(retry_group, group))
+        return await self.arun(self._flows.on_group_shard(retry_group, group))
 
     def errors(self) -> ErrorOverview:
         """Count the groups whose heads have failed, by topic and kind of error."""
@@ -186,7 +186,7 @@ class Queue:
         """See `errors`."""
         return await self.arun(self._flows.errors())
 
-    def find(self, text: str, *, limit: int = 20, most_calls: int = 8) -> Found:
+    def find(self, text: str, *, limit: int = 20, most_calls: int = 8) -> SearchResult:
         """Look for groups by a part of their names, letter case aside, and for messages by id.
 
         The beginning of an id will do, if it has 8 digits. It makes `most_calls`; with 8, some of
@@ -194,31 +194,33 @@ class Queue:
         """
         return self.run(
             find_in_queue(
-                self.shards, checked_group(text), _checked_limit(limit), most_calls, self._skipped
+                self.shards, validate_group(text), _checked_limit(limit), most_calls, self._skipped
             )
         )
 
-    async def afind(self, text: str, *, limit: int = 20, most_calls: int = 8) -> Found:
+    async def afind(self, text: str, *, limit: int = 20, most_calls: int = 8) -> SearchResult:
         """See `find`."""
         return await self.arun(
             find_in_queue(
-                self.shards, checked_group(text), _checked_limit(limit), most_calls, self._skipped
+                self.shards, validate_group(text), _checked_limit(limit), most_calls, self._skipped
             )
         )
 
     def find_alike(self, group: str) -> tuple[str, ...]:
         """Return up to five names of groups that a mistyped one may mean, the likeliest first."""
-        return self.run(find_alike(self.shards, checked_group(group), self._skipped))
+        return self.run(find_similar_groups(self.shards, validate_group(group), self._skipped))
 
     async def afind_alike(self, group: str) -> tuple[str, ...]:
-        """See `find_alike`."""
-        return await self.arun(find_alike(self.shards, checked_group(group), self._skipped))
+        """See `find_similar_groups`."""
+        return await self.arun(
+            find_similar_groups(self.shards, validate_group(group), self._skipped)
+        )
 
-    def halted(self, wanted: HaltFilter = EVERY_HALT) -> list[GroupView]:
+    def halted(self, wanted: HaltFilter = ALL_HALTED) -> list[GroupView]:
         """Return all halted groups that a filter selects, in no order."""
         return self.run(self._flows.halted(wanted))
 
-    async def ahalted(self, wanted: HaltFilter = EVERY_HALT) -> list[GroupView]:
+    async def ahalted(self, wanted: HaltFilter = ALL_HALTED) -> list[GroupView]:
         """See `halted`."""
         return await self.arun(self._flows.halted(wanted))
 
@@ -228,13 +230,15 @@ class Queue:
         Those that an operator has resumed meanwhile, or that are halted for a later failure, are
         left alone. `per_second` is how many go on a second, at most; None for no limit.
         """
-        return self.run(resume_halted(self.shards, groups, calls.checked_speed(per_second)))
+        return self.run(resume_halted(self.shards, groups, calls.validate_per_second(per_second)))
 
     async def aresume_halted(
         self, groups: Sequence[GroupView], *, per_second: float | None = None
     ) -> int:
         """See `resume_halted`."""
-        return await self.arun(resume_halted(self.shards, groups, calls.checked_speed(per_second)))
+        return await self.arun(
+            resume_halted(self.shards, groups, calls.validate_per_second(per_second))
+        )
 
     def stop(self, why: str = "") -> bool:
         """Pause the whole queue; False when it is stopped already.
@@ -273,11 +277,11 @@ class Queue:
 
         Returns "ok", "leased" (a worker has it) or "moved" (it is not the head).
         """
-        return self.run(self._flows.of_group(calls.skip, group, message_id))
+        return self.run(self._flows.on_group_shard(calls.skip, group, message_id))
 
     async def askip(self, group: str, message_id: str) -> str:
         """See `skip`."""
-        return await self.arun(self._flows.of_group(calls.skip, group, message_id))
+        return await self.arun(self._flows.on_group_shard(calls.skip, group, message_id))
 
     def scheduled(self, *, start: int = 0, limit: int = 20) -> Agenda:
         """Return messages that are not due yet, soonest first, and how many there are.
@@ -285,13 +289,13 @@ class Queue:
         It returns `limit` of them (1 to 200), from number `start` on; 0 is the first.
         """
         return self.run(
-            read_agenda(self.shards, self._codec, start, _checked_limit(limit), self._skipped)
+            read_scheduled(self.shards, self._codec, start, _checked_limit(limit), self._skipped)
         )
 
     async def ascheduled(self, *, start: int = 0, limit: int = 20) -> Agenda:
         """See `scheduled`."""
         return await self.arun(
-            read_agenda(self.shards, self._codec, start, _checked_limit(limit), self._skipped)
+            read_scheduled(self.shards, self._codec, start, _checked_limit(limit), self._skipped)
         )
 
     def cancel(self, message_id: str) -> bool:
@@ -331,11 +335,13 @@ class Queue:
 
         The group keeps the tier until it has drained.
         """
-        return self.run(self._flows.of_group(move_group, group, checked_tier(tier)))
+        return self.run(self._flows.on_group_shard(set_group_tier, group, priority_to_tier(tier)))
 
     async def aset_tier(self, group: str, tier: int) -> bool:
         """See `set_tier`."""
-        return await self.arun(self._flows.of_group(move_group, group, checked_tier(tier)))
+        return await self.arun(
+            self._flows.on_group_shard(set_group_tier, group, priority_to_tier(tier))
+        )
 
     def release(self, group: str, token: int | None = None) -> bool:
         """End the lease of a group; False when it is not leased.
@@ -343,19 +349,19 @@ class Queue:
         The delivery does not count. With a fencing token, as `explain` shows it, only that lease
         ends and no later one. The handler goes on in its process, but its result is refused.
         """
-        return self.run(self._flows.of_group(calls.release, group, token))
+        return self.run(self._flows.on_group_shard(calls.release, group, token))
 
     async def arelease(self, group: str, token: int | None = None) -> bool:
         """See `release`."""
-        return await self.arun(self._flows.of_group(calls.release, group, token))
+        return await self.arun(self._flows.on_group_shard(calls.release, group, token))
 
     def purge(self, group: str) -> int:
         """Throw the messages of a group away, leased ones included; return how many."""
-        return self.run(self._flows.of_group(purge_group, group))
+        return self.run(self._flows.on_group_shard(purge_group, group))
 
     async def apurge(self, group: str) -> int:
         """See `purge`."""
-        return await self.arun(self._flows.of_group(purge_group, group))
+        return await self.arun(self._flows.on_group_shard(purge_group, group))
 
     def explain(self, group: str) -> Explanation:
         """Return a group's state and the reason for it; as fast with many groups as with few."""
@@ -376,7 +382,7 @@ class Queue:
         """See `peek`."""
         return await self.arun(self._flows.peek(group, start, _checked_limit(limit)))
 
-    def follow(self, group: str, message_id: str) -> Fate:
+    def follow(self, group: str, message_id: str) -> MessageStatus:
         """Return what has become of a message, such as one whose group was resumed.
 
         One that is in no group any more is `dead` if it is among the newest 500 dead letters, else
@@ -384,21 +390,21 @@ class Queue:
         """
         return self.follow_many([(group, message_id)])[0]
 
-    async def afollow(self, group: str, message_id: str) -> Fate:
+    async def afollow(self, group: str, message_id: str) -> MessageStatus:
         """See `follow`."""
         return (await self.afollow_many([(group, message_id)]))[0]
 
-    def follow_many(self, messages: Sequence[tuple[str, str]]) -> tuple[Fate, ...]:
+    def follow_many(self, messages: Sequence[tuple[str, str]]) -> tuple[MessageStatus, ...]:
         """Return what has become of messages, given by group and id; see `follow`."""
         return tuple(self.run(self._flows.follow_many(messages)))
 
-    async def afollow_many(self, messages: Sequence[tuple[str, str]]) -> tuple[Fate, ...]:
+    async def afollow_many(self, messages: Sequence[tuple[str, str]]) -> tuple[MessageStatus, ...]:
         """See `follow_many`."""
         return tuple(await self.arun(self._flows.follow_many(messages)))
 
     def dead_letters(
         self,
-        wanted: LetterFilter = EVERY_DEAD_LETTER,
+        wanted: LetterFilter = ALL_DEAD_LETTERS,
         *,
         limit: int = 100,
         among: int | None = None,
@@ -411,7 +417,7 @@ class Queue:
 
     async def adead_letters(
         self,
-        wanted: LetterFilter = EVERY_DEAD_LETTER,
+        wanted: LetterFilter = ALL_DEAD_LETTERS,
         *,
         limit: int = 100,
         among: int | None = None,
@@ -427,7 +433,7 @@ class Queue:
         """See `newest_entries`."""
         return await self.arun(newest_entries(self.shards))
 
-    def redrive(self, wanted: LetterFilter = EVERY_DEAD_LETTER, *, to_tail: bool = False) -> int:
+    def redrive(self, wanted: LetterFilter = ALL_DEAD_LETTERS, *, to_tail: bool = False) -> int:
         """Put dead letters back in front of their groups, in their old order; return how many.
 
         They come behind a message in flight, and have all their attempts again. With `to_tail` they
@@ -440,7 +446,7 @@ class Queue:
         return self.run(self._flows.redrive(wanted, to_tail=to_tail))
 
     async def aredrive(
-        self, wanted: LetterFilter = EVERY_DEAD_LETTER, *, to_tail: bool = False
+        self, wanted: LetterFilter = ALL_DEAD_LETTERS, *, to_tail: bool = False
     ) -> int:
         """See `redrive`."""
         return await self.arun(self._flows.redrive(wanted, to_tail=to_tail))
@@ -455,20 +461,20 @@ class Queue:
 
     def note(self, action: Action) -> None:
         """Write into the log of the queue what an operator has done; no other method does."""
-        self.perform(note_action(self.prefix, action))  # with any SHARDS, as after a change of it
+        self.perform(record_action(self.prefix, action))  # with any SHARDS, as after a change of it
 
     async def anote(self, action: Action) -> None:
         """See `note`."""
-        await self.aperform(note_action(self.prefix, action))
+        await self.aperform(record_action(self.prefix, action))
 
     def actions(self, *, group: str = "", limit: int = 50) -> tuple[Action, ...]:
         """Return what operators have done, newest first: in all, or to one group."""
-        return self.run(self._flows.of_queue(read_actions, group, _checked_long_limit(limit)))
+        return self.run(self._flows.on_first_shard(read_actions, group, _checked_long_limit(limit)))
 
     async def aactions(self, *, group: str = "", limit: int = 50) -> tuple[Action, ...]:
         """See `actions`."""
         return await self.arun(
-            self._flows.of_queue(read_actions, group, _checked_long_limit(limit))
+            self._flows.on_first_shard(read_actions, group, _checked_long_limit(limit))
         )
 
     def submit(self, job: BulkJob) -> str:
@@ -484,19 +490,19 @@ class Queue:
 
     def jobs(self) -> tuple[JobView, ...]:
         """Return the last hundred jobs, oldest first."""
-        return self.run(self._flows.of_queue(read_jobs)).jobs
+        return self.run(self._flows.on_first_shard(read_jobs)).jobs
 
     async def ajobs(self) -> tuple[JobView, ...]:
         """See `jobs`."""
-        return (await self.arun(self._flows.of_queue(read_jobs))).jobs
+        return (await self.arun(self._flows.on_first_shard(read_jobs))).jobs
 
     def stop_job(self, job_id: str) -> bool:
         """End a job; what it has done stays done. False when it had ended by itself."""
-        return self.run(self._flows.of_queue(calls.stop_job, job_id))
+        return self.run(self._flows.on_first_shard(calls.stop_job, job_id))
 
     async def astop_job(self, job_id: str) -> bool:
         """See `stop_job`."""
-        return await self.arun(self._flows.of_queue(calls.stop_job, job_id))
+        return await self.arun(self._flows.on_first_shard(calls.stop_job, job_id))
 
     def audit(self, *, limit: int = 1000) -> Audit:
         """Return what is wrong with the queue's data; changes nothing.
@@ -530,12 +536,12 @@ class Queue:
         """See `run`."""
         return await calls.arun_flow(flow, self.aperform, asyncio.sleep)
 
-    def perform(self, call: calls.Call[T]) -> T:
+    def perform(self, call: calls.ScriptCall[T]) -> T:
         """Perform a call that `core.calls` describes and that no other method makes."""
         with self._connected() as connected:
             return connected.perform(call)
 
-    async def aperform(self, call: calls.Call[T]) -> T:
+    async def aperform(self, call: calls.ScriptCall[T]) -> T:
         """See `perform`."""
         of_loop = transport.connections.get_async_transport(self.name)
         if self._patient:
@@ -568,7 +574,7 @@ class PartialQueue(Queue):
         from groupqueue.transport.shard_placement import FailedNodes  # noqa: PLC0415 - loads the driver
 
         super().__init__(name, patient=patient)
-        self.skipped: Skipped = {}
+        self.skipped: SkippedShards = {}
         """The shards that are missing from any result so far, each with its error."""
         self._skipped = self.skipped
         self._failed_nodes = FailedNodes()
@@ -588,12 +594,12 @@ class PartialQueue(Queue):
 
 def _checked_long_limit(limit: int) -> int:
     """Return the limit of a list that takes several calls, so that it may be long."""
-    return calls.checked_limit(limit, 10**9)
+    return calls.validate_limit(limit, 10**9)
 
 
 def _checked_limit(limit: int) -> int:
-    return calls.checked_limit(limit, MAX_PAGE_SIZE)
+    return calls.validate_limit(limit, MAX_PAGE_SIZE)
 
 
 def _due(delay: float | datetime.timedelta | None, eta: datetime.datetime | None) -> str:
-    return due_text(delay, eta, aware_only=conf.is_aware())
+    return encode_due_time(delay, eta, aware_only=conf.is_aware())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from groupqueue.core.messages import split_lane
+from groupqueue.core.messages import split_slot
 from proof.event_log import Record
 from proof.history import Operation, ShardState, id_of
 from proof.lease_model import InFlight
@@ -231,7 +231,7 @@ class _Run:
             under = [
                 held
                 for held in leases.get((str(record.fields.get("queue", "")), token), [])
-                if split_lane(held.group)[0] == group and name in held.ids
+                if split_slot(held.group)[0] == group and name in held.ids
             ]
             if under:
                 self._check_limits(record, under[0])

@@ -6,7 +6,7 @@ import math
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from groupqueue.core.messages import Lease, split_lane
+from groupqueue.core.messages import Lease, split_slot
 from proof.history import Effect, Operation, Settlement
 from proof.violations import Findings, shown
 
@@ -175,7 +175,7 @@ class Leases:
         return held
 
     def _take_place(self, group: bytes, operation: Operation) -> None:
-        whole, _ = split_lane(group)
+        whole, _ = split_slot(group)
         flying = self._in_flight[whole]
         flying.add(group)
         holding = sum(self.holding(one, operation.at_us) is not None for one in flying)
@@ -185,7 +185,7 @@ class Leases:
             self._findings.note("I4", text, operation.number)
 
     def _leave(self, group: bytes) -> None:
-        whole, place = split_lane(group)
+        whole, place = split_slot(group)
         if not place:
             return
         flying = self._in_flight[whole]
@@ -233,7 +233,7 @@ class MayEnd:
     def __call__(self, held: InFlight) -> bool:
         """Answer for one lease."""
         operation, args = self._operation, self._operation.args
-        whole, _ = split_lane(held.group)
+        whole, _ = split_slot(held.group)
         match operation.script:
             case "turn" | "claim" | "ack" | "nack":
                 # Its own: the messages had expired. A lease that it tells of is still there.

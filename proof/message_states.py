@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from groupqueue.core.messages import split_element, split_lane
+from groupqueue.core.messages import split_element, split_slot
 from proof import history
 from proof.history import Operation, Sent, id_of
 from proof.lease_model import Leases
@@ -94,7 +94,7 @@ class Placing:
             places.letters[letter.entry] = name
             if name not in gone or gone[name].element != letter.element:
                 self._note("I1", f"message {name} was set aside, and is not gone from its group")
-            elif letter.group != split_lane(gone[name].group)[0]:
+            elif letter.group != split_slot(gone[name].group)[0]:
                 text = f"message {name} of {shown(gone[name].group)} was set aside as one of"
                 self._note("I1", f"{text} {shown(letter.group)}")
         for name in changes.scheduled.keys() - published:
@@ -173,7 +173,7 @@ class Placing:
 
     def _join(self, move: Move, returned: dict[str, bytes]) -> None:
         """A message is in a list that was in none."""
-        name, (group, _) = move.id, split_lane(move.group)
+        name, (group, _) = move.id, split_slot(move.group)
         known = self.places.messages.get(name)
         if name in self.sent:
             self._check_stored(self.sent[name], move.group, move.element)
@@ -202,7 +202,7 @@ class Placing:
 
     def _carry(self, left: Move, joined: Move) -> None:
         """A message left one list for another: of a wide group, or in a redrive."""
-        whole, place = split_lane(joined.group)
+        whole, place = split_slot(joined.group)
         is_start = whole == left.group and place.decode(errors="replace") == left.id
         if is_start and self.script in ("turn", "claim"):
             self._start(left, joined.group)
@@ -234,11 +234,11 @@ class Placing:
             self._note("I1", text, count="lost")
         if move.id not in self.ended and move.was_head:
             self.places.leases.counts.pop(move.group, None)
-        self._know(move.id, split_lane(move.group)[0], place or LOST)
+        self._know(move.id, split_slot(move.group)[0], place or LOST)
 
     def _reason(self, move: Move) -> str | None:
         """Return where a message went that no settlement ended; None when it may not go."""
-        whole, _ = split_lane(move.group)
+        whole, _ = split_slot(move.group)
         held = self.places.leases.holding(move.group, self.at_us)
         is_leased = held is not None and held.number != self.number and move.id in held.ids
         if self.script == "purge":  # what is leased as well
@@ -308,7 +308,7 @@ class Placing:
             self._order_redriven()
             return
         for move in joins:
-            is_new = split_lane(move.group)[1] or move.id in self.changes.unscheduled
+            is_new = split_slot(move.group)[1] or move.id in self.changes.unscheduled
             if is_new and self.places.is_waiting(move.id):
                 order.put_last(move.group, move.id)
         # What was published comes behind what was due, as it was sent, whatever the script did.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from groupqueue.core.messages import Lease, split_lane
+from groupqueue.core.messages import Lease, split_slot
 from proof import history
 from proof.command_limits import most_commands
 from proof.history import Operation, Settlement
@@ -154,7 +154,7 @@ class _Step:
 
     def _doom(self, group: bytes, done: int) -> None:
         """All that waits behind the head of a group is to follow it."""
-        whole, place = split_lane(group)
+        whole, place = split_slot(group)
         behind = self.places.lists.ids(whole, len(self.places.lists.groups.get(whole, ())))
         self.places.doomed[whole] = set(behind if place else behind[done:])
 
@@ -226,7 +226,7 @@ class _Step:
             how = "redelivered" if known.deliveries else "delivered"
             self.judge.findings.counts[how] += 1
             known.deliveries += 1
-        for key in {group, split_lane(group)[0], b""}:
+        for key in {group, split_slot(group)[0], b""}:
             if why := self.judge.holds.get(key):
                 self._note("I7", f"{shown(group)} was leased while {' and '.join(sorted(why))}")
 
@@ -279,12 +279,12 @@ class _Step:
     def _resume(self, whole: bytes) -> None:
         """A group goes on, and what was started of it; what had been exhausted begins anew."""
         holds = self.judge.holds
-        for group in [one for one in holds if whole in (one, split_lane(one)[0])]:
+        for group in [one for one in holds if whole in (one, split_slot(one)[0])]:
             if "halted" in holds.pop(group):
                 self.leases.counts.pop(group, None)
 
     def _purge(self, purged: set[bytes]) -> None:
-        self._end_halts(lambda group: bool({group, split_lane(group)[0]} & purged))
+        self._end_halts(lambda group: bool({group, split_slot(group)[0]} & purged))
         for group in purged:
             self.places.doomed.pop(group, None)
 

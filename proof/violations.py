@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from groupqueue.core.messages import split_lane
+from groupqueue.core.messages import split_slot
 
 MOST_PER_INVARIANT = 50
 """One fault is followed by many others: the first tell most."""
@@ -37,6 +37,6 @@ class Findings:
 
 def shown(group: bytes) -> str:
     """Return a group's name for people."""
-    whole, place = split_lane(group)
+    whole, place = split_slot(group)
     name = repr(whole.decode(errors="backslashreplace"))
     return f"group {name}, message {place.decode(errors='replace')}" if place else f"group {name}"

@@ -21,7 +21,7 @@ from pytest_django import Settings
 from groupqueue import monitoring, publish
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.histogram import Figures, steps_of
+from groupqueue.core.histogram import TopicStats, bin_durations
 from groupqueue.integrations.prometheus import worker_metrics
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
@@ -103,7 +103,7 @@ def test_dashboard_and_alarms_ask_for_metrics_that_there_are(
     configure(settings, OUTBOX=True, SHARDS=2)
     publish("note", {}, group="g", on_commit=False)
     transport = get_transport()
-    transport.perform(calls.report(transport.prefix, [("note", Figures(handled=1))]))
+    transport.perform(calls.report(transport.prefix, [("note", TopicStats(handled=1))]))
     told = {"longest": [("default", "note", 1)]}
     worker = Health([SimpleNamespace(process="runs", status=told, is_done=True)])
     worker.add_metrics("default", "note", "handled=1")
@@ -137,7 +137,7 @@ def test_metrics_tell_what_is_to_be_watched_and_no_groups(
         publish("note", {}, group=group, priority=2, on_commit=False)
     transport.settle(Settlement.halt(transport.claim("worker", 60), "max_attempts"))
     transport.settle(Settlement.dead(transport.claim("worker", 60), "why"))
-    figures = steps_of([2.0]) + Figures(handled=1)
+    figures = bin_durations([2.0]) + TopicStats(handled=1)
     transport.perform(calls.report(transport.prefix, [('no"te', figures)]))
 
     text = client.get("/queues/metrics", **TOKEN).content.decode()

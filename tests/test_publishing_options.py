@@ -22,7 +22,7 @@ from groupqueue import (
 )
 from groupqueue.core.calls import Settlement
 from groupqueue.core.keys import ShardKeys
-from groupqueue.core.messages import LAST_MOMENT_MS, Envelope, EnvelopeOptions
+from groupqueue.core.messages import MAX_TIMESTAMP_MS, Envelope, EnvelopeOptions
 from groupqueue.exceptions import (
     DedupConflict,
     GroupFull,
@@ -134,8 +134,8 @@ async def test_an_option_reaches_the_envelope(recorder: Recorder, ways: list[Pub
         ({"delay": 1.5}, EnvelopeOptions(due="+1500")),
         ({"delay": HOUR}, EnvelopeOptions(due="+3600000")),
         ({"eta": NOON}, EnvelopeOptions(due=NOON_MS)),
-        ({"eta": NEVER}, EnvelopeOptions(due=str(LAST_MOMENT_MS))),
-        ({"eta": NEVER.replace(tzinfo=WEST)}, EnvelopeOptions(due=str(LAST_MOMENT_MS))),
+        ({"eta": NEVER}, EnvelopeOptions(due=str(MAX_TIMESTAMP_MS))),
+        ({"eta": NEVER.replace(tzinfo=WEST)}, EnvelopeOptions(due=str(MAX_TIMESTAMP_MS))),
         ({"delay": 5, "hold": True}, EnvelopeOptions(due="+5000", hold=True)),
         ({"expires_in": HOUR}, EnvelopeOptions(expires_ms=3_600_000)),
     ]:

@@ -13,7 +13,7 @@ from groupqueue.admin import formatting
 from groupqueue.admin.filters import job_name, letter_filter
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.operations.audit_log import Action as Noted
-from groupqueue.core.operations.bulk_jobs import BulkJob, Kind
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.core.text import printable
 from groupqueue.exceptions import InvalidArgument
@@ -189,7 +189,7 @@ def _selection(target: Target) -> dict[str, str]:
     return dict(parse_qsl(target.said["wanted"], keep_blank_values=True))
 
 
-def _submit(target: Target, kind: Kind, wanted: HaltFilter | LetterFilter) -> Outcome:
+def _submit(target: Target, kind: JobKind, wanted: HaltFilter | LetterFilter) -> Outcome:
     text = target.said.get("per_second", "").strip()
     try:
         speed = float(text) if text else None
@@ -216,30 +216,30 @@ def note(target: Target, verb: str, text: str) -> None:
     )
 
 
-class Action(NamedTuple):
+class AdminAction(NamedTuple):
     """One thing to do, and the right that it needs."""
 
     act: Callable[[Target], Outcome]
     right: Literal["act", "act_in_bulk"] = "act"
 
 
-Actions = Mapping[str, Action]
+Actions = Mapping[str, AdminAction]
 ACTIONS: Actions = {
-    "pause": Action(pause),
-    "resume": Action(resume),
-    "retry": Action(retry),
-    "skip": Action(skip),
-    "rate": Action(set_rate),
-    "set-tier": Action(set_tier),
-    "release": Action(release),
-    "purge": Action(purge, "act_in_bulk"),
+    "pause": AdminAction(pause),
+    "resume": AdminAction(resume),
+    "retry": AdminAction(retry),
+    "skip": AdminAction(skip),
+    "rate": AdminAction(set_rate),
+    "set-tier": AdminAction(set_tier),
+    "release": AdminAction(release),
+    "purge": AdminAction(purge, "act_in_bulk"),
 }
 QUEUE_ACTIONS: Actions = {
-    "stop": Action(stop, "act_in_bulk"),
-    "start": Action(start, "act_in_bulk"),
-    "resume-many": Action(resume_many, "act_in_bulk"),
-    "redrive": Action(redrive, "act_in_bulk"),
-    "drop": Action(drop, "act_in_bulk"),
-    "stop-job": Action(stop_job, "act_in_bulk"),
-    "run-now": Action(run_periodic),
+    "stop": AdminAction(stop, "act_in_bulk"),
+    "start": AdminAction(start, "act_in_bulk"),
+    "resume-many": AdminAction(resume_many, "act_in_bulk"),
+    "redrive": AdminAction(redrive, "act_in_bulk"),
+    "drop": AdminAction(drop, "act_in_bulk"),
+    "stop-job": AdminAction(stop_job, "act_in_bulk"),
+    "run-now": AdminAction(run_periodic),
 }

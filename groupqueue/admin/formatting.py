@@ -13,7 +13,7 @@ from django.utils import timezone
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
-from groupqueue.core.text import printable, shortened
+from groupqueue.core.text import printable, truncate
 
 MOST_ID_CHARACTERS = 48
 MOST_ERROR_CHARACTERS = 120
@@ -78,13 +78,13 @@ def ago(then: datetime.datetime | None) -> Cell:
 def identifier(text: str, *, link: str = "") -> Cell:
     """Return an id, shortened, with the whole id as its title."""
     visible = repr(text) if text.isspace() else printable(text)
-    return Cell(shortened(visible, MOST_ID_CHARACTERS), visible, "identifier", link=link)
+    return Cell(truncate(visible, MOST_ID_CHARACTERS), visible, "identifier", link=link)
 
 
 def prose(text: str) -> Cell:
     """Return a reason or an error in one line, shortened, with all of it as its title."""
     full = lines(text)
-    return Cell(shortened(" ".join(full.split()), MOST_ERROR_CHARACTERS), full, "long-text")
+    return Cell(truncate(" ".join(full.split()), MOST_ERROR_CHARACTERS), full, "long-text")
 
 
 def lines(text: str) -> str:
@@ -95,7 +95,7 @@ def lines(text: str) -> str:
 def plain(text: str) -> Cell:
     """Return a short text; a dash if it is empty."""
     visible = printable(text)
-    short = shortened(visible, MOST_ID_CHARACTERS)
+    short = truncate(visible, MOST_ID_CHARACTERS)
     return (
         Cell(short, "" if short == visible else visible) if text else Cell(NOTHING, style="quiet")
     )

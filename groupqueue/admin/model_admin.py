@@ -27,7 +27,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.admin.actions import ACTIONS, QUEUE_ACTIONS, Action, Actions, Target, note
+from groupqueue.admin.actions import ACTIONS, QUEUE_ACTIONS, Actions, AdminAction, Target, note
 from groupqueue.admin.context import Rights, Visit
 from groupqueue.admin.pages import NOW, OVERVIEW, PAGES
 from groupqueue.admin.rendering import look_at, surroundings
@@ -183,7 +183,7 @@ class GroupQueueAdmin(_ModelAdmin):
                 return HttpResponseRedirect(self._address(target.queue, page))
         return HttpResponseRedirect(self._address(target.queue, NOW))
 
-    def _act(self, request: HttpRequest, verb: str, action: Action, target: Target) -> str:
+    def _act(self, request: HttpRequest, verb: str, action: AdminAction, target: Target) -> str:
         """Do it and say so; return the message to follow, if one was sent on its way."""
         try:
             outcome = action.act(target)

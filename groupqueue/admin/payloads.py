@@ -13,8 +13,8 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Text
 from groupqueue.admin.context import Visit
 from groupqueue.core.inspection.details import StoredMessage
-from groupqueue.core.serializers import writable
-from groupqueue.core.text import shortened
+from groupqueue.core.serializers import json_or_repr
+from groupqueue.core.text import truncate
 
 MOST_CHARACTERS = 20_000
 
@@ -28,9 +28,12 @@ def shown(message: StoredMessage, visit: Visit) -> dict[str, Any]:
     if not visit.rights.see_payloads or not show:
         return {}
     if not callable(show):
-        return {"payload": writable(message.payload), "headers": writable(dict(message.headers))}
+        return {
+            "payload": json_or_repr(message.payload),
+            "headers": json_or_repr(dict(message.headers)),
+        }
     try:
-        return {"payload": writable(show(message.topic, message.payload))}
+        return {"payload": json_or_repr(show(message.topic, message.payload))}
     except Exception:
         log.exception("SHOW_PAYLOADS raised an error: the payload stays hidden")
         return {}
@@ -49,4 +52,4 @@ def text_of(message: StoredMessage, visit: Visit) -> list[Text]:
 
 def _written(value: object) -> str:
     text = json.dumps(value, indent=2, ensure_ascii=False, sort_keys=True)
-    return shortened(formatting.lines(text), MOST_CHARACTERS)
+    return truncate(formatting.lines(text), MOST_CHARACTERS)

@@ -80,7 +80,7 @@ class TaskOptions(NamedTuple):
         return round(seconds * 1000)
 
 
-class Fault(NamedTuple):
+class SettingProblem(NamedTuple):
     """One thing that is wrong with the setting, and how to put it right."""
 
     text: str
@@ -109,7 +109,7 @@ def configured_queues() -> tuple[str, ...]:
     return tuple(_loaded())
 
 
-def get_errors() -> list[Fault]:
+def get_errors() -> list[SettingProblem]:
     """Return everything that is wrong with the setting; an empty list when it is right."""
     return _read()[1]
 
@@ -183,7 +183,7 @@ def task_options(alias: str) -> TaskOptions:
     """Return the OPTIONS of a backend for tasks; raises ConfigurationError when one is wrong."""
     path, given = f"TASKS[{alias!r}]['OPTIONS']", _backends().get(alias, {}).get("OPTIONS", {})
     if not isinstance(given, Mapping):
-        raise validators.refusal(path, "a dict", given)
+        raise validators.invalid_value(path, "a dict", given)
     checked_values = {
         name.lower(): key.check(f"{path}[{name!r}]", given.get(name, key.default))
         for name, key in TASK_KEYS.items()
@@ -191,22 +191,22 @@ def task_options(alias: str) -> TaskOptions:
     return TaskOptions(**checked_values)
 
 
-def task_faults() -> Iterator[Fault]:
+def task_faults() -> Iterator[SettingProblem]:
     """Return everything that is wrong with our backends of the setting TASKS."""
     meanings = "; ".join(f"{name} is {key.meaning}" for name, key in TASK_KEYS.items())
     queues = configured_queues()
     for alias, given in task_backends().items():
         try:
             task_options(alias)
-            validators.refuse_unknown(
+            validators.reject_unknown_keys(
                 f"TASKS[{alias!r}]['OPTIONS']", given.get("OPTIONS", ()), TASK_KEYS
             )
         except ConfigurationError as error:
-            yield Fault(str(error), f"{meanings}.")
+            yield SettingProblem(str(error), f"{meanings}.")
         for queue in given.get("QUEUES", ["default"]):
             if queue not in queues:
                 text = f"TASKS[{alias!r}]['QUEUES'] has {queue!r}, which GROUPQUEUE does not have"
-                yield Fault(text, f"The queues are {', '.join(queues)}.")
+                yield SettingProblem(text, f"The queues are {', '.join(queues)}.")
 
 
 def _backends() -> Mapping[str, Mapping[str, Any]]:
@@ -256,19 +256,19 @@ def _loaded() -> dict[str, QueueConfig]:
     return _configs
 
 
-def _read() -> tuple[dict[str, QueueConfig], list[Fault]]:
+def _read() -> tuple[dict[str, QueueConfig], list[SettingProblem]]:
     setting: object = getattr(settings, "GROUPQUEUE", None)
     if setting is None:
         text = f"the setting GROUPQUEUE is missing; add {_EXAMPLE}"
-        return {}, [Fault(text, "CONNECTION is " + KEYS["CONNECTION"].meaning)]
+        return {}, [SettingProblem(text, "CONNECTION is " + KEYS["CONNECTION"].meaning)]
     if not isinstance(setting, Mapping) or not setting:
         text = f"GROUPQUEUE must be a dict of queues, not {type(setting).__name__}"
         if setting == {}:
             text = "GROUPQUEUE must have at least one queue"
-        return {}, [Fault(text, f"For example {_EXAMPLE}")]
+        return {}, [SettingProblem(text, f"For example {_EXAMPLE}")]
     if setting.keys() <= KEYS.keys():
         text = "GROUPQUEUE must be a dict of queues, each with its own dict of keys"
-        return {}, [Fault(text, f"Put the keys under a queue's name, as in {_EXAMPLE}")]
+        return {}, [SettingProblem(text, f"Put the keys under a queue's name, as in {_EXAMPLE}")]
     configs, found = {}, []
     for name, given in setting.items():
         config, wrong = _read_queue(name, given)
@@ -278,24 +278,26 @@ def _read() -> tuple[dict[str, QueueConfig], list[Fault]]:
     return configs, found
 
 
-def _read_queue(name: object, given: object) -> tuple[QueueConfig | None, list[Fault]]:
+def _read_queue(name: object, given: object) -> tuple[QueueConfig | None, list[SettingProblem]]:
     path = f"GROUPQUEUE[{name!r}]"
     if not isinstance(name, str):
-        return None, [Fault(f"{path}: a queue's name is a str, not {name!r}", "Rename the queue.")]
+        return None, [
+            SettingProblem(f"{path}: a queue's name is a str, not {name!r}", "Rename the queue.")
+        ]
     if not isinstance(given, Mapping):
         # Of the value only its type: it may be a URL with a password.
         text = f"{path} must be a dict of keys such as CONNECTION, not {type(given).__name__}"
-        return None, [Fault(text, f"For example {_EXAMPLE}")]
-    found: list[Fault] = []
+        return None, [SettingProblem(text, f"For example {_EXAMPLE}")]
+    found: list[SettingProblem] = []
     try:
         shard_prefix(name)
     except ConfigurationError as error:
-        found.append(Fault(f"{path}: {error}", "Rename the queue."))
+        found.append(SettingProblem(f"{path}: {error}", "Rename the queue."))
     for key in given:
         try:
-            validators.refuse_unknown(path, [key], KEYS)
+            validators.reject_unknown_keys(path, [key], KEYS)
         except ConfigurationError as error:
-            found.append(Fault(str(error), f"The keys are {', '.join(KEYS)}."))
+            found.append(SettingProblem(str(error), f"The keys are {', '.join(KEYS)}."))
     checked_values: dict[str, Any] = {}
     for key, row in KEYS.items():
         value = given.get(key, row.default)
@@ -304,19 +306,19 @@ def _read_queue(name: object, given: object) -> tuple[QueueConfig | None, list[F
                 raise ConfigurationError(f"{path} needs the key {key!r}")
             checked_values[key] = row.check(f"{path}[{key!r}]", value)
         except ConfigurationError as error:
-            found.append(Fault(str(error), f"{key} is {row.meaning}."))
+            found.append(SettingProblem(str(error), f"{key} is {row.meaning}."))
     if not found:
         found += _contradictions(path, checked_values)
     return (None if found else _config(name, checked_values, given.keys())), found
 
 
-def _contradictions(path: str, given: Mapping[str, Any]) -> Iterable[Fault]:
+def _contradictions(path: str, given: Mapping[str, Any]) -> Iterable[SettingProblem]:
     """Find keys whose values are right by themselves, but contradict each other."""
     if (given["HIGH_RATIO"] is None) != (given["PRIORITY_THRESHOLD"] is None):
         text = f"{path} needs both 'HIGH_RATIO' and 'PRIORITY_THRESHOLD', or neither"
-        yield Fault(text, f"HIGH_RATIO is {KEYS['HIGH_RATIO'].meaning}.")
+        yield SettingProblem(text, f"HIGH_RATIO is {KEYS['HIGH_RATIO'].meaning}.")
     if given["OUTBOX"] and not has_outbox():
-        yield Fault(f"{path}['OUTBOX'] needs an app: {OUTBOX_ADVICE}", f"{OUTBOX_ADVICE}.")
+        yield SettingProblem(f"{path}['OUTBOX'] needs an app: {OUTBOX_ADVICE}", f"{OUTBOX_ADVICE}.")
 
 
 def _config(name: str, given: Mapping[str, Any], said: Collection[str]) -> QueueConfig:

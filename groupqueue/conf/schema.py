@@ -15,11 +15,11 @@ from django.utils.module_loading import import_string
 
 from groupqueue.core import validators
 from groupqueue.core.codec import Codec
-from groupqueue.core.keys import DEFAULT_PREFIX, NAME, NAME_RULE
+from groupqueue.core.keys import DEFAULT_PREFIX, NAME_PATTERN, NAME_RULE
 from groupqueue.core.message_options import DEDUP_BY
 from groupqueue.core.messages import HIGHEST_TIER, LOWEST_TIER
 from groupqueue.core.rates import Rate, Rates, parse_rate
-from groupqueue.core.retries import EXHAUSTED_POLICIES, FAILOVER_SECONDS, LONGEST_FAILOVER_SECONDS
+from groupqueue.core.retries import EXHAUSTED_POLICIES, FAILOVER_SECONDS, MAX_FAILOVER_SECONDS
 from groupqueue.core.topology import MAX_SHARDS
 from groupqueue.exceptions import ConfigurationError, InvalidArgument
 
@@ -44,7 +44,7 @@ class Key(NamedTuple):
     """One key of a queue's settings."""
 
     default: object
-    check: validators.Check
+    check: validators.Validator
     meaning: str
 
 
@@ -81,7 +81,9 @@ def _imported(path: str, value: str) -> object:
 
 def _error_classes(path: str, value: object) -> tuple[type[BaseException], ...]:
     if not isinstance(value, list | tuple | set | frozenset):
-        raise validators.refusal(path, "a list of exception classes or their dotted paths", value)
+        raise validators.invalid_value(
+            path, "a list of exception classes or their dotted paths", value
+        )
     return tuple(_error_class(path, one) for one in value)
 
 
@@ -89,13 +91,13 @@ def _error_class(path: str, value: object) -> type[BaseException]:
     found = _imported(path, value) if isinstance(value, str) else value
     if isinstance(found, type) and issubclass(found, BaseException):
         return found
-    raise validators.refusal(path, "made of exception classes or their dotted paths", value)
+    raise validators.invalid_value(path, "made of exception classes or their dotted paths", value)
 
 
 def _prefix(path: str, value: object) -> str:
-    if isinstance(value, str) and NAME.fullmatch(value):
+    if isinstance(value, str) and NAME_PATTERN.fullmatch(value):
         return value
-    raise validators.refusal(path, f"a str of {NAME_RULE}", value)
+    raise validators.invalid_value(path, f"a str of {NAME_RULE}", value)
 
 
 def _outbox(path: str, value: object) -> tuple[str, ...]:
@@ -108,14 +110,16 @@ def _outbox(path: str, value: object) -> tuple[str, ...]:
             known = " or ".join(map(repr, connections))
             raise ConfigurationError(f"{path}: DATABASES has {known}, not {unknown[0]!r}")
         return tuple(names)
-    raise validators.refusal(path, "True, False, or databases of DATABASES by their names", value)
+    raise validators.invalid_value(
+        path, "True, False, or databases of DATABASES by their names", value
+    )
 
 
 def _test(path: str, value: object) -> str | None:
     """Return the PREFIX that tests are to use; None for one of their own."""
     if not isinstance(value, Mapping):
-        raise validators.refusal(path, "a dict such as {'PREFIX': 'gq'}", value)
-    validators.refuse_unknown(path, value, ("PREFIX",))
+        raise validators.invalid_value(path, "a dict such as {'PREFIX': 'gq'}", value)
+    validators.reject_unknown_keys(path, value, ("PREFIX",))
     return _prefix(f"{path}['PREFIX']", value["PREFIX"]) if value else None
 
 
@@ -140,14 +144,14 @@ def _codec(path: str, value: object) -> Codec:
     made = _made(path, value)
     if callable(getattr(made, "encode", None)) and callable(getattr(made, "decode", None)):
         return cast(Codec, made)
-    raise validators.refusal(
+    raise validators.invalid_value(
         path, "a codec with encode and decode, or the dotted path of one", value
     )
 
 
 def _middleware(path: str, value: object) -> tuple[Any, ...]:
     if not isinstance(value, list | tuple):
-        raise validators.refusal(path, "a list of middleware, or of dotted paths", value)
+        raise validators.invalid_value(path, "a list of middleware, or of dotted paths", value)
     return tuple(_one_middleware(f"{path}[{place}]", each) for place, each in enumerate(value))
 
 
@@ -157,7 +161,7 @@ def _one_middleware(path: str, value: object) -> object:
     functions = [unwrap(method) for method in methods if callable(method)]
     if not functions:
         demand = "an object with handling or publishing, its class, or the dotted path of one"
-        raise validators.refusal(path, demand, value)
+        raise validators.invalid_value(path, demand, value)
     is_async = any(iscoroutinefunction(each) or isasyncgenfunction(each) for each in functions)
     if is_async or any(map(isgeneratorfunction, methods)):
         raise ConfigurationError(
@@ -169,7 +173,9 @@ def _one_middleware(path: str, value: object) -> object:
     headers = getattr(made, "partition_headers", ())
     is_collection = isinstance(headers, list | tuple | set | frozenset)
     if not is_collection or not all(isinstance(header, str) for header in headers):
-        raise validators.refusal(f"{path}.partition_headers", "a list of header names", headers)
+        raise validators.invalid_value(
+            f"{path}.partition_headers", "a list of header names", headers
+        )
     return made
 
 
@@ -179,7 +185,7 @@ def _show_payloads(path: str, value: object) -> bool | Callable[[str, Any], Any]
         found = _imported(path, value)
     if isinstance(found, bool) or callable(found):
         return cast("bool | Callable[[str, Any], Any]", found)
-    raise validators.refusal(path, "True, False, or a function or its dotted path", value)
+    raise validators.invalid_value(path, "True, False, or a function or its dotted path", value)
 
 
 def _rate(path: str, value: object) -> Rates:
@@ -188,14 +194,16 @@ def _rate(path: str, value: object) -> Rates:
     if isinstance(value, str):
         return Rates(_parsed(path, value))
     if not isinstance(value, Mapping) or not value:
-        raise validators.refusal(path, "a rate such as '10/m', or {'queue': …, 'group': …}", value)
-    validators.refuse_unknown(path, value, Rates._fields)
+        raise validators.invalid_value(
+            path, "a rate such as '10/m', or {'queue': …, 'group': …}", value
+        )
+    validators.reject_unknown_keys(path, value, Rates._fields)
     return Rates(**{name: _parsed(f"{path}[{name!r}]", rate) for name, rate in value.items()})
 
 
 def _parsed(path: str, value: object) -> Rate:
     if not isinstance(value, str):
-        raise validators.refusal(path, "a rate such as '10/m'", value)
+        raise validators.invalid_value(path, "a rate such as '10/m'", value)
     try:
         return parse_rate(value)
     except InvalidArgument as error:
@@ -206,8 +214,8 @@ def _retention(path: str, value: object) -> Retention:
     if value is None:
         return Retention()
     if not isinstance(value, Mapping) or not value:
-        raise validators.refusal(path, "{'age': seconds, 'count': …} or one of them", value)
-    validators.refuse_unknown(path, value, ("age", "count"))
+        raise validators.invalid_value(path, "{'age': seconds, 'count': …} or one of them", value)
+    validators.reject_unknown_keys(path, value, ("age", "count"))
     age, count = value.get("age"), value.get("count")
     return Retention(
         None if age is None else validators.long_seconds(f"{path}['age']", age),
@@ -358,9 +366,7 @@ KEYS: Mapping[str, Key] = {
     ),
     "FAILOVER_PATIENCE": Key(
         FAILOVER_SECONDS,
-        validators.number(
-            f"0 to {LONGEST_FAILOVER_SECONDS} seconds", low=0, high=LONGEST_FAILOVER_SECONDS
-        ),
+        validators.number(f"0 to {MAX_FAILOVER_SECONDS} seconds", low=0, high=MAX_FAILOVER_SECONDS),
         "seconds for which a call waits for a new primary or a moving slot, in a cluster and with"
         " Sentinel",
     ),

@@ -24,14 +24,14 @@ from groupqueue.exceptions import CorruptMessage, InvalidMessage
 
 # msgspec is several times as fast as the standard library. Both read the same, and both write the
 # same bytes for content that `_is_plain` accepts.
-read_quickly: Any = None
-write_quickly: Any = None
+fast_decode: Any = None
+fast_encode: Any = None
 with contextlib.suppress(ImportError):  # It comes with an extra.
     from msgspec.json import Decoder, Encoder
 
-    read_quickly, write_quickly = Decoder().decode, Encoder().encode
+    fast_decode, fast_encode = Decoder().decode, Encoder().encode
 
-MOST_LEVELS = 100
+MAX_DEPTH = 100
 """How deep a payload may be nested for JSONCodec. A reader deep in its own call stack can read less
 deeply nested JSON than others; this much every worker can read."""
 
@@ -85,14 +85,14 @@ class JSONCodec:
         ).encode
         decoder = json.JSONDecoder(parse_float=_finite, parse_constant=_finite)
         self._decode, self._decode_first = decoder.decode, decoder.raw_decode
-        self._read_quickly: Callable[[bytes], Any] = read_quickly or self._read
-        self._write_quickly: Callable[[Any], bytes] | None = write_quickly
+        self._read_quickly: Callable[[bytes], Any] = fast_decode or self._read
+        self._write_quickly: Callable[[Any], bytes] | None = fast_encode
 
     def encode(self, topic: str, payload: Any, headers: Mapping[str, Any] | None) -> bytes:
         content = [topic, payload, dict(headers)] if headers else [topic, payload]
         quick = self._write_quickly
         try:
-            body = quick(content) if quick and _is_plain(content, MOST_LEVELS + 1) else b""
+            body = quick(content) if quick and _is_plain(content, MAX_DEPTH + 1) else b""
         except Exception:
             body = b""  # `_write` tries again and says what is wrong.
         return body or self._write(content)
@@ -112,7 +112,7 @@ class JSONCodec:
     def _write(self, content: list[Any]) -> bytes:
         try:
             body = self._encoded(content).encode()
-            if not _is_plain(content, MOST_LEVELS + 1):
+            if not _is_plain(content, MAX_DEPTH + 1):
                 # The encoder lets through what is too deep to be read, and keys that become alike.
                 _plain_content(content)
         except (TypeError, ValueError, RecursionError) as error:
@@ -189,13 +189,13 @@ def _is_plain(container: Any, levels: int) -> bool:
 def _plain_content(content: list[Any]) -> list[Any]:
     topic, *parts = content
     names = ("payload", "headers")
-    return [topic, *(plain(part, name) for name, part in zip(names, parts, strict=False))]
+    return [topic, *(to_json_types(part, name) for name, part in zip(names, parts, strict=False))]
 
 
 # Conversion of other types to JSON --------------------------------------------------------
 
 
-def plain(value: Any, *path: object) -> Any:
+def to_json_types(value: Any, *path: object) -> Any:
     """Return a value with all that JSON does not have replaced by what stands for it.
 
     `path` is the name of the value, such as "payload", and the keys that lead to the part. Raises
@@ -206,14 +206,14 @@ def plain(value: Any, *path: object) -> Any:
         return value if value.__class__ is type(value) else copy.copy(value)
     if not isinstance(value, _CONTAINERS):
         if isinstance(value, enum.Enum):
-            return plain(value.value, *path)
+            return to_json_types(value.value, *path)
         if (text := _text(value)) is not None:
             return text
         if not dataclasses.is_dataclass(value) or isinstance(value, type):
             raise InvalidMessage(f"{_complaint(value)}{_place(path)} is {_described(value)}")
         value = {part.name: getattr(value, part.name) for part in dataclasses.fields(value)}
-    if len(path) > MOST_LEVELS:
-        raise InvalidMessage(f"{_place(path[:2])}… goes on beyond {MOST_LEVELS} levels")
+    if len(path) > MAX_DEPTH:
+        raise InvalidMessage(f"{_place(path[:2])}… goes on beyond {MAX_DEPTH} levels")
     # Most parts are JSON's own; a call for each would take as long as all the rest.
     if isinstance(value, dict):
         if not all(type(key) is str for key in value):
@@ -221,11 +221,11 @@ def plain(value: Any, *path: object) -> Any:
         return {
             key if type(key) is str else _key(key, path): part
             if type(part) in _EXACTLY_WHOLE
-            else plain(part, *path, key)
+            else to_json_types(part, *path, key)
             for key, part in value.items()
         }
     return [
-        part if type(part) in _EXACTLY_WHOLE else plain(part, *path, index)
+        part if type(part) in _EXACTLY_WHOLE else to_json_types(part, *path, index)
         for index, part in enumerate(value)
     ]
 
@@ -251,7 +251,7 @@ def _duration(value: datetime.timedelta) -> str:
 
 
 def _key(key: Any, path: tuple[object, ...]) -> Any:
-    name = plain(key, *path, key)
+    name = to_json_types(key, *path, key)
     if isinstance(name, _CONTAINERS):
         raise InvalidMessage(f"{_place(path)} has the key {reprlib.repr(key)}")
     return name

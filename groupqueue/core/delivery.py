@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, final
 
 from groupqueue.core.codec import Content
-from groupqueue.core.messages import Lease, Leased, Message, moment
+from groupqueue.core.messages import Lease, Leased, Message, from_epoch_ms
 
 if TYPE_CHECKING:
     # A plain `Delivery` has payloads of any type. Python has such defaults from 3.13 on.
@@ -57,7 +57,7 @@ class Delivery(Generic[P_co]):
     def message(self) -> Message:
         """The message."""
         if self._message is None:
-            self._message = message_from(self.lease, self._content)
+            self._message = build_message(self.lease, self._content)
         return self._message
 
     @property
@@ -169,7 +169,7 @@ class Delivery(Generic[P_co]):
         )
 
 
-def message_from(lease: Lease, content: Content) -> Message:
+def build_message(lease: Lease, content: Content) -> Message:
     """Return the head of a lease as a message, given its decoded body."""
     return Message(
         id=lease.id,
@@ -178,6 +178,6 @@ def message_from(lease: Lease, content: Content) -> Message:
         payload=content.payload,
         headers=content.headers,
         priority=lease.priority,
-        published_at=moment(lease.published_ms),
-        expires_at=moment(lease.expires_ms) if lease.expires_ms else None,
+        published_at=from_epoch_ms(lease.published_ms),
+        expires_at=from_epoch_ms(lease.expires_ms) if lease.expires_ms else None,
     )

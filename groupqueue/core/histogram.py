@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import repeat
 
-Figures = Counter[int | str]
+TopicStats = Counter[int | str]
 """Of one topic: how many messages were "handled", how many attempts have "failed", and how many of
 both took how long, by steps."""
 
@@ -29,14 +29,14 @@ _BUCKETS = [
 _FIGURE = re.compile(r"([a-z]+|\d{1,3})=(\d{1,15})")
 
 
-def steps_of(seconds: Sequence[float]) -> Figures:
+def bin_durations(seconds: Sequence[float]) -> TopicStats:
     """Count lengths of time by steps; of very many, each for several."""
     each = 1 + len(seconds) // _MOST_LOOKED_AT
     steps = Counter(map(bisect_right, repeat(_LIMITS), seconds[::each]))
-    return Figures({step: count * each for step, count in steps.items()})
+    return TopicStats({step: count * each for step, count in steps.items()})
 
 
-def percentile(figures: Figures, share: float) -> float:
+def percentile(figures: TopicStats, share: float) -> float:
     """Return how many seconds that share took at most, about; 0 if nothing took any time."""
     steps = sorted(name for name in figures if isinstance(name, int))
     left = share * sum(figures[step] for step in steps)
@@ -47,7 +47,7 @@ def percentile(figures: Figures, share: float) -> float:
     return 0.0
 
 
-def buckets(figures: Figures) -> list[tuple[str, float]]:
+def cumulative_buckets(figures: TopicStats) -> list[tuple[str, float]]:
     """Return how many took at most how many seconds, as the histograms of Prometheus have it."""
     steps = {name: count for name, count in figures.items() if isinstance(name, int)}
     upto = [
@@ -57,7 +57,7 @@ def buckets(figures: Figures) -> list[tuple[str, float]]:
     return [*upto, ("+Inf", float(sum(steps.values())))]
 
 
-def total_seconds(figures: Figures) -> float:
+def total_seconds(figures: TopicStats) -> float:
     """Return how long all of it took together, about."""
     return sum(count * _middle(name) for name, count in figures.items() if isinstance(name, int))
 
@@ -66,14 +66,14 @@ def _middle(step: int) -> float:
     return float(10 ** ((step - 0.5) / _STEPS_PER_DECADE) / 1e6)
 
 
-def figures_text(figures: Figures) -> str:
+def encode_stats(figures: TopicStats) -> str:
     """Write figures as the scripts add them up."""
     return " ".join(f"{name}={count}" for name, count in figures.items())
 
 
-def figures_of(text: str) -> Figures:
-    """Read what `figures_text` wrote; anything else counts for nothing."""
-    found = Figures()
+def decode_stats(text: str) -> TopicStats:
+    """Read what `encode_stats` wrote; anything else counts for nothing."""
+    found = TopicStats()
     for name, count in _FIGURE.findall(text):
         found[int(name) if name.isdecimal() else name] += int(count)
     return found

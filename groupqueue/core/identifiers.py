@@ -9,7 +9,7 @@ from uuid_utils import reseed_rng, uuid7
 _seeded_pid = 0
 
 
-def made_at_ms(identifier: str) -> int:
+def get_timestamp_ms(identifier: str) -> int:
     """Return when an identifier was made, by the clock of the machine that made it."""
     return int(identifier[:12], 16)
 

@@ -10,13 +10,13 @@ from groupqueue.exceptions import ConfigurationError
 DEFAULT_PREFIX = "gq"
 # Nothing that ends a hash tag or means something in patterns, as those of SCAN and ACL rules. And
 # no colon: the keys of one prefix never match `<another prefix>:*`.
-NAME = re.compile(r"[A-Za-z0-9_.\-]{1,64}")
+NAME_PATTERN = re.compile(r"[A-Za-z0-9_.\-]{1,64}")
 NAME_RULE = "1 to 64 letters, digits, '_', '.' and '-'"
 
 
 def shard_prefix(queue: str, shard: int = 0, *, prefix: str = DEFAULT_PREFIX) -> str:
     """Return the prefix of a shard's keys; its braces are a Redis Cluster hash tag."""
-    if not NAME.fullmatch(queue):
+    if not NAME_PATTERN.fullmatch(queue):
         raise ConfigurationError(f"{queue!r} is no queue name: {NAME_RULE}")
     return f"{prefix}:{{{queue}:{shard}}}"
 

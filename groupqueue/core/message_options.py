@@ -6,16 +6,16 @@ import datetime
 import hashlib
 from typing import Any, get_args
 
-from groupqueue.core.messages import LAST_MOMENT_MS, DedupBy, EnvelopeOptions, Outgoing
+from groupqueue.core.messages import MAX_TIMESTAMP_MS, DedupBy, EnvelopeOptions, Outgoing
 from groupqueue.exceptions import InvalidMessage
 
 MAX_DEDUP_KEY_BYTES = 512
 DEDUP_BY: tuple[DedupBy, ...] = get_args(DedupBy)
 MAX_WIDTH = 1000
-LONGEST_DELAY_MS = 100 * 366 * 24 * 3600 * 1000
+MAX_DELAY_MS = 100 * 366 * 24 * 3600 * 1000
 
 
-def envelope_options(
+def build_envelope_options(
     message: Outgoing,
     content: bytes,
     *,
@@ -56,7 +56,7 @@ def envelope_options(
     )
 
 
-def due_text(
+def encode_due_time(
     delay: float | datetime.timedelta | None, eta: datetime.datetime | None, *, aware_only: bool
 ) -> str:
     """Return when a message is due, as the scripts read it; raise InvalidMessage if wrong."""
@@ -81,14 +81,14 @@ def _due(
         raise InvalidMessage(f"eta must be an aware datetime under USE_TZ, not {eta!r}")
     try:
         # datetime.max stands for "never". No time zone may make it later than the calendar's end.
-        return str(min(max(1, round(eta.timestamp() * 1000)), LAST_MOMENT_MS))
+        return str(min(max(1, round(eta.timestamp() * 1000)), MAX_TIMESTAMP_MS))
     except (ValueError, OverflowError, OSError) as error:  # naive, at an end of the calendar
         raise InvalidMessage(f"eta {eta!r} is not a moment that can be told") from error
 
 
 def _milliseconds(name: str, value: Any, *, least: int) -> int:
     seconds = value.total_seconds() if isinstance(value, datetime.timedelta) else value
-    if type(seconds) not in (int, float) or not least <= seconds * 1000 <= LONGEST_DELAY_MS:
+    if type(seconds) not in (int, float) or not least <= seconds * 1000 <= MAX_DELAY_MS:
         demand = "0" if least == 0 else "0.001"
         raise InvalidMessage(
             f"{name} must be from {demand} seconds to 100 years, or such a timedelta, not {value!r}"

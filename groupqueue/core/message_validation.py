@@ -6,7 +6,7 @@ from groupqueue.core.messages import HIGHEST_TIER, LOWEST_TIER, MAX_GROUP_BYTES,
 from groupqueue.exceptions import InvalidMessage
 
 
-def checked_group(group: object) -> str:
+def validate_group(group: object) -> str:
     """Return the group id; raise InvalidMessage unless it has 1 to 512 bytes of UTF-8."""
     if not isinstance(group, str):
         raise InvalidMessage(f"group must be a str, not {group!r}")
@@ -22,7 +22,7 @@ def checked_group(group: object) -> str:
     return group
 
 
-def checked_topic(topic: object) -> str:
+def validate_topic(topic: object) -> str:
     """Return the topic; raise InvalidMessage unless it is a str of 1 to 200 characters."""
     if not isinstance(topic, str):
         raise InvalidMessage(f"topic must be a str, not {topic!r}")
@@ -34,7 +34,7 @@ def checked_topic(topic: object) -> str:
     return topic
 
 
-def checked_tier(priority: object) -> int:
+def priority_to_tier(priority: object) -> int:
     """Return the tier of a priority, which is an integer: the nearest one from 0 to 4."""
     if not isinstance(priority, int) or isinstance(priority, bool):
         raise InvalidMessage(f"priority must be an integer, 0 to 4, not {priority!r}")

@@ -20,24 +20,24 @@ MAX_TOPIC_LENGTH = 200
 DedupBy = Literal["content", "key"]
 """What makes a message with a known dedup key a duplicate: equal content, or the key alone."""
 
-LAST_MOMENT_MS = 253_402_214_400_000  # 9999-12-31
+MAX_TIMESTAMP_MS = 253_402_214_400_000  # 9999-12-31
 
 # An element of a group's list begins with the id, when it was published and when it expires. Both
 # moments are epoch ms, or zeros for never. Then comes the body.
-ID_LENGTH, MOMENT_LENGTH = 32, 13
-HEAD_LENGTH = ID_LENGTH + 2 * MOMENT_LENGTH
+ID_LENGTH, TIMESTAMP_LENGTH = 32, 13
+HEADER_LENGTH = ID_LENGTH + 2 * TIMESTAMP_LENGTH
 
-LANE_MARK = b"\xff"
+SLOT_SEPARATOR = b"\xff"
 """A started message of a wide group is stored as a group of its own. That group's name is the wide
 group's name, this byte and the message's id. UTF-8 has no such byte."""
 
 
-def split_lane(group: bytes) -> tuple[bytes, bytes]:
+def split_slot(group: bytes) -> tuple[bytes, bytes]:
     """Split the name under which a started message is stored into its wide group and its id.
 
     Any other group's name is returned whole, with an empty id.
     """
-    if group[-ID_LENGTH - 1 : -ID_LENGTH] == LANE_MARK:
+    if group[-ID_LENGTH - 1 : -ID_LENGTH] == SLOT_SEPARATOR:
         return group[: -ID_LENGTH - 1], group[-ID_LENGTH:]
     return group, b""
 
@@ -158,7 +158,7 @@ class Leased(bytes):
     @property
     def payload(self) -> bytes:
         """The body as published."""
-        return body_of(self)
+        return get_body(self)
 
 
 class Lease(NamedTuple):
@@ -204,7 +204,7 @@ class Lease(NamedTuple):
         """The name that is leased: of the group, or of a wide group's started message."""
         group = self.group.encode(errors="surrogateescape")
         lane = self.lane.encode(errors="surrogateescape")
-        return group + LANE_MARK + lane if lane else group
+        return group + SLOT_SEPARATOR + lane if lane else group
 
     @property
     def crashes(self) -> int:
@@ -231,25 +231,25 @@ def split_element(element: bytes) -> tuple[str, int, int, bytes]:
     returned as the body. No codec accepts that, so the worker treats it as a corrupt message.
     """
     identifier = element[:ID_LENGTH].decode("utf-8", "surrogateescape")
-    moments = element[ID_LENGTH:HEAD_LENGTH]
-    if len(moments) == 2 * MOMENT_LENGTH and moments.isdigit():
-        published_ms, expires_ms = int(moments[:MOMENT_LENGTH]), int(moments[MOMENT_LENGTH:])
-        return identifier, published_ms, expires_ms, element[HEAD_LENGTH:]
+    moments = element[ID_LENGTH:HEADER_LENGTH]
+    if len(moments) == 2 * TIMESTAMP_LENGTH and moments.isdigit():
+        published_ms, expires_ms = int(moments[:TIMESTAMP_LENGTH]), int(moments[TIMESTAMP_LENGTH:])
+        return identifier, published_ms, expires_ms, element[HEADER_LENGTH:]
     return identifier, 0, 0, element
 
 
-def body_of(element: bytes) -> bytes:
+def get_body(element: bytes) -> bytes:
     """Return only the body; see `split_element`."""
-    moments = element[ID_LENGTH:HEAD_LENGTH]
-    is_whole = len(moments) == 2 * MOMENT_LENGTH and moments.isdigit()
-    return element[HEAD_LENGTH:] if is_whole else element
+    moments = element[ID_LENGTH:HEADER_LENGTH]
+    is_whole = len(moments) == 2 * TIMESTAMP_LENGTH and moments.isdigit()
+    return element[HEADER_LENGTH:] if is_whole else element
 
 
-def moment(milliseconds: float) -> datetime.datetime:
+def from_epoch_ms(milliseconds: float) -> datetime.datetime:
     """Return a moment of the server's clock, in epoch ms, as an aware datetime in UTC.
 
     A moment outside the calendar, which only another program can have written, becomes the first
     or the last one of the calendar.
     """
-    known = min(max(milliseconds, 0), LAST_MOMENT_MS)
+    known = min(max(milliseconds, 0), MAX_TIMESTAMP_MS)
     return datetime.datetime.fromtimestamp(known / 1000, tz=datetime.UTC)

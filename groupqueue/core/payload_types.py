@@ -16,21 +16,21 @@ from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin, ge
 from groupqueue.core.delivery import Delivery
 from groupqueue.exceptions import GroupQueueError
 
-MOST_ERRORS_TOLD = 5
-MOST_WRAPPERS = 100
+MAX_REPORTED_ERRORS = 5
+MAX_WRAPPERS = 100
 """How many decorators are looked through: some objects have every attribute, without end."""
 
-Reader = Callable[[Any], Any]
+PayloadConverter = Callable[[Any], Any]
 
 
-class Misfit(GroupQueueError):
+class PayloadMismatch(GroupQueueError):
     """A payload is not what its handler's annotation says."""
 
 
 class PayloadType(NamedTuple):
     """What a handler's annotations say of its payloads."""
 
-    read: Reader | None = None
+    read: PayloadConverter | None = None
     """Returns a decoded payload as the type, or raises Misfit; None to hand it over as it is."""
     fault: str = ""
     """Why a type that is named cannot be used."""
@@ -41,7 +41,7 @@ class _Unusable(Exception):
     """A type cannot be used, for this reason, and this is what helps."""
 
 
-def payload_type_of(function: object) -> PayloadType:
+def get_payload_type(function: object) -> PayloadType:
     """Return what a handler's function wants its payloads to be; never raises an error."""
     try:
         wanted = _wanted(function)
@@ -71,7 +71,7 @@ def _wanted(function: Any) -> Any:
 
 def _innermost(function: Any) -> Any:
     """Return the function itself, without decorators, given arguments and the object it is of."""
-    for _ in range(MOST_WRAPPERS):
+    for _ in range(MAX_WRAPPERS):
         if isinstance(function, functools.partial):
             function = function.func
         elif isinstance(function, types.MethodType):
@@ -128,7 +128,7 @@ def _payload_in(hint: Any) -> Any:
 # Turning payloads into it ------------------------------------------------------------------
 
 
-def _reader(wanted: Any) -> Reader:
+def _reader(wanted: Any) -> PayloadConverter:
     name = getattr(wanted, "__name__", None) if isinstance(wanted, type) else None
     name = name or str(wanted)
     convert = _by_pydantic(wanted) if _has_pydantic(wanted) else _by_msgspec(wanted, name)
@@ -137,7 +137,7 @@ def _reader(wanted: Any) -> Reader:
         try:
             return convert(payload)
         except Exception as error:  # a type may have checks of the project's own
-            raise Misfit(f"the payload is no {name}: {_told(error)}") from error
+            raise PayloadMismatch(f"the payload is no {name}: {_told(error)}") from error
 
     return read
 
@@ -146,7 +146,7 @@ def _has_pydantic(wanted: Any) -> bool:
     return hasattr(wanted, "__pydantic_validator__") or any(map(_has_pydantic, get_args(wanted)))
 
 
-def _by_pydantic(wanted: Any) -> Reader:
+def _by_pydantic(wanted: Any) -> PayloadConverter:
     pydantic, core = importlib.import_module("pydantic"), importlib.import_module("pydantic_core")
     adapter = pydantic.TypeAdapter(wanted)
     if hasattr(adapter, "rebuild"):  # from 2.10 on; it says now which field has an unknown type
@@ -159,7 +159,7 @@ def _by_pydantic(wanted: Any) -> Reader:
     return convert
 
 
-def _by_msgspec(wanted: Any, name: str) -> Reader:
+def _by_msgspec(wanted: Any, name: str) -> PayloadConverter:
     try:
         msgspec = importlib.import_module("msgspec")
         inspection = importlib.import_module("msgspec.inspect")
@@ -197,5 +197,5 @@ def _told(error: Exception) -> str:
         return str(error)
     return "; ".join(
         ": ".join(filter(None, (".".join(map(str, one["loc"])), one["msg"])))
-        for one in error.errors()[:MOST_ERRORS_TOLD]
+        for one in error.errors()[:MAX_REPORTED_ERRORS]
     )

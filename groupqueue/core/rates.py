@@ -9,7 +9,7 @@ from groupqueue.exceptions import InvalidArgument
 
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _MOST_PERIODS_SHOWN = 100
-LONGEST_REFILL_DAYS = 3660
+MAX_REFILL_DAYS = 3660
 """Ten years: more is a typing error, and would be too large for the server's exact numbers."""
 MAX_DIGITS = 18
 """A longer number in a server's reply was written by another program."""
@@ -70,7 +70,7 @@ def parse_rate(text: str) -> Rate:
     if not (count and periods and burst):
         raise InvalidArgument(f"{text!r} is no rate: each of its numbers is 1 or more")
     rate = Rate(_interval_us(count, periods * _SECONDS[found["unit"]]), burst)
-    if rate.interval_us * burst > LONGEST_REFILL_DAYS * 86_400_000_000:
+    if rate.interval_us * burst > MAX_REFILL_DAYS * 86_400_000_000:
         raise InvalidArgument(f"{text!r} is no rate: it would take more than ten years")
     return rate
 
@@ -80,7 +80,7 @@ def _interval_us(count: int, seconds: int) -> int:
     return -(seconds * -1_000_000 // count)
 
 
-def rate_text(argument: bytes) -> str:
+def format_rate(argument: bytes) -> str:
     """Return a rate from the scripts as people write it; "none" and "" are returned as they are."""
     interval, _, burst = argument.partition(b" ")
     if all(part.isdigit() and len(part) <= MAX_DIGITS and int(part) for part in (interval, burst)):

@@ -11,7 +11,7 @@ OnExhausted = Literal["halt", "dead_letter", "dead_letter_group"]
 EXHAUSTED_POLICIES: tuple[OnExhausted, ...] = ("halt", "dead_letter", "dead_letter_group")
 
 OUTAGE_SECONDS = 3600.0
-FAILOVER_SECONDS, LONGEST_FAILOVER_SECONDS = 30, 300
+FAILOVER_SECONDS, MAX_FAILOVER_SECONDS = 30, 300
 """How long a call waits for a new primary. A server knows a repeated call for ten minutes."""
 
 
@@ -59,7 +59,7 @@ class RetryPolicy:
             error, self.outage_errors
         )
 
-    def exhausts(self, failures: int) -> bool:
+    def is_exhausted(self, failures: int) -> bool:
         """Say whether a message with so many failures is exhausted."""
         return failures >= self.max_attempts
 

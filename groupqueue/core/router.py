@@ -11,10 +11,10 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple, TypeVar, cast
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Flow
+from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.keys import DEFAULT_PREFIX, shard_prefix
 from groupqueue.core.messages import Envelope
-from groupqueue.core.topology import GroupMoves, Layout, MessagesMove
+from groupqueue.core.topology import GroupMigrating, Layout, MessagesMigrating
 from groupqueue.exceptions import (
     GroupQueueError,
     ServerOutOfMemory,
@@ -25,11 +25,11 @@ from groupqueue.exceptions import (
 )
 
 T = TypeVar("T")
-Make = Callable[[str], Call[T] | Flow[T]]
+ShardOperation = Callable[[str], ScriptCall[T] | Flow[T]]
 """Describes what to do in a shard, given its prefix. It is asked again after a refusal."""
 
 # A group that moves refuses calls for some ms, or a second if the move is broken off.
-PAUSE_SECONDS, MOST_REFUSALS = 0.01, 300
+PAUSE_SECONDS, MAX_REJECTIONS = 0.01, 300
 _OF_A_SERVER = (ServerOutOfMemory, ServerRefused, ServerUnavailable, WrongKeyType)
 
 
@@ -73,18 +73,18 @@ class Shards:
         command = f"manage.py group_queues reshard --to {shards}"
         return f"{command}{' --allow-former' * allow_former} --queue {self.queue}"
 
-    def at(self, shard: int, make: Make[T]) -> Flow[T]:
+    def at(self, shard: int, make: ShardOperation[T]) -> Flow[T]:
         """Do something in one shard."""
         return self._learning(lambda layout: self._routed(shard, make, layout))
 
-    def each(self, make: Make[T]) -> Flow[list[T]]:
+    def each(self, make: ShardOperation[T]) -> Flow[list[T]]:
         """Do something in every shard; return the results in the shards' order."""
         results: list[T] = []
         while len(results) < self.layout.in_use:
             results.append((yield from self.at(len(results), make)))
         return results
 
-    def of_group(self, group: str, make: Make[T], *, adds: bool = False) -> Flow[T]:
+    def of_group(self, group: str, make: ShardOperation[T], *, adds: bool = False) -> Flow[T]:
         """Do something in the shard that has a group; wait while it is between two.
 
         What only `adds` to the group waits no longer than a publish.
@@ -93,11 +93,11 @@ class Shards:
 
         def attempt(layout: Layout) -> Flow[T]:
             has_left = False
-            for _ in range(MOST_REFUSALS):
+            for _ in range(MAX_REJECTIONS):
                 shard = layout.shard_of(group, has_left=has_left)
                 try:
                     return (yield from self._routed(shard, make, layout, about))
-                except GroupMoves as refusal:
+                except GroupMigrating as refusal:
                     has_left |= refusal.has_left
                     if not refusal.has_left:
                         yield PAUSE_SECONDS
@@ -134,17 +134,19 @@ class Shards:
 
         return self._learning(attempt)
 
-    def of_message(self, message_id: str, make: Make[T], is_found: Callable[[T], bool]) -> Flow[T]:
+    def of_message(
+        self, message_id: str, make: ShardOperation[T], is_found: Callable[[T], bool]
+    ) -> Flow[T]:
         """Ask shard after shard for a message, the likeliest first; return the last answer."""
 
         def attempt(layout: Layout) -> Flow[T]:
             # Twice around, as the message may move to a shard that was asked before.
             steps = layout.in_use * (2 if layout.is_changing else 1)
             first, step = layout.shard_of(message_id), 0
-            for _ in range(steps + MOST_REFUSALS):
+            for _ in range(steps + MAX_REJECTIONS):
                 try:
                     answer = yield from self._routed((first + step) % layout.in_use, make, layout)
-                except GroupMoves:
+                except GroupMigrating:
                     yield PAUSE_SECONDS
                     continue
                 step += 1
@@ -152,7 +154,7 @@ class Shards:
                     return answer
             raise self._under_way(f"message {message_id}")
 
-        calls.check_text(message_id, "a message's id")
+        calls.validate_string(message_id, "a message's id")
         return self._learning(attempt)
 
     def spread(self, envelopes: Sequence[Envelope]) -> Generator[Any, Any, None]:
@@ -162,14 +164,14 @@ class Shards:
         def attempt(layout: Layout) -> Generator[Any, Any, None]:
             nonlocal unsent
             left: set[str] = set()
-            for _ in range(len(unsent) + MOST_REFUSALS):
+            for _ in range(len(unsent) + MAX_REJECTIONS):
                 sent: list[Envelope] = []
                 try:
                     for batch in self._batches(layout, unsent, left):
                         yield batch
                         sent += batch.envelopes
                     return
-                except MessagesMove as refusal:
+                except MessagesMigrating as refusal:
                     left |= refusal.left
                     if not refusal.left:
                         yield PAUSE_SECONDS
@@ -211,32 +213,34 @@ class Shards:
         return self.layout
 
     def refuse_while_changing(self, what: str) -> None:
-        """Raise ServerUnavailable while groups move; to be called in a `Make`."""
+        """Raise ServerUnavailable while groups move; to be called in a `ShardOperation`."""
         if self.layout.is_changing:
             raise self._under_way(f"{what} has to wait: a part of the queue")
 
     def _learning(self, attempt: Callable[[Layout], Flow[T]]) -> Flow[T]:
-        for _ in range(MOST_REFUSALS):
+        for _ in range(MAX_REJECTIONS):
             try:
                 return (yield from attempt(self.layout))
             except WrongShards as refusal:
                 yield from self.learn(refusal)
         return (yield from attempt(self.layout))
 
-    def _routed(self, shard: int, make: Make[T], layout: Layout, about: str = "#") -> Flow[T]:
+    def _routed(
+        self, shard: int, make: ShardOperation[T], layout: Layout, about: str = "#"
+    ) -> Flow[T]:
         """Have each call of a flow say why it goes to this shard."""
         prefix = self.prefix(shard)
-        route = (_route(prefix, layout), calls.sent(f"{prefix}:{about}"))
+        route = (_route(prefix, layout), calls.encode_name(f"{prefix}:{about}"))
         made = make(prefix)
-        flow = _alone(made) if isinstance(made, Call) else made
+        flow = _alone(made) if isinstance(made, ScriptCall) else made
         try:
             step = next(flow)
             while True:
-                if isinstance(step, Call):
+                if isinstance(step, ScriptCall):
                     step = dataclasses.replace(step, route=route)
                 try:
                     answer = yield step
-                except (WrongShards, GroupMoves):
+                except (WrongShards, GroupMigrating):
                     raise
                 except GroupQueueError as error:
                     if layout.in_use > 1 and isinstance(error, _OF_A_SERVER):
@@ -274,10 +278,10 @@ def _route(prefix: str, layout: Layout) -> str:
     return f"{prefix}:#{layout.text}"
 
 
-def _unconfirmed(call: Call[T]) -> Call[T]:
+def _unconfirmed(call: ScriptCall[T]) -> ScriptCall[T]:
     """Learning must not depend on replicas: a layout that is lost is passed on again."""
     return dataclasses.replace(call, confirmed=False)
 
 
-def _alone(call: Call[T]) -> Flow[T]:
+def _alone(call: ScriptCall[T]) -> Flow[T]:
     return cast(T, (yield call))

@@ -10,14 +10,14 @@ from typing import Any, Literal, get_args
 from zoneinfo import ZoneInfo
 
 from groupqueue.core import validators
-from groupqueue.core.message_validation import checked_group
+from groupqueue.core.message_validation import validate_group
 from groupqueue.exceptions import ConfigurationError, InvalidMessage
 
 Missed = Literal["once", "skip"]
 Overlap = Literal["queue", "skip"]
 ScheduleState = Literal["active", "halted", "paused", "unavailable"]
 
-SHORTEST_SECONDS = 1
+MIN_INTERVAL_SECONDS = 1
 """A message's payload gives its tick in whole seconds."""
 _ANY_DAY = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 
@@ -34,7 +34,7 @@ class Interval:
         return datetime.UTC
 
     def __str__(self) -> str:
-        return f"every {validators.length_text(self.length_ms / 1000)}"
+        return f"every {validators.format_duration(self.length_ms / 1000)}"
 
     def latest(self, now: datetime.datetime) -> datetime.datetime | None:
         """Return the last tick that is not after a moment."""
@@ -144,7 +144,7 @@ class Upcoming:
     """The number of messages in the group; None if its shard is unavailable."""
 
 
-def schedule_of(
+def build_schedule(
     topic: str,
     *,
     cron: str | None,
@@ -178,7 +178,7 @@ def schedule_of(
     else:
         times = _checked_cron(path("cron"), cron, _checked_zone(path("timezone"), timezone))
     try:
-        checked_group(topic if group is None else group)
+        validate_group(topic if group is None else group)
     except InvalidMessage as error:
         raise ConfigurationError(f"{path('group')}: {error}") from error
     return Schedule(
@@ -190,12 +190,12 @@ def schedule_of(
 
 
 def _checked_length(path: str, every: object) -> int:
-    length = validators.length_seconds(every) if isinstance(every, str) else every
+    length = validators.parse_duration(every) if isinstance(every, str) else every
     if length is None:
-        raise validators.refusal(path, "a length of time such as '90s', '15m' or '2h'", every)
+        raise validators.invalid_value(path, "a length of time such as '90s', '15m' or '2h'", every)
     seconds = validators.long_seconds(path, length)
-    if seconds < SHORTEST_SECONDS:
-        raise validators.refusal(path, f"{SHORTEST_SECONDS} second or more", every)
+    if seconds < MIN_INTERVAL_SECONDS:
+        raise validators.invalid_value(path, f"{MIN_INTERVAL_SECONDS} second or more", every)
     return round(seconds * 1000)
 
 
@@ -205,19 +205,19 @@ def _checked_zone(path: str, name: object) -> ZoneInfo:
             return ZoneInfo(name)
     except (LookupError, ValueError, OSError):  # OSError: it is a folder of the database
         pass
-    raise validators.refusal(path, "the name of a time zone such as 'Europe/Berlin'", name)
+    raise validators.invalid_value(path, "the name of a time zone such as 'Europe/Berlin'", name)
 
 
 def _checked_cron(path: str, expression: object, zone: datetime.tzinfo) -> Cron:
     demand = "a cron expression such as '0 3 * * *'"
     if not isinstance(expression, str):
-        raise validators.refusal(path, demand, expression)
+        raise validators.invalid_value(path, demand, expression)
     library = _library(path)
     try:
         ticks = library.CronSim(expression, _ANY_DAY)
     except library.CronSimError as error:
         raise ConfigurationError(
-            f"{validators.refusal(path, demand, expression)}: {error}"
+            f"{validators.invalid_value(path, demand, expression)}: {error}"
         ) from error
     if next(ticks, None) is None:
         raise ConfigurationError(f"{path}: {expression!r} names no day that ever comes")

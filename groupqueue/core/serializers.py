@@ -8,23 +8,23 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from groupqueue.core.inspection.aggregation import totals
+from groupqueue.core.inspection.aggregation import sum_tiers
 from groupqueue.core.inspection.details import DeadLetter, Explanation, Scheduled, StoredMessage
-from groupqueue.core.inspection.search import Place
+from groupqueue.core.inspection.search import MessageLocation
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot
 from groupqueue.core.inspection.trends import Trend
 from groupqueue.core.operations.audit_log import Action
-from groupqueue.core.operations.bulk_jobs import JobView, written
+from groupqueue.core.operations.bulk_jobs import JobView, encode_job
 from groupqueue.core.operations.error_summary import ErrorKind
 from groupqueue.core.operations.integrity import Fault
 from groupqueue.core.schedules import Upcoming
 
 
-def snapshot_document(snapshot: Snapshot) -> dict[str, Any]:
+def snapshot_to_dict(snapshot: Snapshot) -> dict[str, Any]:
     """Return the numbers of a snapshot, without single groups."""
-    document = moment_document(snapshot) | {
+    document = snapshot_header_to_dict(snapshot) | {
         "tiers": [_fields(tier) for tier in snapshot.tiers],
-        "totals": totals(snapshot.tiers),
+        "totals": sum_tiers(snapshot.tiers),
         "halted": snapshot.halted,
         "dead_letters": snapshot.dead_letters,
         "unhandled": [_fields(topic) for topic in snapshot.unhandled],
@@ -40,7 +40,7 @@ def snapshot_document(snapshot: Snapshot) -> dict[str, Any]:
     return document
 
 
-def moment_document(snapshot: Snapshot) -> dict[str, Any]:
+def snapshot_header_to_dict(snapshot: Snapshot) -> dict[str, Any]:
     """Return when a snapshot was taken, and whether the queue was stopped then."""
     return {
         "taken_at": _plain(snapshot.taken_at),
@@ -53,7 +53,7 @@ def moment_document(snapshot: Snapshot) -> dict[str, Any]:
 def _shard_document(part: Snapshot) -> dict[str, Any]:
     return {
         "shard": part.shard,
-        **totals(part.tiers),
+        **sum_tiers(part.tiers),
         "halted": part.halted,
         "dead_letters": part.dead_letters,
         "stopped_since": _plain(part.stopped_since),
@@ -75,12 +75,12 @@ def error_kind_document(kind: ErrorKind) -> dict[str, Any]:
     return _fields(kind)
 
 
-def place_document(place: Place) -> dict[str, Any]:
+def place_document(place: MessageLocation) -> dict[str, Any]:
     """Return where a message is."""
     return _fields(place)
 
 
-def explanation_document(found: Explanation) -> dict[str, Any]:
+def explanation_to_dict(found: Explanation) -> dict[str, Any]:
     """Return a group's state, the reason for it, and the worker that has the lease."""
     return group_document(found.group) | {
         "state": found.state,
@@ -96,7 +96,7 @@ def explanation_document(found: Explanation) -> dict[str, Any]:
     }
 
 
-def message_document(message: StoredMessage, *, with_payload: bool = False) -> dict[str, Any]:
+def message_to_dict(message: StoredMessage, *, with_payload: bool = False) -> dict[str, Any]:
     """Return a message, with payload and headers only if `with_payload` is true."""
     document = {
         "id": message.id,
@@ -105,20 +105,20 @@ def message_document(message: StoredMessage, *, with_payload: bool = False) -> d
         "size_bytes": message.size_bytes,
     }
     if with_payload:
-        document["payload"] = writable(message.payload)
-        document["headers"] = writable(dict(message.headers))
+        document["payload"] = json_or_repr(message.payload)
+        document["headers"] = json_or_repr(dict(message.headers))
     return document
 
 
-def dead_letter_document(dead_letter: DeadLetter) -> dict[str, Any]:
+def dead_letter_to_dict(dead_letter: DeadLetter) -> dict[str, Any]:
     """Return a dead letter."""
-    return _fields(dead_letter) | {"message": message_document(dead_letter.message)}
+    return _fields(dead_letter) | {"message": message_to_dict(dead_letter.message)}
 
 
-def scheduled_document(scheduled: Scheduled) -> dict[str, Any]:
+def scheduled_to_dict(scheduled: Scheduled) -> dict[str, Any]:
     """Return a scheduled message; published with `hold`, it is in its group and None here."""
     message = scheduled.message
-    return _fields(scheduled) | {"message": message_document(message) if message else None}
+    return _fields(scheduled) | {"message": message_to_dict(message) if message else None}
 
 
 def action_document(action: Action) -> dict[str, Any]:
@@ -126,9 +126,9 @@ def action_document(action: Action) -> dict[str, Any]:
     return _fields(action)
 
 
-def job_document(job: JobView) -> dict[str, Any]:
+def job_to_dict(job: JobView) -> dict[str, Any]:
     """Return a job and how far it is."""
-    return _fields(job) | {"asked": json.loads(written(job.asked)) if job.asked else None}
+    return _fields(job) | {"asked": json.loads(encode_job(job.asked)) if job.asked else None}
 
 
 def schedule_document(upcoming: Upcoming) -> dict[str, Any]:
@@ -136,7 +136,7 @@ def schedule_document(upcoming: Upcoming) -> dict[str, Any]:
     return _fields(upcoming)
 
 
-def fault_document(fault: Fault) -> dict[str, Any]:
+def fault_to_dict(fault: Fault) -> dict[str, Any]:
     """Return a fault of a queue's data."""
     return {name: value for name, value in fault._asdict().items() if value is not None} | {
         "level": fault.level,
@@ -145,7 +145,7 @@ def fault_document(fault: Fault) -> dict[str, Any]:
     }
 
 
-def writable(value: Any) -> Any:
+def json_or_repr(value: Any) -> Any:
     """Return a payload, or its repr if JSON cannot represent it, as with other codecs."""
     try:
         json.dumps(value, allow_nan=False)

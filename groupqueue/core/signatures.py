@@ -13,7 +13,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def parameters_of(made: Callable[P, object]) -> Callable[[Callable[..., R]], Callable[P, R]]:
+def copy_signature(made: Callable[P, object]) -> Callable[[Callable[..., R]], Callable[P, R]]:
     """Let a function show the parameters of the class `made`; a decorator."""
 
     def decorate(function: Callable[..., R]) -> Callable[P, R]:
@@ -23,7 +23,7 @@ def parameters_of(made: Callable[P, object]) -> Callable[[Callable[..., R]], Cal
     return decorate
 
 
-def further_parameters_of(
+def copy_method_signature(
     made: Callable[Concatenate[str, P], object],
 ) -> Callable[[Callable[..., R]], Callable[Concatenate[Any, P], R]]:
     """The same for a method, without the first parameter, which the method fills in itself."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from groupqueue.exceptions import Retry
 
-MOST_ERRORS = 5
+MAX_CHAINED_ERRORS = 5
 
 
 def printable(text: str) -> str:
@@ -17,7 +17,7 @@ def printable(text: str) -> str:
     )
 
 
-def shortened(text: str, most: int) -> str:
+def truncate(text: str, most: int) -> str:
     """Return the text if it has at most so many characters, else its beginning and an ellipsis."""
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
@@ -25,7 +25,7 @@ def shortened(text: str, most: int) -> str:
 # Exceptions -------------------------------------------------------------------------------
 
 
-def text_of(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Return an error in words, with its cause, or with the errors of which it is a group.
 
     "Retry: asked for" or "ExceptionGroup: unhandled errors in a TaskGroup" alone would not say what
@@ -38,7 +38,7 @@ def text_of(error: BaseException) -> str:
             cause = each.__context__  # `except Busy: raise Retry(60)` has no cause
         parts = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         behind = [one for one in (cause, *parts) if one is not None]
-        found += behind[: MOST_ERRORS - len(found)]
+        found += behind[: MAX_CHAINED_ERRORS - len(found)]
     # Django's errors have the same text as those of the driver that caused them.
     return ", from ".join(dict.fromkeys(map(_alone, found)))
 

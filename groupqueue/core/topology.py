@@ -6,7 +6,7 @@ import hashlib
 import re
 from typing import Literal, NamedTuple, cast
 
-from groupqueue.core.messages import split_lane
+from groupqueue.core.messages import split_slot
 from groupqueue.exceptions import GroupQueueError, ServerUnsupported, WrongShards
 
 MAX_SHARDS = 256
@@ -69,42 +69,42 @@ class Layout(NamedTuple):
     def shard_of(self, group: str, *, has_left: bool = False) -> int:
         """Return which shard to ask for a group: its former one, until that says it has left."""
         shards = self.former if self.is_changing and not has_left else self.shards
-        return hash_of(group) % shards if shards > 1 else 0
+        return shard_hash(group) % shards if shards > 1 else 0
 
 
-def hash_of(name: str) -> int:
+def shard_hash(name: str) -> int:
     """Return the 16 bits that choose a group's shard, as hash_of in lua/sharding/_routing.lua does.
 
-    A message without a group has its id for one, whose end counts as it is: see `id_beside`.
+    A message without a group has its id for one, whose end counts as it is: see `colocate_id`.
     """
-    whole = split_lane(name.encode(errors="surrogateescape"))[0]
+    whole = split_slot(name.encode(errors="surrogateescape"))[0]
     if _MESSAGE_ID.fullmatch(whole):
         return int(whole[-4:], 16)
     return int.from_bytes(hashlib.sha1(whole, usedforsecurity=False).digest()[-2:])
 
 
-def id_beside(identifier: str, name: str) -> str:
+def colocate_id(identifier: str, name: str) -> str:
     """Return an id that leads to the same shard as a name, for 16 of its random bits."""
-    return f"{identifier[:-4]}{hash_of(name):04x}"
+    return f"{identifier[:-4]}{shard_hash(name):04x}"
 
 
 # Replies to misrouted calls ---------------------------------------------------------------
 
 
-class GroupMoves(GroupQueueError):
+class GroupMigrating(GroupQueueError):
     """The group is on its way to another shard, or has left this one; nothing was done."""
 
     has_left = False
 
 
-class MessagesMove(GroupQueueError):
+class MessagesMigrating(GroupQueueError):
     """Groups of these messages move to other shards; nothing was stored."""
 
     left: frozenset[str] = frozenset()
     """The ids of those whose groups have left; without any, one is just leaving."""
 
 
-def refusal_in(text: str) -> GroupQueueError | None:
+def parse_routing_error(text: str) -> GroupQueueError | None:
     """Return the refusal that a script's error stands for, if any.
 
     See refuse in lua/sharding/_routing.lua.
@@ -118,9 +118,9 @@ def refusal_in(text: str) -> GroupQueueError | None:
         wrong.shard, wrong.stored = int(shard), detail
         return wrong
     if word == "GROUPMOVES":
-        moves = GroupMoves()
+        moves = GroupMigrating()
         moves.has_left = detail == "left"
         return moves
-    move = MessagesMove()
+    move = MessagesMigrating()
     move.left = frozenset(detail.split())
     return move

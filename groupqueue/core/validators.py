@@ -15,30 +15,30 @@ from typing import Any, TypeGuard
 
 from groupqueue.exceptions import ConfigurationError
 
-Check = Callable[[str, object], Any]
+Validator = Callable[[str, object], Any]
 
-LONGEST_SECONDS = 7 * 24 * 3600
+MAX_SECONDS = 7 * 24 * 3600
 """A week: a longer lease or wait between attempts is a typing error."""
 
 
-def number(demand: str, *, low: float, high: float) -> Check:
+def number(demand: str, *, low: float, high: float) -> Validator:
     """Return a check for an int or float within limits."""
 
     def check(path: str, value: object) -> float:
         if _is_number(value) and low <= value <= high:  # NaN fails both
             return float(value)
-        raise refusal(path, demand, value)
+        raise invalid_value(path, demand, value)
 
     return check
 
 
-def integer(demand: str, *, low: int, high: float = float("inf")) -> Check:
+def integer(demand: str, *, low: int, high: float = float("inf")) -> Validator:
     """Return a check for an int within limits."""
 
     def check(path: str, value: object) -> int:
         if type(value) is int and low <= value <= high:
             return value
-        raise refusal(path, demand, value)
+        raise invalid_value(path, demand, value)
 
     return check
 
@@ -47,12 +47,12 @@ def boolean(path: str, value: object) -> bool:
     """Accept True and False: a text such as "false", from a file of settings, would be true."""
     if isinstance(value, bool):
         return value
-    raise refusal(path, "True or False", value)
+    raise invalid_value(path, "True or False", value)
 
 
 def seconds(path: str, value: object) -> float:
     """Accept a positive number of seconds up to a week, or a timedelta."""
-    return _seconds(path, value, LONGEST_SECONDS)
+    return _seconds(path, value, MAX_SECONDS)
 
 
 def long_seconds(path: str, value: object) -> float:
@@ -64,26 +64,26 @@ def _seconds(path: str, value: object, longest: int) -> float:
     if isinstance(value, datetime.timedelta):
         value = value.total_seconds()
     if not _is_number(value) or not value > 0:
-        raise refusal(path, "a positive number of seconds", value)
+        raise invalid_value(path, "a positive number of seconds", value)
     # The server counts in whole milliseconds.
     if not 0.001 <= value <= longest:
-        raise refusal(path, f"from 0.001 to {longest} seconds", value)
+        raise invalid_value(path, f"from 0.001 to {longest} seconds", value)
     return float(value)
 
 
-def length_seconds(text: str) -> float | None:
+def parse_duration(text: str) -> float | None:
     """Return the seconds of a length of time such as 90s, 15m, 2h or 7d; None for other text."""
     found = _LENGTH.fullmatch(text)
     return float(found[1]) * _UNITS[found[2]] if found else None
 
 
-def length_text(seconds: float) -> str:
-    """Return a length of time as `length_seconds` reads it, in the largest unit that fits."""
+def format_duration(seconds: float) -> str:
+    """Return a length of time as `parse_duration` reads it, in the largest unit that fits."""
     unit = next((unit for unit in "dhm" if seconds % _UNITS[unit] == 0), "s")
     return f"{seconds / _UNITS[unit]:.15g}{unit}"
 
 
-def optional(check: Check) -> Check:
+def optional(check: Validator) -> Validator:
     """Return a check that accepts None as well."""
 
     def check_unless_none(path: str, value: object) -> Any:
@@ -92,14 +92,14 @@ def optional(check: Check) -> Check:
     return check_unless_none
 
 
-def one_of(choices: Collection[str]) -> Check:
+def one_of(choices: Collection[str]) -> Validator:
     """Return a check for one of several words."""
     demand = " or ".join(repr(choice) for choice in choices)
 
     def check(path: str, value: object) -> str:
         if isinstance(value, str) and value in choices:
             return value
-        raise refusal(path, demand, value)
+        raise invalid_value(path, demand, value)
 
     return check
 
@@ -115,22 +115,22 @@ def backoff(path: str, value: object) -> dict[str, float]:
         case Mapping() if value:
             given = dict(value)
         case _:
-            raise refusal(path, "(base, cap) or {'base': …, 'cap': …} in seconds", value)
-    refuse_unknown(path, given, ("base", "cap"))
+            raise invalid_value(path, "(base, cap) or {'base': …, 'cap': …} in seconds", value)
+    reject_unknown_keys(path, given, ("base", "cap"))
     parts = {name: seconds(f"{path}[{name!r}]", part) for name, part in given.items()}
-    if parts.get("base", 0) > parts.get("cap", LONGEST_SECONDS):
-        raise refusal(path, "a base no longer than its cap", value)
+    if parts.get("base", 0) > parts.get("cap", MAX_SECONDS):
+        raise invalid_value(path, "a base no longer than its cap", value)
     return {f"backoff_{name}_seconds": part for name, part in parts.items()}
 
 
-def refuse_unknown(path: str, given: Iterable[object], known: Collection[str]) -> None:
+def reject_unknown_keys(path: str, given: Iterable[object], known: Collection[str]) -> None:
     """Raise ConfigurationError for the first key that is not a known one."""
     for key in given:
         if key not in known:
             raise ConfigurationError(f"{path}[{key!r}] is unknown{_meant(key, known)}")
 
 
-def refusal(path: str, demand: str, value: object) -> ConfigurationError:
+def invalid_value(path: str, demand: str, value: object) -> ConfigurationError:
     """Return the error for a wrong value; `demand` says what it must be."""
     return ConfigurationError(f"{path} must be {demand}, not {_shown.repr(value)}")
 

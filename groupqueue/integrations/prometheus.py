@@ -15,8 +15,8 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from groupqueue.core.histogram import buckets, total_seconds
-from groupqueue.core.inspection.aggregation import totals
+from groupqueue.core.histogram import cumulative_buckets, total_seconds
+from groupqueue.core.inspection.aggregation import sum_tiers
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.trends import Trend
 from groupqueue.exceptions import GroupQueueError
@@ -102,7 +102,9 @@ def worker_metrics(health: Health) -> str:
         metrics.counter("worker_failed_attempts", text, figures["failed"], **labels)
         text = "How long handlers took for a message, right to about an eighth"
         family = metrics.family(HistogramMetricFamily, "worker_handling_seconds", text, labels)
-        family.add_metric(list(labels.values()), buckets(figures), total_seconds(figures))
+        family.add_metric(
+            list(labels.values()), cumulative_buckets(figures), total_seconds(figures)
+        )
     longest: dict[tuple[str, str], float] = {}
     for queue, topic, seconds in health.longest_running():
         longest[queue, topic] = max(seconds, longest.get((queue, topic), 0.0))
@@ -150,7 +152,7 @@ def _add_shards(metrics: _Metrics, queue: str, snapshot: Snapshot) -> None:
     for shard in snapshot.unavailable_shards:
         metrics.gauge("shard_up", up_text, 0, queue=queue, shard=str(shard))
     for part in snapshot.shards:
-        labels, sums = {"queue": queue, "shard": str(part.shard)}, totals(part.tiers)
+        labels, sums = {"queue": queue, "shard": str(part.shard)}, sum_tiers(part.tiers)
         metrics.gauge("shard_up", up_text, 1, **labels)
         for name, text in SHARDS.items():
             metrics.gauge(f"shard_{name}", text, sums[name], **labels)

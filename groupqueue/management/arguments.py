@@ -15,7 +15,7 @@ from groupqueue.core.calls import MAX_GROUPS_LISTED_PER_CALL
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.core.rates import parse_rate
-from groupqueue.core.validators import length_seconds
+from groupqueue.core.validators import parse_duration
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.management.base import EXIT_USAGE, Options
 
@@ -62,7 +62,7 @@ def moment(text: str) -> datetime.datetime:
 
     A moment without a time zone is in the current one.
     """
-    if (ago := length_seconds(text)) is not None:
+    if (ago := parse_duration(text)) is not None:
         try:
             return timezone.now() - datetime.timedelta(seconds=ago)
         except OverflowError:
@@ -81,7 +81,7 @@ def moment_to_come(text: str) -> datetime.datetime:
 
 def length(text: str) -> float:
     """Return a length of time in seconds, from a number of seconds or from 90s, 15m, 2h or 7d."""
-    found = length_seconds(text)
+    found = parse_duration(text)
     return _plain_length(text) if found is None else found
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
-from groupqueue.core.inspection.partial_reads import Skipped
+from groupqueue.core.inspection.partial_reads import SkippedShards
 from groupqueue.core.text import printable
 from groupqueue.management.output import identifier
 from groupqueue.queues import Queue
@@ -73,7 +73,7 @@ def allow_partial(read: Callable[[Queue, Options], Output]) -> Callable[[Queue, 
     return perform
 
 
-def describe_skipped(skipped: Skipped) -> str:
+def describe_skipped(skipped: SkippedShards) -> str:
     """Return a line that names the shards missing from a result, and the first error."""
     numbers = ", ".join(map(str, sorted(skipped)))
     return printable(f"partial result; unavailable shards: {numbers} ({skipped[min(skipped)]})")

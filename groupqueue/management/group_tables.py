@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterable
 
-from groupqueue.core.inspection.group_status import SILENT_SECONDS
+from groupqueue.core.inspection.group_status import STALE_HEARTBEAT_SECONDS
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.management import output
 from groupqueue.management.output import NOTHING, ago, humanised, identifier, note
@@ -40,7 +40,7 @@ def _group_row(view: GroupView, now: datetime.datetime) -> tuple[str | int, ...]
 
 def _holder(view: GroupView) -> str:
     silent = view.holder_silent_seconds or 0.0
-    told = f" (silent {humanised(silent)})" if silent > SILENT_SECONDS else ""
+    told = f" (silent {humanised(silent)})" if silent > STALE_HEARTBEAT_SECONDS else ""
     return identifier(view.holder) + told
 
 

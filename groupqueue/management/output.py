@@ -15,7 +15,7 @@ from typing import Any
 from django.utils import timezone
 
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
-from groupqueue.core.text import printable, shortened
+from groupqueue.core.text import printable, truncate
 
 Cell = str | int
 
@@ -55,12 +55,12 @@ def pairs(rows: Sequence[tuple[str, str]]) -> str:
 
 def identifier(text: str) -> str:
     """Return an id as a cell."""
-    return shortened(printable(text), MOST_ID_CHARACTERS)
+    return truncate(printable(text), MOST_ID_CHARACTERS)
 
 
 def note(text: str, most: int = MOST_NOTE_CHARACTERS) -> str:
     """Return the beginning of a longer text as a cell."""
-    return shortened(printable(" ".join(text.split())), most)
+    return truncate(printable(" ".join(text.split())), most)
 
 
 def humanised(seconds: float) -> str:

@@ -16,7 +16,7 @@ from typing import Any, cast
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from groupqueue.core.identifiers import made_at_ms
+from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.messages import Envelope
 from groupqueue.outbox import queries
 from groupqueue.outbox.connections import discard_if_broken
@@ -44,7 +44,7 @@ class Commit:
     def on_commit(self) -> None:
         """Take the time, and record it at once if the transaction was long."""
         self.time_ms = queries.commit_time_ms()
-        if self.time_ms - made_at_ms(self.message_ids[0]) > TOLERANCE_MS:
+        if self.time_ms - get_timestamp_ms(self.message_ids[0]) > TOLERANCE_MS:
             record(self._using, self.message_ids, self.time_ms)
 
 

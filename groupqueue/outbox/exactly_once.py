@@ -17,7 +17,7 @@ from django.db import IntegrityError
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.inspection.details import explanation
+from groupqueue.core.inspection.details import decode_explanation
 from groupqueue.exceptions import StaleLease
 from groupqueue.handlers import once_database
 from groupqueue.outbox import inbox_queries
@@ -139,7 +139,7 @@ def _owns_lock(delivery: Delivery) -> bool:
     """Ask Redis whether a delivery's lease is the current one."""
     name = delivery.place.decode(errors="surrogateescape")
     flow = conf.get_config(delivery.queue).shards.of_group(
-        name, lambda prefix: calls.explain(prefix, name, explanation)
+        name, lambda prefix: calls.explain(prefix, name, decode_explanation)
     )
     return get_queue(delivery.queue).run(flow).group.token == delivery.fencing_token
 

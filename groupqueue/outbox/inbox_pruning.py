@@ -12,9 +12,9 @@ from django.db.models.functions import Substr
 
 from groupqueue import conf
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Flow
+from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.inspection.stored_messages import find_stored
-from groupqueue.core.messages import split_lane
+from groupqueue.core.messages import split_slot
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.outbox import inbox_queries, queries
 from groupqueue.outbox.backlog import get_outbox_databases
@@ -44,7 +44,7 @@ class InboxPruner:
         # A worker whose lease is still valid by its own clock relies on the records.
         self._retention_seconds = max(self._config.inbox_retention, self._config.visibility_timeout)
         self._next_pass_at = 0.0
-        self._suspended: tuple[Flow[None], Call[Any] | float] | None = None
+        self._suspended: tuple[Flow[None], ScriptCall[Any] | float] | None = None
 
     def prune(self, transport: RedisTransport, until: float) -> None:
         """Continue the current pass, or start one if it is due. `until` is a monotonic deadline."""
@@ -58,7 +58,7 @@ class InboxPruner:
         try:
             while self._suspended is None:
                 try:
-                    reply = transport.perform(step) if isinstance(step, Call) else None
+                    reply = transport.perform(step) if isinstance(step, ScriptCall) else None
                 except GroupQueueError as error:
                     step = flow.throw(error)
                 else:
@@ -104,7 +104,7 @@ class InboxPruner:
                 return
             scan_size = min(4 * scan_size, MESSAGES_PER_SCAN)
             is_stored = yield from self._check(batch)
-            for chunk in calls.in_chunks(batch, ROWS_PER_QUERY):
+            for chunk in calls.chunked(batch, ROWS_PER_QUERY):
                 # Filtering `expired` spares rows that a worker has written in the meantime.
                 gone = [row.pk for row in chunk if is_stored[row.pk] is False]
                 expired.filter(pk__in=gone)._raw_delete(self._using)
@@ -119,7 +119,7 @@ class InboxPruner:
         in_outbox: set[str] = set()
         ids = [message_id for row in batch for message_id in row.message_ids]
         for using in get_outbox_databases(self._config.name):
-            for chunk in calls.in_chunks(ids, ROWS_PER_QUERY):
+            for chunk in calls.chunked(ids, ROWS_PER_QUERY):
                 in_outbox |= queries.existing(using, chunk)
                 yield 0.0
 
@@ -141,4 +141,4 @@ class InboxPruner:
 
 
 def _group_of(name: bytes | memoryview) -> str:
-    return split_lane(bytes(name))[0].decode(errors="surrogateescape")
+    return split_slot(bytes(name))[0].decode(errors="surrogateescape")

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from django.db import IntegrityError
 
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.messages import LANE_MARK
+from groupqueue.core.messages import SLOT_SEPARATOR
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord
 
@@ -45,7 +45,7 @@ def read(using: str, deliveries: Sequence[Delivery]) -> State:
     fence_key = queries.digest_of(first.place)
     # Older workers only write fence rows, whose key depends on whether the group was wide.
     group = _group_bytes(first)
-    keys = [queries.digest_of(group), queries.digest_of(group + LANE_MARK + first.id.encode())]
+    keys = [queries.digest_of(group), queries.digest_of(group + SLOT_SEPARATOR + first.id.encode())]
     sql = (
         f"SELECT group_key, token, message_ids, recorded_token FROM {_FENCES}"
         " WHERE queue = %s AND group_key IN (%s, %s)"

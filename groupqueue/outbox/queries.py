@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 from django.db import Error, connections, transaction
 from django.db.models import QuerySet
 
-from groupqueue.core.calls import in_chunks
-from groupqueue.core.identifiers import made_at_ms, new_id
+from groupqueue.core.calls import chunked
+from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.outbox.connections import discard_if_broken
 from groupqueue.outbox.models import DatabaseName, OutgoingMessage
@@ -42,7 +42,7 @@ class Row(NamedTuple):
     @property
     def is_provisional(self) -> bool:
         """Whether the row still has the time of its publish call, which is the time in its id."""
-        return self.committed_ms == made_at_ms(self.envelope.id)
+        return self.committed_ms == get_timestamp_ms(self.envelope.id)
 
 
 def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
@@ -62,7 +62,7 @@ def _insert(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
     time_ms = commit_time_ms()
     values = []
     for envelope in envelopes:
-        written, id_ms = _written(envelope), made_at_ms(envelope.id)
+        written, id_ms = _written(envelope), get_timestamp_ms(envelope.id)
         row_ms = id_ms if is_provisional else time_ms
         values.append(
             (envelope.id, queue, key_of(envelope.group), len(written), written, row_ms, "")
@@ -153,7 +153,7 @@ def stored_times(using: str, keys: Iterable[int]) -> dict[int, int]:
 
 def set_commit_time(using: str, message_ids: Collection[str], time_ms: int) -> None:
     """Replace the time of the publish call with that of the commit."""
-    for chunk in in_chunks(list(message_ids), MOST_AT_ONCE):
+    for chunk in chunked(list(message_ids), MOST_AT_ONCE):
         sql = f"SELECT id FROM {_TABLE} WHERE message_id IN {_places(chunk)} AND published_ms <> %s"
         keys = [key for (key,) in select(using, sql, [*chunk, time_ms])]
         _update_waiting(using, keys, "published_ms = %s", [time_ms])
@@ -249,14 +249,14 @@ def change(using: str, sql: str, values: Sequence[Any]) -> int:
 
 
 def _select_waiting(using: str, columns: str, keys: Iterable[int]) -> Iterator[tuple[Any, ...]]:
-    for chunk in in_chunks(list(keys), MOST_AT_ONCE):
+    for chunk in chunked(list(keys), MOST_AT_ONCE):
         sql = f"SELECT {columns} FROM {_TABLE} WHERE id IN {_places(chunk)} AND refused = ''"
         yield from select(using, sql, chunk)
 
 
 def _update_waiting(using: str, keys: Iterable[int], assignment: str, values: list[Any]) -> int:
     count = 0
-    for chunk in in_chunks(sorted(keys), MOST_AT_ONCE):
+    for chunk in chunked(sorted(keys), MOST_AT_ONCE):
         if connections[using].vendor == "mysql":
             sql = f"UPDATE {_mysql_join(chunk)} SET {assignment} WHERE refused = ''"
             count += change(using, sql, [*chunk, *values])

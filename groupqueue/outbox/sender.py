@@ -17,11 +17,11 @@ from django.db import Error as DatabaseFault
 
 from groupqueue import conf
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Duplicates, Relayed
+from groupqueue.core.calls import Duplicates, RelayResult, ScriptCall
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.core.replication_timeout import shared_replica_wait
 from groupqueue.core.router import Batch
-from groupqueue.core.topology import MessagesMove
+from groupqueue.core.topology import MessagesMigrating
 from groupqueue.exceptions import DedupConflict, GroupQueueError, WrongShards
 from groupqueue.handlers import send_published_signals
 from groupqueue.outbox import commit_times, ordering, queries
@@ -190,18 +190,18 @@ class Sender:
         found = queries.read(self._using, listed, self._own, bodies=bodies)
         return commit_times.resolve(self._using, found, self._own_times)
 
-    def _publish(self, by_id: Mapping[str, Row]) -> list[tuple[Batch, Relayed]]:
+    def _publish(self, by_id: Mapping[str, Row]) -> list[tuple[Batch, RelayResult]]:
         """Send messages to their shards; return what those have said that answer."""
         envelopes = [row.envelope for row in by_id.values()]
         answers = []
 
-        def perform(step: Batch | Call[Any]) -> Any:
-            if isinstance(step, Call):
+        def perform(step: Batch | ScriptCall[Any]) -> Any:
+            if isinstance(step, ScriptCall):
                 return self._transport.perform(step)
             try:
                 if step.prefix not in self._away:
                     return answers.append((step, self._send_batch(step, by_id)))
-            except (MessagesMove, WrongShards):
+            except (MessagesMigrating, WrongShards):
                 raise
             except GroupQueueError as error:
                 self._away[step.prefix] = error
@@ -210,7 +210,7 @@ class Sender:
         calls.run_flow(self._config.shards.spread(envelopes), perform, time.sleep)
         return answers
 
-    def _send_batch(self, batch: Batch, by_id: Mapping[str, Row]) -> Relayed:
+    def _send_batch(self, batch: Batch, by_id: Mapping[str, Row]) -> RelayResult:
         is_timed = any(map(commit_times.is_timed, batch.envelopes))
         clock = self._clock(batch.prefix, OFFSET_LASTS_SECONDS if is_timed else TIME_LASTS_SECONDS)
         committed_ms = None
@@ -237,7 +237,7 @@ class Sender:
             _times[batch.prefix] = ClockReading(relayed.now_ms, sent_at, time.monotonic())
         return relayed
 
-    def _conclude(self, batch: Batch, relayed: Relayed, by_id: Mapping[str, Row]) -> None:
+    def _conclude(self, batch: Batch, relayed: RelayResult, by_id: Mapping[str, Row]) -> None:
         """Delete the rows that a shard has taken."""
         prefix, _, envelopes = batch
         if relayed.is_late:  # this process stood still for a minute, and reads them again

@@ -14,7 +14,7 @@ from django.utils import timezone
 from groupqueue import conf, publishing, signals
 from groupqueue.core import calls
 from groupqueue.core.inspection.stored_messages import find_stored
-from groupqueue.core.task_results import Record
+from groupqueue.core.task_results import TaskRecord
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox import backlog
 from groupqueue.tasks import (
@@ -118,7 +118,7 @@ class GroupQueueBackend(_KnowsGroups):
         body = config.codec.encode(topic_of(task), payload, None)
         kept_ms = conf.task_options(self.alias).kept_ms(waits, is_over=False)
 
-        def record(prefix: str) -> calls.Call[Record]:
+        def record(prefix: str) -> calls.ScriptCall[TaskRecord]:
             call = calls.record_published(prefix, result.id, group, body, kept_ms=kept_ms)
             # The outbox has the task, so the commit need not wait for a failover.
             return replace(call, patient=not config.outbox)
@@ -168,7 +168,7 @@ class DummyBackend(_KnowsGroups, compat.DummyBackend):
         return super().enqueue(in_group(task, args, kwargs)[0], args, kwargs)
 
 
-def _may_be_waiting(queue: str, record: Record, message_id: str) -> bool:
+def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
     """Search the outbox and then the whole group for a task's message."""
     if not record.entries and backlog.has_row(queue, message_id):
         return True
@@ -182,6 +182,6 @@ def _may_be_waiting(queue: str, record: Record, message_id: str) -> bool:
     return not record.entries or record.entries[-1].state != "FAILED"
 
 
-def _read_record(queue: str, message_id: str) -> Record | None:
+def _read_record(queue: str, message_id: str) -> TaskRecord | None:
     ask = partial(calls.result, message_id=message_id)
     return publishing.run(queue, conf.get_config(queue).shards.of_message(message_id, ask, bool))

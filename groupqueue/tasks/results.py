@@ -17,9 +17,9 @@ from django.utils.module_loading import import_string
 
 from groupqueue import conf
 from groupqueue.core.codec import Codec
-from groupqueue.core.identifiers import made_at_ms
-from groupqueue.core.messages import moment
-from groupqueue.core.task_results import Record
+from groupqueue.core.identifiers import get_timestamp_ms
+from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.task_results import TaskRecord
 from groupqueue.exceptions import GroupQueueError, Reject, UnknownTask
 from groupqueue.tasks.compat import (
     Task,
@@ -94,7 +94,7 @@ def task_from(payload: Mapping[str, Any]) -> Task[..., Any]:
     return altered(declared, **using)
 
 
-def result_from(message_id: str, record: Record, codec: Codec) -> TaskResult[..., Any]:
+def result_from(message_id: str, record: TaskRecord, codec: Codec) -> TaskResult[..., Any]:
     """Return what is recorded of a task as the framework has it.
 
     Raises UnknownTask, and TaskResultDoesNotExist for a message that is no task.
@@ -104,7 +104,7 @@ def result_from(message_id: str, record: Record, codec: Codec) -> TaskResult[...
         raise TaskResultDoesNotExist(message_id)  # it is another message
     payload = content.payload
     task = task_from(payload)
-    runs = record.entries_of("RUNNING")
+    runs = record.events_with_state("RUNNING")
     latest = record.entries[-1] if record.entries else None
     is_over = latest is not None and record.state in ("FAILED", "SUCCESSFUL")
     errors = [
@@ -136,7 +136,7 @@ def result_from(message_id: str, record: Record, codec: Codec) -> TaskResult[...
 
 def enqueued_at(message_id: str) -> datetime.datetime:
     """Return when a task was enqueued."""
-    return _moment(made_at_ms(message_id))
+    return _moment(get_timestamp_ms(message_id))
 
 
 def described(error: BaseException) -> dict[str, str]:
@@ -155,5 +155,5 @@ def _path(kind: type[BaseException]) -> str:
 
 def _moment(at_ms: int) -> datetime.datetime:
     """Return a moment as Django has them: naive unless USE_TZ is set."""
-    found = moment(at_ms)
+    found = from_epoch_ms(at_ms)
     return found if conf.is_aware() else timezone.make_naive(found)

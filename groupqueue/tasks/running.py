@@ -11,7 +11,7 @@ from django.dispatch import Signal, receiver
 from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.task_results import State
+from groupqueue.core.task_results import TaskState
 from groupqueue.exceptions import GroupQueueError, PayloadTooLarge, Reject, StaleLease, UnknownTask
 from groupqueue.handlers import handler
 from groupqueue.queues import get_queue
@@ -88,7 +88,7 @@ def _succeed(delivery: Delivery, value: Any) -> None:
 def _note_failure(
     delivery: Delivery, error: BaseException, retry_seconds: float | None, **_: object
 ) -> None:
-    state: State = "FAILED" if retry_seconds is None else "READY"
+    state: TaskState = "FAILED" if retry_seconds is None else "READY"
     codec = conf.get_config(delivery.queue).codec
     try:
         result = _record(delivery, state, codec.encode(delivery.topic, described(error), None))
@@ -115,7 +115,7 @@ def _note_end(
         _note_failure(delivery=delivery, error=GroupQueueError(error), retry_seconds=None)
 
 
-def _record(delivery: Delivery, state: State, detail: bytes = b"") -> TaskResult[..., Any]:
+def _record(delivery: Delivery, state: TaskState, detail: bytes = b"") -> TaskResult[..., Any]:
     config = conf.get_config(delivery.queue)
     options = conf.task_options(delivery.payload["using"]["backend"])
     kept_ms = options.kept_ms(is_over=state in ("FAILED", "SUCCESSFUL"))

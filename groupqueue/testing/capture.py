@@ -11,9 +11,9 @@ from unittest import mock
 
 from groupqueue import publishing
 from groupqueue.conf import get_config
-from groupqueue.core.calls import Call, Duplicates
-from groupqueue.core.message_options import due_text
-from groupqueue.core.messages import Envelope, Outgoing, moment
+from groupqueue.core.calls import Duplicates, ScriptCall
+from groupqueue.core.message_options import encode_due_time
+from groupqueue.core.messages import Envelope, Outgoing, from_epoch_ms
 from groupqueue.testing import transactions
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_async_transport, get_transport
@@ -190,7 +190,7 @@ def _as_kept(name: str, value: Any) -> Any:
         seconds = value.total_seconds() if isinstance(value, datetime.timedelta) else value
         return round(seconds * 1000) / 1000
     if name == "eta" and isinstance(value, datetime.datetime):
-        return moment(int(due_text(None, value, aware_only=False)))
+        return from_epoch_ms(int(encode_due_time(None, value, aware_only=False)))
     return value
 
 
@@ -205,7 +205,7 @@ class _Capture:
             capture.add(self._queue, envelopes)
         return {}
 
-    def perform(self, call: Call[Any]) -> None:
+    def perform(self, call: ScriptCall[Any]) -> None:
         """Leave out what else the server would be told, or asked, of the messages."""
 
 

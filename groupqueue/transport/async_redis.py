@@ -13,7 +13,7 @@ import redis.asyncio
 
 from groupqueue import forks
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Preference, Settlement, Turned
+from groupqueue.core.calls import Preference, ScriptCall, Settlement, Turned
 from groupqueue.core.calls.base import arun_flow
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rates import NO_RATES, Rates
@@ -176,7 +176,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         self, timeout_seconds: float, *, min_priority: int = 0, prefix: str = ""
     ) -> bool:
         """See RedisTransport.wait_for_hint."""
-        if calls.checked_min_tier(min_priority):
+        if calls.validate_min_priority(min_priority):
             flow = self._poll_flow(timeout_seconds, min_priority, prefix)
             return await arun_flow(flow, self._attempt, asyncio.sleep)
         try:
@@ -185,7 +185,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         except ANY as error:
             raise translated(error) from error
 
-    async def perform(self, call: Call[T]) -> T:
+    async def perform(self, call: ScriptCall[T]) -> T:
         """See RedisTransport.perform."""
         began = time.monotonic()
         try:
@@ -193,7 +193,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         except ServerUnavailable as error:
             return await arun_flow(self._repeated(call, error, began), self._attempt, asyncio.sleep)
 
-    async def perform_within(self, call: Call[T], seconds: float) -> T:
+    async def perform_within(self, call: ScriptCall[T], seconds: float) -> T:
         """Perform a call without failover patience; raise ServerUnavailable after `seconds`."""
         began = time.monotonic()
         try:
@@ -241,10 +241,10 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         self._most_connections = self._most_connections or connection_limit(client)
         return AsyncNode(own, self._most_connections, in_cluster=bool(self.cluster))
 
-    async def _attempt(self, call: Call[T]) -> T:
+    async def _attempt(self, call: ScriptCall[T]) -> T:
         return call.decode(await self._evaluate(call))
 
-    async def _evaluate(self, call: Call[Any]) -> Any:
+    async def _evaluate(self, call: ScriptCall[Any]) -> Any:
         script, rest, confirmation = self._script(call), operands(call), self._confirmation(call)
         if self._health.outages:
             self._reject_frozen_server(call)

@@ -13,9 +13,9 @@ from typing import Any, Generic, TypeVar
 
 from groupqueue import forks
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Flow, Settlement, Turned
+from groupqueue.core.calls import Flow, ScriptCall, Settlement, Turned
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.message_validation import checked_group, checked_tier
+from groupqueue.core.message_validation import priority_to_tier, validate_group
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.retries import FAILOVER_SECONDS
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
@@ -178,7 +178,7 @@ class Transport(ABC, Generic[N]):
                 f"Redis is not available: node {shown(address)} does not answer"
             ) from TimeoutError()
 
-    def _reject_frozen_server(self, call: Call[Any]) -> None:
+    def _reject_frozen_server(self, call: ScriptCall[Any]) -> None:
         """Outside a cluster, raise NotReached if the call shouldn't wait for another timeout."""
         outage = self._health.outage(None)
         if outage is None or not outage.is_frozen or call.script in _LEASE_SCRIPTS:
@@ -192,10 +192,10 @@ class Transport(ABC, Generic[N]):
                 "Redis is not available: the server does not answer"
             ) from TimeoutError()
 
-    def _script(self, call: Call[Any]) -> scripts.Script:
+    def _script(self, call: ScriptCall[Any]) -> scripts.Script:
         return scripts.load(call.script, shebang=self._shebang)
 
-    def _confirmation(self, call: Call[Any]) -> Confirmation | None:
+    def _confirmation(self, call: ScriptCall[Any]) -> Confirmation | None:
         if call.replicas:
             replicas, patient = call.replicas, True
         elif self.confirm and call.confirmed and call.script in replication.SCRIPTS:
@@ -209,7 +209,7 @@ class Transport(ABC, Generic[N]):
             patient=patient,
         )
 
-    def _repeated(self, call: Call[T], error: ServerUnavailable, began: float) -> Flow[T]:
+    def _repeated(self, call: ScriptCall[T], error: ServerUnavailable, began: float) -> Flow[T]:
         """Return what follows a call's first attempt, which began then and has failed."""
         outage = self._health.record_wait(self.node_of(call.prefix), began)
         pauses: Iterable[float] = ()
@@ -238,12 +238,12 @@ class Transport(ABC, Generic[N]):
 
     def _renew_calls(
         self, leases: Sequence[Lease], visibility: float, prefix: str = ""
-    ) -> list[Call[list[Lease]]]:
+    ) -> list[ScriptCall[list[Lease]]]:
         validators.check_list(leases, Lease, "leases")
-        visibility_ms = calls.milliseconds(visibility, "visibility", positive=True)
+        visibility_ms = calls.to_milliseconds(visibility, "visibility", positive=True)
         return [
             calls.renew(prefix or self.prefix, chunk, visibility_ms=visibility_ms)
-            for chunk in calls.in_chunks(leases, calls.MAX_LEASES_PER_CALL)
+            for chunk in calls.chunked(leases, calls.MAX_LEASES_PER_CALL)
         ]
 
     def _wait_command(self, timeout_seconds: float, prefix: str = "") -> tuple[str, str, str]:
@@ -259,7 +259,7 @@ class Transport(ABC, Generic[N]):
         sequence: int,
         prefix: str,
         route: Sequence[str],
-    ) -> Call[calls.Duplicates]:
+    ) -> ScriptCall[calls.Duplicates]:
         return calls.publish(
             prefix or self.prefix,
             envelopes,
@@ -272,26 +272,26 @@ class Transport(ABC, Generic[N]):
 
     def _claim_call(
         self, worker_id: str, visibility: float, min_priority: int
-    ) -> Call[Lease | None]:
+    ) -> ScriptCall[Lease | None]:
         validators.check_worker_id(worker_id)
         return calls.claim(
             self.prefix,
             worker_id,
-            visibility_ms=calls.milliseconds(visibility, "visibility", positive=True),
-            min_tier=calls.checked_min_tier(min_priority),
+            visibility_ms=calls.to_milliseconds(visibility, "visibility", positive=True),
+            min_tier=calls.validate_min_priority(min_priority),
         )
 
-    def _ack_call(self, lease: Lease) -> Call[int]:
+    def _ack_call(self, lease: Lease) -> ScriptCall[int]:
         validators.check_lease(lease)
         return calls.ack(self.prefix, lease)
 
-    def _nack_call(self, lease: Lease, delay: float, error: str) -> Call[int]:
+    def _nack_call(self, lease: Lease, delay: float, error: str) -> ScriptCall[int]:
         validators.check_lease(lease)
-        calls.check_text(error, "error")
-        delay_ms = calls.milliseconds(delay, "delay")
+        calls.validate_string(error, "error")
+        delay_ms = calls.to_milliseconds(delay, "delay")
         return calls.nack(self.prefix, lease, delay_ms=delay_ms, error=error)
 
-    def _settle_call(self, settlement: Settlement) -> Call[int]:
+    def _settle_call(self, settlement: Settlement) -> ScriptCall[int]:
         validators.check_settlement(settlement)
         return calls.settle(self.prefix, settlement)
 
@@ -312,7 +312,7 @@ class Transport(ABC, Generic[N]):
             if options["free_threads"] is not None:
                 raise InvalidArgument("pass either free_threads or its alias hands, not both")
             options["free_threads"] = hands
-        options["visibility_ms"] = calls.milliseconds(visibility, "visibility", positive=True)
+        options["visibility_ms"] = calls.to_milliseconds(visibility, "visibility", positive=True)
         turned: Turned = yield calls.turn(self.prefix, worker_id, settlements, want, **options)
         while turned.is_joining:
             later = yield calls.turn(self.prefix, worker_id, [], want, **options)
@@ -344,10 +344,10 @@ def raw_envelope(group: str, payload: bytes, priority: int) -> Envelope:
     """Return bytes of the caller's own making, checked and ready to be sent."""
     if not isinstance(payload, bytes):
         raise InvalidMessage(f"a transport's payload is bytes, not {type(payload).__name__}")
-    return Envelope(new_id(), checked_group(group), checked_tier(priority), payload)
+    return Envelope(new_id(), validate_group(group), priority_to_tier(priority), payload)
 
 
-def operands(call: Call[Any]) -> list[str | bytes]:
+def operands(call: ScriptCall[Any]) -> list[str | bytes]:
     """Return what follows a script's name in the command that calls it."""
     keys = call.keys
     return [str(len(keys)), *keys, *without_numbers(call.arguments)]

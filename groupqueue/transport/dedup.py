@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from groupqueue.conf import get_config
-from groupqueue.core.calls import run_flow, sent
+from groupqueue.core.calls import encode_name, run_flow
 from groupqueue.core.messages import Outgoing
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.errors import ANY, translated
@@ -50,7 +50,7 @@ def get_checkpoints(queue: str, names: Sequence[str]) -> list[str]:
 
 def _values(queue: str, names: Sequence[str], shard: int = 0) -> list[bytes]:
     prefix = get_config(queue).shards.prefix(shard)
-    keys = [sent(f"{prefix}:dedup:{name}") for name in names]
+    keys = [encode_name(f"{prefix}:dedup:{name}") for name in names]
     try:
         found: Any = get_transport(queue).client_of(prefix).mget(keys) if keys else []
     except ANY as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from redis import exceptions as driver
 
-from groupqueue.core.topology import refusal_in
+from groupqueue.core.topology import parse_routing_error
 from groupqueue.exceptions import (
     GroupQueueError,
     ServerOutOfMemory,
@@ -89,7 +89,7 @@ def translated(error: Exception) -> GroupQueueError:
     if is_away and not is_refused:
         unavailable = NotReached if _is_undone(error) else ServerUnavailable
         return unavailable(f"Redis is not available: {text}")
-    return refusal_in(text) or ServerRefused(f"{_refusal(error)}: {text}")
+    return parse_routing_error(text) or ServerRefused(f"{_refusal(error)}: {text}")
 
 
 def of_searching(error: Exception) -> GroupQueueError:

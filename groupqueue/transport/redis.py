@@ -12,7 +12,7 @@ import redis.asyncio
 
 from groupqueue import forks
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Preference, Settlement, Turned
+from groupqueue.core.calls import Preference, ScriptCall, Settlement, Turned
 from groupqueue.core.calls.base import run_flow
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rates import NO_RATES, Rates
@@ -205,7 +205,7 @@ class RedisTransport(Transport[Node]):
         Hints carry no tier, so with `min_priority` this polls for a due group of that tier or above
         instead. Where `breaks_off`, the wait also ends soon after `goes_on` returns False.
         """
-        if calls.checked_min_tier(min_priority):
+        if calls.validate_min_priority(min_priority):
             flow = self._poll_flow(timeout_seconds, min_priority, prefix, goes_on)
             return run_flow(flow, self._attempt, time.sleep)
         command = self._wait_command(timeout_seconds, prefix)
@@ -221,7 +221,7 @@ class RedisTransport(Transport[Node]):
         """Whether a wait for hints can be broken off."""
         return self._first.direct is not None
 
-    def perform(self, call: Call[T]) -> T:
+    def perform(self, call: ScriptCall[T]) -> T:
         """Send a call and decode its reply; repeat it when a reply was lost, if harmless.
 
         It waits for the end of a failover. Raises OutcomeUnknown when a repeated settlement finds
@@ -233,7 +233,7 @@ class RedisTransport(Transport[Node]):
         except ServerUnavailable as error:
             return run_flow(self._repeated(call, error, began), self._attempt, time.sleep)
 
-    def begin(self, call: Call[T]) -> Callable[[], T]:
+    def begin(self, call: ScriptCall[T]) -> Callable[[], T]:
         """Send a call; what is returned waits for its reply, decodes it, and raises any error.
 
         So the caller can do something else while the server is at it. Nothing is repeated, and no
@@ -262,10 +262,10 @@ class RedisTransport(Transport[Node]):
     def _new_node(self, client: Any) -> Node:
         return Node(own_client(client, patient=self._patient), in_cluster=bool(self.cluster))
 
-    def _attempt(self, call: Call[T]) -> T:
+    def _attempt(self, call: ScriptCall[T]) -> T:
         return call.decode(self._evaluate(call))
 
-    def _evaluate(self, call: Call[Any], reply: Callable[[], Any] | None = None) -> Any:
+    def _evaluate(self, call: ScriptCall[Any], reply: Callable[[], Any] | None = None) -> Any:
         """Return the server's reply to a script; `reply` gives that to what was sent before."""
         script, confirmation = self._script(call), self._confirmation(call)
         if self._health.outages and not reply:

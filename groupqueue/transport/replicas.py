@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import redis
 
-from groupqueue.core.calls import Call
+from groupqueue.core.calls import ScriptCall
 from groupqueue.core.operations.resharding import ReplicasUnavailable
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.transport.driver import replication
@@ -67,7 +67,7 @@ class ReplicaWaiter:
         except ANY as error:
             raise translated(error) from error
 
-    def perform(self, call: Call[T]) -> T:
+    def perform(self, call: ScriptCall[T]) -> T:
         """Perform a repeatable call. If it requires any replica, wait for all that are online.
 
         Any of them could be promoted. The whole call is retried, not just WAIT, because a new
@@ -98,7 +98,7 @@ class ReplicaWaiter:
             time.sleep(RETRY_PAUSE_SECONDS)
             self._recount(call.prefix, minimum=0)
 
-    def perform_without_waiting(self, call: Call[T]) -> T:
+    def perform_without_waiting(self, call: ScriptCall[T]) -> T:
         """Perform a call, ignoring both the replicas that it requires and CONFIRM."""
         return self._transport.perform(dataclasses.replace(call, replicas=0, confirmed=False))
 

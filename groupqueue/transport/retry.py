@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar, cast
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Flow
-from groupqueue.core.topology import MessagesMove
+from groupqueue.core.calls import Flow, ScriptCall
+from groupqueue.core.topology import MessagesMigrating
 from groupqueue.exceptions import (
     DedupConflict,
     GroupFull,
@@ -24,12 +24,12 @@ from groupqueue.transport.errors import REFUSED, NotReached, after_both, of_repe
 T = TypeVar("T")
 
 # A publish that was refused in so many words was answered.
-REFUSALS = (DedupConflict, GroupFull, MessagesMove, WrongShards)
+REFUSALS = (DedupConflict, GroupFull, MessagesMigrating, WrongShards)
 
 SHORTEST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.02, 0.4
 
 
-def repeated(call: Call[T], error: ServerUnavailable, pauses: Iterable[float]) -> Flow[T]:
+def repeated(call: ScriptCall[T], error: ServerUnavailable, pauses: Iterable[float]) -> Flow[T]:
     """Send a call again after each pause, while it is repeatable or has surely done nothing.
 
     Raises what is known of all attempts together.
@@ -73,14 +73,16 @@ def pauses_until(until: float) -> Iterator[float]:
         longest = min(2 * longest, LONGEST_PAUSE_SECONDS)
 
 
-def _is_numbered(call: Call[Any]) -> bool:
+def _is_numbered(call: ScriptCall[Any]) -> bool:
     """Say whether a call is a publisher's; rows of an outbox are known by their ids instead."""
     return call.script in ("publish", "publish_with") and not str(call.arguments[0]).startswith("@")
 
 
-def _is_final(call: Call[Any], error: ServerUnavailable, refusal: GroupQueueError) -> Flow[bool]:
+def _is_final(
+    call: ScriptCall[Any], error: ServerUnavailable, refusal: GroupQueueError
+) -> Flow[bool]:
     """Say whether a refused publish stays so, though an earlier attempt may be on its way."""
     try:
-        return bool((yield calls.use_up_number(call)))
+        return bool((yield calls.consume_sequence_number(call)))
     except GroupQueueError:
         raise of_repetition(error, refusal) from refusal

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from groupqueue import conf
-from groupqueue.core.calls import Call
+from groupqueue.core.calls import ScriptCall
 from groupqueue.core.topology import MAX_SHARDS
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.connections import new_transport
@@ -58,7 +58,7 @@ class FailedNodes:
     def __init__(self) -> None:
         self._errors: dict[Address | None, str] = {}
 
-    def perform(self, transport: RedisTransport, call: Call[T]) -> T:
+    def perform(self, transport: RedisTransport, call: ScriptCall[T]) -> T:
         """Perform a call without waiting for a cluster failover, unless its node failed before."""
         cluster = transport.cluster
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
-from groupqueue.core.retries import LONGEST_FAILOVER_SECONDS
+from groupqueue.core.retries import MAX_FAILOVER_SECONDS
 from groupqueue.exceptions import InvalidArgument
 
 ARRIVALS = ("fair", "front")
@@ -28,9 +28,9 @@ def check_shard(prefix: object, arrival: object, max_group_depth: object) -> Non
 
 def check_failover(patience: Any, confirm: object) -> None:
     """Raise InvalidArgument unless a transport can go by these in a failover."""
-    if type(patience) not in (int, float) or not 0 <= patience <= LONGEST_FAILOVER_SECONDS:
+    if type(patience) not in (int, float) or not 0 <= patience <= MAX_FAILOVER_SECONDS:
         raise InvalidArgument(
-            f"failover_patience must be 0 to {LONGEST_FAILOVER_SECONDS} seconds, not {patience!r}"
+            f"failover_patience must be 0 to {MAX_FAILOVER_SECONDS} seconds, not {patience!r}"
         )
     check_number(confirm, "confirm")
 

@@ -150,14 +150,14 @@ class LeaseRenewer(threading.Thread):
             for in_flight in self.by_shard().get((name, shard), ())
             if not in_flight.is_lost
         ]
-        for chunk in calls.in_chunks(releases, calls.MAX_LEASES_PER_CALL):
+        for chunk in calls.chunked(releases, calls.MAX_LEASES_PER_CALL):
             with _lapse_of_hand_back(name, shard, is_known=True):
                 call = calls.turn(prefix, self._worker_id, chunk, 0, visibility_ms=1)
                 count(sum(settled.word == "ok" for settled in transport.perform(call).settled))
         with _lapse_of_hand_back(name, shard, is_known=bool(releases)):
             # No turn that is still on its way may claim what would not be handled.
             token = self._last_tokens.get((name, shard), 0)
-            count(transport.recover(self._worker_id, token, calls.EVERY_TURN, prefix=prefix))
+            count(transport.recover(self._worker_id, token, calls.ALL_FETCHES, prefix=prefix))
 
     def _renew_due(self) -> None:
         now = time.monotonic()

@@ -6,7 +6,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Sequence
 
-from groupqueue.core.histogram import Figures, steps_of
+from groupqueue.core.histogram import TopicStats, bin_durations
 
 
 class HandlerMetrics:
@@ -17,7 +17,7 @@ class HandlerMetrics:
         """By topic, how many seconds each message took that was handled; from any thread."""
         self.failed: defaultdict[str, list[float]] = defaultdict(list)
         """The same of attempts that failed."""
-        self._figures: defaultdict[str, Figures] = defaultdict(Figures)
+        self._figures: defaultdict[str, TopicStats] = defaultdict(TopicStats)
         self._adding = threading.Lock()
 
     def add_up(self) -> None:
@@ -28,12 +28,12 @@ class HandlerMetrics:
                     taken = seconds[:]
                     del seconds[: len(taken)]  # handlers may have added to it since
                     if taken:
-                        self._figures[topic].update(steps_of(taken))
+                        self._figures[topic].update(bin_durations(taken))
                         self._figures[topic][outcome] += len(taken)
 
-    def take(self) -> Sequence[tuple[str, Figures]]:
+    def take(self) -> Sequence[tuple[str, TopicStats]]:
         """Return the figures since the last time, by topic."""
         self.add_up()
         with self._adding:
-            taken, self._figures = self._figures, defaultdict(Figures)
+            taken, self._figures = self._figures, defaultdict(TopicStats)
         return list(taken.items())

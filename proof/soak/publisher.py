@@ -14,7 +14,7 @@ from django.db import transaction
 
 from groupqueue import Outgoing, apublish, apublish_many, publish, publish_many, publishing
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.topology import id_beside
+from groupqueue.core.topology import colocate_id
 from groupqueue.exceptions import (
     GroupFull,
     GroupQueueError,
@@ -85,7 +85,7 @@ class Publisher:
     def _new_id(self, message: Message) -> str:
         """Return an id that leads to the message's shard already, so that publishing keeps it."""
         name = message.group or message.options.get("dedup_key")
-        return id_beside(new_id(), name) if name else new_id()
+        return colocate_id(new_id(), name) if name else new_id()
 
     def _send(self, call: Call, identifiers: Sequence[str]) -> list[str]:
         """Publish messages under these ids; return the ids that they are stored under."""

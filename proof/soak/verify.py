@@ -12,8 +12,8 @@ from pathlib import Path
 
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import agenda_decoder, explanation
-from groupqueue.core.inspection.snapshot import Snapshot, held_groups, snapshot_decoder
+from groupqueue.core.inspection.details import agenda_decoder, decode_explanation
+from groupqueue.core.inspection.snapshot import Snapshot, decode_held_groups, snapshot_decoder
 from groupqueue.transport.redis import RedisTransport
 from proof import history
 from proof.checker import Limits, Verdict, check
@@ -196,7 +196,7 @@ def _let_go(transport: RedisTransport) -> None:
     transport.perform(calls.start(transport.prefix))
     cursor = "0"
     while cursor:
-        page = transport.perform(calls.held(transport.prefix, cursor, PAGE, held_groups))
+        page = transport.perform(calls.held(transport.prefix, cursor, PAGE, decode_held_groups))
         for view in page.groups:
             transport.perform(calls.resume(transport.prefix, view.group))
         cursor = page.cursor
@@ -212,7 +212,7 @@ def _left(transport: RedisTransport) -> list[str]:
     )
     told = [f"tiers: {[tier for tier in snapshot.tiers if tier.groups or tier.messages]}"]
     for group in list(groups)[:MOST_TOLD]:
-        found = transport.perform(calls.explain(transport.prefix, group, explanation))
+        found = transport.perform(calls.explain(transport.prefix, group, decode_explanation))
         told.append(f"{group}: {found.state}, {found.reason}; {found.group}")
     if len(groups) > MOST_TOLD:
         told.append(f"and {len(groups) - MOST_TOLD} groups more")

@@ -100,7 +100,7 @@ def calls_made(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     made: list[str] = []
     evaluate = RedisTransport._evaluate
 
-    def counting(transport: RedisTransport, call: calls.Call[object]) -> object:
+    def counting(transport: RedisTransport, call: calls.ScriptCall[object]) -> object:
         made.append(call.script)
         return evaluate(transport, call)
 

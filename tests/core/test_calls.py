@@ -20,11 +20,11 @@ from groupqueue.core.calls import (
     Preference,
     Settled,
     Settlement,
-    checked_min_tier,
-    in_chunks,
-    milliseconds,
-    one_line,
-    shortened,
+    chunked,
+    to_milliseconds,
+    to_single_line,
+    truncate_for_storage,
+    validate_min_priority,
 )
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased
 from groupqueue.exceptions import InvalidArgument, StaleLease
@@ -130,24 +130,24 @@ def test_a_turn_refuses_a_preference_that_makes_no_sense():
 
 def test_a_length_of_time_is_a_number_of_seconds_and_becomes_milliseconds():
     for seconds, expected in [(0, 0), (1, 1000), (0.0015, 2), (1.2345, 1234), (10**9, 10**12)]:
-        assert milliseconds(seconds, "delay") == expected
+        assert to_milliseconds(seconds, "delay") == expected
 
     for seconds in [-1, -0.001, math.nan, math.inf, 10**10, "5", None, True, [1]]:
         with row(seconds), pytest.raises(InvalidArgument, match="pause"):
-            milliseconds(seconds, "pause")
+            to_milliseconds(seconds, "pause")
 
     for seconds in [0, 0.0004, -1]:
         with row(seconds), pytest.raises(InvalidArgument, match=r"0\.001 to 1,000,000,000 s"):
-            milliseconds(seconds, "visibility", positive=True)
+            to_milliseconds(seconds, "visibility", positive=True)
 
 
 def test_a_min_priority_is_a_tier_and_anything_else_is_refused():
     for tier in range(5):
-        assert checked_min_tier(tier) == tier
+        assert validate_min_priority(tier) == tier
 
     for tier in [-1, 5, 1.0, "1", None, True]:
         with row(tier), pytest.raises(InvalidArgument, match="min_priority"):
-            checked_min_tier(tier)
+            validate_min_priority(tier)
 
 
 # What is carried -----------------------------------------------------------------------------
@@ -191,8 +191,8 @@ def test_a_settlement_says_how_much_of_a_lease_is_done_and_no_more_than_it_holds
 
 
 def test_errors_are_stored_bounded_and_valid():
-    assert shortened("x" * 5000) == "x" * MAX_ERROR_CHARACTERS
-    assert shortened("kaputt: \ud800 ü") == "kaputt: ? ü"
+    assert truncate_for_storage("x" * 5000) == "x" * MAX_ERROR_CHARACTERS
+    assert truncate_for_storage("kaputt: \ud800 ü") == "kaputt: ? ü"
     assert Settlement.dead(LEASE, "r" * 5000, "e" * 5000)[2:4] == (
         "r" * MAX_ERROR_CHARACTERS,
         "e" * MAX_ERROR_CHARACTERS,
@@ -206,15 +206,15 @@ def test_a_reason_is_one_line_whatever_breaks_it():
     for line_break in [*LINE_BREAKS, "\0", "\x1b", "\x7f"]:
         reason = f"no such order:{line_break}17{line_break}"
 
-        assert one_line(reason) == "no such order: 17"
+        assert to_single_line(reason) == "no such order: 17"
         assert Settlement.halt(LEASE, reason, reason)[2:4] == ("no such order: 17", reason)
         assert Settlement.dead(LEASE, reason, reason)[2:4] == ("no such order: 17", reason)
         assert calls.pause("p", "g", reason).arguments[1] == "no such order: 17"
 
 
 def test_sequences_are_cut_into_chunks_in_order():
-    assert [list(part) for part in in_chunks(range(7), 3)] == [[0, 1, 2], [3, 4, 5], [6]]
-    assert list(in_chunks([], 3)) == []
+    assert [list(part) for part in chunked(range(7), 3)] == [[0, 1, 2], [3, 4, 5], [6]]
+    assert list(chunked([], 3)) == []
 
 
 # What is read --------------------------------------------------------------------------------

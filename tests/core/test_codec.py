@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from groupqueue.core import codec as codec_module
-from groupqueue.core.codec import MOST_LEVELS, Content, JSONCodec
+from groupqueue.core.codec import MAX_DEPTH, Content, JSONCodec
 from groupqueue.exceptions import CorruptMessage, InvalidMessage
 from tests.table_rows import row
 
@@ -24,13 +24,13 @@ def test_bodies_are_read_with_msgspec_where_it_is_installed(monkeypatch: pytest.
         read.append(body)
         return ["t", "from note"]
 
-    monkeypatch.setattr(codec_module, "read_quickly", note)
+    monkeypatch.setattr(codec_module, "fast_decode", note)
     assert JSONCodec().decode(b'["t",1]') == Content("t", "from note", {})
     assert read == [b'["t",1]']
 
 
 def test_bodies_are_read_alike_without_it(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(codec_module, "read_quickly", None)
+    monkeypatch.setattr(codec_module, "fast_decode", None)
     assert JSONCodec().decode(b' ["t", {"n": 1.5}, {"h": "\\u00fc"}] ') == Content(
         "t", {"n": 1.5}, {"h": "ü"}
     )
@@ -47,7 +47,7 @@ class _Dict(dict[str, int]):
 def test_plain_content_is_written_with_msgspec_where_it_is_installed(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr(codec_module, "write_quickly", lambda content: repr(content).encode())
+    monkeypatch.setattr(codec_module, "fast_encode", lambda content: repr(content).encode())
     for payload in [1, "ü", [], {"a": [True, None, {"b": -0.0, "c": 1234.5}]}]:
         content = ["t", payload]
         assert JSONCodec().encode("t", payload, None) == repr(content).encode()
@@ -55,7 +55,7 @@ def test_plain_content_is_written_with_msgspec_where_it_is_installed(
 
 
 def test_all_else_is_written_with_the_standard_library(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(codec_module, "write_quickly", lambda content: b"")
+    monkeypatch.setattr(codec_module, "fast_encode", lambda content: b"")
     # What msgspec would refuse, or write in another way than the standard library does.
     for payload in [
         (1,),
@@ -77,7 +77,7 @@ def test_content_that_changes_while_it_is_looked_at_is_written_all_the_same(
     def fail(content: Any) -> bytes:
         raise RuntimeError("dictionary changed size during iteration")
 
-    monkeypatch.setattr(codec_module, "write_quickly", fail)
+    monkeypatch.setattr(codec_module, "fast_encode", fail)
     assert JSONCodec().encode("t", {"a": 1}, None) == b'["t",{"a":1}]'
 
 
@@ -151,19 +151,19 @@ def nested(levels: int) -> Any:
 def test_a_payload_may_be_nested_as_deep_as_every_reader_can_read():
     wide = [[{"n": n}, [n]] for n in range(200)]
 
-    for part in (nested(MOST_LEVELS), [wide, nested(MOST_LEVELS - 1)]):
+    for part in (nested(MAX_DEPTH), [wide, nested(MAX_DEPTH - 1)]):
         assert codec.decode(codec.encode("orders.paid", part, None)).topic == "orders.paid"
-        assert codec.decode(codec.encode("orders.paid", 1, {"h": nested(MOST_LEVELS - 1)}))
+        assert codec.decode(codec.encode("orders.paid", 1, {"h": nested(MAX_DEPTH - 1)}))
 
 
 def test_what_is_nested_deeper_is_refused_naming_where_it_begins():
     for payload, headers, where in [
-        (nested(MOST_LEVELS + 1), None, "payload"),
+        (nested(MAX_DEPTH + 1), None, "payload"),
         # A reader with a deeper stack than the writer's could not read it.
         (nested(700), None, "payload"),
-        ([1, nested(MOST_LEVELS)], None, "payload\\[1\\]"),
-        ({"order": nested(MOST_LEVELS), "flat": 1}, None, "payload\\['order'\\]"),
-        (1, {"trace": nested(MOST_LEVELS)}, "headers\\['trace'\\]"),
+        ([1, nested(MAX_DEPTH)], None, "payload\\[1\\]"),
+        ({"order": nested(MAX_DEPTH), "flat": 1}, None, "payload\\['order'\\]"),
+        (1, {"trace": nested(MAX_DEPTH)}, "headers\\['trace'\\]"),
     ]:
         with row(where), pytest.raises(InvalidMessage, match=f"orders.paid.*{where}"):
             codec.encode("orders.paid", payload, headers)

@@ -18,7 +18,7 @@ from django.utils.dateparse import parse_duration
 from django.utils.functional import SimpleLazyObject
 from django.utils.translation import gettext_lazy, override
 
-from groupqueue.core.codec import MOST_LEVELS, JSONCodec
+from groupqueue.core.codec import MAX_DEPTH, JSONCodec
 from groupqueue.exceptions import InvalidMessage
 from tests.table_rows import row
 
@@ -173,7 +173,7 @@ def test_other_objects_are_refused_naming_their_place():
 
 def test_dataclasses_count_as_levels_and_circles_end():
     nested: Any = MOMENT
-    for _ in range(MOST_LEVELS - 1):  # the last one has a tuple
+    for _ in range(MAX_DEPTH - 1):  # the last one has a tuple
         nested = Order(NUMBER, (), note=nested)
     circle = Line("a", Decimal(1))
     circle.price = [circle, circle]  # type: ignore[assignment]

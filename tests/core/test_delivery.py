@@ -5,21 +5,21 @@ from __future__ import annotations
 import pytest
 
 from groupqueue.core.codec import Content
-from groupqueue.core.delivery import Delivery, message_from
-from groupqueue.core.messages import Lease, moment
+from groupqueue.core.delivery import Delivery, build_message
+from groupqueue.core.messages import Lease, from_epoch_ms
 from tests.table_rows import row
 
 LEASE = Lease("group-1", 7001, "0" * 32, b"body", 3, 6, 2, 1796007991297, 1796007999000)
 CONTENT = Content("orders.paid", {"id": 17}, {"trace": "x"})
-MESSAGE = message_from(LEASE, CONTENT)
+MESSAGE = build_message(LEASE, CONTENT)
 
 
 def test_a_message_is_its_lease_and_its_decoded_body():
     assert (MESSAGE.id, MESSAGE.group, MESSAGE.topic) == ("0" * 32, "group-1", "orders.paid")
     assert (MESSAGE.payload, MESSAGE.headers, MESSAGE.priority) == ({"id": 17}, {"trace": "x"}, 3)
-    assert MESSAGE.published_at == moment(1796007991297)
-    assert MESSAGE.expires_at == moment(1796007999000)
-    assert message_from(LEASE._replace(expires_ms=0), Content("t", 1, {})).expires_at is None
+    assert MESSAGE.published_at == from_epoch_ms(1796007991297)
+    assert MESSAGE.expires_at == from_epoch_ms(1796007999000)
+    assert build_message(LEASE._replace(expires_ms=0), Content("t", 1, {})).expires_at is None
 
 
 def test_a_delivery_tells_attempts_and_crashes_apart():

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from groupqueue.core.message_options import LONGEST_DELAY_MS, due_text, envelope_options
+from groupqueue.core.message_options import MAX_DELAY_MS, build_envelope_options, encode_due_time
 from groupqueue.core.messages import EnvelopeOptions, Outgoing
 from groupqueue.exceptions import InvalidMessage
 from tests.table_rows import row
@@ -23,7 +23,9 @@ def made(
     """Return what options come to, those not given being left out."""
     message = Outgoing("t", None, group=group, **given)
     assert message.options
-    return envelope_options(message, content, default_dedup_window=300.0, aware_only=aware_only)
+    return build_envelope_options(
+        message, content, default_dedup_window=300.0, aware_only=aware_only
+    )
 
 
 def made_with_key(**given: Any) -> EnvelopeOptions:
@@ -64,7 +66,7 @@ def test_a_delay_counts_from_the_server_and_an_eta_is_a_moment():
         ({"eta": datetime.datetime(1960, 1, 1, tzinfo=datetime.UTC)}, "1"),
     ]:
         assert made(**given) == EnvelopeOptions(due=due)
-        assert due_text(given.get("delay"), given.get("eta"), aware_only=True) == due
+        assert encode_due_time(given.get("delay"), given.get("eta"), aware_only=True) == due
 
 
 def test_a_naive_eta_is_local_time_in_a_project_without_time_zones():
@@ -137,7 +139,7 @@ def test_the_key_alone_decides_where_the_queue_or_the_message_says_so():
     assert made_with_key(dedup_by="content") == compared
     for own, expected in [(None, by_key), ("key", by_key), ("content", compared)]:
         message = Outgoing("t", None, group="g", dedup_key="key", dedup_by=own)
-        options = envelope_options(
+        options = build_envelope_options(
             message, b"body", default_dedup_window=300, default_dedup_by="key", aware_only=True
         )
         assert options == expected
@@ -145,7 +147,7 @@ def test_the_key_alone_decides_where_the_queue_or_the_message_says_so():
 
 # Refusals --------------------------------------------------------------------------------------
 
-TOO_LONG = LONGEST_DELAY_MS / 1000 + 1
+TOO_LONG = MAX_DELAY_MS / 1000 + 1
 REFUSED = [
     ({"delay": -1}, "delay must be from 0 seconds to 100 years, or such a timedelta, not -1"),
     ({"delay": -MINUTE}, "delay must be from 0 seconds"),
@@ -190,4 +192,4 @@ def test_what_is_no_option_is_refused_by_name():
         made(eta=datetime.datetime(1, 1, 1), aware_only=False)  # noqa: DTZ001 - that is the point
 
     with pytest.raises(InvalidMessage, match="give a delay or an eta"):
-        due_text(None, None, aware_only=True)
+        encode_due_time(None, None, aware_only=True)

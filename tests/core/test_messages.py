@@ -6,8 +6,8 @@ import datetime
 
 import pytest
 
-from groupqueue.core.message_validation import checked_group, checked_tier, checked_topic
-from groupqueue.core.messages import HEAD_LENGTH, Message, Outgoing, moment, split_element
+from groupqueue.core.message_validation import priority_to_tier, validate_group, validate_topic
+from groupqueue.core.messages import HEADER_LENGTH, Message, Outgoing, from_epoch_ms, split_element
 from groupqueue.exceptions import InvalidMessage
 from tests.table_rows import row
 
@@ -17,7 +17,7 @@ ID = "01a22a6b17f97d1a8366acf11c966662"
 def test_an_element_is_split_at_its_fixed_places():
     element = f"{ID}17960079912971796007999999body".encode()
 
-    assert HEAD_LENGTH == 58
+    assert HEADER_LENGTH == 58
     assert split_element(element) == (ID, 1796007991297, 1796007999999, b"body")
 
     element = f"{ID}1796007991297{'0' * 13}".encode()
@@ -46,7 +46,7 @@ def test_what_is_no_element_comes_back_whole_as_its_own_body():
 
 def test_a_group_is_any_text_of_up_to_512_bytes():
     for group in ["a", " ", "\0", "x" * 512, "ü" * 256, "🚀" * 128]:
-        assert checked_group(group) is group
+        assert validate_group(group) is group
 
     for group, named in [
         ("", "''"),
@@ -58,33 +58,33 @@ def test_a_group_is_any_text_of_up_to_512_bytes():
         (1, "1"),
     ]:
         with row(group, named), pytest.raises(InvalidMessage, match=named):
-            checked_group(group)
+            validate_group(group)
 
     with pytest.raises(InvalidMessage) as refusal:
-        checked_group("x" * 100_000)
+        validate_group("x" * 100_000)
 
     assert len(str(refusal.value)) < 200
 
 
 def test_priorities_are_integers_and_clamped_to_tiers():
     for priority, tier in [(-(10**9), 0), (-1, 0), (0, 0), (4, 4), (99, 4)]:
-        assert checked_tier(priority) == tier
+        assert priority_to_tier(priority) == tier
 
     for priority in [1.5, 2.0, "high", "1", None, True]:
         with row(priority), pytest.raises(InvalidMessage, match="priority"):
-            checked_tier(priority)
+            priority_to_tier(priority)
 
 
 def test_a_topic_is_a_text_of_1_to_200_characters():
     for topic, named in [("", "''"), ("x" * 201, "201"), (None, "None")]:
         with row(topic, named):
-            assert checked_topic("x" * 200) == "x" * 200
+            assert validate_topic("x" * 200) == "x" * 200
             with pytest.raises(InvalidMessage, match=named):
-                checked_topic(topic)
+                validate_topic(topic)
 
 
 def test_moments_are_aware_and_in_utc():
-    assert moment(1796007991297) == datetime.datetime(
+    assert from_epoch_ms(1796007991297) == datetime.datetime(
         2026, 11, 30, 3, 6, 31, 297000, tzinfo=datetime.UTC
     )
 
@@ -97,7 +97,7 @@ def test_payloads_and_headers_are_not_shown_where_a_message_is_printed():
         payload="secret",
         headers={"token": "secret"},
         priority=0,
-        published_at=moment(0),
+        published_at=from_epoch_ms(0),
         expires_at=None,
     )
 

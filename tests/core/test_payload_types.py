@@ -17,7 +17,7 @@ from django.db import models
 
 from groupqueue import Delivery
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.payload_types import Misfit, payload_type_of
+from groupqueue.core.payload_types import PayloadMismatch, get_payload_type
 from tests.table_rows import row
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ def test_a_type_is_found_wherever_the_function_is():
         Object(),
     ]:
         with row(function):
-            found = payload_type_of(function)
+            found = get_payload_type(function)
 
             assert found.read is not None, found.fault
             made = found.read({"id": 1, "at": "2027-03-01T12:00:00Z", "lines": []})
@@ -161,8 +161,8 @@ def test_annotations_that_name_no_type_mean_what_they_meant():
         functools.partial(print, 1),
     ]:
         with row(function):
-            assert payload_type_of(function) == (None, "", "")
-    assert payload_type_of(Endless()) == (None, "", "")
+            assert get_payload_type(function) == (None, "", "")
+    assert get_payload_type(Endless()) == (None, "", "")
 
 
 def test_delivery_may_be_imported_for_type_checkers_only():
@@ -171,7 +171,7 @@ def test_delivery_may_be_imported_for_type_checkers_only():
             names: dict[str, Any] = {"Order": Order}
             exec(f"def handle(delivery: {annotation!r}): ...", names)
 
-            assert payload_type_of(names["handle"]).read is not None
+            assert get_payload_type(names["handle"]).read is not None
 
 
 def test_a_type_that_cannot_be_used_is_told_with_what_helps(monkeypatch: pytest.MonkeyPatch):
@@ -190,7 +190,7 @@ def test_a_type_that_cannot_be_used_is_told_with_what_helps(monkeypatch: pytest.
         (unfinished, "name 'Missing' is not defined", ""),
     ]:
         with row(function):
-            found = payload_type_of(function)
+            found = get_payload_type(function)
 
             assert found.read is None
             assert fault in found.fault
@@ -202,7 +202,7 @@ def test_a_type_that_cannot_be_used_is_told_with_what_helps(monkeypatch: pytest.
         raise ImportError(name)
 
     monkeypatch.setattr(importlib, "import_module", missing)
-    assert payload_type_of(typed) == (
+    assert get_payload_type(typed) == (
         None,
         "Delivery[Order] takes msgspec, which is not installed",
         "pip install 'groupqueue[msgspec]'",
@@ -218,7 +218,7 @@ def reader(wanted: Any) -> Callable[[Any], Any]:
     def handle(delivery: Any) -> None: ...
 
     handle.__annotations__["delivery"] = Delivery[wanted]
-    read = payload_type_of(handle).read
+    read = get_payload_type(handle).read
     assert read is not None
     return read
 
@@ -273,7 +273,7 @@ def test_what_does_not_fit_is_told_with_the_name_of_its_field():
         (Model, None, "the payload is no Model: Input should be an object"),
     ]:
         with row(wanted, payload):
-            with pytest.raises(Misfit) as caught:
+            with pytest.raises(PayloadMismatch) as caught:
                 reader(wanted)(payload)
 
             assert complaint in str(caught.value)

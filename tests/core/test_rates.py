@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from groupqueue.core.rates import Rate, parse_rate, rate_text
+from groupqueue.core.rates import Rate, format_rate, parse_rate
 from groupqueue.exceptions import InvalidArgument
 from tests.table_rows import row
 
@@ -64,10 +64,10 @@ def test_what_is_shown_means_the_same_rate():
             rate = parse_rate(f"{count}/{unit}:3")
 
             assert parse_rate(rate.text) == rate
-            assert rate_text(rate.argument.encode()) == rate.text
+            assert format_rate(rate.argument.encode()) == rate.text
 
 
 def test_what_is_no_rate_on_the_server_is_shown_as_it_is():
     for told in ["none", "", "what another program wrote", "0 1", "1000 0", "5 x", "² 1"]:
-        assert rate_text(told.encode()) == told
-    assert rate_text(b"9" * 5000 + b" 1") == "9" * 5000 + " 1"
+        assert format_rate(told.encode()) == told
+    assert format_rate(b"9" * 5000 + b" 1") == "9" * 5000 + " 1"

@@ -30,8 +30,8 @@ def test_waits_double_up_to_the_cap_and_half_of_each_is_chance():
 
 
 def test_the_last_of_max_attempts_exhausts_and_the_last_of_max_crashes_is_poison():
-    assert [failures for failures in range(1, 8) if policy.exhausts(failures)] == [5, 6, 7]
-    assert RetryPolicy(max_attempts=1).exhausts(1)
+    assert [failures for failures in range(1, 8) if policy.is_exhausted(failures)] == [5, 6, 7]
+    assert RetryPolicy(max_attempts=1).is_exhausted(1)
 
     assert [crashes for crashes in range(6) if policy.is_poison(crashes)] == [3, 4, 5]
     assert RetryPolicy(max_crashes=1).is_poison(1)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from groupqueue.core.schedules import Schedule, schedule_of
+from groupqueue.core.schedules import Schedule, build_schedule
 from groupqueue.exceptions import ConfigurationError
 
 pytest.importorskip("cronsim")
@@ -17,7 +17,7 @@ MINUTE = datetime.timedelta(minutes=1)
 
 def declared(**options: Any) -> Schedule:
     fields = ("cron", "every", "timezone", "group", "missed", "overlap")
-    schedule = schedule_of("reports.daily", **dict.fromkeys(fields) | options)
+    schedule = build_schedule("reports.daily", **dict.fromkeys(fields) | options)
     assert schedule is not None
     return schedule
 

@@ -106,7 +106,7 @@ class Bench:
         if score is not None and score != float("inf"):
             self.client.zadd(self.keys.ready(0), {GROUP: 1})
 
-    def perform(self, call: calls.Call[object]) -> None:
+    def perform(self, call: calls.ScriptCall[object]) -> None:
         """Carry out an operator's call."""
         self.transport.perform(call)
 

@@ -28,7 +28,7 @@ class Bench:
         self.transport = RedisTransport(client, prefix)
         self.message = ""
 
-    def perform(self, call: calls.Call[object]) -> None:
+    def perform(self, call: calls.ScriptCall[object]) -> None:
         """Carry out a call."""
         self.transport.perform(call)
 

@@ -13,16 +13,16 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import EVERY_DEAD_LETTER, LetterFilter
+from groupqueue.core.inspection.details import ALL_DEAD_LETTERS, LetterFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
-from groupqueue.core.operations.bulk_runner import carry_out
-from groupqueue.core.operations.halted_groups import EVERY_HALT, HaltFilter
+from groupqueue.core.operations.bulk_runner import run_job
+from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from tests.management.conftest import QueueHelper, run_cli
 from tests.table_rows import row
 
-REDRIVE = BulkJob(kind="redrive", wanted=EVERY_DEAD_LETTER)
-DROP = BulkJob(kind="drop", wanted=EVERY_DEAD_LETTER)
+REDRIVE = BulkJob(kind="redrive", wanted=ALL_DEAD_LETTERS)
+DROP = BulkJob(kind="drop", wanted=ALL_DEAD_LETTERS)
 
 
 def appear(helper: QueueHelper, worker: str) -> list[str]:
@@ -37,11 +37,11 @@ def carry(
     worker: str = "anna",
     *,
     pause: Callable[[float], None] = lambda _: None,
-    perform: Callable[[calls.Call[Any]], Any] | None = None,
+    perform: Callable[[calls.ScriptCall[Any]], Any] | None = None,
 ) -> JobView:
     """Carry a job out as a worker does; return how it ended."""
     appear(helper, worker)
-    flow = carry_out(helper.queue.shards, JSONCodec(), job_id, worker)
+    flow = run_job(helper.queue.shards, JSONCodec(), job_id, worker)
     calls.run_flow(flow, perform or helper.transport.perform, pause)
     return seen(helper, job_id)
 
@@ -117,7 +117,7 @@ def test_another_worker_goes_on_where_one_has_died(helper: QueueHelper) -> None:
     job_id = helper.queue.submit(REDRIVE)
     redriven = []
 
-    def die_half_way(call: calls.Call[Any]) -> Any:
+    def die_half_way(call: calls.ScriptCall[Any]) -> Any:
         if call.script == "redrive":
             if len(redriven) == 2:
                 raise KeyboardInterrupt
@@ -152,7 +152,7 @@ def test_single_failures_are_tolerated_and_outages_are_not_counted(helper: Queue
     helper.client.set(f"{helper.queue.prefix}:q:a", "another program's")
     job_id = helper.queue.submit(REDRIVE)
 
-    def fail(call: calls.Call[Any]) -> Any:
+    def fail(call: calls.ScriptCall[Any]) -> Any:
         if call.script == "redrive":
             raise ServerUnavailable
         return helper.transport.perform(call)
@@ -171,7 +171,7 @@ def test_single_failures_are_tolerated_and_outages_are_not_counted(helper: Queue
 def test_a_job_is_stopped_at_once_and_tells_how_far_it_was(helper: QueueHelper) -> None:
     for number in range(5):
         helper.halt(f"group-{number}")
-    job_id = helper.queue.submit(BulkJob(kind="resume", wanted=EVERY_HALT, per_second=1))
+    job_id = helper.queue.submit(BulkJob(kind="resume", wanted=ALL_HALTED, per_second=1))
     stopped = []
 
     def pause(_: float) -> None:
@@ -196,9 +196,9 @@ def test_a_hundred_jobs_are_kept_and_nonsense_is_refused(helper: QueueHelper) ->
     with pytest.raises(InvalidArgument, match="100 jobs"):
         helper.queue.submit(DROP)
     for wrong, complaint in (
-        ({"kind": "purge", "wanted": EVERY_HALT}, "kind="),
+        ({"kind": "purge", "wanted": ALL_HALTED}, "kind="),
         ({"kind": "resume", "wanted": LetterFilter()}, "resume takes a HaltFilter"),
-        ({"kind": "drop", "wanted": EVERY_HALT}, "drop takes a LetterFilter"),
+        ({"kind": "drop", "wanted": ALL_HALTED}, "drop takes a LetterFilter"),
         ({"kind": "drop", "wanted": LetterFilter(), "per_second": 0}, "per_second"),
     ):
         arguments: Any = wrong

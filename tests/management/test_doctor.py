@@ -9,7 +9,7 @@ import pytest
 
 from groupqueue.core.calls import Settlement
 from groupqueue.core.keys import ShardKeys
-from groupqueue.core.operations.integrity import KINDS
+from groupqueue.core.operations.integrity import FAULT_KINDS
 from tests.management.conftest import QueueHelper, everything, run_cli
 from tests.management.test_terminal import answering
 from tests.markdown import DOCS, coded, rows
@@ -275,5 +275,5 @@ def test_the_documentation_lists_every_fault_with_its_level() -> None:
         for row in rows(DOCS / "reference/integrity-faults.md", "Faults")
     }
 
-    assert listed == {word: (kind.level, kind.is_mendable) for word, kind in KINDS.items()}
-    assert list(listed) == list(KINDS)
+    assert listed == {word: (kind.level, kind.is_mendable) for word, kind in FAULT_KINDS.items()}
+    assert list(listed) == list(FAULT_KINDS)

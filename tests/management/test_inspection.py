@@ -8,7 +8,7 @@ import re
 from groupqueue import publish
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.snapshot import running_text
+from groupqueue.core.inspection.snapshot import encode_running
 from tests.management.conftest import QueueHelper, everything, run_cli
 from tests.servers import wait_for_next_ms
 from tests.table_rows import row
@@ -88,7 +88,7 @@ def fill(helper: QueueHelper) -> None:
 def test_stats_count_everything(helper: QueueHelper) -> None:
     fill(helper)
     helper.dead_letter("buried")
-    about = {"host": "a", "pid": 3, "running": running_text([("note", "leased", 1.5)])}
+    about = {"host": "a", "pid": 3, "running": encode_running([("note", "leased", 1.5)])}
     beat = calls.heartbeat(helper.queue.prefix, "worker-7", about, kept_ms=60_000)
     helper.transport.perform(beat)
 
@@ -417,7 +417,7 @@ def test_a_mistyped_group_is_an_error_that_names_those_that_are_alike(helper: Qu
 
 def beat(helper: QueueHelper, worker: str, *running: tuple[str, str, float]) -> None:
     """Have a worker say that it is alive, and what its handlers are at."""
-    fields = {"host": "a", "pid": 3, "running": running_text(running)}
+    fields = {"host": "a", "pid": 3, "running": encode_running(running)}
     # Heartbeats have ms precision: they cannot be ordered against events of the same ms.
     wait_for_next_ms(helper.client)
     helper.transport.perform(calls.heartbeat(helper.queue.prefix, worker, fields, kept_ms=600_000))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from groupqueue import publish
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.message_status import Fate
+from groupqueue.core.inspection.message_status import MessageStatus
 from tests.management.conftest import QueueHelper
 
 
@@ -60,4 +60,4 @@ def test_thousands_are_followed_whatever_their_groups_hold(helper: QueueHelper) 
 async def test_coroutines_follow(helper: QueueHelper) -> None:
     [identifier] = helper.publish("a")
 
-    assert await helper.queue.afollow("a", identifier) == Fate(state="waiting")
+    assert await helper.queue.afollow("a", identifier) == MessageStatus(state="waiting")

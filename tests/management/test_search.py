@@ -8,7 +8,7 @@ from groupqueue import Outgoing, publish, publish_many
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection import ranking
 from groupqueue.core.inspection.ranking import Order, RankedGroups
-from groupqueue.core.inspection.search import Found
+from groupqueue.core.inspection.search import SearchResult
 from groupqueue.core.operations import error_summary
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument
@@ -113,7 +113,7 @@ def test_what_errors_prints_is_what_resume_takes(helper: QueueHelper) -> None:
 # Groups by name, messages by id ------------------------------------------------------------
 
 
-def names(found: Found | RankedGroups) -> list[str]:
+def names(found: SearchResult | RankedGroups) -> list[str]:
     return [view.group for view in found.groups]
 
 

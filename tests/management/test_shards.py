@@ -13,13 +13,13 @@ import redis
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.histogram import Figures
+from groupqueue.core.histogram import TopicStats
 from groupqueue.core.inspection import pagination
 from groupqueue.core.inspection.details import LetterFilter
-from groupqueue.core.inspection.snapshot import running_text
-from groupqueue.core.messages import moment
+from groupqueue.core.inspection.snapshot import encode_running
+from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
-from groupqueue.core.operations.bulk_runner import carry_out
+from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable, WrongShards
 from groupqueue.integrations import prometheus
@@ -38,7 +38,7 @@ def carry(
     sharded: Sharded, job_id: str, pause: Callable[[float], None] = lambda _: None
 ) -> JobView:
     queue = sharded.queue
-    calls.run_flow(carry_out(queue.shards, JSONCodec(), job_id, "anna"), queue.perform, pause)
+    calls.run_flow(run_job(queue.shards, JSONCodec(), job_id, "anna"), queue.perform, pause)
     return next(job for job in queue.jobs() if job.id == job_id)
 
 
@@ -66,7 +66,7 @@ def test_numbers_add_up_and_workers_count_once(sharded: Sharded) -> None:
         sharded.halt(group_in(shard, "halted"))
         sharded.appear("anna", shard)
     sharded.appear("ben", 1)
-    work = [("note", Figures({"handled": 2, 40: 2}))]
+    work = [("note", TopicStats({"handled": 2, 40: 2}))]
     queue.run(queue.shards.each(lambda prefix: calls.report(prefix, work)))
 
     taken, trend = queue.snapshot(limit=2), queue.trend()
@@ -87,7 +87,7 @@ def test_workers_at_a_group_are_known_before_its_shard_hears_of_them(sharded: Sh
     client.set(sharded.key(2, f"lock:{group}"), a_minute_ago_us, ex=600)
     client.hset(sharded.key(2, "holders"), group, "anna")
     sharded.appear("anna")
-    sharded.appear("stuck", running=running_text([("note", group, 7200)]))
+    sharded.appear("stuck", running=encode_running([("note", group, 7200)]))
 
     found, [leased] = sharded.queue.explain(group), sharded.queue.snapshot().leased
 
@@ -115,7 +115,7 @@ def test_pages_of_groups_go_over_all_shards(sharded: Sharded) -> None:
 
 
 def test_scheduled_messages_are_one_list(sharded: Sharded, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pagination, "MOST_READ_AHEAD", 4)
+    monkeypatch.setattr(pagination, "MAX_READ_AHEAD", 4)
     queue, groups = sharded.queue, random.Random(1).choices(GROUPS, (1, 3, 9), k=60)
     ids = [publish("note", 1, group=each, delay=3600 * n) for n, each in enumerate(groups, 1)]
 
@@ -147,7 +147,7 @@ def test_the_newest_dead_letters_are_found_when_one_shard_has_most(sharded: Shar
     total, letters = sharded.queue.dead_letters(limit=250, among=250)
 
     assert total == 360
-    assert [each.died_at for each in letters] == [moment(ms) for ms in range(360, 110, -1)]
+    assert [each.died_at for each in letters] == [from_epoch_ms(ms) for ms in range(360, 110, -1)]
 
 
 def test_a_moved_dead_letter_goes_by_when_it_died(sharded: Sharded) -> None:
@@ -156,9 +156,12 @@ def test_a_moved_dead_letter_goes_by_when_it_died(sharded: Sharded) -> None:
     sharded.dead_letter(1, "900-0", died=100)
     queue = sharded.queue
 
-    assert [each.died_at for each in queue.dead_letters().letters] == [moment(500), moment(100)]
-    assert len(queue.dead_letters(LetterFilter(until=moment(200))).letters) == 1
-    assert queue.drop(LetterFilter(until=moment(200))) == 1
+    assert [each.died_at for each in queue.dead_letters().letters] == [
+        from_epoch_ms(500),
+        from_epoch_ms(100),
+    ]
+    assert len(queue.dead_letters(LetterFilter(until=from_epoch_ms(200))).letters) == 1
+    assert queue.drop(LetterFilter(until=from_epoch_ms(200))) == 1
     assert sharded.entries == ["500-0@1"]
 
 
@@ -238,7 +241,7 @@ def test_a_stop_reaches_the_shards_that_answer(
 ) -> None:
     queue, perform = sharded.queue, RedisTransport.perform
 
-    def without_one(transport: RedisTransport, call: calls.Call[Any]) -> Any:
+    def without_one(transport: RedisTransport, call: calls.ScriptCall[Any]) -> Any:
         if call.prefix == queue.shards.prefix(1):
             raise ServerUnavailable
         return perform(transport, call)

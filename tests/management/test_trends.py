@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.histogram import Figures, steps_of
-from groupqueue.core.inspection.trends import MINUTES_KEPT, Trend
+from groupqueue.core.histogram import TopicStats, bin_durations
+from groupqueue.core.inspection.trends import RETENTION_MINUTES, Trend
 from groupqueue.exceptions import InvalidArgument
 from tests.management.conftest import QueueHelper
 
@@ -19,7 +19,7 @@ def now_minute(helper: QueueHelper) -> int:
 
 def report(helper: QueueHelper, topic: str, *seconds: float, **counts: int) -> None:
     """Tell as a worker does of calls that took so long."""
-    figures = steps_of(seconds) + Figures(counts)
+    figures = bin_durations(seconds) + TopicStats(counts)
     helper.transport.perform(calls.report(helper.queue.prefix, [(topic, figures)]))
 
 
@@ -46,14 +46,14 @@ def test_each_minute_counts_what_came_what_was_handled_and_what_failed(helper: Q
 
 
 async def test_two_days_can_be_read_and_no_more(helper: QueueHelper) -> None:
-    oldest = now_minute(helper) - MINUTES_KEPT + 1
+    oldest = now_minute(helper) - RETENTION_MINUTES + 1
     helper.client.hset(f"{helper.queue.prefix}:stats:{oldest}", "published", 7)
 
-    trend = await helper.queue.atrend(minutes=MINUTES_KEPT)
+    trend = await helper.queue.atrend(minutes=RETENTION_MINUTES)
 
-    assert len(trend.minutes) == MINUTES_KEPT
+    assert len(trend.minutes) == RETENTION_MINUTES
     assert sum(minute.published for minute in trend.minutes[:2]) == 7
-    for wrong in (0, MINUTES_KEPT + 1, 2.5, True):
+    for wrong in (0, RETENTION_MINUTES + 1, 2.5, True):
         with pytest.raises(InvalidArgument, match="minutes="):
             helper.queue.trend(minutes=wrong)  # type: ignore[arg-type]
 
@@ -74,7 +74,7 @@ def test_topics_show_how_much_was_handled_and_how_long_it_took(helper: QueueHelp
 
 def test_topics_without_end_are_counted_together(helper: QueueHelper) -> None:
     for start in (0, 100):
-        work = [(f"topic-{number}", Figures(handled=1)) for number in range(start, start + 100)]
+        work = [(f"topic-{number}", TopicStats(handled=1)) for number in range(start, start + 100)]
         helper.transport.perform(calls.report(helper.queue.prefix, work))
 
     topics = helper.queue.trend(minutes=2).topics

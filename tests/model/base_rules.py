@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Call
+from groupqueue.core.calls import ScriptCall
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import DedupConflict, GroupFull
 from tests.model.claim_checks import Request, may_go
@@ -71,7 +71,7 @@ class Steps(RuleBasedStateMachine):
         self.redis.flushdb()
         self.model = Model()
         self.leases: list[Lease] = []
-        self.answered: list[Call[Any]] = []
+        self.answered: list[ScriptCall[Any]] = []
         """Calls that took effect, and do nothing when they arrive once more."""
         self.numbers: dict[str, int] = dict.fromkeys((*WORKERS, "publisher", "body", "tick"), 0)
         self.steps = [
@@ -282,10 +282,10 @@ class Steps(RuleBasedStateMachine):
 
     # Calls -------------------------------------------------------------------------------
 
-    def _note(self, call: Call[Any]) -> None:
+    def _note(self, call: ScriptCall[Any]) -> None:
         self.answered = [*self.answered[-9:], call]
 
-    def _operate(self, call: Call[Any], expected: Any, *, is_lost: bool) -> None:
+    def _operate(self, call: ScriptCall[Any], expected: Any, *, is_lost: bool) -> None:
         """Perform an operation that has a name: it has one effect, however often it is sent."""
         assert self._perform(call, is_lost=is_lost) == expected
         if expected in (True, "ok"):
@@ -295,13 +295,13 @@ class Steps(RuleBasedStateMachine):
         call = calls.pause(self.prefix, name, "why")
         self._operate(call, self.model.pause(name), is_lost=is_lost)
 
-    def _act(self, call: Call[Any], act: Callable[[], Any], *, is_lost: bool) -> None:
+    def _act(self, call: ScriptCall[Any], act: Callable[[], Any], *, is_lost: bool) -> None:
         """Perform an operation that is done again when it is sent again."""
         for _ in range(1 + is_lost):
             expected = act()
         assert self._perform(call, is_lost=is_lost) == expected
 
-    def _perform(self, call: Call[Any], *, is_lost: bool) -> Any:
+    def _perform(self, call: ScriptCall[Any], *, is_lost: bool) -> Any:
         return self.transport.perform_unheard(call) if is_lost else self.transport.perform(call)
 
     @staticmethod

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from groupqueue.core.messages import HEAD_LENGTH
+from groupqueue.core.messages import HEADER_LENGTH
 from tests.model.invariants import Found, element_of, id_of, text
 from tests.model.queue_model import Model
 from tests.model.state import DAY_MS, SLACK_MS, Group
@@ -43,7 +43,7 @@ def _compare_elements(model: Model, found: Found) -> None:
     """Hold the moments that messages carry along against what was asked for."""
     model.began_ms = model.began_ms or found.now_ms - SLACK_MS / 2
     for element in found.elements():
-        published, expires = int(element[32:45]), element[45:HEAD_LENGTH]
+        published, expires = int(element[32:45]), element[45:HEADER_LENGTH]
         name = id_of(element)
         assert model.published.setdefault(name, published) == published, (
             f"{name} is of another time"
@@ -55,7 +55,7 @@ def _compare_elements(model: Model, found: Found) -> None:
 
 
 def _told(element: bytes) -> tuple[str, bytes, bool]:
-    return id_of(element), element[HEAD_LENGTH:], element[45:58] != NEVER
+    return id_of(element), element[HEADER_LENGTH:], element[45:58] != NEVER
 
 
 def _told_of(message: Any) -> tuple[str, bytes, bool]:

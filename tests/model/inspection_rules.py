@@ -50,7 +50,7 @@ class Looking(Steps):
         assert found[len(started) :] == waiting
 
     def _look_by_explain(self, name: str, page: int) -> None:
-        told = self.transport.perform(calls.explain(self.prefix, name, calls.named))
+        told = self.transport.perform(calls.explain(self.prefix, name, calls.pairs_to_dict))
         self._check_row(told["group"], name)
         assert bool(told["stopped"]) == self.model.is_stopped
         doom = self.model.doomed.get(name)
@@ -63,7 +63,7 @@ class Looking(Steps):
         started = model.started(name)
         told = {
             key: value if isinstance(value, int) else text(value)
-            for key, value in calls.named(row).items()
+            for key, value in calls.pairs_to_dict(row).items()
         }
         lease, holds = group.lease, model.holds
         assert (told["group"], told["depth"]) == (name, len(group.messages))
@@ -139,14 +139,14 @@ class Looking(Steps):
             while start:
                 call = calls.actions(self.prefix, target, start, page, _as_it_is)
                 following, rows = self.transport.perform(call)
-                found += [text(calls.named(fields)["target"]) for _, fields in rows]
+                found += [text(calls.pairs_to_dict(fields)["target"]) for _, fields in rows]
                 start = text(following)
             assert found == expected[::-1]
 
     def _look_by_jobs(self, _: str, __: int) -> None:
         jobs = self.model.jobs
         rows = self.transport.perform(calls.jobs(self.prefix, "", "0", _as_it_is))[1]
-        told = {text(name): text(calls.named(fields)["state"]) for name, fields in rows}
+        told = {text(name): text(calls.pairs_to_dict(fields)["state"]) for name, fields in rows}
         assert told == {name: job.state for name, job in jobs.items()}
         for name, job in jobs.items():
             _, _, pairs = self.transport.perform(calls.jobs(self.prefix, name, "0", _as_it_is))
@@ -160,7 +160,7 @@ class Looking(Steps):
             _, total, following, rows = self.transport.perform(call)
             assert total == len(self.model.holds)
             for row in rows:
-                found.add(group := text(calls.named(row)["group"]))
+                found.add(group := text(calls.pairs_to_dict(row)["group"]))
                 self._check_row(row, group)
             cursor = text(following)
         assert found == set(self.model.holds)
@@ -178,9 +178,9 @@ class Looking(Steps):
 
     def _look_by_inspect(self, _: str, page: int) -> None:
         model = self.model
-        told = self.transport.perform(calls.inspect(self.prefix, page, calls.named))
+        told = self.transport.perform(calls.inspect(self.prefix, page, calls.pairs_to_dict))
         groups = list(model.groups.values())
-        for tier in map(calls.named, told["tiers"]):
+        for tier in map(calls.pairs_to_dict, told["tiers"]):
             mine = [group for group in groups if group.tier == tier["tier"]]
             assert tier["groups"] == len(mine)
             assert tier["leased"] == sum(group.lease is not None for group in mine)
@@ -189,9 +189,11 @@ class Looking(Steps):
             assert tier["due"] + tier["leased"] + tier["held"] <= tier["groups"]
         for which in ("waiting", "leased", "parked", "held"):
             for row in told[which]:
-                self._check_row(row, text(calls.named(row)["group"]))
+                self._check_row(row, text(calls.pairs_to_dict(row)["group"]))
         assert len(told["leased"]) == min(page, sum(group.lease is not None for group in groups))
-        assert {text(calls.named(worker)["id"]) for worker in told["workers"]} == set(model.workers)
+        assert {text(calls.pairs_to_dict(worker)["id"]) for worker in told["workers"]} == set(
+            model.workers
+        )
         halted = sum(hold.halted is not None for hold in model.holds.values())
         assert (told["halted"], told["dead_letters"]) == (halted, len(model.dead))
         assert bool(told["stopped"]) == model.is_stopped
@@ -201,7 +203,7 @@ class Looking(Steps):
         while cursor != "0":
             call = calls.errors(self.prefix, cursor or "0", page, _as_it_is)
             total, following, _, rows, _ = self.transport.perform(call)
-            for told in map(calls.named, rows):
+            for told in map(calls.pairs_to_dict, rows):
                 found[text(told["group"])] = told["retried"] + told["halted"]
             cursor = text(following)
         failed = {name for name, group in self.model.groups.items() if group.error}

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import redis
 from hypothesis import note
 
-from groupqueue.core.calls import Call
+from groupqueue.core.calls import ScriptCall
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.transport.scripts import Script
@@ -50,18 +50,18 @@ class LossyTransport(RedisTransport):
         self._is_losing = False
         self._lost: list[Any] = []
 
-    def perform(self, call: Call[T]) -> T:
+    def perform(self, call: ScriptCall[T]) -> T:
         """See RedisTransport."""
         self.performed[call.script] += 1
         note(f"    {call.script} {list(call.arguments)}")  # printed with a life that fails
         return super().perform(call)
 
-    def perform_unheard(self, call: Call[T]) -> T:
+    def perform_unheard(self, call: ScriptCall[T]) -> T:
         """Send a call whose reply is lost: it is sent again, and that one's answer returned."""
         self._is_losing = True
         return self.perform(call)
 
-    def send_unheard(self, call: Call[T]) -> T:
+    def send_unheard(self, call: ScriptCall[T]) -> T:
         """Send a call that is not repeated, and whose reply is lost; return what that was."""
         try:
             self.perform_unheard(call)
@@ -69,7 +69,7 @@ class LossyTransport(RedisTransport):
             return call.decode(self._lost.pop())
         raise AssertionError(f"{call.script} was sent again")
 
-    def _script(self, call: Call[Any]) -> Script:
+    def _script(self, call: ScriptCall[Any]) -> Script:
         plain = super()._script(call)
         return narrowed(plain) if self.is_narrow else plain
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Preference, Settlement, Turned
-from groupqueue.core.histogram import Figures
+from groupqueue.core.histogram import TopicStats
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Lease
 from groupqueue.core.rates import Rate, Rates
@@ -289,7 +289,7 @@ class Working(Steps):
         record = calls.record_published(self.prefix, new_id(), worker, b"", kept_ms=DAY_MS)
         self.transport.perform(record)
         assert self.transport.perform(calls.result(self.prefix, record.arguments[0])) is not None
-        self.transport.perform(calls.report(self.prefix, [("poison", Figures(handled=1))]))
+        self.transport.perform(calls.report(self.prefix, [("poison", TopicStats(handled=1))]))
         assert sorted(beat.jobs) == sorted(self.model.free_jobs())
 
     def _adopt(self, which: int, other: int, *, is_lost: bool) -> None:

@@ -16,7 +16,7 @@ from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
 from groupqueue import Outgoing, get_queue, publish, publish_many, publishing
-from groupqueue.core.identifiers import made_at_ms, new_id
+from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.outbox import commit_times, queries, sender
 from groupqueue.outbox.clocks import ClockReading
 from groupqueue.outbox.models import OutgoingMessage
@@ -49,7 +49,7 @@ def publish_earlier(payload: object, **options: Any) -> str:
         patch.setattr(publishing, "new_id", lambda: identifier)
         publish("t", payload, group="group", **options)
     OutgoingMessage.objects.filter(message_id=identifier).update(
-        published_ms=made_at_ms(identifier)
+        published_ms=get_timestamp_ms(identifier)
     )
     return identifier
 

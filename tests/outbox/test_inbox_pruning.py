@@ -23,7 +23,7 @@ from groupqueue.outbox.models import HandledMessages, InboxRecord
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.outbox.conftest import Configure
-from tests.shards.conftest import group_in, reshard
+from tests.shards.conftest import group_in_shard, reshard
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
 
@@ -33,8 +33,8 @@ def expire() -> None:
     HandledMessages.objects.update(handled_ms=0)
 
 
-def prune(before_scan: Callable[[calls.Call[Any]], object] = lambda call: None) -> None:
-    def perform(call: calls.Call[Any]) -> Any:
+def prune(before_scan: Callable[[calls.ScriptCall[Any]], object] = lambda call: None) -> None:
+    def perform(call: calls.ScriptCall[Any]) -> Any:
         if call.script == "scan_ids":
             before_scan(call)
         return get_transport().perform(call)
@@ -126,7 +126,7 @@ def test_message_moves_between_any_two_calls(move: str, default_client: redis.Re
 def test_long_group_shrinks_during_the_scan() -> None:
     kept = {record(message_id) for message_id in fill(6000)[3000::100]}
 
-    def consume(call: calls.Call[Any]) -> None:
+    def consume(call: calls.ScriptCall[Any]) -> None:
         if call.arguments[0] == "groups":
             [lease] = get_transport().turn("worker", [], 1, visibility=300, batch=500).leases
             get_transport().settle(Settlement.ack(lease, 1 + len(lease.rest)))
@@ -137,7 +137,7 @@ def test_long_group_shrinks_during_the_scan() -> None:
 
 
 def test_nothing_is_pruned_during_resharding(configure: Configure) -> None:
-    group = group_in(1, 2)
+    group = group_in_shard(1, 2)
     moving, gone = record(publish("t", 0, group=group), group), record(new_id(), group)
     counter = itertools.count()
 
@@ -160,10 +160,10 @@ def test_damaged_group_key_does_not_stop_pruning(default_client: redis.Redis) ->
 
 def test_unavailable_shard_is_skipped(configure: Configure) -> None:
     configure(SHARDS=2)
-    record(new_id(), group_in(0, 2))
-    kept = record(new_id(), group_in(1, 2))
+    record(new_id(), group_in_shard(0, 2))
+    kept = record(new_id(), group_in_shard(1, 2))
 
-    def fail(call: calls.Call[Any]) -> None:
+    def fail(call: calls.ScriptCall[Any]) -> None:
         if call.prefix == get_queue().shards.prefix(1):
             raise ServerUnavailable("down")
 

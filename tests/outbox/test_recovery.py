@@ -48,7 +48,7 @@ def worker_without_shard(shard: int) -> Iterator[TableRelay]:
     transport = new_transport("default")
     perform = transport.perform
 
-    def refuse(call: calls.Call[Any]) -> Any:
+    def refuse(call: calls.ScriptCall[Any]) -> Any:
         if call.prefix == get_config().shards.prefix(shard):
             raise ServerUnavailable
         return perform(call)

@@ -12,7 +12,7 @@ import redis
 from groupqueue import get_queue
 from groupqueue.core import calls
 from groupqueue.core.operations.resharding import Resharding
-from groupqueue.core.topology import hash_of
+from groupqueue.core.topology import shard_hash
 from groupqueue.transport.connections import get_transport
 from tests.servers import Server
 
@@ -31,9 +31,9 @@ def configure(settings: Any, default_server: Server, default_client: redis.Redis
     return configure
 
 
-def group_in(shard: int, of: int, stem: str = "group") -> str:
+def group_in_shard(shard: int, of: int, stem: str = "group") -> str:
     """Return the name of a group that is in this shard."""
-    return next(name for n in range(1000) if hash_of(name := f"{stem}-{n}") % of == shard)
+    return next(name for n in range(1000) if shard_hash(name := f"{stem}-{n}") % of == shard)
 
 
 def payloads(group: str) -> list[Any]:
@@ -43,7 +43,7 @@ def payloads(group: str) -> list[Any]:
 def reshard(to: int, *, until: str = "") -> None:
     """Change the number, and let the former one go on; die after a script, or at a "pause"."""
 
-    def perform(call: calls.Call[Any]) -> Any:
+    def perform(call: calls.ScriptCall[Any]) -> Any:
         answer = get_transport().perform(call)
         if call.script == until:
             raise InterruptedError

@@ -21,9 +21,13 @@ from groupqueue.core.operations.resharding import Resharding
 from groupqueue.core.router import Batch, Shards
 from groupqueue.transport.driver.urls import from_url
 from tests.servers import Server, available_kinds, start_server
-from tests.shards.conftest import group_in
+from tests.shards.conftest import group_in_shard
 
-STAYING, BACKLOGGED, EMPTY = group_in(0, 2), group_in(1, 2), group_in(1, 2, "empty")
+STAYING, BACKLOGGED, EMPTY = (
+    group_in_shard(0, 2),
+    group_in_shard(1, 2),
+    group_in_shard(1, 2, "empty"),
+)
 GROUPS = (STAYING, BACKLOGGED, EMPTY)
 SNAPSHOT = """
 local dumps = {}
@@ -87,7 +91,7 @@ class Move:
         """Reshard with a failover before a step is acknowledged; return whether it was reached."""
         steps = itertools.count()
 
-        def perform(call: calls.Call[Any]) -> Any:
+        def perform(call: calls.ScriptCall[Any]) -> Any:
             primary, reply = self.primaries[call.prefix], self._perform(call)
             if next(steps) == failing_step:
                 self._fail_over(victim)

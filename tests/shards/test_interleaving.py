@@ -22,7 +22,7 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.core.router import Batch, Shards
-from groupqueue.core.topology import id_beside
+from groupqueue.core.topology import colocate_id
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import get_transport
 from tests.shards.conftest import Configure
@@ -127,7 +127,7 @@ class World:
         keyed = EnvelopeOptions(dedup_key=str(self.random.random()), dedup_ms=HOUR_MS, digest="d")
         options = self.random.choice([None, None, None, keyed, EnvelopeOptions(due=f"+{HOUR_MS}")])
         if options is keyed and self.random.random() < 0.5:
-            identifier = group = id_beside(identifier, keyed.dedup_key)
+            identifier = group = colocate_id(identifier, keyed.dedup_key)
         elif options is None and self.random.random() < 0.2:
             group, options = f"wide-{self.random.randrange(3)}", EnvelopeOptions(width=3)
         return Envelope(identifier, group, self.random.randrange(5), b'["t",1]', options)
@@ -151,7 +151,7 @@ def _next(flow: Flow[Any], answer: Any) -> Any:
 
 
 def _twin(first: Envelope) -> Envelope:
-    identifier = id_beside(new_id(), first.options.dedup_key)
+    identifier = colocate_id(new_id(), first.options.dedup_key)
     return first._replace(
         id=identifier, group=identifier if first.group == first.id else first.group
     )

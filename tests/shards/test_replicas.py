@@ -13,7 +13,7 @@ import pytest
 import redis
 
 from groupqueue import RedisTransport, get_queue, publish, publish_many
-from groupqueue.core.calls import Call
+from groupqueue.core.calls import ScriptCall
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import NotConfirmed
 from groupqueue.transport.connections import get_transport
@@ -23,9 +23,9 @@ from tests.clusters import HOST, running_cluster, send_command
 from tests.management.conftest import CommandResult, run_cli
 from tests.sentinel import NAME, sentinel
 from tests.servers import Server, available_kinds, start_server, wait_until
-from tests.shards.conftest import Configure, group_in, payloads
+from tests.shards.conftest import Configure, group_in_shard, payloads
 
-LEAVES = group_in(1, 2)
+LEAVES = group_in_shard(1, 2)
 SOURCE = "gq:{default:0}"
 Start = Callable[..., Server]
 
@@ -73,7 +73,7 @@ def test_timeout_reports_paused_groups_and_a_resumed_run_remembers_the_replica(
     configure(1, CONNECTION=primary.url)
     publish("t", 1, group=LEAVES)
 
-    def lose_replica(waiter: ReplicaWaiter, call: Call[Any]) -> Any:
+    def lose_replica(waiter: ReplicaWaiter, call: ScriptCall[Any]) -> Any:
         if call.script == "pack":
             replica.kill()
             patch.setattr(waiter, "_timeout_seconds", 0)
@@ -176,7 +176,7 @@ def test_acknowledgements_during_a_sentinel_failover_do_not_count(
         if "failover" in status:
             send_command(lagging, "REPLICAOF", HOST, str(promoted.port))
 
-    def fail_over(waiter: ReplicaWaiter, call: Call[Any]) -> Any:
+    def fail_over(waiter: ReplicaWaiter, call: ScriptCall[Any]) -> Any:
         if failed or call.script != "unpack" or "moving" not in call.route[0]:
             return perform(waiter, call)
         failed.append(call)
@@ -220,7 +220,7 @@ def test_cluster_failover_that_loses_a_step(
 ) -> None:
     groups, perform, failed = [f"g{n}" for n in range(30)], RedisTransport.perform, []
 
-    def lose_step(transport: RedisTransport, call: Call[Any]) -> Any:
+    def lose_step(transport: RedisTransport, call: ScriptCall[Any]) -> Any:
         is_due = call.script == script and "moving" in call.route[0]
         is_remote = is_due and cluster.get_primary(call.prefix) is not cluster.get_primary(SOURCE)
         if failed or not (is_remote if script == "unpack" else is_due):

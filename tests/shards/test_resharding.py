@@ -12,10 +12,10 @@ from groupqueue.exceptions import ServerUnavailable, WrongKeyType, WrongShards
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.scripts import exported
 from tests.management.conftest import run_cli
-from tests.shards.conftest import Configure, group_in, payloads, reshard
+from tests.shards.conftest import Configure, group_in_shard, payloads, reshard
 
 pytestmark = pytest.mark.usefixtures("configure")
-STAYS, LEAVES = group_in(0, 2), group_in(1, 2)
+STAYS, LEAVES = group_in_shard(0, 2), group_in_shard(1, 2)
 FIRST, SECOND = "gq:{default:0}", "gq:{default:1}"
 
 
@@ -69,7 +69,7 @@ def test_nothing_moves_while_a_worker_knows_no_shards_or_too_few(
 
 def test_a_leased_group_moves_when_its_handler_is_done_and_holds_up_no_other() -> None:
     publish_many([Outgoing("t", number, group=LEAVES) for number in range(2)])
-    lease, other = claim(FIRST), group_in(1, 2, "other")
+    lease, other = claim(FIRST), group_in_shard(1, 2, "other")
     publish("t", 1, group=other)
 
     reshard(2, until="pause")
@@ -84,7 +84,7 @@ def test_a_leased_group_moves_when_its_handler_is_done_and_holds_up_no_other() -
 def test_a_large_group_that_is_left_half_way_takes_messages_and_is_not_claimed(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(router, "MOST_REFUSALS", 2)
+    monkeypatch.setattr(router, "MAX_REJECTIONS", 2)
     ids = publish_many([Outgoing("t", number, group=LEAVES) for number in range(2500)])
     reshard(2, until="pack")
     reshard(2, until="unpack")
@@ -324,7 +324,7 @@ def test_move_listed_by_an_earlier_release_resumes(default_client: redis.Redis, 
 def test_new_process_learns_the_layout_without_shard_zero() -> None:
     reshard(2)
 
-    def perform(call: calls.Call[object]) -> object:
+    def perform(call: calls.ScriptCall[object]) -> object:
         if call.prefix == FIRST:
             raise ServerUnavailable("down")
         return get_transport().perform(call)

@@ -9,7 +9,7 @@ from django.db import transaction
 from groupqueue import Delivery, apublish_many, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core import calls
 from groupqueue.core.messages import Outgoing
-from groupqueue.core.topology import hash_of
+from groupqueue.core.topology import shard_hash
 from groupqueue.exceptions import PartlyPublished, ServerUnavailable, WrongShards
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.periodic import run_now, upcoming
@@ -17,9 +17,9 @@ from groupqueue.testing import capture_published, reset_fake_redis, run_until_em
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.services.scheduler import Scheduler
 from tests.management.conftest import run_cli
-from tests.shards.conftest import Configure, group_in, payloads, reshard
+from tests.shards.conftest import Configure, group_in_shard, payloads, reshard
 
-GROUPS = [group_in(shard, 4) for shard in range(4)]
+GROUPS = [group_in_shard(shard, 4) for shard in range(4)]
 MESSAGES = [Outgoing("t", number, group=GROUPS[number % 4]) for number in range(8)]
 
 
@@ -30,8 +30,8 @@ def _four_shards(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_hash_of_a_name_never_changes() -> None:
-    assert hash_of("abc") == 0xD89D  # the end of FIPS 180's example for SHA-1
-    assert hash_of("0123456789ab7def0123456789abcdef") == 0xCDEF
+    assert shard_hash("abc") == 0xD89D  # the end of FIPS 180's example for SHA-1
+    assert shard_hash("0123456789ab7def0123456789abcdef") == 0xCDEF
 
 
 async def test_each_group_is_in_its_shard_in_order(default_client: redis.Redis) -> None:
@@ -57,7 +57,7 @@ def test_a_queue_in_use_keeps_its_number_whatever_the_setting_says(
 
 
 def test_a_dedup_key_is_one_of_its_group_and_without_one_of_the_queue() -> None:
-    groups = [GROUPS[0], group_in(0, 4, "beside"), GROUPS[1], None]
+    groups = [GROUPS[0], group_in_shard(0, 4, "beside"), GROUPS[1], None]
     messages = [Outgoing("t", 1, group=group, dedup_key="key") for group in groups]
 
     firsts = publish_many(messages)

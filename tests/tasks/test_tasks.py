@@ -21,7 +21,7 @@ from groupqueue.exceptions import UnknownQueue
 from groupqueue.tasks import DummyBackend, GroupQueueBackend, compat, task
 from groupqueue.tasks.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from groupqueue.testing import arun_until_empty, capture_published, run_until_empty
-from tests.shards.conftest import group_in, reshard
+from tests.shards.conftest import group_in_shard, reshard
 from tests.table_rows import row
 from tests.tasks import shop
 
@@ -373,7 +373,7 @@ def test_results_are_found_in_any_shard_and_after_a_change_of_their_number(
 
 def test_a_task_has_its_result_though_its_group_was_between_two_shards(settings: Settings) -> None:
     settings.GROUPQUEUE = dict(settings.GROUPQUEUE)  # so that the layout is forgotten afterwards
-    group = group_in(1, 2)
+    group = group_in_shard(1, 2)
     publish_many([Outgoing("t", 1, group=group)] * 1500)
     reshard(2, until="pack")
 

@@ -10,7 +10,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.details import Agenda, agenda_decoder
-from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, split_lane
+from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, split_slot
 from tests.transport.shards import Shard, until
 
 SOON_MS = 60_000
@@ -60,7 +60,7 @@ PERMANENT_KEYS = {"backlog", "fence", "stats", "wake"}
 
 async def send(shard: Shard, *envelopes: Envelope) -> list[str]:
     """Publish by five hundred; return the ids."""
-    for chunk in calls.in_chunks(envelopes, calls.MAX_SPECIAL_MESSAGES_PER_CALL):
+    for chunk in calls.chunked(envelopes, calls.MAX_MESSAGES_WITH_OPTIONS_PER_CALL):
         await shard.transport.publish_envelopes(chunk)
     return [sent.id for sent in envelopes]
 
@@ -191,14 +191,14 @@ def audit(shard: Shard, found: KeyDump | None = None) -> None:
 
 def _audit_wide_groups(found: KeyDump, groups: set[bytes], locked: set[bytes]) -> None:
     """Fail unless what was started of wide groups has a place, and they all have messages."""
-    started, widths = {group for group in groups if split_lane(group)[1]}, set(found.read("wide"))
+    started, widths = {group for group in groups if split_slot(group)[1]}, set(found.read("wide"))
     placed: dict[bytes, float] = {}
     for group, places in found.named("places:").items():
         assert group in widths
         placed |= places
     assert set(placed) == started
     assert all(placed[group] == 1 for group in started & locked), "leased without a place"
-    assert widths <= {split_lane(group)[0] for group in groups}
+    assert widths <= {split_slot(group)[0] for group in groups}
     flags = found.read("paused").get(b"", b"").split()
     assert (b"wide" in flags) == bool(widths)
 

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Preference, Settlement
-from groupqueue.core.histogram import Figures
+from groupqueue.core.histogram import TopicStats
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.details import explanation
-from groupqueue.core.inspection.snapshot import held_groups, snapshot_decoder
+from groupqueue.core.inspection.details import decode_explanation
+from groupqueue.core.inspection.snapshot import decode_held_groups, snapshot_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
 from groupqueue.core.rates import Rate, Rates
 from tests.transport.envelopes import expiring, held, keyed, scheduled, send
@@ -156,7 +156,7 @@ def _simple(operation: Operation) -> Prepare:
     return prepare
 
 
-def _performing(build: Callable[[str], calls.Call[object]]) -> Prepare:
+def _performing(build: Callable[[str], calls.ScriptCall[object]]) -> Prepare:
     return _simple(lambda shard: shard.transport.perform(build(shard.prefix)))
 
 
@@ -213,7 +213,7 @@ OPERATIONS: dict[str, Prepare] = {
     "set_tier": _performing(lambda prefix: calls.set_tier(prefix, "group", 3)),
     "release": _release,
     "purge": _performing(lambda prefix: calls.purge(prefix, ["group", "unknown"])),
-    "explain": _performing(lambda prefix: calls.explain(prefix, "group", explanation)),
+    "explain": _performing(lambda prefix: calls.explain(prefix, "group", decode_explanation)),
     "peek": _performing(lambda prefix: calls.peek(prefix, "group", 0, 20, len)),
     "letters": _letters,
     "redrive": _redrive,
@@ -233,9 +233,9 @@ OPERATIONS: dict[str, Prepare] = {
     ),
     "layout": _performing(lambda prefix: calls.layout(prefix, "1 1")),
     "depart": _performing(lambda prefix: calls.depart(prefix, "worker")),
-    "report": _performing(lambda prefix: calls.report(prefix, [("topic", Figures(handled=1))])),
+    "report": _performing(lambda prefix: calls.report(prefix, [("topic", TopicStats(handled=1))])),
     "trend": _performing(lambda prefix: calls.trend(prefix, 60, 0, len)),
-    "held": _performing(lambda prefix: calls.held(prefix, "0", 20, held_groups)),
+    "held": _performing(lambda prefix: calls.held(prefix, "0", 20, decode_held_groups)),
     "inspect": _performing(lambda prefix: calls.inspect(prefix, 20, snapshot_decoder(20))),
     "survey": _performing(lambda prefix: calls.survey(prefix, "keys")),
     "audit": _performing(lambda prefix: calls.audit(prefix, "list", ["group"])),

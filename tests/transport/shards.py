@@ -18,7 +18,7 @@ from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Settlement, Turned
+from groupqueue.core.calls import ScriptCall, Settlement, Turned
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.keys import ShardKeys
 from groupqueue.core.messages import Envelope, Lease
@@ -100,7 +100,7 @@ class Shard:
             worker, settlements, want, visibility=visibility, **options
         )
 
-    async def perform(self, build: Callable[..., Call[T]], *args: Any, **options: Any) -> T:
+    async def perform(self, build: Callable[..., ScriptCall[T]], *args: Any, **options: Any) -> T:
         """Perform one of the calls in `core.calls` on this shard."""
         return await self.transport.perform(build(self.prefix, *args, **options))
 
@@ -113,7 +113,7 @@ class Shard:
         left_out = ("cmdstat_info", "cmdstat_config|resetstat", "cmdstat_expire")
         return {name: row["calls"] for name, row in told.items() if name not in left_out}
 
-    async def follow(self, flow: Generator[Call[Any], Any, T], reply: Any = None) -> T:
+    async def follow(self, flow: Generator[ScriptCall[Any], Any, T], reply: Any = None) -> T:
         """Perform an operation that takes several calls, from its first call or a reply on."""
         try:
             while True:

@@ -70,9 +70,9 @@ def test_leases_can_be_decoded_later(transport: RedisTransport):
 
     assert turned.leases == []
     [row] = turned.rows
-    lease = calls.lease_of(row)
+    lease = calls.decode_lease(row)
     assert (lease.group, lease.payload, lease.priority) == ("a", b"body", 3)
-    assert calls.token_of(row) == lease.token
+    assert calls.decode_token(row) == lease.token
 
 
 def test_a_server_that_does_not_know_the_script_is_sent_it(transport: RedisTransport):

@@ -167,7 +167,7 @@ def is_in_use(directory: Path) -> bool:
 def is_gone(directory: Path) -> bool:
     """Return whether neither server nor keeper is left."""
     answer = daemon.probe(embedded.socket_path(directory))
-    return answer is daemon.Answer.ABSENT and not daemon.is_kept(directory)
+    return answer is daemon.PingResult.ABSENT and not daemon.is_kept(directory)
 
 
 def wait_until_gone(directory: Path) -> None:

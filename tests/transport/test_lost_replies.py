@@ -168,7 +168,7 @@ async def test_a_wait_whose_reply_was_lost_is_an_error_and_the_next_one_works(
 # What an operator asks for -------------------------------------------------------------------
 
 
-async def asked_for(shard: Shard, name: str) -> calls.Call[Any]:
+async def asked_for(shard: Shard, name: str) -> calls.ScriptCall[Any]:
     """Prepare what an operator wants to change; return the call that does."""
     if name == "cancel":
         return calls.cancel(shard.prefix, *await send(shard, scheduled("group")))

@@ -10,7 +10,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.core.router import Shards
-from tests.shards.conftest import group_in
+from tests.shards.conftest import group_in_shard
 from tests.transport import lua_files
 from tests.transport.envelopes import scheduled, send
 from tests.transport.operations import OPERATIONS
@@ -90,9 +90,9 @@ async def test_a_server_holds_each_key_of_the_table_in_its_type_and_no_other(syn
     await shard.turn(visibility=30)
     look()
     shard.redis.flushdb()
-    await send(shard, scheduled(group_in(1, 2)))
+    await send(shard, scheduled(group_in_shard(1, 2)))
 
-    def perform(call: calls.Call[object]) -> object:
+    def perform(call: calls.ScriptCall[object]) -> object:
         look()
         return mover.perform(call)
 

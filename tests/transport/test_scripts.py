@@ -11,10 +11,10 @@ import pytest
 import redis
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Preference, Settlement
-from groupqueue.core.histogram import Figures
+from groupqueue.core.calls import Preference, ScriptCall, Settlement
+from groupqueue.core.histogram import TopicStats
 from groupqueue.core.inspection.snapshot import snapshot_decoder
-from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased, moment
+from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased, from_epoch_ms
 from groupqueue.core.rates import Rate, Rates
 from groupqueue.transport import scripts
 from tests.transport import lua_files
@@ -36,7 +36,7 @@ SPECIAL_ENVELOPES = [Envelope(f"{9:032x}", "group-0", 3, b"body", OPTIONS), ENVE
 
 # Each builder, called with values that tell what they are; then those values by their name
 # in the header, and per item where the arguments repeat.
-BUILT: dict[str, tuple[Call[object], dict[str, object], Sequence[dict[str, object]]]] = {
+BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str, object]]]] = {
     "publish": (
         calls.publish("prefix", ENVELOPES, publisher="me", sequence=5, arrival="front"),
         {"publisher": "me", "sequence": 5, "arrival": "front", "tiers": "012"},
@@ -232,7 +232,7 @@ BUILT: dict[str, tuple[Call[object], dict[str, object], Sequence[dict[str, objec
         [],
     ),
     "resume": (
-        calls.resume("prefix", "group-1", halted_at=moment(1796007990123), operation="once"),
+        calls.resume("prefix", "group-1", halted_at=from_epoch_ms(1796007990123), operation="once"),
         {"group": "group-1", "operation": "once", "halted_ms": 1796007990123},
         [],
     ),
@@ -374,7 +374,9 @@ BUILT: dict[str, tuple[Call[object], dict[str, object], Sequence[dict[str, objec
     ),
     "depart": (calls.depart("prefix", "worker-1"), {"worker": "worker-1"}, []),
     "report": (
-        calls.report("prefix", [("a", Figures({"handled": 2, 31: 1})), ("b", Figures(failed=1))]),
+        calls.report(
+            "prefix", [("a", TopicStats({"handled": 2, 31: 1})), ("b", TopicStats(failed=1))]
+        ),
         {"count": 2},
         [{"topic": "a", "figures": "handled=2 31=1"}, {"topic": "b", "figures": "failed=1"}],
     ),
@@ -679,7 +681,7 @@ async def test_no_script_unpacks_more_than_a_thousand_values(real_shard: Shard):
 async def test_the_guard_of_the_test_above_would_notice(real_shard: Shard, monkeypatch):
     call = calls.publish(real_shard.prefix, [envelope("one")] * 1000, publisher="p", sequence=1)
     arguments = [*call.arguments, *call.arguments[-3:]]
-    too_many = Call("publish", call.prefix, arguments, call.decode, repeatable=False)
+    too_many = ScriptCall("publish", call.prefix, arguments, call.decode, repeatable=False)
 
     with pytest.raises(Exception, match="unpack of 1001"):
         await real_shard.transport.perform(too_many)

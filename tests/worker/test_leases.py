@@ -186,7 +186,7 @@ def begin_late(transport, call):
     def late_answer():
         turned = answer()
         if turned.rows and not traces.all("claimed"):
-            traces.leave("claimed", token=calls.token_of(turned.rows[0]))
+            traces.leave("claimed", token=calls.decode_token(turned.rows[0]))
             time.sleep(call.arguments[2] / 1000)  # as long as the lease lasts
         return turned
 

@@ -24,9 +24,9 @@ from groupqueue.admin.context import Visit
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import graph_of
 from groupqueue.admin.group_tables import HELD, LEASED, PARKED, WAITING, groups_table, why_field
-from groupqueue.core.inspection.aggregation import totals
-from groupqueue.core.inspection.snapshot import Running, Snapshot, TierView
-from groupqueue.core.inspection.trends import TopicWork, Trend
+from groupqueue.core.inspection.aggregation import sum_tiers
+from groupqueue.core.inspection.snapshot import RunningDelivery, Snapshot, TierView
+from groupqueue.core.inspection.trends import TopicSummary, Trend
 from groupqueue.core.text import printable
 from groupqueue.outbox.backlog import Backlog, get_backlog
 
@@ -269,7 +269,7 @@ def _columns(first: str) -> Sequence[Column]:
 
 
 def _sums(number: int, tiers: Sequence[TierView]) -> Row:
-    sums = totals(tiers)
+    sums = sum_tiers(tiers)
     names = ("groups", "due", "leased", "parked", "held", "messages")
     counts = (formatting.count(sums[name], alarming=name == "held") for name in names)
     return Row(Cell(str(number)), (*counts, _wait(sums["longest_wait_seconds"])))
@@ -288,7 +288,7 @@ def _sum(tiers: Iterable[TierView], name: str) -> int:
 
 def topics_table(snapshot: Snapshot, trend: Trend, visit: Visit) -> Table:
     """Return what was handled of each topic in the last minutes, and what takes longest now."""
-    longest: dict[str, Running] = {}
+    longest: dict[str, RunningDelivery] = {}
     for worker in snapshot.workers:
         for running in worker.running:
             known = longest.get(running.topic)
@@ -316,7 +316,11 @@ def topics_table(snapshot: Snapshot, trend: Trend, visit: Visit) -> Table:
 
 
 def _row(
-    topic: str, work: TopicWork | None, running: Running | None, snapshot: Snapshot, visit: Visit
+    topic: str,
+    work: TopicSummary | None,
+    running: RunningDelivery | None,
+    snapshot: Snapshot,
+    visit: Visit,
 ) -> Row:
     nothing = Cell(formatting.NOTHING, style="number quiet")
     at_it = nothing

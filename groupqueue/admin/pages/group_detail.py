@@ -32,7 +32,7 @@ from groupqueue.admin.pages.audit_log import actions_table
 from groupqueue.admin.pages.dead_letters import letters_table
 from groupqueue.core import serializers
 from groupqueue.core.inspection.details import Explanation, LetterFilter, Peeked
-from groupqueue.core.inspection.message_status import Fate
+from groupqueue.core.inspection.message_status import MessageStatus
 from groupqueue.core.text import printable
 
 MESSAGES_PER_PAGE = 20
@@ -69,7 +69,7 @@ def blocks(visit: Visit) -> list[Block]:
     return shown
 
 
-def _fate(fate: Fate) -> Notice:
+def _fate(fate: MessageStatus) -> Notice:
     """Say what has become of the message that the operator has sent on its way."""
     error = {"error": formatting.prose(fate.error).text}
     texts = {
@@ -90,10 +90,10 @@ def document(visit: Visit) -> dict[str, Any]:
     found, peeked = source.explain(name), source.peek(name, limit=MESSAGES_PER_PAGE)
     return {
         "queue": visit.queue,
-        **serializers.explanation_document(found),
+        **serializers.explanation_to_dict(found),
         "traceback": found.traceback,
         "messages": [
-            serializers.message_document(message) | payloads.shown(message, visit)
+            serializers.message_to_dict(message) | payloads.shown(message, visit)
             for message in peeked.messages
         ],
     }

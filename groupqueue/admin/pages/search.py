@@ -11,7 +11,7 @@ from groupqueue.admin.components import Block, Column, Notice, Row, Table, numer
 from groupqueue.admin.context import Visit
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import state_cell
-from groupqueue.core.inspection.search import Found, Place
+from groupqueue.core.inspection.search import MessageLocation, SearchResult
 from groupqueue.core.text import printable
 from groupqueue.exceptions import GroupQueueError
 
@@ -57,7 +57,7 @@ def blocks(visit: Visit) -> list[Block]:
     return shown
 
 
-def _tables(found: Found, visit: Visit) -> list[Block]:
+def _tables(found: SearchResult, visit: Visit) -> list[Block]:
     queue = {"queue": visit.queue}
     shown: list[Block] = []
     if found.messages:
@@ -107,7 +107,7 @@ def _tables(found: Found, visit: Visit) -> list[Block]:
     return shown
 
 
-def _place(place: Place, visit: Visit) -> Row:
+def _place(place: MessageLocation, visit: Visit) -> Row:
     words = {
         "head": _("the next one of its group"),
         "waiting": _("waiting in its group"),

@@ -1,4 +1,4 @@
-"""Which operations does a shard offer? Each is described as data: a `Call`.
+"""Which operations does a shard offer? Each is described as data: a `ScriptCall`.
 
 Nothing here talks to a server: a transport performs the calls. The header of
 `groupqueue/lua/<area>/<script>.lua` describes arguments and reply from the script's side.

@@ -15,13 +15,13 @@ Reply = Any
 
 MAX_LISTED_PER_CALL = 500
 MAX_ERROR_CHARACTERS = 1000
-MOST_SECONDS = 10**9
+MAX_DURATION_SECONDS = 10**9
 # Control characters, and the other characters that end a line.
 _NO_PART_OF_A_LINE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 
 
 @dataclass(frozen=True, slots=True)
-class Call(Generic[T]):
+class ScriptCall(Generic[T]):
     """One script call, ready to be sent."""
 
     script: str
@@ -45,7 +45,7 @@ class Call(Generic[T]):
         return (self.prefix, *self.route)
 
 
-Flow = Generator[Call[Any] | float, Any, T]
+Flow = Generator[ScriptCall[Any] | float, Any, T]
 """An operation that takes several calls.
 
 It yields each call, is sent the call's decoded result, and returns the operation's result. A number
@@ -54,7 +54,7 @@ is a pause in seconds. So sync and async code perform the same steps.
 
 
 def run_flow(
-    flow: Flow[T], perform: Callable[[Call[Any]], Any], pause: Callable[[float], object]
+    flow: Flow[T], perform: Callable[[ScriptCall[Any]], Any], pause: Callable[[float], object]
 ) -> T:
     """Perform the calls of a flow, one after the other; return its result.
 
@@ -75,7 +75,7 @@ def run_flow(
 
 async def arun_flow(
     flow: Flow[T],
-    perform: Callable[[Call[Any]], Awaitable[Any]],
+    perform: Callable[[ScriptCall[Any]], Awaitable[Any]],
     pause: Callable[[float], Awaitable[None]],
 ) -> T:
     """The async twin of `run_flow`."""
@@ -92,27 +92,27 @@ async def arun_flow(
         return cast(T, end.value)
 
 
-def check_number(items: Sequence[object], most: int, what: str) -> None:
+def validate_batch_size(items: Sequence[object], most: int, what: str) -> None:
     """Raise InvalidArgument for an empty list, and for more items than one call takes."""
     if not 0 < len(items) <= most:
         raise InvalidArgument(f"{len(items)} {what}: one call takes 1 to {most}")
 
 
-def checked_limit(limit: object, most: int = MAX_LISTED_PER_CALL) -> int:
+def validate_limit(limit: object, most: int = MAX_LISTED_PER_CALL) -> int:
     """Return the limit of a list; raise InvalidArgument unless it is from 1 to `most`."""
     if type(limit) is not int or not 0 < limit <= most:
         raise InvalidArgument(f"limit={limit!r}: it is an integer from 1 to {most}")
     return limit
 
 
-def checked_start(start: object) -> int:
+def validate_start(start: object) -> int:
     """Return the number of the first item to list; 0 is the first of all."""
     if type(start) is not int or not 0 <= start <= 10**9:
         raise InvalidArgument(f"start={start!r}: it is an integer from 0 up")
     return start
 
 
-def checked_speed(per_second: float | None) -> float | None:
+def validate_per_second(per_second: float | None) -> float | None:
     """Return how many a second there may be, None for any number; else raise InvalidArgument."""
     is_number = type(per_second) in (int, float)
     if per_second is not None and not (is_number and 0.001 <= per_second <= 10**6):
@@ -120,44 +120,44 @@ def checked_speed(per_second: float | None) -> float | None:
     return per_second
 
 
-def milliseconds(seconds: float, name: str, *, positive: bool = False) -> int:
+def to_milliseconds(seconds: float, name: str, *, positive: bool = False) -> int:
     """Return seconds as whole ms; raise InvalidArgument for anything but a length of time."""
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise InvalidArgument(f"{name} must be a number of seconds, not {seconds!r}")
-    if not 0 <= seconds <= MOST_SECONDS or (positive and seconds < 0.001):
+    if not 0 <= seconds <= MAX_DURATION_SECONDS or (positive and seconds < 0.001):
         least = "0.001" if positive else "0"
         raise InvalidArgument(
-            f"{name} must be {least} to {MOST_SECONDS:,} seconds, not {seconds!r}"
+            f"{name} must be {least} to {MAX_DURATION_SECONDS:,} seconds, not {seconds!r}"
         )
     return round(seconds * 1000)
 
 
-def check_text(text: object, name: str) -> None:
+def validate_string(text: object, name: str) -> None:
     """Raise InvalidArgument for anything but text."""
     if not isinstance(text, str):
         raise InvalidArgument(f"{name} must be a text, not {text!r}")
 
 
-def shortened(text: str) -> str:
+def truncate_for_storage(text: str) -> str:
     """Return text as it can be stored: of limited length, and valid UTF-8."""
     return text[:MAX_ERROR_CHARACTERS].encode(errors="replace").decode()
 
 
-def one_line(text: str) -> str:
+def to_single_line(text: str) -> str:
     """Return text as it can be stored as a reason: shortened, with spaces for line breaks.
 
     The scripts store a halt and an operator's pause of the same group as two lines.
     """
-    check_text(text, "a reason")
-    return _NO_PART_OF_A_LINE.sub(" ", shortened(text)).strip()
+    validate_string(text, "a reason")
+    return _NO_PART_OF_A_LINE.sub(" ", truncate_for_storage(text)).strip()
 
 
-def in_chunks(items: Sequence[T], size: int) -> Iterable[Sequence[T]]:
+def chunked(items: Sequence[T], size: int) -> Iterable[Sequence[T]]:
     """Cut a sequence into pieces of at most `size`."""
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
-def sent(text: str) -> str | bytes:
+def encode_name(text: str) -> str | bytes:
     """Return a name from a server's reply in a form that can be sent back.
 
     Another program may have written a name that is not UTF-8. hiredis does not send such a str.
@@ -165,7 +165,7 @@ def sent(text: str) -> str | bytes:
     return text if text.isascii() else text.encode(errors="surrogateescape")
 
 
-def named(reply: Reply) -> dict[str, Any]:
+def pairs_to_dict(reply: Reply) -> dict[str, Any]:
     """Return as a dict what a script answered as name, value, name, value…"""
     pairs = zip(reply[::2], reply[1::2], strict=True)
     return {name.decode(errors="replace"): value for name, value in pairs}
@@ -176,12 +176,12 @@ def decode_count(reply: Reply) -> int:
     return int(reply[0])
 
 
-def decode_done(reply: Reply) -> bool:
+def decode_success(reply: Reply) -> bool:
     """Say whether the script has done its work, now or when the call was sent before."""
-    return decode_word(reply) == "ok"
+    return decode_status(reply) == "ok"
 
 
-def decode_word(reply: Reply) -> str:
+def decode_status(reply: Reply) -> str:
     """Return the word that a script answered; "repeated" counts as "ok"."""
     word: str = reply[0].decode()
     return "ok" if word == "repeated" else word

@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 from groupqueue.core.calls.base import (
     Argument,
-    Call,
     Reply,
-    check_number,
-    checked_limit,
-    named,
-    sent,
+    ScriptCall,
+    encode_name,
+    pairs_to_dict,
+    validate_batch_size,
+    validate_limit,
 )
 
 MAX_AUDITED_PER_CALL = 100
@@ -30,7 +30,7 @@ class FaultRow(NamedTuple):
     detail: str
 
 
-class Page(NamedTuple):
+class SurveyPage(NamedTuple):
     """A page of a shard's data: go on with the cursor until it is "0"."""
 
     cursor: str
@@ -46,7 +46,7 @@ class Page(NamedTuple):
     """The wide groups on the page that have started messages."""
 
 
-class Judged(NamedTuple):
+class CheckResult(NamedTuple):
     """What an audit found, or a repair mended."""
 
     done: int
@@ -54,13 +54,13 @@ class Judged(NamedTuple):
     faults: list[FaultRow]
 
 
-def survey(prefix: str, source: str, cursor: str = "0", limit: int = 500) -> Call[Page]:
+def survey(prefix: str, source: str, cursor: str = "0", limit: int = 500) -> ScriptCall[SurveyPage]:
     """List a page of a shard's data; checks the keys, but no groups and messages."""
 
-    def decode(reply: Reply) -> Page:
-        told = named(reply)
+    def decode(reply: Reply) -> SurveyPage:
+        told = pairs_to_dict(reply)
         backlog = told["backlog"]
-        return Page(
+        return SurveyPage(
             told["cursor"].decode(),
             _fault_rows(told["faults"]),
             [name.decode(errors="surrogateescape") for name in told["names"]],
@@ -69,28 +69,28 @@ def survey(prefix: str, source: str, cursor: str = "0", limit: int = 500) -> Cal
             [group.decode(errors="surrogateescape") for group in told["wide"]],
         )
 
-    arguments = (sent(source), cursor, checked_limit(limit))
-    return Call("survey", prefix, arguments, decode, repeatable=True)
+    arguments = (encode_name(source), cursor, validate_limit(limit))
+    return ScriptCall("survey", prefix, arguments, decode, repeatable=True)
 
 
-def audit(prefix: str, kind: str, names: Sequence[str]) -> Call[Judged]:
+def audit(prefix: str, kind: str, names: Sequence[str]) -> ScriptCall[CheckResult]:
     """Check up to 100 groups, messages or others of one kind by name; see the script."""
     return _judging("audit", prefix, kind, names)
 
 
-def repair(prefix: str, kind: str, names: Sequence[str]) -> Call[Judged]:
+def repair(prefix: str, kind: str, names: Sequence[str]) -> ScriptCall[CheckResult]:
     """Check and mend in one step; the result says what was mended."""
     return _judging("repair", prefix, kind, names)
 
 
-def _judging(script: str, prefix: str, kind: str, names: Sequence[str]) -> Call[Judged]:
-    check_number(names, MAX_AUDITED_PER_CALL, "names")
-    arguments: list[Argument] = [sent(kind), len(names), *map(sent, names)]
-    return Call(
+def _judging(script: str, prefix: str, kind: str, names: Sequence[str]) -> ScriptCall[CheckResult]:
+    validate_batch_size(names, MAX_AUDITED_PER_CALL, "names")
+    arguments: list[Argument] = [encode_name(kind), len(names), *map(encode_name, names)]
+    return ScriptCall(
         script,
         prefix,
         arguments,
-        lambda reply: Judged(reply[0], _fault_rows(reply[1])),
+        lambda reply: CheckResult(reply[0], _fault_rows(reply[1])),
         repeatable=True,
     )
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from groupqueue.core.calls.base import MAX_LISTED_PER_CALL, Call, Reply, check_number, sent
+from groupqueue.core.calls.base import (
+    MAX_LISTED_PER_CALL,
+    Reply,
+    ScriptCall,
+    encode_name,
+    validate_batch_size,
+)
 
 ScanSource = Literal["messages", "groups", "dead"]
 
@@ -19,11 +25,13 @@ class IdPage(NamedTuple):
     cursor: str
 
 
-def scan_ids(prefix: str, source: ScanSource, items: Sequence[tuple[str, str]]) -> Call[IdPage]:
+def scan_ids(
+    prefix: str, source: ScanSource, items: Sequence[tuple[str, str]]
+) -> ScriptCall[IdPage]:
     """Read one page of message ids. Each item is a group and a cursor."""
-    check_number(items, MAX_LISTED_PER_CALL, "items")
-    arguments = (source, len(items), *(sent(part) for item in items for part in item))
-    return Call("scan_ids", prefix, arguments, _decode_page, repeatable=True)
+    validate_batch_size(items, MAX_LISTED_PER_CALL, "items")
+    arguments = (source, len(items), *(encode_name(part) for item in items for part in item))
+    return ScriptCall("scan_ids", prefix, arguments, _decode_page, repeatable=True)
 
 
 def _decode_page(reply: Reply) -> IdPage:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from groupqueue.core.calls.base import MAX_LISTED_PER_CALL, Call, Reply, check_number
+from groupqueue.core.calls.base import MAX_LISTED_PER_CALL, Reply, ScriptCall, validate_batch_size
 from groupqueue.core.messages import Envelope
 from groupqueue.core.rates import MAX_DIGITS
 
 
-class Ticked(NamedTuple):
+class TickResult(NamedTuple):
     """What became of a tick: a word of the script `tick`, and the server's time."""
 
     word: str
@@ -44,7 +44,7 @@ def tick(
     overlap: str = "queue",
     arrival: str = "fair",
     max_group_depth: int = 0,
-) -> Call[Ticked]:
+) -> ScriptCall[TickResult]:
     """Publish the message of a tick, unless that was done or decided before.
 
     Without `tick_ms` it is published now, whatever the schedule says.
@@ -63,22 +63,22 @@ def tick(
         envelope.id,
         envelope.body,
     )
-    return Call(
+    return ScriptCall(
         "tick",
         prefix,
         arguments,
-        lambda reply: Ticked(reply[0].decode(), reply[1]),
+        lambda reply: TickResult(reply[0].decode(), reply[1]),
         repeatable=True,
     )
 
 
-def ticks(prefix: str, topics: Sequence[str]) -> Call[LastTicks]:
+def ticks(prefix: str, topics: Sequence[str]) -> ScriptCall[LastTicks]:
     """Read the last ticks of the schedules of some topics, in their order.
 
     Without any it only tells the time.
     """
     if topics:
-        check_number(topics, MAX_LISTED_PER_CALL, "schedules")
+        validate_batch_size(topics, MAX_LISTED_PER_CALL, "schedules")
 
     def decode(reply: Reply) -> LastTicks:
         found = [
@@ -91,4 +91,4 @@ def ticks(prefix: str, topics: Sequence[str]) -> Call[LastTicks]:
         ]
         return LastTicks(reply[0], tuple(found))
 
-    return Call("ticks", prefix, (len(topics), *topics), decode, repeatable=True)
+    return ScriptCall("ticks", prefix, (len(topics), *topics), decode, repeatable=True)

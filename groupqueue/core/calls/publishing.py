@@ -9,20 +9,20 @@ from typing import Any, NamedTuple
 
 from groupqueue.core.calls.base import (
     Argument,
-    Call,
     Reply,
-    check_number,
-    check_text,
-    decode_done,
-    decode_word,
-    sent,
+    ScriptCall,
+    decode_status,
+    decode_success,
+    encode_name,
+    validate_batch_size,
+    validate_string,
 )
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.exceptions import DedupConflict, GroupFull, InvalidMessage
 
 MAX_MESSAGES_PER_CALL = 1000
-MAX_SPECIAL_MESSAGES_PER_CALL = 500
+MAX_MESSAGES_WITH_OPTIONS_PER_CALL = 500
 TIER_DIGITS = "01234"
 Duplicates = dict[int, str]
 """Which messages of a call were left out as duplicates: for each one's number in the call the id of
@@ -38,7 +38,7 @@ def publish(
     arrival: str = "fair",
     max_group_depth: int = 0,
     route: Sequence[str] = (),
-) -> Call[Duplicates]:
+) -> ScriptCall[Duplicates]:
     """Store messages, all or none; the result names the duplicates left out.
 
     A repetition under the same publisher and sequence has no second effect. Raises
@@ -50,7 +50,7 @@ def publish(
     if max_group_depth or any(envelope.options is not None for envelope in envelopes):
         head = (publisher, sequence, arrival, max_group_depth, len(envelopes))
         return _publish_with(prefix, envelopes, head, route)
-    check_number(envelopes, MAX_MESSAGES_PER_CALL, "messages")
+    validate_batch_size(envelopes, MAX_MESSAGES_PER_CALL, "messages")
     tiers, last = "", ""
     arguments: list[Argument] = [publisher, sequence, arrival, tiers]
     has_one_each = len(groups) == len(envelopes)
@@ -63,10 +63,10 @@ def publish(
             tiers += TIER_DIGITS[tier]
             last = group
     arguments[3] = tiers
-    return Call("publish", prefix, arguments, lambda _: {}, repeatable=True, route=route)
+    return ScriptCall("publish", prefix, arguments, lambda _: {}, repeatable=True, route=route)
 
 
-def use_up_number(refused: Call[Any]) -> Call[bool]:
+def consume_sequence_number(refused: ScriptCall[Any]) -> ScriptCall[bool]:
     """Make sure that a publish which was sent twice and then refused stores nothing later.
 
     Its number is used up by an empty publish, so the first attempt has no effect if it still
@@ -74,7 +74,7 @@ def use_up_number(refused: Call[Any]) -> Call[bool]:
     Not repeatable: a repetition would find the number used by this call itself.
     """
     numbered = refused.arguments[:2]
-    return Call(
+    return ScriptCall(
         "publish",
         refused.prefix,
         [*numbered, "fair", ""],
@@ -97,8 +97,8 @@ def _publish_with(
     head: tuple[str, int, str, int, int],
     route: Sequence[str] = (),
     committed_ms: Mapping[str, int] | None = None,
-) -> Call[Duplicates]:
-    check_number(envelopes, MAX_SPECIAL_MESSAGES_PER_CALL, "messages")
+) -> ScriptCall[Duplicates]:
+    validate_batch_size(envelopes, MAX_MESSAGES_WITH_OPTIONS_PER_CALL, "messages")
     arguments: list[Argument] = [*head]
     for envelope in envelopes:
         options = envelope.options or EnvelopeOptions()
@@ -123,7 +123,7 @@ def _publish_with(
             raise GroupFull(envelopes[number].group, rest, head[3])
         return _firsts(rest)
 
-    return Call("publish_with", prefix, arguments, decode, repeatable=True, route=route)
+    return ScriptCall("publish_with", prefix, arguments, decode, repeatable=True, route=route)
 
 
 def _firsts(pairs: Reply) -> Duplicates:
@@ -131,7 +131,7 @@ def _firsts(pairs: Reply) -> Duplicates:
     return {number: first.decode(errors="surrogateescape") for number, first in firsts}
 
 
-class Relayed(NamedTuple):
+class RelayResult(NamedTuple):
     """What became of messages from a database, by their numbers."""
 
     is_late: bool
@@ -156,7 +156,7 @@ def publish_rows(
     arrival: str = "fair",
     max_group_depth: int = 0,
     route: Sequence[str] = (),
-) -> Call[Relayed]:
+) -> ScriptCall[RelayResult]:
     """Store messages from a database, each once.
 
     Their rows were there at `read_ms` by the server's clock. `deleted` are earlier messages whose
@@ -166,23 +166,23 @@ def publish_rows(
     head = (" ".join((f"@{database}", *deleted)), read_ms, arrival, max_group_depth, len(envelopes))
     arguments = _publish_with(prefix, envelopes, head, committed_ms=committed_ms).arguments
 
-    def decode(reply: Reply) -> Relayed:
+    def decode(reply: Reply) -> RelayResult:
         if reply[0] == b"late":
-            return Relayed(True)
+            return RelayResult(True)
         _, _, duplicates, now_ms, full, conflicts = reply
-        return Relayed(False, now_ms, _firsts(duplicates), full, _firsts(conflicts))
+        return RelayResult(False, now_ms, _firsts(duplicates), full, _firsts(conflicts))
 
     # Rows can wait for the end of a failover, and their sender need not.
-    return Call(
+    return ScriptCall(
         "publish_with", prefix, arguments, decode, repeatable=True, route=route, patient=False
     )
 
 
-class Relay(NamedTuple):
+class RelayElection(NamedTuple):
     """What the server says to a worker that offers to send what waits in a database."""
 
     now_ms: int
-    is_chosen: bool
+    is_elected: bool
     """Whether this worker is to send it."""
     remembered: Sequence[str]
     """Messages that are remembered; those without rows can be forgotten."""
@@ -195,27 +195,29 @@ def relay(
     deleted: Sequence[str] = (),
     *,
     resign: bool = False,
-) -> Call[Relay]:
+) -> ScriptCall[RelayElection]:
     """Offer to send what waits in a database, and name messages whose rows are deleted for good.
 
     Without a database it only tells the time. With `resign` the worker gives up the role.
     """
 
-    def decode(reply: Reply) -> Relay:
-        return Relay(reply[0], bool(reply[1]), [each.decode() for each in reply[2]])
+    def decode(reply: Reply) -> RelayElection:
+        return RelayElection(reply[0], bool(reply[1]), [each.decode() for each in reply[2]])
 
     arguments = (database, worker, " ".join(deleted), int(resign))
-    return Call("relay", prefix, arguments, decode, repeatable=True, patient=False)
+    return ScriptCall("relay", prefix, arguments, decode, repeatable=True, patient=False)
 
 
-def cancel(prefix: str, message_id: str, *, operation: str = "") -> Call[str]:
+def cancel(prefix: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:
     """Take a scheduled message back; the result is the script's word, "ok" when it is done."""
-    check_text(message_id, "a message's id")
-    arguments = (sent(message_id), operation or new_id())
-    return Call("cancel", prefix, arguments, decode_word, repeatable=True)
+    validate_string(message_id, "a message's id")
+    arguments = (encode_name(message_id), operation or new_id())
+    return ScriptCall("cancel", prefix, arguments, decode_status, repeatable=True)
 
 
-def reschedule(prefix: str, message_id: str, due: str) -> Call[bool]:
+def reschedule(prefix: str, message_id: str, due: str) -> ScriptCall[bool]:
     """Change when a scheduled message is due; False when it is not scheduled."""
-    check_text(message_id, "a message's id")
-    return Call("reschedule", prefix, (sent(message_id), due), decode_done, repeatable=True)
+    validate_string(message_id, "a message's id")
+    return ScriptCall(
+        "reschedule", prefix, (encode_name(message_id), due), decode_success, repeatable=True
+    )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from groupqueue.core.calls.base import milliseconds, one_line, shortened
+from groupqueue.core.calls.base import to_milliseconds, to_single_line, truncate_for_storage
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import InvalidArgument
 
@@ -47,43 +47,43 @@ class Settlement(NamedTuple):
         is_outage: bool = False,
     ) -> Settlement:
         """Count a failure and park the group; the message stays its head."""
-        delay = str(milliseconds(delay_seconds, "delay"))
+        delay = str(to_milliseconds(delay_seconds, "delay"))
         note = "outage" if is_outage else ""
-        return cls("retry", lease, delay, shortened(error), done, note)
+        return cls("retry", lease, delay, truncate_for_storage(error), done, note)
 
     @classmethod
     def release(
         cls, lease: Lease, delay_seconds: float = 0, error: str = "", *, done: int = 0
     ) -> Settlement:
         """Hand the message back as if it had never been delivered; with a delay, park its group."""
-        delay = str(milliseconds(delay_seconds, "delay"))
-        return cls("release", lease, delay, shortened(error), done)
+        delay = str(to_milliseconds(delay_seconds, "delay"))
+        return cls("release", lease, delay, truncate_for_storage(error), done)
 
     @classmethod
     def unhandled(cls, lease: Lease, delay_seconds: float, topic: str) -> Settlement:
         """Hand the message back as this worker has no handler for its topic; park its group."""
         text = f"this worker has no handler for topic {topic!r}"
         release = cls.release(lease, delay_seconds, text)
-        return release._replace(note=shortened(topic))
+        return release._replace(note=truncate_for_storage(topic))
 
     @classmethod
     def dead(cls, lease: Lease, reason: str, error: str = "", *, done: int = 0) -> Settlement:
         """Set the message aside as a dead letter; the group goes on."""
-        return cls("dead", lease, one_line(reason), shortened(error), done)
+        return cls("dead", lease, to_single_line(reason), truncate_for_storage(error), done)
 
     @classmethod
     def dead_group(cls, lease: Lease, reason: str, error: str = "", *, done: int = 0) -> Settlement:
         """Set the message and all waiting messages of its group aside as dead letters."""
-        return cls("dead_group", lease, one_line(reason), shortened(error), done)
+        return cls("dead_group", lease, to_single_line(reason), truncate_for_storage(error), done)
 
     @classmethod
     def halt(cls, lease: Lease, reason: str, error: str = "", *, done: int = 0) -> Settlement:
         """Stop the group, its order intact, until an operator resumes it."""
-        return cls("halt", lease, one_line(reason), shortened(error), done)
+        return cls("halt", lease, to_single_line(reason), truncate_for_storage(error), done)
 
     def with_details(self, topic: str, traceback: str = "") -> Settlement:
         """Return it with what operators need to find the fault: the end of a long traceback."""
-        text = f"{one_line(topic)}\n{traceback[-MAX_TRACEBACK_CHARACTERS:]}"
+        text = f"{to_single_line(topic)}\n{traceback[-MAX_TRACEBACK_CHARACTERS:]}"
         return self._replace(details=text.encode(errors="replace").decode())
 
     @property

@@ -7,29 +7,29 @@ from typing import Any, Literal, NamedTuple
 
 from groupqueue.core.calls.base import (
     Argument,
-    Call,
     Reply,
-    check_number,
+    ScriptCall,
     decode_count,
-    sent,
-    shortened,
+    encode_name,
+    truncate_for_storage,
+    validate_batch_size,
 )
 from groupqueue.core.calls.settlements import Settled, Settlement
 from groupqueue.core.field_aliases import accept_field_alias
-from groupqueue.core.histogram import Figures, figures_text
+from groupqueue.core.histogram import TopicStats, encode_stats
 from groupqueue.core.messages import (
     HIGHEST_TIER,
     Lease,
     Leased,
     new_lease,
     split_element,
-    split_lane,
+    split_slot,
 )
 from groupqueue.core.rates import MAX_DIGITS, NO_RATES, Rates
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
-Row = list[Any]
-"""One lease as it is in a reply; `lease_of` decodes it."""
+LeaseRow = list[Any]
+"""One lease as it is in a reply; `decode_lease` decodes it."""
 SCHEMA_VERSION = 2
 """The newest schema that this release knows: that of a queue with several shards."""
 FIRST_SCHEMA_VERSION = 1
@@ -37,9 +37,9 @@ FIRST_SCHEMA_VERSION = 1
 MAX_LEASES_PER_CALL = 400
 MAX_BATCH = 1000
 MAX_TOPICS_PER_CALL = 100
-EVERY_TURN = 2**53
+ALL_FETCHES = 2**53
 """Larger than the number of any turn."""
-STILL_JOINING = -2
+STILL_PROMOTING = -2
 """What a turn answers for the wait when it has claimed nothing for that reason."""
 
 
@@ -63,7 +63,7 @@ class Turned(NamedTuple):
     """Messages that had expired before they were delivered."""
     dead_lettered: Sequence[RemovedMessage] = ()
     """Messages that were dead-lettered because the head of their group was."""
-    rows: Sequence[Row] = ()
+    rows: Sequence[LeaseRow] = ()
     """The groups claimed, not decoded yet; only without `decode_leases`, in place of `leases`."""
     is_joining: bool = False
     """Whether nothing was claimed because scheduled messages that are due are still joining their
@@ -101,7 +101,7 @@ def turn(
     number: int = 0,
     rates: Rates = NO_RATES,
     decode_leases: bool = True,
-) -> Call[Turned]:
+) -> ScriptCall[Turned]:
     """Settle finished deliveries and claim up to `want` groups, in one round trip.
 
     `free_threads` is how many of these groups can be handled at once; None means all. Of the due
@@ -140,7 +140,7 @@ def turn(
     ]
     _add_settlements(arguments, settlements)
     decode = _decode_turned if decode_leases else _decode_rows
-    return Call("turn", prefix, arguments, decode, repeatable=False)
+    return ScriptCall("turn", prefix, arguments, decode, repeatable=False)
 
 
 def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement]) -> None:
@@ -150,12 +150,12 @@ def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement
         if not span and done != (outcome == "ack"):
             raise InvalidArgument(f"{outcome} with {done} of 1 messages done")
         word = f"{outcome} {span}" if span else outcome
-        arguments += (word, _key(lease), lease.token, sent(lease.id))
+        arguments += (word, _key(lease), lease.token, encode_name(lease.id))
         if outcome != "ack":
             arguments += (f"{value} {note}" if note else value, error, details)
 
 
-def settle(prefix: str, settlement: Settlement) -> Call[int]:
+def settle(prefix: str, settlement: Settlement) -> ScriptCall[int]:
     """End one delivery in any way; the result is the backlog left in its group.
 
     Raises StaleLease when the lease has ended.
@@ -165,44 +165,50 @@ def settle(prefix: str, settlement: Settlement) -> Call[int]:
         return _decode_left(settlement.lease)(reply[0])
 
     asked = turn(prefix, "", [settlement], 0, visibility_ms=1)
-    return Call(asked.script, prefix, asked.arguments, decode, repeatable=True)
+    return ScriptCall(asked.script, prefix, asked.arguments, decode, repeatable=True)
 
 
 def claim(
     prefix: str, worker_id: str, *, visibility_ms: int, min_tier: int = 0
-) -> Call[Lease | None]:
+) -> ScriptCall[Lease | None]:
     """Lease the group that has waited longest; None when no group is due."""
 
     def decode(reply: Reply) -> Lease | None:
-        return lease_of(reply[0][0]) if reply[0] else None
+        return decode_lease(reply[0][0]) if reply[0] else None
 
     arguments = (worker_id, visibility_ms, min_tier)
-    return Call("claim", prefix, arguments, decode, repeatable=False)
+    return ScriptCall("claim", prefix, arguments, decode, repeatable=False)
 
 
-def ack(prefix: str, lease: Lease) -> Call[int]:
+def ack(prefix: str, lease: Lease) -> ScriptCall[int]:
     """Finish the leased messages; the result is the backlog left behind them.
 
     Raises StaleLease when the lease has ended.
     """
     if lease.rest or lease.is_alone:
         return settle(prefix, Settlement.ack(lease, 1 + len(lease.rest)))
-    arguments = (_key(lease), lease.token, sent(lease.id))
-    return Call("ack", prefix, arguments, _decode_left(lease), repeatable=True)
+    arguments = (_key(lease), lease.token, encode_name(lease.id))
+    return ScriptCall("ack", prefix, arguments, _decode_left(lease), repeatable=True)
 
 
-def nack(prefix: str, lease: Lease, *, delay_ms: int = 0, error: str = "") -> Call[int]:
+def nack(prefix: str, lease: Lease, *, delay_ms: int = 0, error: str = "") -> ScriptCall[int]:
     """Give the leased head back, to be tried again after a delay.
 
     Raises StaleLease when the lease has ended.
     """
     if lease.rest or lease.is_alone:
         return settle(prefix, Settlement.retry(lease, delay_ms / 1000, error))
-    arguments = (_key(lease), lease.token, sent(lease.id), delay_ms, shortened(error))
-    return Call("nack", prefix, arguments, _decode_left(lease), repeatable=True)
+    arguments = (
+        _key(lease),
+        lease.token,
+        encode_name(lease.id),
+        delay_ms,
+        truncate_for_storage(error),
+    )
+    return ScriptCall("nack", prefix, arguments, _decode_left(lease), repeatable=True)
 
 
-def recount(prefix: str, lease: Lease, change: Literal[-1, 1]) -> Call[None]:
+def recount(prefix: str, lease: Lease, change: Literal[-1, 1]) -> ScriptCall[None]:
     """Count a leased message as not handed over yet, or as handed over.
 
     Raises StaleLease when the lease has ended.
@@ -212,13 +218,13 @@ def recount(prefix: str, lease: Lease, change: Literal[-1, 1]) -> Call[None]:
         if reply[0] != b"ok":
             raise StaleLease(lease, reply[0].decode())
 
-    arguments = (_key(lease), lease.token, sent(lease.id), change)
-    return Call("recount", prefix, arguments, decode, repeatable=False)
+    arguments = (_key(lease), lease.token, encode_name(lease.id), change)
+    return ScriptCall("recount", prefix, arguments, decode, repeatable=False)
 
 
-def renew(prefix: str, leases: Sequence[Lease], *, visibility_ms: int) -> Call[list[Lease]]:
+def renew(prefix: str, leases: Sequence[Lease], *, visibility_ms: int) -> ScriptCall[list[Lease]]:
     """Push the leases' deadlines out; the result lists those that are lost."""
-    check_number(leases, MAX_LEASES_PER_CALL, "leases")
+    validate_batch_size(leases, MAX_LEASES_PER_CALL, "leases")
 
     def decode(reply: Reply) -> list[Lease]:
         return [lease for lease, word in zip(leases, reply, strict=True) if word != b"ok"]
@@ -226,28 +232,28 @@ def renew(prefix: str, leases: Sequence[Lease], *, visibility_ms: int) -> Call[l
     arguments: list[Argument] = [visibility_ms, len(leases)]
     for lease in leases:
         arguments += (_key(lease), lease.token)
-    return Call("renew", prefix, arguments, decode, repeatable=True)
+    return ScriptCall("renew", prefix, arguments, decode, repeatable=True)
 
 
-class Adopted(NamedTuple):
+class AdoptionPage(NamedTuple):
     """One step of an adoption: go on until the cursor is "0" again."""
 
     cursor: str
     groups: int
 
 
-def adopt(prefix: str, topics: Sequence[str], cursor: str = "0") -> Call[Adopted]:
+def adopt(prefix: str, topics: Sequence[str], cursor: str = "0") -> ScriptCall[AdoptionPage]:
     """Let groups go on that were parked because no worker had a handler for one of these topics."""
-    return Call(
+    return ScriptCall(
         "adopt",
         prefix,
         (cursor, len(topics), *topics),
-        lambda reply: Adopted(reply[0].decode(), reply[1]),
+        lambda reply: AdoptionPage(reply[0].decode(), reply[1]),
         repeatable=True,
     )
 
 
-class Recovered(NamedTuple):
+class RecoveryPage(NamedTuple):
     """One step of a recovery: go on until the cursor is "0" again."""
 
     cursor: str
@@ -262,25 +268,25 @@ def recover(
     upto_turn: int = 0,
     cursor: str = "0",
     is_dead: bool = False,
-) -> Call[Recovered]:
+) -> ScriptCall[RecoveryPage]:
     """Hand back a worker's leases that it does not know of, because a reply was lost.
 
     The worker's turns up to number `upto_turn` claim nothing if they arrive later. If the worker
     `is_dead`, its leases end as if they had run out: the deliveries count as crashes.
     """
-    return Call(
+    return ScriptCall(
         "recover",
         prefix,
         (worker_id, after_token, upto_turn, cursor, int(is_dead)),
-        lambda reply: Recovered(reply[0].decode(), reply[1]),
+        lambda reply: RecoveryPage(reply[0].decode(), reply[1]),
         repeatable=True,
     )
 
 
-def trim(prefix: str, *, max_age_ms: int | None, max_count: int | None) -> Call[int]:
+def trim(prefix: str, *, max_age_ms: int | None, max_count: int | None) -> ScriptCall[int]:
     """Throw old dead letters away, 500 at most; the result counts them."""
     arguments = tuple("" if limit is None else limit for limit in (max_age_ms, max_count))
-    return Call("trim", prefix, arguments, decode_count, repeatable=True)
+    return ScriptCall("trim", prefix, arguments, decode_count, repeatable=True)
 
 
 class Heartbeat(NamedTuple):
@@ -304,7 +310,7 @@ class Heartbeat(NamedTuple):
 
 def heartbeat(
     prefix: str, worker_id: str, fields: Mapping[str, str | int], *, kept_ms: int
-) -> Call[Heartbeat]:
+) -> ScriptCall[Heartbeat]:
     """Enter the worker in the registry, or renew its entry."""
     arguments: list[Argument] = [worker_id, kept_ms, FIRST_SCHEMA_VERSION, len(fields)]
     for name, value in fields.items():
@@ -317,24 +323,24 @@ def heartbeat(
         jobs = [job_id.decode(errors="replace") for job_id in free_jobs]
         return Heartbeat(schema, workers, unhandled, clock_back_ms, jobs, *fleet)
 
-    return Call("heartbeat", prefix, arguments, decode, repeatable=True)
+    return ScriptCall("heartbeat", prefix, arguments, decode, repeatable=True)
 
 
-def report(prefix: str, work: Sequence[tuple[str, Figures]]) -> Call[None]:
+def report(prefix: str, work: Sequence[tuple[str, TopicStats]]) -> ScriptCall[None]:
     """Add what a worker has handled, by topic, to the figures of the running minute."""
-    check_number(work, MAX_TOPICS_PER_CALL, "topics")
+    validate_batch_size(work, MAX_TOPICS_PER_CALL, "topics")
     arguments: list[Argument] = [len(work)]
     for topic, figures in work:
-        arguments += (sent(topic), figures_text(figures))
-    return Call("report", prefix, arguments, lambda _: None, repeatable=False)
+        arguments += (encode_name(topic), encode_stats(figures))
+    return ScriptCall("report", prefix, arguments, lambda _: None, repeatable=False)
 
 
-def depart(prefix: str, worker_id: str) -> Call[None]:
+def depart(prefix: str, worker_id: str) -> ScriptCall[None]:
     """Take the worker out of the registry."""
-    return Call("depart", prefix, (worker_id,), lambda _: None, repeatable=True)
+    return ScriptCall("depart", prefix, (worker_id,), lambda _: None, repeatable=True)
 
 
-def checked_min_tier(min_priority: object) -> int:
+def validate_min_priority(min_priority: object) -> int:
     """Return min_priority as a tier; raise InvalidArgument unless it is an int from 0 to 4."""
     if type(min_priority) is not int or not 0 <= min_priority <= HIGHEST_TIER:
         raise InvalidArgument(f"min_priority must be an integer from 0 to 4, not {min_priority!r}")
@@ -342,19 +348,19 @@ def checked_min_tier(min_priority: object) -> int:
 
 
 def _key(lease: Lease) -> str | bytes:
-    return lease.key if lease.lane else sent(lease.group)
+    return lease.key if lease.lane else encode_name(lease.group)
 
 
-def token_of(row: Row) -> int:
+def decode_token(row: LeaseRow) -> int:
     """Return the fencing token of a lease that has not been decoded."""
     return int(row[1])
 
 
-def lease_of(row: Row) -> Lease:
+def decode_lease(row: LeaseRow) -> Lease:
     """Decode a lease."""
     group, token, deliveries, failures, tier, element = row[:6]
     identifier, published_ms, expires_ms, body = split_element(element)
-    group, lane = split_lane(group)
+    group, lane = split_slot(group)
     lease = new_lease(
         group.decode("utf-8", "surrogateescape"),
         int(token),
@@ -390,7 +396,7 @@ def lease_of(row: Row) -> Lease:
 
 def _decode_turned(reply: Reply) -> Turned:
     turned = _decode_rows(reply)
-    return turned._replace(leases=[lease_of(row) for row in turned.rows], rows=())
+    return turned._replace(leases=[decode_lease(row) for row in turned.rows], rows=())
 
 
 def _decode_rows(reply: Reply) -> Turned:
@@ -400,7 +406,7 @@ def _decode_rows(reply: Reply) -> Turned:
     settled = [
         Settled(words[index].decode(), words[index + 1]) for index in range(0, len(words), 2)
     ]
-    is_joining = wait_ms == STILL_JOINING
+    is_joining = wait_ms == STILL_PROMOTING
     if is_joining:
         wait_ms = 0
     return Turned._make((settled, [], wait_ms, expired, dead_lettered, rows, is_joining))

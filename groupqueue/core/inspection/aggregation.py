@@ -9,9 +9,9 @@ from typing import Any
 
 from groupqueue.core.calls import MAX_WORKERS_LISTED_PER_CALL
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, TierView, UnhandledTopic
-from groupqueue.core.messages import moment
+from groupqueue.core.messages import from_epoch_ms
 
-MOST_UNHANDLED = 100
+MAX_UNHANDLED_TOPICS = 100
 
 
 def merge_snapshots(
@@ -39,7 +39,7 @@ def merge_snapshots(
         leased=tuple(
             _heard(view, parts[0]) for view in first("leased", lambda view: view.token or 0)
         ),
-        parked=first("parked", lambda view: view.due_at or moment(0)),
+        parked=first("parked", lambda view: view.due_at or from_epoch_ms(0)),
         held=first("held", lambda view: view.state != "halted"),
         workers=tuple(heard[:MAX_WORKERS_LISTED_PER_CALL]),
         worker_count=max(len(workers), parts[0].worker_count),
@@ -59,7 +59,7 @@ def merge_snapshots(
     )
 
 
-def totals(tiers: Sequence[TierView]) -> dict[str, Any]:
+def sum_tiers(tiers: Sequence[TierView]) -> dict[str, Any]:
     """Return the sums of the tiers' numbers, and the longest wait of all."""
     sums = ("groups", "due", "leased", "parked", "held", "messages")
     return {name: sum(getattr(tier, name) for tier in tiers) for name in sums} | {
@@ -80,7 +80,7 @@ def _heard(view: GroupView, registry: Snapshot) -> GroupView:
 
 
 def _tier(parts: Sequence[TierView]) -> TierView:
-    return TierView(tier=parts[0].tier, **totals(parts))
+    return TierView(tier=parts[0].tier, **sum_tiers(parts))
 
 
 def _unhandled(parts: Sequence[Snapshot]) -> tuple[UnhandledTopic, ...]:
@@ -90,4 +90,4 @@ def _unhandled(parts: Sequence[Snapshot]) -> tuple[UnhandledTopic, ...]:
         found[topic.topic] = replace(
             topic, groups=known.groups + topic.groups, since=min(known.since, topic.since)
         )
-    return tuple(sorted(found.values(), key=lambda topic: -topic.groups)[:MOST_UNHANDLED])
+    return tuple(sorted(found.values(), key=lambda topic: -topic.groups)[:MAX_UNHANDLED_TOPICS])

@@ -13,7 +13,7 @@ NO_ENTRY = "0-0"
 _ENTRY = re.compile(r"(\d+)-(\d+)(?:@\d{1,3})?", re.ASCII)
 
 
-def entry_order(entry: str) -> tuple[int, int]:
+def entry_sort_key(entry: str) -> tuple[int, int]:
     """Return the key that sorts entry ids by time; raise InvalidArgument for any other text."""
     found = _ENTRY.fullmatch(entry)
     if found is None:
@@ -28,16 +28,16 @@ def with_shard(entry: str, shard: int, shards: int) -> str:
 
 def split_entry(entry: str) -> tuple[int, str]:
     """Return the shard that an entry id names, else 0, and the id within that shard."""
-    entry_order(entry)
+    entry_sort_key(entry)
     within, _, shard = entry.partition("@")
     return int(shard or 0), within
 
 
-def upto_text(entries: Sequence[str]) -> str:
+def format_cutoff(entries: Sequence[str]) -> str:
     """Write an entry id of each shard as one text: the shards' clocks and ids do not compare."""
     return ",".join(with_shard(entry, shard, len(entries)) for shard, entry in enumerate(entries))
 
 
-def upto_by_shard(upto: str) -> dict[int, str]:
-    """Read what `upto_text` wrote."""
+def parse_cutoff(upto: str) -> dict[int, str]:
+    """Read what `format_cutoff` wrote."""
     return dict(map(split_entry, upto.split(",")))

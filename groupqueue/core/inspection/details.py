@@ -8,27 +8,27 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
-from groupqueue.core.calls import check_text, named
+from groupqueue.core.calls import pairs_to_dict, validate_string
 from groupqueue.core.codec import Codec, Content
 from groupqueue.core.inspection.dead_letter_ids import (
     NO_ENTRY,
-    entry_order,
+    entry_sort_key,
+    parse_cutoff,
     split_entry,
-    upto_by_shard,
 )
-from groupqueue.core.inspection.group_status import abandoned_by, reason_of
+from groupqueue.core.inspection.group_status import describe_abandoned_delivery, describe_state
 from groupqueue.core.inspection.snapshot import (
     GroupState,
     GroupView,
     WorkerView,
-    group_view,
-    silent_seconds,
-    stop_of,
-    text,
-    whole_number,
-    worker_view,
+    decode_group,
+    decode_int,
+    decode_stop,
+    decode_text,
+    decode_worker,
+    heartbeat_age_seconds,
 )
-from groupqueue.core.messages import moment, split_element
+from groupqueue.core.messages import from_epoch_ms, split_element
 from groupqueue.exceptions import CorruptMessage, InvalidArgument
 
 MILLISECOND = datetime.timedelta(milliseconds=1)
@@ -80,7 +80,7 @@ class DeadLetter:
     @property
     def entered_at(self) -> datetime.datetime:
         """When it got its entry id: later than `died_at` if it has come from another shard."""
-        return moment(entry_order(self.entry)[0])
+        return from_epoch_ms(entry_sort_key(self.entry)[0])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +118,7 @@ class Letters(NamedTuple):
         return newest and newest + MILLISECOND
 
 
-def has_part(text: str, part: str | None) -> bool:
+def contains_text(text: str, part: str | None) -> bool:
     """Say whether a text has a part, in any case, and with spaces for line ends as tables have."""
     return part is None or _searched(part) in _searched(text)
 
@@ -127,19 +127,19 @@ def _searched(text: str) -> str:
     return " ".join(text.split()).casefold()
 
 
-def refuse_other_filters(wanted: object, kind: type) -> None:
+def validate_filter_type(wanted: object, kind: type) -> None:
     """Raise InvalidArgument for anything but a filter of this kind."""
     if not isinstance(wanted, kind):
         example = f"{kind.__name__}(topic='orders.paid')"
         raise InvalidArgument(f"select by a filter such as {example}, not by {wanted!r}")
 
 
-def refuse_wrong_fields(wanted: object) -> None:
+def validate_filter_fields(wanted: object) -> None:
     """Raise InvalidArgument for a field that a filter cannot go by."""
     for name in ("group", "topic", "reason", "error", "error_kind", "upto"):
         value = getattr(wanted, name, None)
         if value is not None:
-            check_text(value, name)
+            validate_string(value, name)
         if name == "error" and value is not None and not value.strip():  # It is in every error.
             raise InvalidArgument("error must not be empty: leave it out to select all")
     for name in ("since", "until"):
@@ -166,9 +166,9 @@ class LetterFilter:
     """No later than these entry ids, one for each shard, as `Queue.newest_entries` returns them."""
 
     def __post_init__(self) -> None:
-        refuse_wrong_fields(self)
+        validate_filter_fields(self)
         if self.upto is not None:
-            upto_by_shard(self.upto)
+            parse_cutoff(self.upto)
 
     def refuse_bare_entries(self, shards: int) -> None:
         """Raise InvalidArgument for an entry id that several shards may have."""
@@ -184,7 +184,7 @@ class LetterFilter:
         return replace(
             self,
             entries=(own or [NO_ENTRY]) if self.entries else (),
-            upto=self.upto and upto_by_shard(self.upto).get(shard, NO_ENTRY),
+            upto=self.upto and parse_cutoff(self.upto).get(shard, NO_ENTRY),
         )
 
     def lets_through(
@@ -200,10 +200,12 @@ class LetterFilter:
             and self.group in (None, dead_letter.group)
             and self.topic in (None, dead_letter.message.topic)
             and self.reason in (None, dead_letter.reason)
-            and has_part(dead_letter.error, self.error)
+            and contains_text(dead_letter.error, self.error)
             and (self.since is None or self.since <= dead_letter.died_at)
             and (self.until is None or dead_letter.died_at < self.until)
-            and (self.upto is None or entry_order(dead_letter.entry) <= entry_order(self.upto))
+            and (
+                self.upto is None or entry_sort_key(dead_letter.entry) <= entry_sort_key(self.upto)
+            )
         )
 
     def before(self, moment_: datetime.datetime | None) -> LetterFilter:
@@ -218,14 +220,14 @@ class LetterFilter:
     def stretches(self, *, newest_first: bool) -> list[tuple[str, str]]:
         """Return the first and last entry id of each stretch to read, in reading order."""
         if self.entries:
-            entries = sorted(set(self.entries), key=entry_order, reverse=newest_first)
+            entries = sorted(set(self.entries), key=entry_sort_key, reverse=newest_first)
             return [(entry, entry) for entry in entries]
         oldest = "-" if self.since is None else f"{_milliseconds(self.since)}-0"
         newest = (self.upto or "+") if self.until is None else _before(self.until)
         return [(newest, oldest) if newest_first else (oldest, newest)]
 
 
-EVERY_DEAD_LETTER = LetterFilter()
+ALL_DEAD_LETTERS = LetterFilter()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -258,10 +260,10 @@ class Explanation:
     """The shard that has the group; None if the queue has only one."""
 
 
-def peeked_decoder(codec: Codec) -> Callable[[Any], Peeked]:
+def peek_decoder(codec: Codec) -> Callable[[Any], Peeked]:
     """Return the decoder of a `peek` reply."""
     return lambda reply: Peeked(
-        reply[0], tuple(stored_message(element, codec) for element in reply[1])
+        reply[0], tuple(decode_message(element, codec) for element in reply[1])
     )
 
 
@@ -277,34 +279,34 @@ def agenda_decoder(codec: Codec) -> Callable[[Any], Agenda]:
     return lambda reply: Agenda(reply[0], tuple(_scheduled(row, codec) for row in reply[1]))
 
 
-def explanation(reply: Any, shard: int | None = None, registry: Any = None) -> Explanation:
+def decode_explanation(reply: Any, shard: int | None = None, registry: Any = None) -> Explanation:
     """Decode an `explain` reply; `registry` is that of shard 0, which hears every heartbeat."""
-    told = named(reply)
+    told = pairs_to_dict(reply)
     now_ms, queue_free_us = told["now_ms"], told["queue_free_us"]
-    view = group_view(told["group"], now_ms)
-    workers = {each.id: each for each in (worker_view(row, now_ms) for row in told["at_it"])}
+    view = decode_group(told["group"], now_ms)
+    workers = {each.id: each for each in (decode_worker(row, now_ms) for row in told["at_it"])}
     if registry:
-        heard = named(registry)
-        silent = silent_seconds(heard["heard_ms"], heard["now_ms"])
+        heard = pairs_to_dict(registry)
+        silent = heartbeat_age_seconds(heard["heard_ms"], heard["now_ms"])
         view, told["holder"] = replace(view, holder_silent_seconds=silent), heard["holder"]
         # Only the holder keeps the group's shard up to date, and is judged by its exact clock.
         workers = {name: each for name, each in workers.items() if name == view.holder}
         workers |= {each.id: each for each in _by_clock(heard, now_ms) if each.id != view.holder}
-    details_ms = whole_number(told["details"].partition(b" ")[0])
-    stopped_since, stopped_reason = stop_of(told["stopped"])
-    reason = reason_of(view)
+    details_ms = decode_int(told["details"].partition(b" ")[0])
+    stopped_since, stopped_reason = decode_stop(told["stopped"])
+    reason = describe_state(view)
     if told["doomed"]:
-        count, _, behind = text(told["doomed"]).partition(" ")
+        count, _, behind = decode_text(told["doomed"]).partition(" ")
         reason += f"; {count} of its messages are to be set aside with message {behind}"
     if stopped_since is not None:
         why = f": {stopped_reason}" if stopped_reason else ""
         what = "all of the queue" if shard is None else "its shard of the queue"
         reason = f"{reason}; {what} is stopped{why}"
-    elif view.state == "due" and whole_number(queue_free_us) > now_ms * 1000:
+    elif view.state == "due" and decode_int(queue_free_us) > now_ms * 1000:
         wait_seconds = int(queue_free_us) / 1_000_000 - now_ms / 1000
         reason += f"; the queue's rate lets no message go for another {wait_seconds:.1f} seconds"
     abandoned = tuple(_abandoned(workers.values(), view, details_ms))
-    reason += "".join(map(abandoned_by, abandoned))
+    reason += "".join(map(describe_abandoned_delivery, abandoned))
     return Explanation(
         group=view,
         state=_state(view),
@@ -312,12 +314,12 @@ def explanation(reply: Any, shard: int | None = None, registry: Any = None) -> E
         groups_ahead=told["ahead"],
         groups_above=told["above"],
         # A fencing token is the server's clock in µs when the group was claimed, or a little more.
-        leased_since=None if view.token is None else moment(view.token // 1000),
-        holder={name: text(value) for name, value in named(told["holder"]).items()},
+        leased_since=None if view.token is None else from_epoch_ms(view.token // 1000),
+        holder={name: decode_text(value) for name, value in pairs_to_dict(told["holder"]).items()},
         stopped_since=stopped_since,
         stopped_reason=stopped_reason,
-        failed_at=moment(details_ms) if details_ms else None,
-        traceback=text(told["details"].partition(b"\n")[2]),
+        failed_at=from_epoch_ms(details_ms) if details_ms else None,
+        traceback=decode_text(told["details"].partition(b"\n")[2]),
         abandoned=abandoned,
         shard=shard,
     )
@@ -326,7 +328,7 @@ def explanation(reply: Any, shard: int | None = None, registry: Any = None) -> E
 def _by_clock(told: Mapping[str, Any], now_ms: int) -> Iterator[WorkerView]:
     """Decode the workers of a reply, with their moments by the clock of another shard."""
     ahead = (now_ms - told["now_ms"]) * MILLISECOND
-    for worker in (worker_view(row, told["now_ms"]) for row in told["at_it"]):
+    for worker in (decode_worker(row, told["now_ms"]) for row in told["at_it"]):
         running = tuple(replace(each, since=each.since + ahead) for each in worker.running)
         yield replace(worker, seen_at=worker.seen_at + ahead, running=running)
 
@@ -335,7 +337,7 @@ def _abandoned(
     workers: Iterable[WorkerView], view: GroupView, failed_ms: int
 ) -> Iterator[WorkerView]:
     """Find workers that are at a delivery from before the group was claimed or due again."""
-    ended_at = [moment(view.token // 1000)] if view.token else [moment(failed_ms)]
+    ended_at = [from_epoch_ms(view.token // 1000)] if view.token else [from_epoch_ms(failed_ms)]
     if view.state == "due" and view.due_at:
         ended_at.append(view.due_at)
     for worker in workers:
@@ -351,7 +353,7 @@ def _abandoned(
             yield replace(worker, running=running)
 
 
-def stored_message(element: bytes, codec: Codec) -> StoredMessage:
+def decode_message(element: bytes, codec: Codec) -> StoredMessage:
     """Decode an element of a group's list; bytes that cannot be decoded have no topic."""
     identifier, published_ms, _, body = split_element(element)
     try:
@@ -363,7 +365,7 @@ def stored_message(element: bytes, codec: Codec) -> StoredMessage:
         topic=content.topic,
         payload=content.payload,
         headers=content.headers,
-        published_at=moment(published_ms),
+        published_at=from_epoch_ms(published_ms),
         size_bytes=len(body),
     )
 
@@ -374,32 +376,32 @@ def _scheduled(row: list[bytes], codec: Codec) -> Scheduled:
     # What another program wrote is shown as a message that cannot be decoded.
     ends_at = 10 + (int(noted[6:10]) if noted[6:10].isdigit() else 0)
     return Scheduled(
-        id=text(identifier),
+        id=decode_text(identifier),
         group=(noted[1:] if is_held else noted[10:ends_at]).decode(errors="surrogateescape"),
-        due_at=moment(float(due)),
+        due_at=from_epoch_ms(float(due)),
         is_held=is_held,
-        message=None if is_held else stored_message(noted[ends_at:], codec),
+        message=None if is_held else decode_message(noted[ends_at:], codec),
     )
 
 
 def _dead_letter(entry: bytes, pairs: list[bytes], codec: Codec) -> DeadLetter:
     # Another program may have written the entry: a missing field is shown empty.
     fields = dict(zip(pairs[::2], pairs[1::2], strict=True))
-    identifier = text(entry)
+    identifier = decode_text(entry)
     redriven, _, first_ms = fields.get(b"redriven", b"").partition(b" ")
     return DeadLetter(
         entry=identifier,
         group=fields.get(b"group", b"").decode(errors="surrogateescape"),
-        tier=whole_number(fields.get(b"tier")),
-        reason=text(fields.get(b"reason", b"")),
-        error=text(fields.get(b"error", b"")),
-        deliveries=whole_number(fields.get(b"deliveries")),
-        failures=whole_number(fields.get(b"failures")),
-        died_at=moment(whole_number(fields.get(b"died")) or entry_order(identifier)[0]),
-        message=stored_message(fields.get(b"element", b""), codec),
-        traceback=text(fields.get(b"traceback", b"")),
-        redriven=whole_number(redriven),
-        first_died_at=moment(whole_number(first_ms)) if whole_number(first_ms) else None,
+        tier=decode_int(fields.get(b"tier")),
+        reason=decode_text(fields.get(b"reason", b"")),
+        error=decode_text(fields.get(b"error", b"")),
+        deliveries=decode_int(fields.get(b"deliveries")),
+        failures=decode_int(fields.get(b"failures")),
+        died_at=from_epoch_ms(decode_int(fields.get(b"died")) or entry_sort_key(identifier)[0]),
+        message=decode_message(fields.get(b"element", b""), codec),
+        traceback=decode_text(fields.get(b"traceback", b"")),
+        redriven=decode_int(redriven),
+        first_died_at=from_epoch_ms(decode_int(first_ms)) if decode_int(first_ms) else None,
     )
 
 

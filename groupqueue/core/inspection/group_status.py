@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from groupqueue.core.inspection.snapshot import GroupView, WorkerView
 
-SILENT_SECONDS = 11.0
+STALE_HEARTBEAT_SECONDS = 11.0
 """After so long, a worker has missed two heartbeats."""
 
 # Why the next message of a wide group is not started, if not for want of a free lane.
@@ -14,7 +14,7 @@ _WHY_NOT = {
 }
 
 
-def reason_of(view: GroupView) -> str:
+def describe_state(view: GroupView) -> str:
     """Return the reason for a group's state."""
     if view.started:
         return _reason_of_wide(view)
@@ -36,7 +36,7 @@ def reason_of(view: GroupView) -> str:
     }[view.state]
 
 
-def abandoned_by(worker: WorkerView) -> str:
+def describe_abandoned_delivery(worker: WorkerView) -> str:
     """Say that a worker is still at a delivery whose lease has ended."""
     place = " on ".join(filter(None, (worker.fields.get("pid"), worker.fields.get("host"))))
     seconds = (worker.seen_at - worker.running[0].since).total_seconds()
@@ -48,7 +48,7 @@ def abandoned_by(worker: WorkerView) -> str:
 
 def _holder(view: GroupView) -> str:
     who, silent = view.holder or "a worker", view.holder_silent_seconds
-    if silent is not None and silent < SILENT_SECONDS:
+    if silent is not None and silent < STALE_HEARTBEAT_SECONDS:
         return f"{who} handles its head"
     seen = "is in no registry" if silent is None else f"has been silent for {silent:.0f} seconds"
     return (

@@ -8,15 +8,15 @@ from typing import Any, Literal, NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.snapshot import text
+from groupqueue.core.inspection.snapshot import decode_text
 from groupqueue.core.messages import split_element
 
-LETTERS_PER_CALL = 100
-MOST_LETTERS = 500
+PAGE_SIZE = 100
+MAX_DEAD_LETTERS_SCANNED = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fate:
+class MessageStatus:
     """What has become of a message."""
 
     state: Literal["waiting", "trying", "retried", "halted", "dead", "handled"]
@@ -25,54 +25,58 @@ class Fate:
     """Its last error, if it had one."""
 
 
-HANDLED = Fate(state="handled")
+HANDLED = MessageStatus(state="handled")
 
 
-def follow_messages(prefix: str, messages: Sequence[tuple[str, str]]) -> Flow[tuple[Fate, ...]]:
+def read_statuses(
+    prefix: str, messages: Sequence[tuple[str, str]]
+) -> Flow[tuple[MessageStatus, ...]]:
     """Tell what has become of messages, given by group and id.
 
     Those that are in no group any more are looked for among the newest 500 dead letters.
     """
-    fates = yield from ask_groups(prefix, messages)
+    fates = yield from read_queued_statuses(prefix, messages)
     ids = [identifier for _, identifier in messages]
     gone = {identifier for identifier, fate in zip(ids, fates, strict=True) if fate is None}
-    died: dict[str, Fate] = {}
+    died: dict[str, MessageStatus] = {}
     if gone:
-        died = (yield from read_deaths(prefix, gone, most=MOST_LETTERS)).fates
+        died = (yield from scan_dead_letters(prefix, gone, most=MAX_DEAD_LETTERS_SCANNED)).fates
     return tuple(
         fate or died.get(identifier, HANDLED) for identifier, fate in zip(ids, fates, strict=True)
     )
 
 
-def ask_groups(prefix: str, messages: Sequence[tuple[str, str]]) -> Flow[list[Fate | None]]:
+def read_queued_statuses(
+    prefix: str, messages: Sequence[tuple[str, str]]
+) -> Flow[list[MessageStatus | None]]:
     """Tell what groups know of their messages; None of those that they do not have."""
-    fates: list[Fate | None] = []
+    fates: list[MessageStatus | None] = []
     while len(fates) < len(messages):
         asked = messages[len(fates) : len(fates) + calls.MAX_FOLLOWED_PER_CALL]
         fates += yield calls.follow(prefix, asked, _decode_fates)
     return fates
 
 
-class Deaths(NamedTuple):
+class DeadLetterScan(NamedTuple):
     """Which messages are dead letters, as far as they were asked for."""
 
-    fates: dict[str, Fate]
+    fates: dict[str, MessageStatus]
     newest: str
     """The entry id of the newest dead letter; that from which on they were read, if none is."""
 
 
-def read_deaths(
+def scan_dead_letters(
     prefix: str, wanted: Collection[str], *, after: str = "", most: float = float("inf")
-) -> Flow[Deaths]:
+) -> Flow[DeadLetterScan]:
     """Look for messages among the dead letters behind an entry, from the newest on."""
-    fates: dict[str, Fate] = {}
+    fates: dict[str, MessageStatus] = {}
     start, newest, count = "+", after, 0
     while start and count < most and len(fates) < len(wanted):
         page: list[_Death] = yield calls.letters(
             prefix,
             start,
             f"({after}" if after else "-",
-            LETTERS_PER_CALL,
+            PAGE_SIZE,
             newest_first=True,
             decode=_decode_deaths,
         )
@@ -80,19 +84,21 @@ def read_deaths(
             newest = page[0].entry
         count += len(page)
         fates |= {death.id: death.fate for death in page if death.id in wanted}
-        start = f"({page[-1].entry}" if len(page) == LETTERS_PER_CALL else ""
-    return Deaths(fates, newest)
+        start = f"({page[-1].entry}" if len(page) == PAGE_SIZE else ""
+    return DeadLetterScan(fates, newest)
 
 
 class _Death(NamedTuple):
     entry: str
     id: str
-    fate: Fate
+    fate: MessageStatus
 
 
-def _decode_fates(reply: Any) -> list[Fate | None]:
+def _decode_fates(reply: Any) -> list[MessageStatus | None]:
     return [
-        None if word == b"gone" else Fate(state=text(word), error=text(error))  # type: ignore[arg-type]
+        None
+        if word == b"gone"
+        else MessageStatus(state=decode_text(word), error=decode_text(error))  # type: ignore[arg-type]
         for word, error in reply
     ]
 
@@ -100,8 +106,14 @@ def _decode_fates(reply: Any) -> list[Fate | None]:
 def _decode_deaths(reply: Any) -> list[_Death]:
     found = []
     for entry, pairs in reply[1]:
-        fields = calls.named(pairs)
+        fields = calls.pairs_to_dict(pairs)
         error = fields.get("error") or fields.get("reason", b"")
         identifier = split_element(fields.get("element", b""))[0]
-        found.append(_Death(text(entry), identifier, Fate(state="dead", error=text(error))))
+        found.append(
+            _Death(
+                decode_text(entry),
+                identifier,
+                MessageStatus(state="dead", error=decode_text(error)),
+            )
+        )
     return found

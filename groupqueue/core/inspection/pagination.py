@@ -8,23 +8,23 @@ from collections import Counter
 from collections.abc import Callable
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Flow
+from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.inspection.details import Agenda, agenda_decoder
-from groupqueue.core.inspection.partial_reads import Skipped, read_shards
-from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, held_groups
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
 from groupqueue.core.router import Shards
 from groupqueue.exceptions import InvalidArgument
 
-MOST_READ_AHEAD = 100
+MAX_READ_AHEAD = 100
 """So many scheduled messages before a page are read from each shard; more are passed over."""
 
 _CURSOR = re.compile(r"(\d+)(?:@(\d{1,3}))?", re.ASCII)
 
 
 def read_held(
-    shards: Shards, cursor: str, limit: int, skipped: Skipped | None = None
+    shards: Shards, cursor: str, limit: int, skipped: SkippedShards | None = None
 ) -> Flow[HeldGroups]:
     """Read a page of the groups that are paused or halted, with one call per shard."""
     found = _CURSOR.fullmatch(cursor or "0")
@@ -42,7 +42,7 @@ def read_held(
         skip_unavailable()
         if shards.number(prefix) != shard or len(groups) >= limit:
             return calls.decode_count((yield calls.rank(prefix, "held", "0", 1, 0)))
-        page: HeldGroups = yield calls.held(prefix, within, limit - len(groups), held_groups)
+        page: HeldGroups = yield calls.held(prefix, within, limit - len(groups), decode_held_groups)
         groups.extend(page.groups)
         within, shard = (page.cursor, shard) if page.cursor else ("0", shard + 1)
         return page.total
@@ -54,14 +54,14 @@ def read_held(
     return HeldGroups(sum(totals.values()), following, tuple(groups))
 
 
-def read_agenda(
-    shards: Shards, codec: Codec, start: int, limit: int, skipped: Skipped | None = None
+def read_scheduled(
+    shards: Shards, codec: Codec, start: int, limit: int, skipped: SkippedShards | None = None
 ) -> Flow[Agenda]:
     """Read scheduled messages, soonest first, from number `start` on."""
-    calls.checked_start(start)
+    calls.validate_start(start)
     decode, passed = agenda_decoder(codec), Counter[int]()
 
-    def read(ahead: int, most: int) -> Callable[[str], Call[Agenda]]:
+    def read(ahead: int, most: int) -> Callable[[str], ScriptCall[Agenda]]:
         return lambda prefix: calls.agenda(
             prefix, passed[shards.number(prefix)] + ahead, most, decode
         )
@@ -72,7 +72,7 @@ def read_agenda(
             return page
     # Each round halves `start`, with two calls per shard. The shard whose next `step` messages end
     # soonest has them all before the page, as each other shard has fewer up to then.
-    while start > MOST_READ_AHEAD:
+    while start > MAX_READ_AHEAD:
         step = max(1, start // (2 * shards.layout.in_use))
         ends = yield from read_shards(shards, read(step - 1, 1), skipped)
         while start > len(ends) * (step - 1):

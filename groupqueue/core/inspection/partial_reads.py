@@ -5,16 +5,18 @@ from __future__ import annotations
 from typing import TypeVar
 
 from groupqueue.core.calls import Flow
-from groupqueue.core.router import Make, Shards
+from groupqueue.core.router import ShardOperation, Shards
 from groupqueue.exceptions import ServerUnavailable
 
 T = TypeVar("T")
 
-Skipped = dict[int, ServerUnavailable]
+SkippedShards = dict[int, ServerUnavailable]
 """The shards that are missing from a result, each with its error."""
 
 
-def read_shards(shards: Shards, make: Make[T], skipped: Skipped | None) -> Flow[dict[int, T]]:
+def read_shards(
+    shards: Shards, make: ShardOperation[T], skipped: SkippedShards | None
+) -> Flow[dict[int, T]]:
     """Return each shard's result by shard number.
 
     Args:

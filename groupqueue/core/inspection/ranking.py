@@ -8,17 +8,17 @@ from typing import Any, Literal, NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.partial_reads import Skipped, read_shards
-from groupqueue.core.inspection.snapshot import GroupView, present_groups
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.snapshot import GroupView, decode_existing_groups
 from groupqueue.core.router import Shards
 from groupqueue.exceptions import InvalidArgument
 
 Order = Literal["messages", "waiting", "held"]
 
-MOST_CALLS = 4
+MAX_CALLS = 4
 # So many hold the server up for 10 to 40 ms.
 NAMES_PER_CALL = 10_000
-MOST_RANKED = 5000
+MAX_RANKED = 5000
 
 
 class RankedGroups(NamedTuple):
@@ -34,7 +34,7 @@ class RankedGroups(NamedTuple):
 
 
 def rank_groups(
-    shards: Shards, order: Order, cursor: str, limit: int, skipped: Skipped | None = None
+    shards: Shards, order: Order, cursor: str, limit: int, skipped: SkippedShards | None = None
 ) -> Flow[RankedGroups]:
     """Read a page of groups in an order, in 5 calls per shard at most.
 
@@ -42,7 +42,7 @@ def rank_groups(
     have hundreds.
     """
     start = _checked_start(order, cursor)
-    upto = min(start + limit, MOST_RANKED)
+    upto = min(start + limit, MAX_RANKED)
     parts = yield from read_shards(
         shards, lambda prefix: _rank(prefix, order, upto + 1, shards.layout.in_use), skipped
     )
@@ -57,10 +57,10 @@ def rank_groups(
         names = [name for its, name in page if its == shard]
         now_ms, rows = yield from shards.at(shard, partial(calls.describe, groups=names))
         for name, row in zip(names, rows, strict=True):
-            views[shard, name] = present_groups([row], now_ms)
+            views[shard, name] = decode_existing_groups([row], now_ms)
     return RankedGroups(
         sum(part.total for part in parts.values()),
-        str(upto) if len(numbers) > upto < MOST_RANKED else "",
+        str(upto) if len(numbers) > upto < MAX_RANKED else "",
         tuple(view for which in page for view in views[which]),
         all(part.is_complete for part in parts.values()),
     )
@@ -76,8 +76,8 @@ def _rank(prefix: str, order: Order, most: int, shards: int) -> Flow[_Ranks]:
     """Find the first groups of a shard, among its share of those that are compared."""
     numbers: dict[str, int] = {}
     following, total = b"0", 0
-    count = min(NAMES_PER_CALL, math.ceil(MOST_CALLS * NAMES_PER_CALL / shards))
-    for _ in range(math.ceil(MOST_CALLS / shards)):
+    count = min(NAMES_PER_CALL, math.ceil(MAX_CALLS * NAMES_PER_CALL / shards))
+    for _ in range(math.ceil(MAX_CALLS / shards)):
         page: Any = yield calls.rank(prefix, order, following.decode(), count, most)
         total, following, _, found = page
         names = (name.decode(errors="surrogateescape") for name in found[::2])
@@ -90,6 +90,6 @@ def _rank(prefix: str, order: Order, most: int, shards: int) -> Flow[_Ranks]:
 def _checked_start(order: object, cursor: str) -> int:
     if order not in ("messages", "waiting", "held"):
         raise InvalidArgument(f"order={order!r}: it is 'messages', 'waiting' or 'held'")
-    if cursor and not (cursor.isascii() and cursor.isdecimal() and int(cursor) < MOST_RANKED):
+    if cursor and not (cursor.isascii() and cursor.isdecimal() and int(cursor) < MAX_RANKED):
         raise InvalidArgument(f"{cursor!r} is no cursor of an earlier page")
     return int(cursor or 0)

@@ -11,22 +11,22 @@ from typing import Literal, NamedTuple, cast
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.dead_letter_ids import with_shard
-from groupqueue.core.inspection.partial_reads import Skipped, read_shards
-from groupqueue.core.inspection.snapshot import GroupView, present_groups, text
-from groupqueue.core.messages import ID_LENGTH, split_lane
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.snapshot import GroupView, decode_existing_groups, decode_text
+from groupqueue.core.messages import ID_LENGTH, split_slot
 from groupqueue.core.router import Shards
 
-PlaceKind = Literal["head", "waiting", "started", "scheduled", "dead"]
+LocationKind = Literal["head", "waiting", "started", "scheduled", "dead"]
 
-MOST_CALLS = 8
+MAX_CALLS = 8
 # So many hold the server up for about 10 ms. It compares names by itself, but to find a message it
 # has to read a list per group.
 NAMES_PER_CALL = 20_000
-NAMES_AT_FIRST = 2000  # as all may match
+FIRST_PAGE_SIZE = 2000  # as all may match
 MESSAGES_PER_CALL = 2000
 # Shards share these numbers, so that a search takes about as long as in one.
-LEAST_PER_CALL = 200
-MOST_ALIKE = 5
+MIN_PAGE_SIZE = 200
+MAX_SUGGESTIONS = 5
 
 # An id begins with the ms in which it was made, 12 digits; these are from 2004 to 2039.
 _ID = re.compile(r"01[0-9a-f]{6,30}")
@@ -34,10 +34,10 @@ _MOMENT_DIGITS = 12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class MessageLocation:
     """Where a message is."""
 
-    kind: PlaceKind
+    kind: LocationKind
     group: str
     id: str
     ahead: int = 0
@@ -46,12 +46,12 @@ class Place:
     """The entry id of a dead letter."""
 
 
-class Found(NamedTuple):
+class SearchResult(NamedTuple):
     """What a queue has that goes with a text."""
 
     groups: tuple[GroupView, ...]
     """The group of that name, then those that begin with the text, then others that contain it."""
-    messages: tuple[Place, ...]
+    messages: tuple[MessageLocation, ...]
     """Messages with that id, or whose ids begin with it."""
     looked_at: int
     """How many groups were looked at: at their names, or at their messages if it may be an id."""
@@ -63,9 +63,9 @@ def find_in_queue(
     shards: Shards,
     wanted: str,
     limit: int,
-    most_calls: int = MOST_CALLS,
-    skipped: Skipped | None = None,
-) -> Flow[Found]:
+    most_calls: int = MAX_CALLS,
+    skipped: SkippedShards | None = None,
+) -> Flow[SearchResult]:
     """Look for groups and messages in all shards, with so many calls for each at most."""
     by_shard = yield from read_shards(
         shards,
@@ -83,12 +83,14 @@ def find_in_queue(
         part.is_complete and place.id == wanted for part in parts for place in part.messages
     )
     looked_at = sum(part.looked_at for part in parts)
-    return _best(Found(tuple(groups), tuple(messages), looked_at, is_complete), wanted, limit)
+    return _best(
+        SearchResult(tuple(groups), tuple(messages), looked_at, is_complete), wanted, limit
+    )
 
 
 def find(
-    prefix: str, wanted: str, limit: int, most_calls: int = MOST_CALLS, shards: int = 1
-) -> Flow[Found]:
+    prefix: str, wanted: str, limit: int, most_calls: int = MAX_CALLS, shards: int = 1
+) -> Flow[SearchResult]:
     """Look for groups and messages in one of so many shards; the result has `limit` of each."""
     search = _Search(prefix, wanted, limit, most_calls, shards)
     if search.is_for_messages:
@@ -105,7 +107,9 @@ def find(
     return search.found()
 
 
-def find_alike(shards: Shards, group: str, skipped: Skipped | None = None) -> Flow[tuple[str, ...]]:
+def find_similar_groups(
+    shards: Shards, group: str, skipped: SkippedShards | None = None
+) -> Flow[tuple[str, ...]]:
     """Find the names of groups that may have been meant by a name that no group has."""
     third = len(group) // 3
     # With one slip in the name, there is none in one of these.
@@ -114,7 +118,7 @@ def find_alike(shards: Shards, group: str, skipped: Skipped | None = None) -> Fl
             shards, part, calls.MAX_GROUPS_LISTED_PER_CALL, skipped=skipped
         )
         names = {view.group.casefold(): view.group for view in found.groups}
-        if alike := difflib.get_close_matches(group.casefold(), names, MOST_ALIKE):
+        if alike := difflib.get_close_matches(group.casefold(), names, MAX_SUGGESTIONS):
             return tuple(map(names.__getitem__, alike))
     return ()
 
@@ -124,7 +128,7 @@ class _Search:
 
     def __init__(self, prefix: str, wanted: str, limit: int, most_calls: int, shards: int) -> None:
         self.is_for_messages = _ID.fullmatch(wanted) is not None
-        self.messages: dict[tuple[str, str], Place] = {}
+        self.messages: dict[tuple[str, str], MessageLocation] = {}
         self._prefix = prefix
         self._wanted = wanted
         self._limit = limit
@@ -138,7 +142,7 @@ class _Search:
 
     def look_for_groups(self, source: str) -> Flow[None]:
         """Compare names until as many as are wanted begin with the text."""
-        cursor, seen, count, pattern = "0", 0, NAMES_AT_FIRST, b"*" + _pattern(self._wanted)
+        cursor, seen, count, pattern = "0", 0, FIRST_PAGE_SIZE, b"*" + _pattern(self._wanted)
         for _ in range(self._calls_left):
             self._calls_left -= 1
             now_ms, names, following, left_out, rows = yield calls.find(
@@ -157,7 +161,7 @@ class _Search:
             )
             self._names_seen = max(self._names_seen, seen)
             self._is_complete = self._is_complete and not left_out
-            for view in present_groups(rows, now_ms):
+            for view in decode_existing_groups(rows, now_ms):
                 if self._wanted.casefold() in view.group.casefold():
                     self._groups[view.group] = view
             if cursor == "0":
@@ -168,7 +172,7 @@ class _Search:
                 pattern = _pattern(self._wanted)
         self._is_complete = False
 
-    def look_for_message(self, source: str, most_calls: int = MOST_CALLS) -> Flow[None]:
+    def look_for_message(self, source: str, most_calls: int = MAX_CALLS) -> Flow[None]:
         """Look through a source of messages, or go on where this ended before."""
         cursor = self._cursors.get(source, "0")
         since_ms = int(self._wanted[:_MOMENT_DIGITS].ljust(_MOMENT_DIGITS, "0"), 16)
@@ -190,9 +194,9 @@ class _Search:
                 break
         self._cursors[source] = cursor
 
-    def found(self) -> Found:
+    def found(self) -> SearchResult:
         """Return what was found, the best first."""
-        found = Found(
+        found = SearchResult(
             tuple(self._groups.values()),
             tuple(self.messages.values()),
             self._groups_seen if self.is_for_messages else self._names_seen,
@@ -201,10 +205,10 @@ class _Search:
         return _best(found, self._wanted, self._limit)
 
     def _share(self, per_call: int) -> int:
-        return max(per_call // self._shards, min(per_call, LEAST_PER_CALL))
+        return max(per_call // self._shards, min(per_call, MIN_PAGE_SIZE))
 
 
-def _best(found: Found, wanted: str, limit: int) -> Found:
+def _best(found: SearchResult, wanted: str, limit: int) -> SearchResult:
     def order(view: GroupView) -> tuple[bool, bool, int, str]:
         return view.group != wanted, not _begins(view.group, wanted), len(view.group), view.group
 
@@ -231,15 +235,15 @@ def _pattern(wanted: str) -> bytes:
     return b"".join([*parts, b"*"])
 
 
-def _place(kind: bytes, name: bytes, identifier: bytes, entry: bytes) -> Place:
-    group, lane = split_lane(name)
+def _place(kind: bytes, name: bytes, identifier: bytes, entry: bytes) -> MessageLocation:
+    group, lane = split_slot(name)
     word, _, ahead = kind.decode().partition(" ")
     if word == "waiting" and (lane or ahead == "0"):
         word = "started" if lane else "head"
-    return Place(
-        kind=cast(PlaceKind, word),
-        group=text(group),
-        id=text(identifier),
+    return MessageLocation(
+        kind=cast(LocationKind, word),
+        group=decode_text(group),
+        id=decode_text(identifier),
         ahead=int(ahead or 0),
-        entry=text(entry),
+        entry=decode_text(entry),
     )

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, named
-from groupqueue.core.messages import LAST_MOMENT_MS, moment, split_element, split_lane
-from groupqueue.core.rates import MAX_DIGITS, rate_text
+from groupqueue.core.calls import Flow, pairs_to_dict
+from groupqueue.core.messages import MAX_TIMESTAMP_MS, from_epoch_ms, split_element, split_slot
+from groupqueue.core.rates import MAX_DIGITS, format_rate
 
 GroupState = Literal[
     "due", "leased", "parked", "unhandled", "scheduled", "rate-limited", "paused", "halted"
@@ -82,7 +82,7 @@ class GroupView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Running:
+class RunningDelivery:
     """A message that a handler is at."""
 
     topic: str
@@ -100,7 +100,7 @@ class WorkerView:
     """How long ago its last heartbeat was."""
     fields: Mapping[str, str]
     """host, pid, name, queues, concurrency, started_at, state, processed, failed."""
-    running: tuple[Running, ...] = ()
+    running: tuple[RunningDelivery, ...] = ()
     """What it was at when it last told, longest running first, 10 at most."""
 
 
@@ -190,7 +190,7 @@ def take_snapshot(
     """Look at a shard; when thousands of groups are held, further calls count the halted ones."""
     reply = yield calls.inspect(prefix, limit, list, workers)
     snapshot: Snapshot = snapshot_decoder(limit)(reply)
-    halted, cursor = snapshot.halted, named(reply)["held_cursor"].decode()
+    halted, cursor = snapshot.halted, pairs_to_dict(reply)["held_cursor"].decode()
     while cursor != "0":
         page = yield calls.rank(prefix, "held", cursor, HELD_COUNTED_PER_CALL, 0)
         halted, cursor = halted + page[2], page[1].decode()
@@ -201,80 +201,86 @@ def snapshot_decoder(limit: int) -> Any:
     """Return the decoder of an `inspect` reply that keeps `limit` groups per list."""
 
     def decode(reply: list[Any]) -> Snapshot:
-        told = named(reply)
+        told = pairs_to_dict(reply)
         now_ms = told["now_ms"]
-        stopped_since, stopped_reason = stop_of(told["stopped"])
+        stopped_since, stopped_reason = decode_stop(told["stopped"])
 
         def groups(name: str) -> list[GroupView]:
-            return [group_view(row, now_ms) for row in told[name]]
+            return [decode_group(row, now_ms) for row in told[name]]
 
         return Snapshot(
-            taken_at=moment(now_ms),
+            taken_at=from_epoch_ms(now_ms),
             tiers=tuple(_tier(row) for row in told["tiers"]),
             waiting=tuple(sorted(groups("waiting"), key=lambda view: -view.wait_seconds)[:limit]),
             leased=tuple(groups("leased")),
-            parked=tuple(sorted(groups("parked"), key=lambda v: v.due_at or moment(0))[:limit]),
+            parked=tuple(
+                sorted(groups("parked"), key=lambda v: v.due_at or from_epoch_ms(0))[:limit]
+            ),
             held=tuple(groups("held"))[:limit],
-            workers=tuple(worker_view(row, now_ms) for row in told["workers"]),
+            workers=tuple(decode_worker(row, now_ms) for row in told["workers"]),
             worker_count=told["worker_count"],
             workers_alive=told["workers_alive"],
-            counters={name: whole_number(value) for name, value in named(told["counters"]).items()},
-            leases_counted_fully=told["leases_seen"] < MOST_LEASES_SEEN,
+            counters={
+                name: decode_int(value) for name, value in pairs_to_dict(told["counters"]).items()
+            },
+            leases_counted_fully=told["leases_seen"] < MAX_LEASES_COUNTED,
             halted=told["halted"],
             dead_letters=told["dead_letters"],
             stopped_since=stopped_since,
             stopped_reason=stopped_reason,
-            rate=rate_text(told["rate"]),
-            is_rate_limited=whole_number(told["queue_free_us"]) > now_ms * 1000
-            and any(named(row)["due"] for row in told["tiers"]),
+            rate=format_rate(told["rate"]),
+            is_rate_limited=decode_int(told["queue_free_us"]) > now_ms * 1000
+            and any(pairs_to_dict(row)["due"] for row in told["tiers"]),
             unhandled=tuple(map(_unhandled_topic, told["unhandled"])),
-            clock_back_seconds=clock_back_seconds(told["last_token"], now_ms),
+            clock_back_seconds=clock_rollback_seconds(told["last_token"], now_ms),
         )
 
     return decode
 
 
-def held_groups(reply: list[Any]) -> HeldGroups:
+def decode_held_groups(reply: list[Any]) -> HeldGroups:
     """Decode a `held` reply."""
     now_ms, total, cursor, rows = reply
-    following = "" if cursor == b"0" else text(cursor)
-    return HeldGroups(total, following, tuple(group_view(row, now_ms) for row in rows))
+    following = "" if cursor == b"0" else decode_text(cursor)
+    return HeldGroups(total, following, tuple(decode_group(row, now_ms) for row in rows))
 
 
-MOST_LEASES_SEEN = 2000
+MAX_LEASES_COUNTED = 2000
 HELD_COUNTED_PER_CALL = 20_000  # which takes the server 10 to 30 ms
 # Less is a usual correction. More is no clock but a wrong token, which the audit finds.
-LEAST_BACK_SECONDS, MOST_BACK_SECONDS = 5, 3660 * 86_400
+MIN_CLOCK_ROLLBACK_SECONDS, MAX_CLOCK_ROLLBACK_SECONDS = 5, 3660 * 86_400
 
 
-def clock_back_seconds(last_token: bytes, now_ms: int) -> float:
+def clock_rollback_seconds(last_token: bytes, now_ms: int) -> float:
     """Return how far the server's clock is behind the last fencing token, which was not below it.
 
     That is 0 unless the clock went back by more than 5 seconds and has not caught up yet.
     """
-    seconds = (whole_number(last_token) // 1000 - now_ms) / 1000
-    return seconds if LEAST_BACK_SECONDS < seconds < MOST_BACK_SECONDS else 0.0
+    seconds = (decode_int(last_token) // 1000 - now_ms) / 1000
+    return seconds if MIN_CLOCK_ROLLBACK_SECONDS < seconds < MAX_CLOCK_ROLLBACK_SECONDS else 0.0
 
 
 def _tier(row: list[Any]) -> TierView:
-    told = named(row)
+    told = pairs_to_dict(row)
     wait_ms = told.pop("wait_ms")
     parked = told["groups"] - told["due"] - told["leased"] - told["held"]
     return TierView(**told, parked=max(0, parked), longest_wait_seconds=wait_ms / 1000)
 
 
 def _unhandled_topic(row: list[Any]) -> UnhandledTopic:
-    told = named(row)
+    told = pairs_to_dict(row)
     return UnhandledTopic(
-        topic=text(told["topic"]), groups=told["groups"], since=moment(told["since_ms"])
+        topic=decode_text(told["topic"]),
+        groups=told["groups"],
+        since=from_epoch_ms(told["since_ms"]),
     )
 
 
-def group_view(row: list[Any], now_ms: int) -> GroupView:
+def decode_group(row: list[Any], now_ms: int) -> GroupView:
     """Decode one group of a script's reply."""
-    told = named(row)
+    told = pairs_to_dict(row)
     width, in_flight = told["width"], told["in_flight"]
-    group, lane = split_lane(told["group"])
+    group, lane = split_slot(told["group"])
     due_ms = max(0.0, float(told["due"] or b"inf"))
     held = due_ms == float("inf")
     kind, held_ms, reason = _held(told["paused"]) if told["paused"] else ("paused", 0, "")
@@ -298,31 +304,31 @@ def group_view(row: list[Any], now_ms: int) -> GroupView:
         state = "scheduled"
     elif unhandled_topic:
         state = "unhandled"
-    elif told["free_us"] and round(due_ms * 1000) == whole_number(told["free_us"]):
+    elif told["free_us"] and round(due_ms * 1000) == decode_int(told["free_us"]):
         state = "rate-limited"
     return GroupView(
-        group=text(group),
+        group=decode_text(group),
         tier=int(told["tier"]),
         state=state,
-        due_at=None if held else moment(since_ms),
+        due_at=None if held else from_epoch_ms(since_ms),
         wait_seconds=max(0.0, (now_ms - since_ms) / 1000) if state == "due" else 0.0,
         depth=told["depth"],
         head_id=identifier,
-        head_published_at=moment(published_ms) if published_ms else None,
-        token=whole_number(told["token"]) or None,
+        head_published_at=from_epoch_ms(published_ms) if published_ms else None,
+        token=decode_int(told["token"]) or None,
         lease_left_seconds=max(0, told["left_ms"]) / 1000,
-        holder=text(told["holder"]),
-        holder_silent_seconds=silent_seconds(told["heard_ms"], now_ms),
-        deliveries=whole_number(told["deliveries"]),
-        failures=whole_number(told["failures"]),
-        last_error=text(told["error"]),
-        error_kind=text(told["error_kind"]),
-        topic=text(told["topic"]),
-        unhandled_topic=text(unhandled_topic),
-        unhandled_since=moment(whole_number(unhandled_ms)) if unhandled_topic else None,
-        held_since=moment(held_ms) if held_ms else None,
+        holder=decode_text(told["holder"]),
+        holder_silent_seconds=heartbeat_age_seconds(told["heard_ms"], now_ms),
+        deliveries=decode_int(told["deliveries"]),
+        failures=decode_int(told["failures"]),
+        last_error=decode_text(told["error"]),
+        error_kind=decode_text(told["error_kind"]),
+        topic=decode_text(told["topic"]),
+        unhandled_topic=decode_text(unhandled_topic),
+        unhandled_since=from_epoch_ms(decode_int(unhandled_ms)) if unhandled_topic else None,
+        held_since=from_epoch_ms(held_ms) if held_ms else None,
         held_reason=reason,
-        rate=rate_text(told["rate"]),
+        rate=format_rate(told["rate"]),
         width=width,
         in_flight=in_flight,
         started=told["started"],
@@ -331,61 +337,65 @@ def group_view(row: list[Any], now_ms: int) -> GroupView:
     )
 
 
-def present_groups(rows: list[Any], now_ms: int) -> tuple[GroupView, ...]:
+def decode_existing_groups(rows: list[Any], now_ms: int) -> tuple[GroupView, ...]:
     """Decode groups that were asked for by name, without those that have drained meanwhile."""
-    views = (group_view(row, now_ms) for row in rows)
+    views = (decode_group(row, now_ms) for row in rows)
     return tuple(view for view in views if view.depth or view.started or view.held_since)
 
 
-def stop_of(stopped: bytes) -> tuple[datetime.datetime | None, str]:
+def decode_stop(stopped: bytes) -> tuple[datetime.datetime | None, str]:
     """Return since when and why a queue is stopped, from "<ms> <why>"; (None, "") if it is not."""
     since, _, reason = stopped.partition(b" ")
-    return (moment(whole_number(since)), text(reason)) if since.isdigit() else (None, "")
+    return (
+        (from_epoch_ms(decode_int(since)), decode_text(reason)) if since.isdigit() else (None, "")
+    )
 
 
 def _held(why: bytes) -> tuple[str, int, str]:
     """Split "halted 1796007627120 max_attempts" into kind, since ms and reason."""
     kind, _, rest = why.partition(b" ")
     since, _, reason = rest.partition(b"\n")[0].partition(b" ")
-    return text(kind), whole_number(since), text(reason)
+    return decode_text(kind), decode_int(since), decode_text(reason)
 
 
-def worker_view(row: list[Any], now_ms: int) -> WorkerView:
+def decode_worker(row: list[Any], now_ms: int) -> WorkerView:
     """Decode one worker of a script's reply."""
-    told = named(row)
+    told = pairs_to_dict(row)
     seen_ms = _heard_ms(told["seen_ms"])
-    fields = named(told["fields"])
+    fields = pairs_to_dict(told["fields"])
     running = fields.pop("running", b"")
     return WorkerView(
-        id=text(told["id"]),
-        seen_at=moment(seen_ms),
-        silent_seconds=silent_seconds(told["seen_ms"], now_ms) or 0.0,
-        fields={name: text(value) for name, value in fields.items()},
+        id=decode_text(told["id"]),
+        seen_at=from_epoch_ms(seen_ms),
+        silent_seconds=heartbeat_age_seconds(told["seen_ms"], now_ms) or 0.0,
+        fields={name: decode_text(value) for name, value in fields.items()},
         running=_running_of(running, seen_ms),
     )
 
 
 def _heard_ms(score: bytes) -> int:
     """Return the moment of a heartbeat; another program may have written infinity."""
-    return int(min(max(float(score), 0), LAST_MOMENT_MS))
+    return int(min(max(float(score), 0), MAX_TIMESTAMP_MS))
 
 
-def silent_seconds(score: bytes, now_ms: int) -> float | None:
+def heartbeat_age_seconds(score: bytes, now_ms: int) -> float | None:
     """Return how long ago a heartbeat was, by its score in the registry; None for none."""
     return max(0, now_ms - _heard_ms(score)) / 1000 if score else None
 
 
-def running_text(deliveries: Iterable[tuple[str, str, float]]) -> str:
+def encode_running(deliveries: Iterable[tuple[str, str, float]]) -> str:
     """Write topic, group and seconds so far of messages that handlers are at, for a heartbeat."""
     return json.dumps([(topic, group, round(seconds, 3)) for topic, group, seconds in deliveries])
 
 
-def _running_of(noted: bytes, seen_ms: int) -> tuple[Running, ...]:
-    """Read what `running_text` wrote; nothing if another program wrote it."""
+def _running_of(noted: bytes, seen_ms: int) -> tuple[RunningDelivery, ...]:
+    """Read what `encode_running` wrote; nothing if another program wrote it."""
     try:
         return tuple(
-            Running(
-                topic=_shown(topic), group=_shown(group), since=moment(seen_ms - seconds * 1000)
+            RunningDelivery(
+                topic=_shown(topic),
+                group=_shown(group),
+                since=from_epoch_ms(seen_ms - seconds * 1000),
             )
             for topic, group, seconds in json.loads(noted or b"[]")
         )
@@ -398,11 +408,11 @@ def _shown(name: str) -> str:
     return name.encode(errors="surrogateescape").decode(errors="replace")
 
 
-def whole_number(digits: bytes | None) -> int:
+def decode_int(digits: bytes | None) -> int:
     """Return digits from the server as a number; 0 for anything but a number."""
     return int(digits) if digits and digits.isdigit() and len(digits) <= MAX_DIGITS else 0
 
 
-def text(value: bytes) -> str:
+def decode_text(value: bytes) -> str:
     """Return bytes from the server as text that can be shown."""
     return value.decode(errors="replace")

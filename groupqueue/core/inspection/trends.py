@@ -9,20 +9,20 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, named
-from groupqueue.core.histogram import Figures, figures_of, percentile
-from groupqueue.core.inspection.partial_reads import Skipped, read_shards
-from groupqueue.core.inspection.snapshot import text, whole_number
-from groupqueue.core.messages import moment
+from groupqueue.core.calls import Flow, pairs_to_dict
+from groupqueue.core.histogram import TopicStats, decode_stats, percentile
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.snapshot import decode_int, decode_text
+from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.router import Shards
 from groupqueue.exceptions import InvalidArgument
 
-MINUTES_KEPT = 48 * 60
+RETENTION_MINUTES = 48 * 60
 MINUTE_SECONDS = 60
 # The running minute and the one before: more would go on telling of a backlog that was dealt with.
 DRAIN_MINUTES = 2
-COMING = ("published", "redriven")
-GOING = ("acked", "dead", "expired", "purged", "cancelled")
+INFLOW_COUNTERS = ("published", "redriven")
+OUTFLOW_COUNTERS = ("acked", "dead", "expired", "purged", "cancelled")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +39,7 @@ class Minute:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TopicWork:
+class TopicSummary:
     """What workers did for one topic."""
 
     topic: str
@@ -60,7 +60,7 @@ class Trend:
 
     minutes: tuple[Minute, ...]
     """Oldest first; the last one is still running."""
-    topics: tuple[TopicWork, ...]
+    topics: tuple[TopicSummary, ...]
     """Those with the most messages first. Workers tell of them every few seconds."""
     drained_in_seconds: float | None
     """When the queue is empty if it goes on as in the last two minutes; None if it never is."""
@@ -71,14 +71,16 @@ class _Page(NamedTuple):
 
     now_ms: int
     messages: int
-    minutes: Sequence[tuple[int, Mapping[str, int], Mapping[str, Figures]]]
+    minutes: Sequence[tuple[int, Mapping[str, int], Mapping[str, TopicStats]]]
     """The minute since the epoch, its counters, and figures by topic."""
 
 
-def read_trend(shards: Shards, minutes: int, skipped: Skipped | None = None) -> Flow[Trend]:
+def read_trend(shards: Shards, minutes: int, skipped: SkippedShards | None = None) -> Flow[Trend]:
     """Read the last minutes, with one call per shard for each two hours."""
-    if type(minutes) is not int or not 0 < minutes <= MINUTES_KEPT:
-        raise InvalidArgument(f"minutes={minutes!r}: it is an integer from 1 to {MINUTES_KEPT}")
+    if type(minutes) is not int or not 0 < minutes <= RETENTION_MINUTES:
+        raise InvalidArgument(
+            f"minutes={minutes!r}: it is an integer from 1 to {RETENTION_MINUTES}"
+        )
     last = 0  # The first shard says which minute is running: the shards' clocks may differ.
 
     def read(prefix: str) -> Flow[_Page]:
@@ -103,7 +105,7 @@ def _read_minutes(prefix: str, minutes: int, last: int) -> Flow[_Page]:
 
 def _trend(parts: Sequence[_Page]) -> Trend:
     counted: defaultdict[int, Counter[str]] = defaultdict(Counter)
-    figures: defaultdict[str, Figures] = defaultdict(Figures)
+    figures: defaultdict[str, TopicStats] = defaultdict(TopicStats)
     for number, counters, topics in (minute for part in parts for minute in part.minutes):
         counted[number].update(counters)
         for topic, of_minute in topics.items():
@@ -120,23 +122,25 @@ def _page(reply: Any) -> _Page:
     now_ms, messages, rows = reply
     minutes = []
     for minute, counters, topics in rows:
-        numbers = {name: whole_number(number) for name, number in named(counters).items()}
-        figures = {topic: figures_of(text(told)) for topic, told in named(topics).items()}
+        numbers = {name: decode_int(number) for name, number in pairs_to_dict(counters).items()}
+        figures = {
+            topic: decode_stats(decode_text(told)) for topic, told in pairs_to_dict(topics).items()
+        }
         minutes.append((minute, numbers, figures))
     return _Page(now_ms, messages, minutes)
 
 
 def _minute(number: int, counters: Mapping[str, int]) -> Minute:
     return Minute(
-        at=moment(number * MINUTE_SECONDS * 1000),
+        at=from_epoch_ms(number * MINUTE_SECONDS * 1000),
         published=counters.get("published", 0),
         finished=counters.get("acked", 0),
         failed=sum(counters.get(name, 0) for name in ("retried", "halted", "dead")),
     )
 
 
-def _topic_work(topic: str, figures: Figures) -> TopicWork:
-    return TopicWork(
+def _topic_work(topic: str, figures: TopicStats) -> TopicSummary:
+    return TopicSummary(
         topic=topic,
         handled=figures["handled"],
         failed=figures["failed"],
@@ -145,7 +149,7 @@ def _topic_work(topic: str, figures: Figures) -> TopicWork:
     )
 
 
-def _order(work: TopicWork) -> tuple[bool, int, str]:
+def _order(work: TopicSummary) -> tuple[bool, int, str]:
     return not work.topic, -work.handled - work.failed, work.topic
 
 
@@ -157,7 +161,8 @@ def _drained_in_seconds(
     recent = list(counted.items())[-DRAIN_MINUTES:]
     seconds = now_ms / 1000 - recent[0][0] * MINUTE_SECONDS
     gone = sum(
-        sum(counters.get(name, 0) for name in GOING) - sum(counters.get(name, 0) for name in COMING)
+        sum(counters.get(name, 0) for name in OUTFLOW_COUNTERS)
+        - sum(counters.get(name, 0) for name in INFLOW_COUNTERS)
         for _, counters in recent
     )
     return messages * seconds / gone if gone > 0 else None

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.snapshot import text
-from groupqueue.core.messages import moment
+from groupqueue.core.inspection.snapshot import decode_text
+from groupqueue.core.messages import from_epoch_ms
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,7 +30,7 @@ class Action:
     """When it was noted, by the server's clock."""
 
 
-def note_action(prefix: str, action: Action) -> calls.Call[bool]:
+def record_action(prefix: str, action: Action) -> calls.ScriptCall[bool]:
     """Write an action into the log; its moment is now."""
     fields = {name: getattr(action, name) for name in _NOTED}
     return calls.note(prefix, {name: value for name, value in fields.items() if value})
@@ -62,8 +62,8 @@ def _decode_page(reply: Any) -> _Page:
 
 def _action(entry: bytes, pairs: list[bytes]) -> Action:
     # Another program may have written the entry: what is missing is shown empty.
-    told = {name: text(value) for name, value in calls.named(pairs).items()}
+    told = {name: decode_text(value) for name, value in calls.pairs_to_dict(pairs).items()}
     return Action(
         **{name: told.get(name, "") for name in _NOTED},
-        at=moment(int(entry.partition(b"-")[0])),
+        at=from_epoch_ms(int(entry.partition(b"-")[0])),
     )

@@ -12,20 +12,20 @@ from typing import Any, Literal, NamedTuple, get_args
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.details import LetterFilter
-from groupqueue.core.inspection.snapshot import text, whole_number
-from groupqueue.core.messages import moment
+from groupqueue.core.inspection.snapshot import decode_int, decode_text
+from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 
-Kind = Literal["resume", "redrive", "drop"]
-State = Literal["waiting", "running", "stopped", "done", "failed"]
+JobKind = Literal["resume", "redrive", "drop"]
+JobState = Literal["waiting", "running", "stopped", "done", "failed"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkJob:
     """Many halted groups to resume, or many dead letters to redrive or drop."""
 
-    kind: Kind
+    kind: JobKind
     wanted: HaltFilter | LetterFilter
     """Selects halted groups to resume, else dead letters."""
     per_second: float | None = None
@@ -34,11 +34,11 @@ class BulkJob:
     why: str = ""
 
     def __post_init__(self) -> None:
-        if self.kind not in get_args(Kind):
-            raise InvalidArgument(f"kind={self.kind!r}: it is {', '.join(get_args(Kind))}")
+        if self.kind not in get_args(JobKind):
+            raise InvalidArgument(f"kind={self.kind!r}: it is {', '.join(get_args(JobKind))}")
         if type(self.wanted) is not _filter_of(self.kind):
             raise InvalidArgument(f"{self.kind} takes a {_filter_of(self.kind).__name__}")
-        calls.checked_speed(self.per_second)
+        calls.validate_per_second(self.per_second)
 
 
 class Progress(NamedTuple):
@@ -64,7 +64,7 @@ class JobView:
     id: str
     asked: BulkJob | None
     """What was asked for; None if this version does not understand it."""
-    state: State
+    state: JobState
     """waiting: no worker has begun. stopped: by an operator. failed: `error` says why."""
     total: int
     done: int
@@ -97,7 +97,7 @@ class JobView:
 def submit_job(prefix: str, job: BulkJob, upto: str = "") -> calls.Flow[str]:
     """Leave a job to the workers; return its id."""
     job_id = new_id()
-    if not (yield calls.submit(prefix, job_id, written(job), upto)):
+    if not (yield calls.submit(prefix, job_id, encode_job(job), upto)):
         raise InvalidArgument("100 jobs are open already: stop some, or wait until they have ended")
     return job_id
 
@@ -113,16 +113,16 @@ class JobPage(NamedTuple):
     """The group of each message, by its id."""
 
 
-def read_jobs(prefix: str, job_id: str = "", cursor: str = "0") -> calls.Call[JobPage]:
+def read_jobs(prefix: str, job_id: str = "", cursor: str = "0") -> calls.ScriptCall[JobPage]:
     """Read all jobs, or one of them."""
     return calls.jobs(prefix, job_id, cursor, _decode_page)
 
 
-def _filter_of(kind: Kind) -> type[HaltFilter | LetterFilter]:
+def _filter_of(kind: JobKind) -> type[HaltFilter | LetterFilter]:
     return HaltFilter if kind == "resume" else LetterFilter
 
 
-def written(job: BulkJob) -> str:
+def encode_job(job: BulkJob) -> str:
     """Return a job as JSON, without what was left out: an older worker need not know of it."""
     fields = dataclasses.asdict(job)
     fields["wanted"] = {name: each for name, each in fields["wanted"].items() if each is not None}
@@ -151,9 +151,9 @@ def _restored(name: str, value: Any) -> Any:
 
 def _decode_page(reply: Any) -> JobPage:
     cursor, rows, followed = reply
-    found = [_view(text(job_id), calls.named(fields)) for job_id, fields in rows]
+    found = [_view(decode_text(job_id), calls.pairs_to_dict(fields)) for job_id, fields in rows]
     return JobPage(
-        text(cursor),
+        decode_text(cursor),
         tuple(sorted(found, key=lambda job: (job.since, job.id))),
         {
             identifier.decode(errors="surrogateescape"): group.decode(errors="surrogateescape")
@@ -163,16 +163,16 @@ def _decode_page(reply: Any) -> JobPage:
 
 
 def _view(job_id: str, told: dict[str, bytes]) -> JobView:
-    state = text(told.get("state", b""))
-    ended_ms = whole_number(told.get("ended"))
-    progress = Progress(*map(whole_number, told.get("progress", b"").split()[:6]))
+    state = decode_text(told.get("state", b""))
+    ended_ms = decode_int(told.get("ended"))
+    progress = Progress(*map(decode_int, told.get("progress", b"").split()[:6]))
     return JobView(
         id=job_id,
         asked=_read(told.get("asked", b"")),
         state=state,  # type: ignore[arg-type]
-        since=moment(whole_number(told.get("since"))),
-        ended=moment(ended_ms) if ended_ms else None,
-        error=text(told.get("error", b"")),
-        upto=text(told.get("upto", b"0-0")),
+        since=from_epoch_ms(decode_int(told.get("since"))),
+        ended=from_epoch_ms(ended_ms) if ended_ms else None,
+        error=decode_text(told.get("error", b"")),
+        upto=decode_text(told.get("upto", b"0-0")),
         **progress._asdict(),
     )

@@ -16,21 +16,26 @@ from typing import NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.dead_letter_ids import entry_order, upto_by_shard
-from groupqueue.core.inspection.message_status import HANDLED, Fate, ask_groups, read_deaths
-from groupqueue.core.inspection.snapshot import HeldGroups, held_groups
-from groupqueue.core.messages import moment
-from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, Progress, State, read_jobs
+from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, parse_cutoff
+from groupqueue.core.inspection.message_status import (
+    HANDLED,
+    MessageStatus,
+    read_queued_statuses,
+    scan_dead_letters,
+)
+from groupqueue.core.inspection.snapshot import HeldGroups, decode_held_groups
+from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobState, JobView, Progress, read_jobs
 from groupqueue.core.operations.dead_letters import (
     DEAD_LETTERS_PER_CALL,
     find_dead_letters,
     redrive_paused,
 )
 from groupqueue.core.operations.halted_groups import HaltFilter, find_halted, resume_halted
-from groupqueue.core.router import Make, Shards
+from groupqueue.core.router import ShardOperation, Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
 
-OUTAGES = (ServerUnavailable, ServerOutOfMemory, WrongShards)
+TRANSIENT_ERRORS = (ServerUnavailable, ServerOutOfMemory, WrongShards)
 """After these a job is begun anew; other errors are those of a single group."""
 LOOK_EVERY_SECONDS = 2.0
 LONGEST_PAUSE_SECONDS = 30.0
@@ -55,13 +60,13 @@ class _Moved(GroupQueueError):
     """The number of shards has changed, and with it the dead letters' entry ids: ask anew."""
 
 
-def carry_out(shards: Shards, codec: Codec, job_id: str, worker_id: str) -> Flow[None]:
+def run_job(shards: Shards, codec: Codec, job_id: str, worker_id: str) -> Flow[None]:
     """Carry out a job to its end, unless another living worker does; raises only OUTAGES."""
     run = _Run(shards, codec, job_id, worker_id)
     with contextlib.suppress(_Over):
         try:
             yield from run.to_the_end()
-        except OUTAGES:
+        except TRANSIENT_ERRORS:
             raise
         except GroupQueueError as error:
             run.error = str(error)
@@ -86,11 +91,11 @@ class _Run:
         self._unwatched_seconds = 0.0
 
     def tell(
-        self, state: State | None = None, messages: Sequence[tuple[str, str]] = ()
+        self, state: JobState | None = None, messages: Sequence[tuple[str, str]] = ()
     ) -> Flow[None]:
         """Say how far the job is, and which messages come next; raises _Over."""
         progress = " ".join(map(str, self._progress)) if self._progress.total or self.error else ""
-        for chunk in calls.in_chunks(messages, calls.MAX_SENT_ON_PER_CALL) if messages else [()]:
+        for chunk in calls.chunked(messages, calls.MAX_TRACKED_PER_CALL) if messages else [()]:
             advance = partial(
                 calls.advance,
                 job_id=self._job_id,
@@ -110,7 +115,7 @@ class _Run:
         self._progress = Progress(*(getattr(job, name) for name in Progress._fields))
         if job.asked is None:
             raise GroupQueueError("a newer version of groupqueue is needed for this job")
-        self._upto = upto_by_shard(job.upto)
+        self._upto = parse_cutoff(job.upto)
         self._newest_deaths = dict(self._upto)
         parts = yield from self._shards.each(partial(self._steps, job, job.asked))
         # The shards take turns, so that their servers share the load.
@@ -152,7 +157,7 @@ class _Run:
         if isinstance(asked.wanted, HaltFilter):
             # `since` is by the clock of shard 0.
             upto = self._upto.get(shard) if shard else None
-            since = moment(entry_order(upto)[0]) if upto else job.since
+            since = from_epoch_ms(entry_sort_key(upto)[0]) if upto else job.since
             return [
                 _Step(resume_halted(self._shards, [group], None), 1, [(group.group, group.head_id)])
                 for group in (yield from find_halted(prefix, self._codec, asked.wanted))
@@ -166,7 +171,7 @@ class _Run:
             most = min(calls.MAX_DROPPED_PER_CALL, max(1, int(asked.per_second or 10**6)))
             return [
                 _Step(self._by_entries(shard, partial(calls.drop, entries=chunk)), len(chunk))
-                for chunk in calls.in_chunks(entries, most)
+                for chunk in calls.chunked(entries, most)
             ]
         why = f"its dead letters are being put back by job {job.id}"
         # A worker has died while it did that.
@@ -180,14 +185,14 @@ class _Run:
         self, shard: int, group: str, letters: dict[str, str], why: str, *, is_paused: bool
     ) -> _Step:
         entries = list(letters)
-        make: Make[int] = partial(calls.redrive, entries=entries)
+        make: ShardOperation[int] = partial(calls.redrive, entries=entries)
         if is_paused or len(entries) > DEAD_LETTERS_PER_CALL:
             make = partial(redrive_paused, group=group, entries=entries, why=why)
         messages = [(group, identifier) for identifier in letters.values()]
         return _Step(self._by_entries(shard, make), len(entries), messages)
 
-    def _by_entries(self, shard: int, make: Make[int]) -> Flow[int]:
-        def unless_moved(prefix: str) -> calls.Call[int] | Flow[int]:
+    def _by_entries(self, shard: int, make: ShardOperation[int]) -> Flow[int]:
+        def unless_moved(prefix: str) -> calls.ScriptCall[int] | Flow[int]:
             self._refuse_other_shards()
             return make(prefix)
 
@@ -202,7 +207,7 @@ class _Run:
         found, cursor = set[str](), "0"
         while cursor:
             page: HeldGroups = yield calls.held(
-                prefix, cursor, calls.MAX_GROUPS_LISTED_PER_CALL, held_groups
+                prefix, cursor, calls.MAX_GROUPS_LISTED_PER_CALL, decode_held_groups
             )
             cursor = page.cursor
             found |= {group.group for group in page.groups if group.held_reason == why}
@@ -212,7 +217,7 @@ class _Run:
         """Take a step; a single group's error does not end the job."""
         try:
             yield from step.act
-        except (*OUTAGES, _Moved):
+        except (*TRANSIENT_ERRORS, _Moved):
             raise
         except GroupQueueError as error:
             self.error = str(error)
@@ -260,10 +265,12 @@ class _Run:
         messages = [(group, identifier) for identifier, group in self._watched.items()]
         fates = yield from self._shards.of_groups(
             [group for group, _ in messages],
-            lambda prefix, numbers: ask_groups(prefix, [messages[each] for each in numbers]),
+            lambda prefix, numbers: read_queued_statuses(
+                prefix, [messages[each] for each in numbers]
+            ),
         )
         # For all of them: one that dies between two looks was alive at the first, and is watched.
-        deaths: dict[str, Fate] = {}
+        deaths: dict[str, MessageStatus] = {}
         for part in (yield from self._shards.each(self._new_deaths)):
             deaths |= part
         states = Counter[str]()
@@ -280,10 +287,10 @@ class _Run:
         )
         yield from self.tell()
 
-    def _new_deaths(self, prefix: str) -> Flow[dict[str, Fate]]:
+    def _new_deaths(self, prefix: str) -> Flow[dict[str, MessageStatus]]:
         shard = self._shards.number(prefix)
         after = self._newest_deaths.get(shard, "")
-        fates, self._newest_deaths[shard] = yield from read_deaths(
+        fates, self._newest_deaths[shard] = yield from scan_dead_letters(
             prefix, self._watched, after=after
         )
         return fates

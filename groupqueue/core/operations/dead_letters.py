@@ -10,18 +10,23 @@ from dataclasses import replace
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY, entry_order, upto_text, with_shard
+from groupqueue.core.inspection.dead_letter_ids import (
+    NO_ENTRY,
+    entry_sort_key,
+    format_cutoff,
+    with_shard,
+)
 from groupqueue.core.inspection.details import (
-    EVERY_DEAD_LETTER,
+    ALL_DEAD_LETTERS,
     DeadLetter,
     Explanation,
     LetterFilter,
     Letters,
     dead_letters_decoder,
-    explanation,
-    refuse_other_filters,
+    decode_explanation,
+    validate_filter_type,
 )
-from groupqueue.core.inspection.partial_reads import Skipped, read_shards
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.router import Shards
 
 DEAD_LETTERS_PER_CALL = calls.MAX_REDRIVEN_PER_CALL
@@ -47,7 +52,7 @@ def read_newest(
     limit: int,
     among: int | None,
     *,
-    skipped: Skipped | None = None,
+    skipped: SkippedShards | None = None,
 ) -> Flow[Letters]:
     """Do what `read_dead_letters` does, for all shards: always read on where the newest are."""
     readers: dict[int, _Reader] = {}
@@ -62,7 +67,7 @@ def read_newest(
             readers[shard] = _Reader(prefix, codec, of_shard, newest_first=True, limit=limit)
         page = {each.entry: each for each in (yield from readers[shard].next_page())}
         for entry in readers[shard].entries:
-            heapq.heappush(unsure, (-entry_order(entry)[0], entry in page))
+            heapq.heappush(unsure, (-entry_sort_key(entry)[0], entry in page))
         for entry, each in page.items():
             found.append(replace(each, entry=with_shard(entry, shard, shards.layout.in_use)))
 
@@ -76,7 +81,7 @@ def read_newest(
         if matches >= limit or (among is not None and seen >= among):
             break
         yield from shards.at(shard, read_on)
-    found.sort(key=lambda each: entry_order(each.entry), reverse=True)
+    found.sort(key=lambda each: entry_sort_key(each.entry), reverse=True)
     newest = sorted(found[:limit], key=lambda each: each.died_at, reverse=True)
     return Letters(sum(reader.total for reader in readers.values()), tuple(newest))
 
@@ -90,7 +95,7 @@ def newest_entries(shards: Shards) -> Flow[str]:
     newest = yield from shards.each(
         lambda prefix: calls.letters(prefix, "+", "-", 1, newest_first=True, decode=decode)
     )
-    return upto_text(newest)
+    return format_cutoff(newest)
 
 
 def find_dead_letters(
@@ -104,7 +109,7 @@ def find_dead_letters(
     by_group: dict[str, dict[str, str]] = {}
     while reader.has_more:
         for dead_letter in (yield from reader.next_page()):
-            if not upto or entry_order(dead_letter.entry) <= entry_order(upto):
+            if not upto or entry_sort_key(dead_letter.entry) <= entry_sort_key(upto):
                 by_group.setdefault(dead_letter.group, {})[dead_letter.entry] = (
                     dead_letter.message.id
                 )
@@ -149,10 +154,10 @@ def drop_dead_letters(prefix: str, codec: Codec, wanted: LetterFilter) -> Flow[i
 
 def _of_now(prefix: str, codec: Codec, wanted: LetterFilter) -> Flow[LetterFilter]:
     """Leave out what dies from now on, such as a message that was put back and fails again."""
-    refuse_other_filters(wanted, LetterFilter)
+    validate_filter_type(wanted, LetterFilter)
     if wanted.entries or wanted.upto:
         return wanted
-    newest = yield from read_dead_letters(prefix, codec, EVERY_DEAD_LETTER, 1)
+    newest = yield from read_dead_letters(prefix, codec, ALL_DEAD_LETTERS, 1)
     return wanted.before(newest.until)
 
 
@@ -178,10 +183,10 @@ def redrive_paused(
     is_ours = yield calls.pause(prefix, group, why)
     if not is_ours:
         # An operator may have paused the group, or an earlier redrive that was cut short.
-        found: Explanation = yield calls.explain(prefix, group, explanation)
+        found: Explanation = yield calls.explain(prefix, group, decode_explanation)
         is_ours = found.group.held_reason == why
     done = 0
-    for chunk in reversed(list(calls.in_chunks(entries, DEAD_LETTERS_PER_CALL))):
+    for chunk in reversed(list(calls.chunked(entries, DEAD_LETTERS_PER_CALL))):
         done += yield calls.redrive(prefix, chunk)
     if is_ours:
         yield calls.resume(prefix, group)
@@ -200,7 +205,7 @@ class _Reader:
         newest_first: bool = False,
         limit: int = DEAD_LETTERS_PER_CALL,
     ) -> None:
-        refuse_other_filters(wanted, LetterFilter)
+        validate_filter_type(wanted, LetterFilter)
         self.seen = 0
         """How many dead letters it has read."""
         self.total = 0
@@ -245,7 +250,7 @@ class _Reader:
             self._stretches.append(self._later.pop())
         self.entries = [each.entry for each in page.letters]
         if self.entries:
-            self.reached_ms = entry_order(self.entries[-1])[0]
+            self.reached_ms = entry_sort_key(self.entries[-1])[0]
         self.total = page.total
         self.seen += len(page.letters)
         if first != last and len(page.letters) == self._page_size:

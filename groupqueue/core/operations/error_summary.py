@@ -9,14 +9,14 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, named
-from groupqueue.core.inspection.snapshot import text
-from groupqueue.core.messages import moment, split_lane
+from groupqueue.core.calls import Flow, pairs_to_dict
+from groupqueue.core.inspection.snapshot import decode_text
+from groupqueue.core.messages import from_epoch_ms, split_slot
 from groupqueue.core.operations.halted_groups import HaltFilter
 
 # So many hold the server up for 10 to 30 ms.
 GROUPS_PER_CALL = 2000
-MOST_CALLS = 10
+MAX_CALLS = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,10 +61,10 @@ def count_errors(prefix: str, shards: int = 1) -> Flow[ErrorOverview]:
     """Count a shard's groups with an error by kind; of very many, its share of about 20,000."""
     found: list[ErrorKind] = []
     cursor, groups, seen, left_out = "0", 0, 0, 0
-    for _ in range(math.ceil(MOST_CALLS / shards)):
+    for _ in range(math.ceil(MAX_CALLS / shards)):
         page: Any = yield calls.errors(prefix, cursor, GROUPS_PER_CALL, list)
         groups, seen, left_out = page[0], seen + page[2], left_out + page[4]
-        found += map(_kind, map(named, page[3]))
+        found += map(_kind, map(pairs_to_dict, page[3]))
         cursor = page[1].decode()
         if cursor == "0":
             break
@@ -102,11 +102,11 @@ def _together(one: ErrorKind, other: ErrorKind) -> ErrorKind:
 def _kind(told: Mapping[str, Any]) -> ErrorKind:
     first_ms, last_ms = told["first_ms"], told["last_ms"]
     return ErrorKind(
-        topic=text(told["topic"]),
-        error=text(told["error"]),
+        topic=decode_text(told["topic"]),
+        error=decode_text(told["error"]),
         retried=told["retried"],
         halted=told["halted"],
-        first_at=moment(first_ms) if first_ms else None,
-        last_at=moment(last_ms) if last_ms else None,
-        group=text(split_lane(told["group"])[0]),
+        first_at=from_epoch_ms(first_ms) if first_ms else None,
+        last_at=from_epoch_ms(last_ms) if last_ms else None,
+        group=decode_text(split_slot(told["group"])[0]),
     )

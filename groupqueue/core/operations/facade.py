@@ -8,23 +8,23 @@ from functools import partial
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Flow
+from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.aggregation import merge_snapshots
-from groupqueue.core.inspection.dead_letter_ids import upto_text
+from groupqueue.core.inspection.dead_letter_ids import format_cutoff
 from groupqueue.core.inspection.details import (
     Explanation,
     LetterFilter,
     Letters,
     Peeked,
-    explanation,
-    peeked_decoder,
-    refuse_other_filters,
+    decode_explanation,
+    peek_decoder,
+    validate_filter_type,
 )
-from groupqueue.core.inspection.message_status import Fate, follow_messages
-from groupqueue.core.inspection.partial_reads import Skipped, read_shards
+from groupqueue.core.inspection.message_status import MessageStatus, read_statuses
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, take_snapshot
-from groupqueue.core.message_validation import checked_group
+from groupqueue.core.message_validation import validate_group
 from groupqueue.core.operations.bulk_jobs import BulkJob, submit_job
 from groupqueue.core.operations.dead_letters import (
     drop_dead_letters,
@@ -33,11 +33,11 @@ from groupqueue.core.operations.dead_letters import (
     redrive_dead_letters,
 )
 from groupqueue.core.operations.error_summary import ErrorOverview, count_errors, merge_errors
-from groupqueue.core.operations.groups import rate_group
+from groupqueue.core.operations.groups import set_group_rate
 from groupqueue.core.operations.halted_groups import HaltFilter, find_halted
 from groupqueue.core.operations.integrity import Audit, audit_queue, merge_audits, repair_queue
 from groupqueue.core.rates import parse_rate
-from groupqueue.core.router import Make, Shards
+from groupqueue.core.router import ShardOperation, Shards
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 
 T = TypeVar("T")
@@ -48,28 +48,33 @@ class Operations:
     """The flows behind the methods of `Queue` that have the same names."""
 
     def __init__(
-        self, shards: Shards, codec: Codec, *, patient: bool = True, skipped: Skipped | None = None
+        self,
+        shards: Shards,
+        codec: Codec,
+        *,
+        patient: bool = True,
+        skipped: SkippedShards | None = None,
     ) -> None:
         self._shards = shards
         self._codec = codec
         self._patient = patient
         self._skipped = skipped
 
-    def of_group(
+    def on_group_shard(
         self,
-        make: Callable[Concatenate[str, str, P], Call[T] | Flow[T]],
+        make: Callable[Concatenate[str, str, P], ScriptCall[T] | Flow[T]],
         group: str,
         /,
         *arguments: P.args,
         **options: P.kwargs,
     ) -> Flow[T]:
         """Do `make(prefix, group, …)` in the shard of a group."""
-        name = checked_group(group)
+        name = validate_group(group)
         return self._shards.of_group(name, lambda prefix: make(prefix, name, *arguments, **options))
 
-    def of_queue(
+    def on_first_shard(
         self,
-        make: Callable[Concatenate[str, P], Call[T] | Flow[T]],
+        make: Callable[Concatenate[str, P], ScriptCall[T] | Flow[T]],
         /,
         *arguments: P.args,
         **options: P.kwargs,
@@ -122,8 +127,8 @@ class Operations:
         if rate is not None:
             argument = "none" if rate == "none" else parse_rate(rate).argument
         if group is not None:
-            return (yield from self.of_group(rate_group, group, argument))
-        return (yield from self._everywhere(lambda prefix: rate_group(prefix, "", argument)))[0]
+            return (yield from self.on_group_shard(set_group_rate, group, argument))
+        return (yield from self._everywhere(lambda prefix: set_group_rate(prefix, "", argument)))[0]
 
     def cancel(self, message_id: str) -> Flow[bool]:
         """Ask shard after shard to take a message back."""
@@ -145,34 +150,36 @@ class Operations:
     def explain(self, group: str) -> Flow[Explanation]:
         """Ask a group's shard about it, and shard 0 about the workers that are at it."""
 
-        def ask(prefix: str, name: str) -> Call[tuple[int, Any]]:
+        def ask(prefix: str, name: str) -> ScriptCall[tuple[int, Any]]:
             return calls.explain(prefix, name, lambda reply: (self._shards.number(prefix), reply))
 
-        shard, reply = yield from self.of_group(ask, group)
-        found = explanation(reply, shard if self._shards.layout.in_use > 1 else None)
+        shard, reply = yield from self.on_group_shard(ask, group)
+        found = decode_explanation(reply, shard if self._shards.layout.in_use > 1 else None)
         if not shard:
             return found
         name, holder = found.group.group, found.group.holder
-        decode = partial(explanation, reply, shard)
+        decode = partial(decode_explanation, reply, shard)
         try:
             return (
-                yield from self.of_queue(lambda first: calls.explain(first, name, decode, holder))
+                yield from self.on_first_shard(
+                    lambda first: calls.explain(first, name, decode, holder)
+                )
             )
         except ServerUnavailable:
             return found
 
     def peek(self, group: str, start: int, limit: int) -> Flow[Peeked]:
         """Read messages in a group's shard."""
-        decode = peeked_decoder(self._codec)
-        return self.of_group(
+        decode = peek_decoder(self._codec)
+        return self.on_group_shard(
             lambda prefix, name: calls.peek(prefix, name, start, limit, decode), group
         )
 
-    def follow_many(self, messages: Sequence[tuple[str, str]]) -> Flow[list[Fate]]:
+    def follow_many(self, messages: Sequence[tuple[str, str]]) -> Flow[list[MessageStatus]]:
         """Ask each shard for the messages of its groups."""
         return self._shards.of_groups(
             [group for group, _ in messages],
-            lambda prefix, numbers: follow_messages(prefix, [messages[each] for each in numbers]),
+            lambda prefix, numbers: read_statuses(prefix, [messages[each] for each in numbers]),
         )
 
     def dead_letters(self, wanted: LetterFilter, limit: int, among: int | None) -> Flow[Letters]:
@@ -210,10 +217,10 @@ class Operations:
         while not job_id:  # once more if a call has taught another number of shards
             upto, count = "", shards.layout.in_use
             if count > 1 and job.kind == "resume":
-                upto = upto_text((yield from shards.each(_entry_of_now)))
+                upto = format_cutoff((yield from shards.each(_entry_of_now)))
             elif count > 1:
                 upto = yield from newest_entries(shards)
-            job_id = yield from self.of_queue(store, upto, count)
+            job_id = yield from self.on_first_shard(store, upto, count)
         return job_id
 
     def audit(self, limit: int) -> Flow[Audit]:
@@ -251,13 +258,13 @@ class Operations:
         return sum((yield from self._at_rest(what, in_shard)).values())
 
     def _check(self, wanted: LetterFilter) -> Flow[None]:
-        refuse_other_filters(wanted, LetterFilter)
+        validate_filter_type(wanted, LetterFilter)
         try:
             wanted.refuse_bare_entries(self._shards.layout.in_use)
         except InvalidArgument:  # unless the queue has one shard by now
             wanted.refuse_bare_entries((yield from self._shards.learn()).in_use)
 
-    def _everywhere(self, make: Make[T]) -> Flow[list[T]]:
+    def _everywhere(self, make: ShardOperation[T]) -> Flow[list[T]]:
         """Change all shards. With patience, one that does not answer spares no later one."""
         results, outages = list[T](), list[ServerUnavailable]()
         while (shard := len(results) + len(outages)) < self._shards.layout.in_use:
@@ -275,11 +282,11 @@ class Operations:
         return results
 
     def _at_rest(
-        self, what: str, make: Make[T], skipped: Skipped | None = None
+        self, what: str, make: ShardOperation[T], skipped: SkippedShards | None = None
     ) -> Flow[dict[int, T]]:
         """Do something in every shard, unless groups move between them."""
 
-        def unless_changing(prefix: str) -> Call[T] | Flow[T]:
+        def unless_changing(prefix: str) -> ScriptCall[T] | Flow[T]:
             self._shards.refuse_while_changing(what)
             return make(prefix)
 
@@ -294,6 +301,6 @@ class Operations:
         return results
 
 
-def _entry_of_now(prefix: str) -> Call[str]:
+def _entry_of_now(prefix: str) -> ScriptCall[str]:
     """Read a shard's clock, as the entry id that a dead letter would get."""
     return calls.trend(prefix, 1, 0, lambda reply: f"{reply[0]}-0")

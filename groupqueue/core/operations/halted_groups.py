@@ -12,13 +12,13 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.details import (
     Peeked,
-    has_part,
-    peeked_decoder,
-    refuse_other_filters,
-    refuse_wrong_fields,
+    contains_text,
+    peek_decoder,
+    validate_filter_fields,
+    validate_filter_type,
 )
-from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, held_groups
-from groupqueue.core.messages import LANE_MARK
+from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
+from groupqueue.core.messages import SLOT_SEPARATOR
 from groupqueue.core.router import Shards
 
 GROUPS_PER_CALL = calls.MAX_GROUPS_LISTED_PER_CALL
@@ -42,14 +42,14 @@ class HaltFilter:
     """Halted before this moment; aware."""
 
     def __post_init__(self) -> None:
-        refuse_wrong_fields(self)
+        validate_filter_fields(self)
 
     def lets_through(self, group: GroupView) -> bool:
         """Say whether a group is selected, but for its topic."""
         return (
             group.state == "halted"
             and group.held_since is not None
-            and has_part(f"{group.last_error}\n{group.error_kind}", self.error)
+            and contains_text(f"{group.last_error}\n{group.error_kind}", self.error)
             and self.error_kind in (None, group.error_kind)
             and self.reason in (None, group.held_reason)
             and (self.since is None or self.since <= group.held_since)
@@ -57,16 +57,16 @@ class HaltFilter:
         )
 
 
-EVERY_HALT = HaltFilter()
+ALL_HALTED = HaltFilter()
 
 
 def find_halted(prefix: str, codec: Codec, wanted: HaltFilter) -> Flow[list[GroupView]]:
     """Read all halted groups that a filter lets through, in no order."""
-    refuse_other_filters(wanted, HaltFilter)
+    validate_filter_type(wanted, HaltFilter)
     found: dict[tuple[str, str], GroupView] = {}
     cursor = "0"
     while cursor:
-        page: HeldGroups = yield calls.held(prefix, cursor, GROUPS_PER_CALL, held_groups)
+        page: HeldGroups = yield calls.held(prefix, cursor, GROUPS_PER_CALL, decode_held_groups)
         cursor = page.cursor
         for group in filter(wanted.lets_through, page.groups):
             topic = group.topic
@@ -92,10 +92,10 @@ def resume_halted(
 
 def _name(group: GroupView) -> str:
     """Return the name under which the halted message is stored; see LANE_MARK."""
-    mark = LANE_MARK.decode(errors="surrogateescape")
+    mark = SLOT_SEPARATOR.decode(errors="surrogateescape")
     return f"{group.group}{mark}{group.head_id}" if group.is_started else group.group
 
 
 def _topic_of_head(prefix: str, codec: Codec, group: GroupView) -> Flow[str]:
-    head: Peeked = yield calls.peek(prefix, _name(group), 0, 1, peeked_decoder(codec))
+    head: Peeked = yield calls.peek(prefix, _name(group), 0, 1, peek_decoder(codec))
     return head.messages[0].topic if head.messages else ""

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.calls import FaultRow, Flow, Judged, Page
+from groupqueue.core.calls import CheckResult, FaultRow, Flow, SurveyPage
 from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.messages import TIERS
 from groupqueue.core.topology import Layout
@@ -18,7 +18,7 @@ from groupqueue.core.topology import Layout
 Level = Literal["error", "warning"]
 
 
-class Kind(NamedTuple):
+class FaultKind(NamedTuple):
     """One way in which a queue's data can be broken."""
 
     level: Level
@@ -29,71 +29,85 @@ class Kind(NamedTuple):
 
 
 # All faults by the word that the scripts have for them, as in docs/reference/integrity-faults.md.
-KINDS = {
-    "not-ready": Kind("error", "has messages and stands in no tier: no worker is given them"),
-    "several-tiers": Kind("error", "stands in several tiers: {detail}"),
-    "no-tier": Kind("error", "its tier is not recorded: {detail}"),
-    "wrong-tier": Kind(
+FAULT_KINDS = {
+    "not-ready": FaultKind("error", "has messages and stands in no tier: no worker is given them"),
+    "several-tiers": FaultKind("error", "stands in several tiers: {detail}"),
+    "no-tier": FaultKind("error", "its tier is not recorded: {detail}"),
+    "wrong-tier": FaultKind(
         "error", "its recorded tier and the tier that it stands in differ: {detail}"
     ),
-    "bad-token": Kind("error", "its lease's fencing token is invalid: {detail}"),
-    "lock-without-expiry": Kind("error", "its lease never ends by itself"),
-    "lock-too-long": Kind("error", "its lease ends in {detail} ms, which is too long for a lease"),
-    "lock-gone": Kind("error", "its lease was deleted before its end; the worker was {detail}"),
-    "not-the-deadline": Kind(
+    "bad-token": FaultKind("error", "its lease's fencing token is invalid: {detail}"),
+    "lock-without-expiry": FaultKind("error", "its lease never ends by itself"),
+    "lock-too-long": FaultKind(
+        "error", "its lease ends in {detail} ms, which is too long for a lease"
+    ),
+    "lock-gone": FaultKind(
+        "error", "its lease was deleted before its end; the worker was {detail}"
+    ),
+    "not-the-deadline": FaultKind(
         "error", "it is leased, and due {detail} ms from the end of its lease instead of at it"
     ),
-    "bad-moment": Kind("error", "it is due at an impossible time: {detail}"),
-    "held-without-pause": Kind("error", "waits for an operator, but is neither paused nor halted"),
-    "paused-but-due": Kind("error", "is paused or halted, but can be claimed"),
-    "too-early": Kind("error", "can be claimed before its head with `hold` is due: {detail}"),
-    "bad-counters": Kind("error", "the counters of its head are no numbers: {detail}"),
-    "bad-pause": Kind(
+    "bad-moment": FaultKind("error", "it is due at an impossible time: {detail}"),
+    "held-without-pause": FaultKind(
+        "error", "waits for an operator, but is neither paused nor halted"
+    ),
+    "paused-but-due": FaultKind("error", "is paused or halted, but can be claimed"),
+    "too-early": FaultKind("error", "can be claimed before its head with `hold` is due: {detail}"),
+    "bad-counters": FaultKind("error", "the counters of its head are no numbers: {detail}"),
+    "bad-pause": FaultKind(
         "error", "the time or reason of its pause, halt or stop is unreadable: {detail}"
     ),
-    "bad-rate": Kind("error", "its rate is invalid: {detail}"),
-    "bad-doom": Kind(
+    "bad-rate": FaultKind("error", "its rate is invalid: {detail}"),
+    "bad-doom": FaultKind(
         "error",
         "more messages are to be dead-lettered than it has: messages and cause; its messages"
         " {detail}",
     ),
-    "no-place": Kind("error", "is a started message of a wide group, and its lane is {detail}"),
-    "stray-place": Kind("error", "has a lane taken by no started message of it: {detail}"),
-    "bad-width": Kind("error", "is a wide group, and its width is no number: {detail}"),
-    "lock-without-messages": Kind("error", "is leased and has no messages"),
-    "left-over": Kind("error", "has no messages, and left this behind: {detail}"),
-    "bad-message": Kind("error", "its entry {detail} is no message", is_mendable=False),
-    "twice-in-group": Kind("error", "has message {detail} more than once", is_mendable=False),
-    "dead-and-alive": Kind(
+    "no-place": FaultKind(
+        "error", "is a started message of a wide group, and its lane is {detail}"
+    ),
+    "stray-place": FaultKind("error", "has a lane taken by no started message of it: {detail}"),
+    "bad-width": FaultKind("error", "is a wide group, and its width is no number: {detail}"),
+    "lock-without-messages": FaultKind("error", "is leased and has no messages"),
+    "left-over": FaultKind("error", "has no messages, and left this behind: {detail}"),
+    "bad-message": FaultKind("error", "its entry {detail} is no message", is_mendable=False),
+    "twice-in-group": FaultKind("error", "has message {detail} more than once", is_mendable=False),
+    "dead-and-alive": FaultKind(
         "error", "is a dead letter and still waits: message and group {detail}", is_mendable=False
     ),
-    "bad-letter": Kind("warning", "is no dead letter, or its tier is invalid", is_mendable=False),
-    "late-letter": Kind(
+    "bad-letter": FaultKind(
+        "warning", "is no dead letter, or its tier is invalid", is_mendable=False
+    ),
+    "late-letter": FaultKind(
         "error",
         "its entry id is in the future, and so are those of all later dead letters",
         is_mendable=False,
     ),
-    "never-due": Kind("error", "is scheduled, but for no time"),
-    "bad-schedule": Kind("error", "is scheduled, but is no message", is_mendable=False),
-    "data-alone": Kind("error", "is scheduled, but for no time, and is no message"),
-    "scheduled-twice": Kind("error", "is both scheduled and in its group with `hold`: {detail}"),
-    "held-without-moment": Kind("error", "holds its group {detail}, but until no time"),
-    "held-but-gone": Kind("warning", "is recorded to hold its group {detail}, but is not in it"),
-    "moment-alone": Kind("warning", "a time is scheduled, but no message"),
-    "dedup-alone": Kind("warning", "has a dedup key, {detail}, but is not scheduled"),
-    "bad-heartbeat": Kind("warning", "its last heartbeat is in the future: {detail}"),
-    "wrong-flag": Kind("error", "the queue's flags do not match its data: {detail}"),
-    "bad-fence": Kind("error", "the last fencing token is invalid: {detail}"),
-    "bad-counter": Kind("error", "a counter of its statistics is no number: {detail}"),
-    "wrong-backlog": Kind("error", "tier, messages recorded and counted differ: {detail}"),
-    "backlog-apart": Kind(
+    "never-due": FaultKind("error", "is scheduled, but for no time"),
+    "bad-schedule": FaultKind("error", "is scheduled, but is no message", is_mendable=False),
+    "data-alone": FaultKind("error", "is scheduled, but for no time, and is no message"),
+    "scheduled-twice": FaultKind(
+        "error", "is both scheduled and in its group with `hold`: {detail}"
+    ),
+    "held-without-moment": FaultKind("error", "holds its group {detail}, but until no time"),
+    "held-but-gone": FaultKind(
+        "warning", "is recorded to hold its group {detail}, but is not in it"
+    ),
+    "moment-alone": FaultKind("warning", "a time is scheduled, but no message"),
+    "dedup-alone": FaultKind("warning", "has a dedup key, {detail}, but is not scheduled"),
+    "bad-heartbeat": FaultKind("warning", "its last heartbeat is in the future: {detail}"),
+    "wrong-flag": FaultKind("error", "the queue's flags do not match its data: {detail}"),
+    "bad-fence": FaultKind("error", "the last fencing token is invalid: {detail}"),
+    "bad-counter": FaultKind("error", "a counter of its statistics is no number: {detail}"),
+    "wrong-backlog": FaultKind("error", "tier, messages recorded and counted differ: {detail}"),
+    "backlog-apart": FaultKind(
         "warning", "tier, messages noted and roughly counted differ: {detail}", is_mendable=False
     ),
-    "wrong-type": Kind("error", "is of another type: {detail}", is_mendable=False),
-    "unknown-key": Kind("warning", "is no key of groupqueue: a {detail}", is_mendable=False),
-    "bad-value": Kind("error", "has a value of another program: {detail}"),
-    "no-expiry": Kind("warning", "should expire, and does not"),
-    "wrong-shard": Kind("warning", "belongs in shard {detail}", is_mendable=False),
+    "wrong-type": FaultKind("error", "is of another type: {detail}", is_mendable=False),
+    "unknown-key": FaultKind("warning", "is no key of groupqueue: a {detail}", is_mendable=False),
+    "bad-value": FaultKind("error", "has a value of another program: {detail}"),
+    "no-expiry": FaultKind("warning", "should expire, and does not"),
+    "wrong-shard": FaultKind("warning", "belongs in shard {detail}", is_mendable=False),
 }
 UNCOUNTED = "uncounted"
 """What the scripts answer for a queue with too many groups to count in one step."""
@@ -127,7 +141,7 @@ class Fault(NamedTuple):
     """The group, the id of the scheduled message or worker, the entry id of the dead letter, or
     the key without the queue's prefix; empty for the queue itself."""
     word: str
-    """Which fault; a key of `KINDS`."""
+    """Which fault; a key of `FAULT_KINDS`."""
     detail: str
     shard: int | None = None
     """Where it is; None if the queue has only one shard."""
@@ -135,17 +149,17 @@ class Fault(NamedTuple):
     @property
     def level(self) -> Level:
         """ "error" or "warning"."""
-        return KINDS[self.word].level
+        return FAULT_KINDS[self.word].level
 
     @property
     def is_mendable(self) -> bool:
         """Whether repair mends this kind of fault."""
-        return KINDS[self.word].is_mendable
+        return FAULT_KINDS[self.word].is_mendable
 
     @property
     def text(self) -> str:
         """What is wrong, in words."""
-        return KINDS[self.word].text.format(detail=self.detail)
+        return FAULT_KINDS[self.word].text.format(detail=self.detail)
 
 
 class Audit(NamedTuple):
@@ -238,7 +252,7 @@ class _Auditor:
 
     def go_through(self) -> Flow[Audit]:
         """Check everything, or mend it; return what was found."""
-        own: Page = yield calls.survey(self._prefix, "own")
+        own: SurveyPage = yield calls.survey(self._prefix, "own")
         is_sound = not any(row.word == "wrong-type" for row in own.faults)
         if is_sound:
             if self._is_repair:
@@ -264,7 +278,7 @@ class _Auditor:
         """Go through all keys, and with them the groups that have messages."""
         cursor = ""
         while cursor != "0" and not self._is_full:
-            page: Page = yield calls.survey(self._prefix, "keys", cursor or "0")
+            page: SurveyPage = yield calls.survey(self._prefix, "keys", cursor or "0")
             cursor = page.cursor
             if not self._is_repair:
                 self._note("key", page.faults)
@@ -320,7 +334,7 @@ class _Auditor:
         """Check all groups, messages or workers that a key of the shard names."""
         cursor, count = "", _Count(0, set())
         while cursor != "0" and not self._is_full:
-            page: Page = yield calls.survey(self._prefix, source, cursor or "0")
+            page: SurveyPage = yield calls.survey(self._prefix, source, cursor or "0")
             cursor = page.cursor
             recorded = set() if page.backlog is None else {page.backlog}
             count = _Count(count.counted + page.messages, count.recorded | recorded)
@@ -329,10 +343,10 @@ class _Auditor:
 
     def _judge(self, kind: str, names: Sequence[str]) -> Flow[None]:
         ask = calls.repair if self._is_repair else calls.audit
-        for chunk in calls.in_chunks(names, calls.MAX_AUDITED_PER_CALL):
+        for chunk in calls.chunked(names, calls.MAX_AUDITED_PER_CALL):
             rest = chunk
             while rest:
-                judged: Judged = yield ask(self._prefix, kind, rest)
+                judged: CheckResult = yield ask(self._prefix, kind, rest)
                 subject = kind.partition(":")[0]
                 self._note(_SUBJECTS.get(subject, subject), judged.faults)
                 rest = rest[judged.done :]

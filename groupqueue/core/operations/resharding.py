@@ -22,7 +22,7 @@ from functools import partial
 from typing import Literal, TypeVar
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Argument, Call, Flow
+from groupqueue.core.calls import Argument, Flow, ScriptCall
 from groupqueue.core.operations.bulk_jobs import read_jobs
 from groupqueue.core.router import Shards
 from groupqueue.core.topology import MAX_SHARDS, Layout
@@ -252,7 +252,7 @@ class Resharding:
             yield from self._list()
 
     def _share(self, rows: Sequence[Sequence[Argument]], *, but: int) -> Flow[None]:
-        for chunk in calls.in_chunks(rows, ROWS_PER_CALL):
+        for chunk in calls.chunked(rows, ROWS_PER_CALL):
             words = [word for row in chunk for word in (len(row), *row)]
             for shard in range(self._to):
                 if shard != but:
@@ -288,17 +288,19 @@ class Resharding:
             elif (passed := passed + parcel.leased) >= parcel.groups_left:
                 return parcel.groups_left
 
-    def _at(self, shard: int, make: Callable[[str], Call[T]], *, confirm: bool = True) -> Flow[T]:
+    def _at(
+        self, shard: int, make: Callable[[str], ScriptCall[T]], *, confirm: bool = True
+    ) -> Flow[T]:
         """Make a call, but only in the phase that it is for."""
 
-        def in_phase(prefix: str) -> Call[T]:
+        def in_phase(prefix: str) -> ScriptCall[T]:
             if self._shards.layout != self._layout:
                 raise _Overtaken
             return self._confirmed(make(prefix)) if confirm else make(prefix)
 
         return self._shards.at(shard, in_phase)
 
-    def _confirmed(self, call: Call[T]) -> Call[T]:
+    def _confirmed(self, call: ScriptCall[T]) -> ScriptCall[T]:
         """Make a call wait for replicas if its shard has any."""
         has_replicas = self._shards.number(call.prefix) in self._replicated
         return dataclasses.replace(call, replicas=int(has_replicas))

@@ -12,7 +12,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from groupqueue import conf
 from groupqueue.core.calls import MAX_BATCH
-from groupqueue.core.validators import LONGEST_SECONDS
+from groupqueue.core.validators import MAX_SECONDS
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments
 from groupqueue.management.output import write_into_nothing
@@ -213,6 +213,6 @@ _count = arguments.number(int, "a whole number of 1 or more", 1, math.inf)
 _batch = arguments.number(int, f"a whole number from 1 to {MAX_BATCH}", 1, MAX_BATCH)
 _seconds = arguments.number(float, "a number of seconds from 0.001 up", 0.001, 10**9)
 _lease_seconds = arguments.number(
-    float, f"a number of seconds from 0.001 to {LONGEST_SECONDS}", 0.001, LONGEST_SECONDS
+    float, f"a number of seconds from 0.001 to {MAX_SECONDS}", 0.001, MAX_SECONDS
 )
 _share = arguments.number(float, "a share from 0 to 1", 0, 1)

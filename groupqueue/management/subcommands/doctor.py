@@ -9,7 +9,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from groupqueue.core import serializers
-from groupqueue.core.inspection.group_status import SILENT_SECONDS
+from groupqueue.core.inspection.group_status import STALE_HEARTBEAT_SECONDS
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.operations.integrity import Audit, Fault, Level
 from groupqueue.core.router import Shards
@@ -190,7 +190,7 @@ def _standing_still(snapshot: Snapshot) -> Iterator[Finding]:
 def _has_living_worker(snapshot: Snapshot) -> bool:
     if snapshot.worker_count > len(snapshot.workers):
         return snapshot.workers_alive > 0
-    return any(worker.silent_seconds < SILENT_SECONDS for worker in snapshot.workers)
+    return any(worker.silent_seconds < STALE_HEARTBEAT_SECONDS for worker in snapshot.workers)
 
 
 def _of_outbox(queue: Queue) -> list[Finding]:
@@ -285,10 +285,10 @@ def _document(found: Examination) -> dict[str, Any]:
     return {
         "queue": found.queue,
         "server": [finding._asdict() for finding in found.findings],
-        "faults": [serializers.fault_document(fault) for fault in audit.faults],
+        "faults": [serializers.fault_to_dict(fault) for fault in audit.faults],
         "groups": audit.groups,
         "complete": audit.is_complete,
-        "mended": [serializers.fault_document(f) for f in found.mended.faults]
+        "mended": [serializers.fault_to_dict(f) for f in found.mended.faults]
         if found.mended
         else [],
         "mended_total": found.mended.total if found.mended else 0,

@@ -12,7 +12,7 @@ from groupqueue.core import serializers
 from groupqueue.core.inspection.details import DeadLetter, Explanation, Scheduled, StoredMessage
 from groupqueue.core.inspection.ranking import Order
 from groupqueue.core.inspection.snapshot import GroupView
-from groupqueue.core.text import printable, shortened
+from groupqueue.core.text import printable, truncate
 from groupqueue.management import arguments, output
 from groupqueue.management.base import (
     EXIT_NOT_DONE,
@@ -53,7 +53,7 @@ def groups(queue: Queue, options: Options) -> Output:
     rates = rates_in_force(queue, snapshot)
     return Output(
         document={
-            **serializers.moment_document(snapshot),
+            **serializers.snapshot_header_to_dict(snapshot),
             **rates,
             "groups": [serializers.group_document(view) for view in views],
         },
@@ -66,7 +66,7 @@ def explain(queue: Queue, options: Options) -> Output:
     queue = queue.partial()  # Other shards only add details, so don't wait for them.
     found = queue.explain(options["group"])
     answer = Output(
-        document=serializers.explanation_document(found),
+        document=serializers.explanation_to_dict(found),
         text=output.pairs(_explanation_rows(found)),
     )
     return _of_no_group(queue, options, answer) if found.state == "empty" else answer
@@ -87,7 +87,7 @@ def peek(queue: Queue, options: Options) -> Output:
             "depth": found.depth,
             "start": start,
             "messages": [
-                serializers.message_document(message, with_payload=with_payloads)
+                serializers.message_to_dict(message, with_payload=with_payloads)
                 for message in found.messages
             ],
         },
@@ -116,7 +116,7 @@ def dead(queue: Queue, options: Options) -> Output:
     return Output(
         document={
             "total": found.total,
-            "letters": [serializers.dead_letter_document(each) for each in found.letters],
+            "letters": [serializers.dead_letter_to_dict(each) for each in found.letters],
         },
         text=output.table(
             _DEAD_LETTER_COLUMNS,
@@ -135,7 +135,7 @@ def scheduled(queue: Queue, options: Options) -> Output:
         document={
             "total": found.total,
             "start": options["start"],
-            "messages": [serializers.scheduled_document(message) for message in found.messages],
+            "messages": [serializers.scheduled_to_dict(message) for message in found.messages],
         },
         text=output.table(
             ("id", "group", "topic", "due at"),
@@ -275,8 +275,8 @@ def _message_cells(message: StoredMessage) -> tuple[str | int, ...]:
 
 
 def _payload(message: StoredMessage) -> str:
-    written = json.dumps(serializers.writable(message.payload), ensure_ascii=False)
-    return shortened(printable(written), MOST_PAYLOAD_CHARACTERS)
+    written = json.dumps(serializers.json_or_repr(message.payload), ensure_ascii=False)
+    return truncate(printable(written), MOST_PAYLOAD_CHARACTERS)
 
 
 def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:

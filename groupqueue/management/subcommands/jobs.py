@@ -6,7 +6,7 @@ from django.core.management.base import CommandParser
 
 from groupqueue.core import serializers
 from groupqueue.core.inspection.details import LetterFilter
-from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, Kind
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind, JobView
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.management import output
 from groupqueue.management.base import Options, Output, Subcommand, answered
@@ -24,7 +24,7 @@ def jobs(queue: Queue, _: Options) -> Output:
     """List the last hundred jobs, oldest first."""
     found = queue.jobs()
     return Output(
-        document={"jobs": [serializers.job_document(job) for job in found]},
+        document={"jobs": [serializers.job_to_dict(job) for job in found]},
         text=output.table(_COLUMNS, [_row(job) for job in found], empty="no jobs"),
     )
 
@@ -57,7 +57,7 @@ def stop_job(queue: Queue, options: Options) -> Output:
 
 
 def in_background(
-    queue: Queue, options: Options, kind: Kind, wanted: HaltFilter | LetterFilter
+    queue: Queue, options: Options, kind: JobKind, wanted: HaltFilter | LetterFilter
 ) -> Output:
     """Leave what a verb would do to the workers."""
     speed = options.get("per_second")

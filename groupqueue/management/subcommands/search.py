@@ -6,7 +6,7 @@ from django.core.management.base import CommandParser
 from django.utils import timezone
 
 from groupqueue.core import serializers
-from groupqueue.core.inspection.search import Place
+from groupqueue.core.inspection.search import MessageLocation
 from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
@@ -54,7 +54,7 @@ def errors(queue: Queue, _: Options) -> Output:
     )
 
 
-def _place_row(place: Place) -> tuple[str, ...]:
+def _place_row(place: MessageLocation) -> tuple[str, ...]:
     where = f"{place.ahead:,} messages before it" if place.ahead else place.entry
     return identifier(place.id), identifier(place.group), place.kind, where or NOTHING
 

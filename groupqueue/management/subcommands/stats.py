@@ -24,7 +24,7 @@ _WORKER_FIELDS = ("name", "host", "pid", "state", "processed", "failed")
 def stats(queue: Queue, options: Options) -> Output:
     """Count groups, messages and workers; the exit code says whether a limit is exceeded."""
     snapshot = queue.snapshot(limit=1)
-    document = serializers.snapshot_document(snapshot) | rates_in_force(queue, snapshot)
+    document = serializers.snapshot_to_dict(snapshot) | rates_in_force(queue, snapshot)
     layout = queue.shards.layout
     if layout.phase:
         document["resharding"] = {"from": layout.former, "to": layout.shards, "phase": layout.phase}

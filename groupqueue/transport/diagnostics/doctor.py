@@ -12,7 +12,7 @@ import redis
 
 from groupqueue import conf
 from groupqueue.core.calls import SCHEMA_VERSION
-from groupqueue.core.inspection.snapshot import clock_back_seconds
+from groupqueue.core.inspection.snapshot import clock_rollback_seconds
 from groupqueue.core.keys import ShardKeys
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.diagnostics import preflight
@@ -88,7 +88,7 @@ def _clock_back(client: redis.Redis, prefix: str) -> Finding | None:
     if client.type(fence) != b"string":
         return None
     last: Any = client.get(fence)  # bytes: the client is ours
-    seconds = clock_back_seconds(last or b"", client.time()[0] * 1000)
+    seconds = clock_rollback_seconds(last or b"", client.time()[0] * 1000)
     if not seconds:
         return None
     return Finding(

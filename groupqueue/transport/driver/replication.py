@@ -7,7 +7,7 @@ from typing import Any
 
 import redis
 
-from groupqueue.core.calls import Call
+from groupqueue.core.calls import ScriptCall
 from groupqueue.core.messages import Envelope
 from groupqueue.core.replication_timeout import lagging_nodes
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
@@ -54,7 +54,7 @@ class Confirmation:
     """What follows one call's script on its connection, and what the replies come to."""
 
     def __init__(
-        self, call: Call[Any], replicas: int, node: Callable[[], Hashable], *, patient: bool
+        self, call: ScriptCall[Any], replicas: int, node: Callable[[], Hashable], *, patient: bool
     ) -> None:
         """`node` identifies the shard's current primary, which a redirection may change."""
         self._call = call

@@ -177,7 +177,7 @@ def _wait_for_lock(descriptor: int, path: Path, *, shared: bool) -> None:
 
 def _is_served(directory: Path, path: Path) -> bool:
     """Return whether a server answers and has a keeper to end it when its users leave."""
-    return daemon.probe(path) is daemon.Answer.SERVING and daemon.is_kept(directory)
+    return daemon.probe(path) is daemon.PingResult.SERVING and daemon.is_kept(directory)
 
 
 def _start(directory: Path, path: Path) -> None:

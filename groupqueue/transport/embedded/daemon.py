@@ -36,7 +36,7 @@ MAX_LOG_BYTES = 8 * 1024 * 1024
 READY = b"ready"
 
 
-class Answer(enum.Enum):
+class PingResult(enum.Enum):
     """How a server socket reacts to PING."""
 
     ABSENT = "absent"
@@ -48,7 +48,7 @@ class KeeperError(Exception):
     """The server cannot be brought up."""
 
 
-def probe(socket_path: Path) -> Answer:
+def probe(socket_path: Path) -> PingResult:
     """Return how the server at `socket_path` answers; a busy one counts as serving."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(1.0)
@@ -57,12 +57,12 @@ def probe(socket_path: Path) -> Answer:
             connection.sendall(b"PING\r\n")
             reply = connection.recv(64)
         except (TimeoutError, BlockingIOError):
-            return Answer.SERVING
+            return PingResult.SERVING
         except OSError:
-            return Answer.ABSENT
+            return PingResult.ABSENT
     if reply.startswith(b"-LOADING"):
-        return Answer.LOADING
-    return Answer.SERVING if reply else Answer.ABSENT
+        return PingResult.LOADING
+    return PingResult.SERVING if reply else PingResult.ABSENT
 
 
 def open_lock(path: Path) -> int:
@@ -106,11 +106,11 @@ class Server:
         self._end_orphan()
         process = self._process = self._spawn()
         deadline = time.monotonic() + READY_TIMEOUT_SECONDS
-        while (answer := probe(self._socket_path)) is not Answer.SERVING:
+        while (answer := probe(self._socket_path)) is not PingResult.SERVING:
             if process.poll() is not None:
                 raise KeeperError(f"the server ended at once.\n{self._last_words()}")
             if time.monotonic() > deadline:
-                if answer is Answer.LOADING:
+                if answer is PingResult.LOADING:
                     return  # Stopping it would only make the next start load again.
                 raise KeeperError(f"the server does not answer on {self._socket_path}")
             time.sleep(POLL_SECONDS)
@@ -245,7 +245,7 @@ def _become_keeper(directory: Path, socket_path: Path) -> int | None:
     descriptor = open_lock(directory / "keeper.lock")
     deadline = time.monotonic() + READY_TIMEOUT_SECONDS
     while not try_lock(descriptor):
-        if probe(socket_path) is Answer.SERVING:
+        if probe(socket_path) is PingResult.SERVING:
             return None
         if time.monotonic() > deadline:
             raise KeeperError(f"its server does not come up; {directory / 'valkey.log'} says why")

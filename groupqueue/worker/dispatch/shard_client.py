@@ -102,7 +102,7 @@ class ShardClient:
         self._shares = shares
         self._visibility_seconds = visibility_seconds
         self._work = metrics
-        self._visibility_ms = calls.milliseconds(visibility_seconds, "visibility", positive=True)
+        self._visibility_ms = calls.to_milliseconds(visibility_seconds, "visibility", positive=True)
         self._goes_on = batch is not None
         self._lease_size = batch or largest_batch()
         self._last_token = 0
@@ -177,7 +177,7 @@ class ShardClient:
         signals.send_dead_lettered(self.config.name, turned.dead_lettered)
         self._shares.charge(turn.preference, len(turned.rows))
         if turned.rows:
-            self._last_token = max(map(calls.token_of, turned.rows))
+            self._last_token = max(map(calls.decode_token, turned.rows))
         wants_more = len(turned.rows) < turn.demand.groups
         self.is_exhausted = wants_more and turned.wait_ms != 0
         self.is_behind = turned.wait_ms == 0
@@ -203,12 +203,12 @@ class ShardClient:
                 in_flight.is_uncertain = True
         self.paused_until = time.monotonic() + self.note_error(error)
 
-    def claimed(self, row: calls.Row, turn: PendingFetch) -> InFlight:
+    def claimed(self, row: calls.LeaseRow, turn: PendingFetch) -> InFlight:
         """Decode a lease that a turn has claimed."""
         expires_at = turn.asked_at + self._visibility_seconds
         return InFlight(
             self.config,
-            calls.lease_of(row),
+            calls.decode_lease(row),
             expires_at,
             turn.asked_at,
             self._goes_on,

@@ -16,8 +16,8 @@ from typing import Any, NoReturn
 from groupqueue import signals
 from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.payload_types import Misfit
-from groupqueue.core.text import text_of
+from groupqueue.core.payload_types import PayloadMismatch
+from groupqueue.core.text import format_error
 from groupqueue.exceptions import CorruptMessage
 from groupqueue.handlers import Handler, get_handler
 from groupqueue.middleware import partition_key
@@ -52,7 +52,7 @@ def prepare(in_flight: InFlight) -> bool:
         return False
     except Exception as error:  # a codec of the project's own may raise anything
         in_flight.error = error
-        in_flight.settlement = exhausted(lease, config.policy, "codec", text_of(error))
+        in_flight.settlement = exhausted(lease, config.policy, "codec", format_error(error))
         return False
     in_flight.deliveries.append(Delivery(lease, content, config.name))
     in_flight.handler = get_handler(content.topic)
@@ -390,6 +390,6 @@ def misfit(handler: Handler[Any], delivery: Delivery) -> str:
     try:
         if read is not None:
             delivery.convert_payload(read)
-    except Misfit as error:
+    except PayloadMismatch as error:
         return str(error)
     return ""

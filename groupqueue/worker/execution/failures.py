@@ -13,7 +13,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import RetryPolicy
-from groupqueue.core.text import text_of
+from groupqueue.core.text import format_error
 from groupqueue.exceptions import Reject, Retry, Snooze
 from groupqueue.handlers import Handler
 from groupqueue.worker.execution import database_failover
@@ -69,7 +69,7 @@ def note_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] | 
     policy = handler.policy_after(error, in_flight.queue.policy)
     is_outage = policy.is_outage(error)
     reason, retry_seconds = _judged(in_flight, delivery.lease, error, policy, now)
-    text, done = text_of(error), in_flight.done
+    text, done = format_error(error), in_flight.done
     if retry_seconds is None:
         settlement = exhausted(in_flight.lease, policy, reason, text, done=done)
     else:
@@ -96,7 +96,7 @@ def _judged(
     is_outage = policy.is_outage(error)
     # Trouble outside and all other errors are counted apart.
     failures = 1 + (lease.outages if is_outage else lease.failures - lease.outages)
-    if not is_outage and policy.exhausts(failures):
+    if not is_outage and policy.is_exhausted(failures):
         return "max_attempts", None
     left = policy.block_left_seconds(_seconds_since(lease.failing_since_ms, in_flight, now))
     if left <= 0:
@@ -125,7 +125,7 @@ def _traceback_of(error: BaseException) -> str:
     """Return where an error was raised: the handler's own frames are the last ones."""
     try:
         return "".join(traceback.format_exception(error, limit=-MOST_FRAMES))
-    except Exception:  # as in `text_of`
+    except Exception:  # as in `format_error`
         return "".join(traceback.format_tb(error.__traceback__, limit=-MOST_FRAMES))
 
 

@@ -8,7 +8,7 @@ import time
 
 from groupqueue import conf
 from groupqueue.core import calls
-from groupqueue.core.operations.bulk_runner import OUTAGES, carry_out
+from groupqueue.core.operations.bulk_runner import TRANSIENT_ERRORS, run_job
 from groupqueue.transport.connections import new_transport
 
 log = logging.getLogger("groupqueue.worker")
@@ -47,11 +47,11 @@ class BulkJobService:
         transport, config = new_transport(queue), conf.get_config(queue)
         try:
             while True:
-                flow = carry_out(config.shards, config.codec, job_id, self._worker_id)
+                flow = run_job(config.shards, config.codec, job_id, self._worker_id)
                 try:
                     calls.run_flow(flow, transport.perform, time.sleep)
                     return
-                except OUTAGES as error:
+                except TRANSIENT_ERRORS as error:
                     log.warning("job %s is begun anew: %s", job_id, error, extra=fields)
                 except Exception:
                     log.exception("job %s broke off, and is begun anew", job_id, extra=fields)

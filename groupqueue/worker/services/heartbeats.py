@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING
 
 from groupqueue.conf.schema import Retention
 from groupqueue.core import calls
-from groupqueue.core.histogram import figures_text
-from groupqueue.core.inspection.snapshot import running_text
+from groupqueue.core.histogram import encode_stats
+from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
 from groupqueue.transport.redis import RedisTransport
@@ -165,7 +165,7 @@ class HeartbeatSender:
         longest = [each for each in self._keeper.running(among) if each[0].queue == name]
         fields = self._describe()
         fields["shards"] = self._served[name]
-        fields["running"] = running_text(
+        fields["running"] = encode_running(
             (delivery.topic, delivery.group, seconds)
             for delivery, seconds in longest[:MOST_RUNNING]
         )
@@ -212,8 +212,8 @@ class HeartbeatSender:
         again: it might count twice."""
         metrics = self._work[name].take()
         for topic, figures in metrics:
-            self._report({"work": (name, topic, figures_text(figures))})
-        for chunk in calls.in_chunks(metrics, calls.MAX_TOPICS_PER_CALL):
+            self._report({"work": (name, topic, encode_stats(figures))})
+        for chunk in calls.chunked(metrics, calls.MAX_TOPICS_PER_CALL):
             transport.perform(calls.report(transport.prefix, chunk))
 
     def _adopt(self, transport: RedisTransport, prefix: str) -> None:
@@ -249,7 +249,7 @@ class HeartbeatSender:
         transport, age, trimmed = self._transports[name], retention.max_age_seconds, 0
         call = calls.trim(
             config.shards.prefix(shard),
-            max_age_ms=None if age is None else calls.milliseconds(age, "age"),
+            max_age_ms=None if age is None else calls.to_milliseconds(age, "age"),
             max_count=None if most is None else math.ceil(most / parts),
         )
         fields = {"action": "dead_letters_trimmed", "queue": name, "shard": shard}

@@ -21,7 +21,7 @@ from django.db import connections
 
 from groupqueue import conf, signals
 from groupqueue.core import calls
-from groupqueue.core.messages import Envelope, moment
+from groupqueue.core.messages import Envelope, from_epoch_ms
 from groupqueue.core.schedules import Schedule
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.handlers import Handler, published_signal_arguments
@@ -136,7 +136,7 @@ class Scheduler:
         for _ in range(MAX_TICKS_PER_LOOK):
             if not cursor.is_due(clock.now_ms):
                 return
-            tick = cursor.next_tick(moment(clock.now_ms))
+            tick = cursor.next_tick(from_epoch_ms(clock.now_ms))
             if tick is None:
                 return
             outcome, now_ms = self._submit(cursor, tick)
@@ -148,7 +148,7 @@ class Scheduler:
             if outcome != "known":
                 self._warn_if_halted(cursor)
 
-    def _submit(self, cursor: _Cursor, tick: datetime.datetime) -> calls.Ticked:
+    def _submit(self, cursor: _Cursor, tick: datetime.datetime) -> calls.TickResult:
         handler, schedule = cursor.handler, cursor.schedule
         envelope = _build_message(handler, schedule, tick)
         tick_ms = round(tick.timestamp() * 1000)
@@ -206,7 +206,7 @@ class _Cursor:
         """Return the oldest tick not yet submitted, or the latest one if that was missed."""
         times = self.schedule.times
         if self.last_tick is None:
-            pending_since: datetime.datetime | None = moment(self.since_ms)
+            pending_since: datetime.datetime | None = from_epoch_ms(self.since_ms)
         else:
             pending_since = times.following(self.last_tick)
         if pending_since and 0 <= (now - pending_since).total_seconds() <= ON_TIME_SECONDS:

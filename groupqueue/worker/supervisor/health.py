@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from groupqueue.core.histogram import Figures, figures_of
+from groupqueue.core.histogram import TopicStats, decode_stats
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 
 # A process that is silent for so long has lost its leases by default, and so its messages.
@@ -27,12 +27,12 @@ class Health:
 
     def __init__(self, slots: Sequence[ProcessSlot]) -> None:
         self._slots = slots
-        self.metrics: defaultdict[tuple[str, str], Figures] = defaultdict(Figures)
+        self.metrics: defaultdict[tuple[str, str], TopicStats] = defaultdict(TopicStats)
         """What was handled since the worker began, by queue and topic."""
 
     def add_metrics(self, queue: str, topic: str, figures: str) -> None:
         """Take in what a process has handled since it last told."""
-        self.metrics[queue, topic].update(figures_of(figures))
+        self.metrics[queue, topic].update(decode_stats(figures))
 
     def liveness_errors(self) -> list[str]:
         """Return why the worker is to be started anew; nothing while its threads move.

@@ -16,7 +16,7 @@ from groupqueue.worker.supervisor.health import Health
 LONGEST_REQUEST_SECONDS = 5.0
 
 
-class Answer(NamedTuple):
+class ProbeResponse(NamedTuple):
     """What is sent back."""
 
     status: HTTPStatus
@@ -53,7 +53,7 @@ class _Server(ThreadingTCPServer):
     daemon_threads = True
 
     def __init__(
-        self, listening: socket.socket, routes: Mapping[str, Callable[[], Answer]]
+        self, listening: socket.socket, routes: Mapping[str, Callable[[], ProbeResponse]]
     ) -> None:
         super().__init__(listening.getsockname(), _Request, bind_and_activate=False)
         self.socket.close()
@@ -69,7 +69,7 @@ class _Request(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Answer; anything else than GET is refused by the base class."""
         route = self.server.routes.get(self.path.partition("?")[0])
-        answer = route() if route else Answer(HTTPStatus.NOT_FOUND, "not found\n")
+        answer = route() if route else ProbeResponse(HTTPStatus.NOT_FOUND, "not found\n")
         body = answer.text.encode(errors="replace")
         self.send_response(answer.status)
         self.send_header("Content-Type", answer.content_type)
@@ -81,16 +81,16 @@ class _Request(BaseHTTPRequestHandler):
         """Say nothing: a probe comes every few seconds."""
 
 
-def _judged(reasons: list[str]) -> Answer:
+def _judged(reasons: list[str]) -> ProbeResponse:
     if not reasons:
-        return Answer(HTTPStatus.OK, "ok\n")
-    return Answer(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join([*reasons, ""]))
+        return ProbeResponse(HTTPStatus.OK, "ok\n")
+    return ProbeResponse(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join([*reasons, ""]))
 
 
-def _metrics(health: Health) -> Answer:
+def _metrics(health: Health) -> ProbeResponse:
     try:
         from groupqueue.integrations import prometheus  # noqa: PLC0415 - an extra
     except ImportError:
         text = "metrics need prometheus-client: pip install 'groupqueue[prometheus]'\n"
-        return Answer(HTTPStatus.NOT_IMPLEMENTED, text)
-    return Answer(HTTPStatus.OK, prometheus.worker_metrics(health), prometheus.CONTENT_TYPE)
+        return ProbeResponse(HTTPStatus.NOT_IMPLEMENTED, text)
+    return ProbeResponse(HTTPStatus.OK, prometheus.worker_metrics(health), prometheus.CONTENT_TYPE)

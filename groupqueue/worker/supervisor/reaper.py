@@ -68,7 +68,7 @@ def _bury(queue: str, shard: int, worker_id: str) -> None:
     try:
         transport = new_transport(queue, patient=False)
         try:
-            ended = transport.recover(worker_id, 0, calls.EVERY_TURN, is_dead=True, prefix=prefix)
+            ended = transport.recover(worker_id, 0, calls.ALL_FETCHES, is_dead=True, prefix=prefix)
             transport.perform(calls.depart(prefix, worker_id))
         finally:
             transport.close()

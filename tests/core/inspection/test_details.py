@@ -9,10 +9,10 @@ from groupqueue.core.codec import JSONCodec
 from groupqueue.core.inspection.details import (
     LetterFilter,
     dead_letters_decoder,
-    explanation,
-    peeked_decoder,
+    decode_explanation,
+    peek_decoder,
 )
-from groupqueue.core.messages import moment
+from groupqueue.core.messages import from_epoch_ms
 from tests.core.script_replies import HEAD, NOW, group_row, told
 
 CODEC = JSONCodec()
@@ -40,7 +40,7 @@ def explained(
         details=details,
         at_it=[*at_it],
     )
-    return explanation(reply)
+    return decode_explanation(reply)
 
 
 EMPTY: dict[str, Any] = {"due": b"", "depth": 0, "head": b""}
@@ -141,7 +141,7 @@ def test_a_state_in_words():
 def test_a_lease_began_when_its_token_was_made():
     found = explained(**LEASED)
 
-    assert found.leased_since == moment(1796007991000)
+    assert found.leased_since == from_epoch_ms(1796007991000)
     assert (found.groups_ahead, found.groups_above) == (4, 5)
     assert explained().leased_since is None
 
@@ -149,7 +149,7 @@ def test_a_lease_began_when_its_token_was_made():
 def test_a_letter_without_its_fields_is_shown_empty():
     total, [letter] = dead_letters_decoder(CODEC)([1, [[b"1796007991297-3", [b"note", b"\xff"]]]])
 
-    assert (total, letter.entry, letter.died_at) == (1, "1796007991297-3", moment(NOW))
+    assert (total, letter.entry, letter.died_at) == (1, "1796007991297-3", from_epoch_ms(NOW))
     assert (letter.group, letter.tier, letter.reason, letter.error) == ("", 0, "", "")
     assert (letter.message.id, letter.message.topic, letter.message.size_bytes) == ("", "", 0)
 
@@ -163,17 +163,17 @@ def test_a_letter_without_its_fields_is_shown_empty():
 def test_bytes_that_no_codec_reads_have_no_topic():
     body = b"\xff\xfe"
 
-    [message] = peeked_decoder(CODEC)([1, [HEAD + body]]).messages
+    [message] = peek_decoder(CODEC)([1, [HEAD + body]]).messages
 
     assert (message.id, message.topic, message.payload) == ("0" * 32, "", None)
-    assert (message.published_at, message.size_bytes) == (moment(1796007990000), 2)
+    assert (message.published_at, message.size_bytes) == (from_epoch_ms(1796007990000), 2)
 
 
 def test_a_filter_knows_where_its_letters_can_lie():
     for wanted, oldest_first, newest_first in [
         (LetterFilter(), [("-", "+")], [("+", "-")]),
-        (LetterFilter(since=moment(5), group="g"), [("5-0", "+")], [("+", "5-0")]),
-        (LetterFilter(until=moment(9)), [("-", "(9-0")], [("(9-0", "-")]),
+        (LetterFilter(since=from_epoch_ms(5), group="g"), [("5-0", "+")], [("+", "5-0")]),
+        (LetterFilter(until=from_epoch_ms(9)), [("-", "(9-0")], [("(9-0", "-")]),
         (
             LetterFilter(entries=["10-1", "9-0", "10-0", "9-0"]),
             [("9-0", "9-0"), ("10-0", "10-0"), ("10-1", "10-1")],

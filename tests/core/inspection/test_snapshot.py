@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
-from groupqueue.core.messages import moment
+from groupqueue.core.messages import from_epoch_ms
 from tests.core.script_replies import NOW, group_row, told
 
 
@@ -33,7 +33,7 @@ def test_a_group_that_waits():
     assert (view.group, view.tier, view.state, view.depth) == ("g", 2, "due", 3)
     assert (view.token, view.holder, view.deliveries, view.failures) == (None, "", 0, 0)
     assert view.wait_seconds == pytest.approx(0.2965)
-    assert view.head_published_at == moment(1796007990000)
+    assert view.head_published_at == from_epoch_ms(1796007990000)
 
 
 def test_a_leased_group():
@@ -42,7 +42,7 @@ def test_a_leased_group():
     [view] = decoded(leased=[row]).leased
 
     assert (view.state, view.token, view.lease_left_seconds, view.holder) == ("leased", 17, 30, "w")
-    assert view.due_at == moment(1796008021297)
+    assert view.due_at == from_epoch_ms(1796008021297)
 
 
 def test_a_group_that_became_due_within_this_millisecond_is_due():
@@ -55,7 +55,7 @@ def test_a_group_that_arrived_in_front_has_waited_since_its_head_was_published()
     unknown, known = decoded(waiting=[group(due=b"0", head=b""), group(due=b"0")]).waiting[::-1]
 
     assert (known.state, known.wait_seconds) == ("due", pytest.approx(1.297))
-    assert known.due_at == moment(1796007990000)
+    assert known.due_at == from_epoch_ms(1796007990000)
     assert (unknown.state, unknown.wait_seconds) == ("due", 0)
 
 
@@ -83,7 +83,7 @@ def test_a_held_group_tells_since_when_and_why():
         [view] = decoded(held=[group(due=b"inf", paused=why)]).held
 
         assert (view.state, view.held_reason, view.due_at) == (state, reason, None)
-        assert view.held_since == (since and moment(since))
+        assert view.held_since == (since and from_epoch_ms(since))
 
 
 def test_a_group_edited_by_hand_is_shown_as_it_is():
@@ -156,7 +156,7 @@ def test_a_heartbeat_at_no_moment_is_shown_at_the_nearest_one():
     for seen in [b"inf", b"-inf", b"1e300"]:
         [worker] = decoded(workers=[told(id=b"w", seen_ms=seen, fields=[])]).workers
 
-        assert worker.seen_at == moment(float(seen))
+        assert worker.seen_at == from_epoch_ms(float(seen))
 
 
 def test_numbers_of_any_length_are_shown_as_none():

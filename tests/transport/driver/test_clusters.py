@@ -78,7 +78,7 @@ def waiting(cluster: Cluster, prefix: str) -> int:
     return send_command(cluster.get_primary(prefix), "LLEN", f"{prefix}:q:group")
 
 
-def claim(prefix: str) -> calls.Call[Any]:
+def claim(prefix: str) -> calls.ScriptCall[Any]:
     """Return a call that is not repeatable."""
     return calls.claim(prefix, "worker", visibility_ms=3_600_000)
 

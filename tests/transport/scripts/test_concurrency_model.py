@@ -9,7 +9,7 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement, Turned
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.messages import LANE_MARK, Envelope, EnvelopeOptions, Lease, split_lane
+from groupqueue.core.messages import SLOT_SEPARATOR, Envelope, EnvelopeOptions, Lease, split_slot
 from groupqueue.core.operations.integrity import audit_queue
 from groupqueue.core.rates import Rate, Rates
 from groupqueue.exceptions import StaleLease
@@ -342,7 +342,7 @@ class Sequence:
         for group in model.groups.values():
             assert lists.pop(group.name.encode(), []) == [told.id for told in group.queued]
             for identifier in group.started:
-                assert lists.pop(group.name.encode() + LANE_MARK + identifier.encode()) == [
+                assert lists.pop(group.name.encode() + SLOT_SEPARATOR + identifier.encode()) == [
                     identifier
                 ]
             places = {split(n)[1]: s for n, s in found.read(f"places:{group.name}").items()}
@@ -372,7 +372,7 @@ class Sequence:
             for told in group.started.values()
             if told.id not in group.in_flight
             and told.id not in late
-            and moments[name + LANE_MARK + told.id.encode()] <= soon
+            and moments[name + SLOT_SEPARATOR + told.id.encode()] <= soon
         ]
         listed = bool(group.queued) and (group.name, "") not in self.model.leases
         listed = listed and group.queued[0].id not in self.model.held and "" not in group.halted
@@ -442,7 +442,7 @@ class Sequence:
 
 def split(name: bytes) -> tuple[str, str]:
     """Return a group's name and, of a started message, its id."""
-    group, identifier = split_lane(name)
+    group, identifier = split_slot(name)
     return group.decode(), identifier.decode()
 
 

@@ -18,7 +18,7 @@ import redis
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import explanation, peeked_decoder
+from groupqueue.core.inspection.details import decode_explanation, peek_decoder
 from groupqueue.core.inspection.snapshot import snapshot_decoder
 from tests.servers import Server
 from tests.transport.shards import Shard, open_client, open_transport
@@ -118,8 +118,8 @@ async def go_through_everything(watched: Watched) -> dict[str, list[list[str]]]:
     lease = await note("claim again", transport.claim("worker", 60))
     assert lease.group == "group"
     await note("recover", transport.recover("worker", lease.token - 1))
-    await note("explain", perform(calls.explain(prefix, "group", explanation)))
-    await note("peek", perform(calls.peek(prefix, "group", 0, 20, peeked_decoder(JSONCodec()))))
+    await note("explain", perform(calls.explain(prefix, "group", decode_explanation)))
+    await note("peek", perform(calls.peek(prefix, "group", 0, 20, peek_decoder(JSONCodec()))))
     await note("pause", perform(calls.pause(prefix, "group", "why")))
     await note("resume", perform(calls.resume(prefix, "group")))
     head = shard.redis.lindex(shard.keys.fifo("group"), 0)[:32].decode()

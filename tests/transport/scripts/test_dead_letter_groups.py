@@ -6,7 +6,7 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import RemovedMessage, Settlement
-from groupqueue.core.inspection.details import Explanation, explanation
+from groupqueue.core.inspection.details import Explanation, decode_explanation
 from groupqueue.core.rates import Rate, Rates
 from groupqueue.exceptions import WrongKeyType
 from tests.transport.envelopes import agenda, audit, bodies, cancel, handle_all, held, send, stat
@@ -55,7 +55,7 @@ def flags(shard: Shard) -> bytes | None:
 
 
 async def explain(shard: Shard) -> Explanation:
-    return await shard.perform(calls.explain, "group", explanation)
+    return await shard.perform(calls.explain, "group", decode_explanation)
 
 
 # Setting aside ---------------------------------------------------------------------------

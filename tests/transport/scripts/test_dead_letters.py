@@ -13,8 +13,13 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.details import EVERY_DEAD_LETTER, LetterFilter, Letters, explanation
-from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, moment
+from groupqueue.core.inspection.details import (
+    ALL_DEAD_LETTERS,
+    LetterFilter,
+    Letters,
+    decode_explanation,
+)
+from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, from_epoch_ms
 from groupqueue.core.operations.dead_letters import (
     drop_dead_letters,
     read_dead_letters,
@@ -49,14 +54,14 @@ async def run(shard: Shard, flow: Flow[Any], *, between: Any = None) -> Any:
 
 
 async def letters(
-    shard: Shard, wanted: LetterFilter = EVERY_DEAD_LETTER, limit: int = 100
+    shard: Shard, wanted: LetterFilter = ALL_DEAD_LETTERS, limit: int = 100
 ) -> Letters:
     return await run(shard, read_dead_letters(shard.prefix, CODEC, wanted, limit))
 
 
 async def redrive(
     shard: Shard,
-    wanted: LetterFilter = EVERY_DEAD_LETTER,
+    wanted: LetterFilter = ALL_DEAD_LETTERS,
     *,
     to_tail: bool = False,
     between: Any = None,
@@ -65,7 +70,7 @@ async def redrive(
     return await run(shard, flow, between=between)
 
 
-async def drop(shard: Shard, wanted: LetterFilter = EVERY_DEAD_LETTER) -> int:
+async def drop(shard: Shard, wanted: LetterFilter = ALL_DEAD_LETTERS) -> int:
     return await run(shard, drop_dead_letters(shard.prefix, CODEC, wanted))
 
 
@@ -186,7 +191,7 @@ async def test_letters_are_filtered_by_time_to_the_millisecond(shard: Shard):
     async def found(**wanted: datetime.datetime) -> list[str]:
         return [one.entry for one in (await letters(shard, LetterFilter(**wanted))).letters][::-1]
 
-    at = [moment(LONG_AGO_MS + n) for n in range(6)]
+    at = [from_epoch_ms(LONG_AGO_MS + n) for n in range(6)]
     assert await found(since=at[2]) == entries[2:]
     assert await found(until=at[2]) == entries[:2]
     assert await found(since=at[1], until=at[4]) == entries[1:4]
@@ -374,7 +379,7 @@ async def test_a_long_redrive_that_breaks_off_leaves_its_group_paused_and_can_go
 async def test_a_pause_whose_reply_was_lost_is_ended_all_the_same(sync_shard: Shard):
     shard = sync_shard
     bury_many(shard, ["group"], 101)
-    flow = redrive_dead_letters(shard.prefix, CODEC, EVERY_DEAD_LETTER, to_tail=False)
+    flow = redrive_dead_letters(shard.prefix, CODEC, ALL_DEAD_LETTERS, to_tail=False)
     call = next(flow)
     while call.script != "pause":
         call = flow.send(await shard.transport.perform(call))
@@ -660,7 +665,7 @@ async def test_a_message_that_cannot_be_set_aside_halts_its_group(real_shard: Sh
 
         assert [(one.word, one.left) for one in turned.settled] == [("ok", 2), ("ok", 0)]
         assert turned.leases == []
-        call = calls.explain(shard.prefix, "group", explanation)
+        call = calls.explain(shard.prefix, "group", decode_explanation)
         found = await shard.transport.perform(call)
         assert (found.state, found.group.depth, found.group.failures) == ("halted", 2, 1)
         assert "last possible ID" in found.group.last_error
@@ -693,9 +698,9 @@ async def test_what_dies_while_others_are_dropped_or_put_back_stays(shard: Shard
             for number in range(250):
                 entered(shard, LONG_AGO_MS + number, "early")
             flow = (
-                drop_dead_letters(shard.prefix, CODEC, EVERY_DEAD_LETTER)
+                drop_dead_letters(shard.prefix, CODEC, ALL_DEAD_LETTERS)
                 if to_tail is None
-                else redrive_dead_letters(shard.prefix, CODEC, EVERY_DEAD_LETTER, to_tail=to_tail)
+                else redrive_dead_letters(shard.prefix, CODEC, ALL_DEAD_LETTERS, to_tail=to_tail)
             )
 
             assert await run(shard, flow, between=die) == 250

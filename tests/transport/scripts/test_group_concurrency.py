@@ -10,10 +10,10 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import Explanation, explanation, peeked_decoder
+from groupqueue.core.inspection.details import Explanation, decode_explanation, peek_decoder
 from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.core.messages import EnvelopeOptions, Lease
-from groupqueue.core.operations.groups import move_group
+from groupqueue.core.operations.groups import set_group_tier
 from groupqueue.core.rates import Rate, Rates
 from groupqueue.exceptions import WrongKeyType
 from tests.transport.envelopes import (
@@ -79,7 +79,7 @@ def let_all_run_out(shard: Shard) -> None:
 
 
 async def explain(shard: Shard) -> Explanation:
-    return await shard.perform(calls.explain, "group", explanation)
+    return await shard.perform(calls.explain, "group", decode_explanation)
 
 
 # In flight ----------------------------------------------------------------------------------
@@ -472,7 +472,7 @@ async def test_what_is_done_to_a_group_is_done_to_any_number_of_started_messages
     [last] = await take(shard)
     await settle(shard, Settlement.halt(last, "why", "boom"))
 
-    assert await shard.follow(move_group(shard.prefix, "group", 4))
+    assert await shard.follow(set_group_tier(shard.prefix, "group", 4))
     assert set(shard.redis.hvals(shard.named("prio"))) == {b"4"}
     assert shard.redis.zcard(shard.keys.ready(4)) == 1001
     assert shard.redis.hget(shard.named("backlog"), "4") == b"1001"
@@ -519,7 +519,7 @@ async def test_it_is_explained_and_shown(shard: Shard):
     assert shown == [("group", ids[0], True), ("group", ids[1], True)]
     # Peeking shows what is started before what waits.
     for start, limit in ((0, 20), (1, 2), (3, 5)):
-        call = calls.peek(shard.prefix, "group", start, limit, peeked_decoder(JSONCodec()))
+        call = calls.peek(shard.prefix, "group", start, limit, peek_decoder(JSONCodec()))
         found = await shard.transport.perform(call)
         assert (found.depth, [each.id for each in found.messages]) == (5, ids[start:][:limit])
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Call, Settlement
+from groupqueue.core.calls import ScriptCall, Settlement
 from groupqueue.exceptions import DedupConflict, GroupFull, InvalidArgument, ServerUnavailable
 from tests.transport.envelopes import (
     audit,
@@ -135,14 +135,14 @@ async def test_a_refusal_does_not_stand_when_the_first_attempt_has_come_through_
     limit(proxied_shard, 1)
     await proxied_shard.publish("group", b"before")
     proxy.hold_request()
-    make = calls.use_up_number
+    make = calls.consume_sequence_number
 
-    def arrive_first(refused: Call[Any]) -> Call[bool]:
+    def arrive_first(refused: ScriptCall[Any]) -> ScriptCall[bool]:
         proxied_shard.redis.delete(proxied_shard.keys.fifo("group"))
         assert b"ok" in proxy.deliver_held()
         return make(refused)
 
-    monkeypatch.setattr(calls, "use_up_number", arrive_first)
+    monkeypatch.setattr(calls, "consume_sequence_number", arrive_first)
 
     await proxied_shard.publish("group", b"late")
 
@@ -155,13 +155,13 @@ async def test_a_refusal_that_may_not_stand_is_told_as_not_known(
     limit(proxied_shard, 1)
     await proxied_shard.publish("group", b"before")
     proxy.lose_request()
-    make = calls.use_up_number
+    make = calls.consume_sequence_number
 
-    def lose_the_reply(refused: Call[Any]) -> Call[bool]:
+    def lose_the_reply(refused: ScriptCall[Any]) -> ScriptCall[bool]:
         proxy.lose_reply()
         return make(refused)
 
-    monkeypatch.setattr(calls, "use_up_number", lose_the_reply)
+    monkeypatch.setattr(calls, "consume_sequence_number", lose_the_reply)
 
     # A further attempt would be answered "repeated", as if the message were stored.
     with pytest.raises(ServerUnavailable, match="not known whether the messages were stored"):

@@ -6,7 +6,7 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.details import explanation
+from groupqueue.core.inspection.details import decode_explanation
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, snapshot_decoder
 from tests.transport.shards import Shard, envelope
 
@@ -62,7 +62,9 @@ async def test_groups_that_arrived_in_front_have_waited_since_then_and_no_longer
 
     assert taken.tiers[3].longest_wait_seconds == pytest.approx(3600, abs=60)
     assert taken.waiting[0].wait_seconds < 60
-    found = await shard.transport.perform(calls.explain(shard.prefix, "front-2", explanation))
+    found = await shard.transport.perform(
+        calls.explain(shard.prefix, "front-2", decode_explanation)
+    )
     assert found.group.wait_seconds == pytest.approx(3600, abs=60)
 
 

@@ -11,7 +11,13 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Settlement
 from groupqueue.core.operations import integrity
-from groupqueue.core.operations.integrity import KINDS, Audit, Fault, audit_queue, repair_queue
+from groupqueue.core.operations.integrity import (
+    FAULT_KINDS,
+    Audit,
+    Fault,
+    audit_queue,
+    repair_queue,
+)
 from groupqueue.transport import scripts
 from tests.transport import lua_files
 from tests.transport.corruptions import (
@@ -420,7 +426,7 @@ async def test_a_step_reads_a_bounded_part_of_long_groups(sync_shard: Shard, mon
             done.append(reply[0])
             return call.decode(reply)
 
-        return calls.Call(call.script, call.prefix, call.arguments, decode, repeatable=True)
+        return calls.ScriptCall(call.script, call.prefix, call.arguments, decode, repeatable=True)
 
     monkeypatch.setattr(calls, "audit", counting)
 
@@ -509,7 +515,7 @@ def test_every_word_of_the_scripts_has_its_row_and_no_other():
     code = "\n".join(map(lua_files.read_code, lua_files.parts()))
     words = set(re.findall(r'(?:fault\(|\{ |name, )"([a-z]+(?:-[a-z]+)+|uncounted)"', code))
 
-    assert words == {*KINDS, integrity.UNCOUNTED} - {"backlog-apart", "wrong-shard"}
+    assert words == {*FAULT_KINDS, integrity.UNCOUNTED} - {"backlog-apart", "wrong-shard"}
 
 
 def test_every_kind_that_is_mendable_is_tried():
@@ -521,7 +527,7 @@ def test_every_kind_that_is_mendable_is_tried():
     ]
     tried = {fault.split()[-1] for fault in faults}
 
-    assert tried == {word for word, kind in KINDS.items() if kind.is_mendable}
+    assert tried == {word for word, kind in FAULT_KINDS.items() if kind.is_mendable}
 
 
 def test_every_key_of_the_table_is_known_with_its_type_and_no_other():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from groupqueue.core import calls
-from groupqueue.core.calls import EVERY_TURN, Settlement
+from groupqueue.core.calls import ALL_FETCHES, Settlement
 from tests.transport.shards import ONE_HOUR, Shard
 
 HOUR_MS = 3_600_000
@@ -117,7 +117,7 @@ async def test_the_leases_of_a_dead_worker_end_as_if_they_had_run_out(shard: Sha
     leases = (await shard.turn(want=2, batch=2)).leases
     [others] = (await shard.turn(want=1, worker="other")).leases
 
-    assert await shard.transport.recover("worker", 0, EVERY_TURN, is_dead=True) == 2
+    assert await shard.transport.recover("worker", 0, ALL_FETCHES, is_dead=True) == 2
 
     # What it had sent comes late.
     late = await shard.turn(*map(Settlement.release, leases[:1]), want=4, number=99)
@@ -128,7 +128,7 @@ async def test_the_leases_of_a_dead_worker_end_as_if_they_had_run_out(shard: Sha
         ("alone", 1, (), False),
         ("together", 1, (), True),
     ]
-    assert await shard.transport.recover("worker", 0, EVERY_TURN, is_dead=True) == 0
+    assert await shard.transport.recover("worker", 0, ALL_FETCHES, is_dead=True) == 0
     await shard.perform(calls.heartbeat, "worker", {"pid": 1}, kept_ms=HOUR_MS)
     assert (await shard.perform(calls.heartbeat, "heir", {"pid": 2}, kept_ms=HOUR_MS))[1] == 1
 

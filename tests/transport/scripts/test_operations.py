@@ -11,7 +11,7 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import Explanation, Peeked, explanation, peeked_decoder
+from groupqueue.core.inspection.details import Explanation, Peeked, decode_explanation, peek_decoder
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import StaleLease
 from tests.transport.group_states import STATES, check, create_group_in_state
@@ -30,16 +30,16 @@ async def release(shard: Shard, group: str = "group") -> bool:
     return await shard.transport.perform(calls.release(shard.prefix, group))
 
 
-async def purge(shard: Shard, *groups: str) -> calls.Purged:
+async def purge(shard: Shard, *groups: str) -> calls.PurgeResult:
     return await shard.transport.perform(calls.purge(shard.prefix, groups or ["group"]))
 
 
 async def explain(shard: Shard, group: str = "group") -> Explanation:
-    return await shard.transport.perform(calls.explain(shard.prefix, group, explanation))
+    return await shard.transport.perform(calls.explain(shard.prefix, group, decode_explanation))
 
 
 async def peek(shard: Shard, start: int = 0, limit: int = 20, group: str = "group") -> Peeked:
-    call = calls.peek(shard.prefix, group, start, limit, peeked_decoder(CODEC))
+    call = calls.peek(shard.prefix, group, start, limit, peek_decoder(CODEC))
     return await shard.transport.perform(call)
 
 

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.messages import HEAD_LENGTH, EnvelopeOptions
+from groupqueue.core.messages import HEADER_LENGTH, EnvelopeOptions
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, WrongKeyType
 from tests.transport.group_states import STATES, create_group_in_state
 from tests.transport.shards import Shard, envelope
@@ -84,7 +84,7 @@ async def test_a_call_takes_a_thousand_messages_of_one_group_or_of_as_many(shard
 
     stored = shard.redis.lrange(shard.keys.fifo("group"), 0, -1)
     assert [element[:32].decode() for element in stored] == [each.id for each in sent]
-    assert [element[HEAD_LENGTH:] for element in stored] == [each.body for each in sent]
+    assert [element[HEADER_LENGTH:] for element in stored] == [each.body for each in sent]
 
     shard.redis.flushdb()
     await shard.transport.publish_envelopes(
@@ -161,7 +161,7 @@ async def test_twenty_publishers_at_once_lose_nothing_and_keep_each_ones_order(s
     await asyncio.gather(*(publisher(number) for number in range(20)))
 
     elements = shard.redis.lrange(shard.keys.fifo("shared"), 0, -1)
-    bodies = [element[HEAD_LENGTH:].decode().split(":") for element in elements]
+    bodies = [element[HEADER_LENGTH:].decode().split(":") for element in elements]
     assert len({element[:32] for element in elements}) == 200
     for number in range(20):
         assert [int(step) for sender, step in bodies if sender == str(number)] == [*range(10)]

@@ -9,10 +9,10 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.details import Explanation, explanation
+from groupqueue.core.inspection.details import Explanation, decode_explanation
 from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
 from groupqueue.core.messages import Lease
-from groupqueue.core.operations.groups import rate_group
+from groupqueue.core.operations.groups import set_group_rate
 from groupqueue.core.rates import NO_RATES, Rate, Rates, parse_rate
 from tests.transport.envelopes import bodies, concurrent, expiring, held, send, send_expired
 from tests.transport.group_states import STATES, check, create_group_in_state
@@ -41,7 +41,7 @@ async def set_rate(shard: Shard, rate: str, group: str = "") -> str:
 
 
 async def explain(shard: Shard) -> Explanation:
-    return await shard.perform(calls.explain, "group", explanation)
+    return await shard.perform(calls.explain, "group", decode_explanation)
 
 
 async def snapshot(shard: Shard) -> Snapshot:
@@ -387,7 +387,7 @@ async def test_a_queue_whose_rates_were_taken_back_pays_nothing_for_them(real_sh
 async def test_of_a_wide_group_all_that_a_rate_has_put_off_goes_at_once(real_shard: Shard):
     shard = real_shard
     await put_off(shard, 700)
-    flow = rate_group(shard.prefix, "group", "none")
+    flow = set_group_rate(shard.prefix, "group", "none")
     first = next(flow)
     assert (await shard.transport.perform(first)).cursor != "0", "a call looks at a bounded number"
 

@@ -17,7 +17,7 @@ def envelope(group: str, body: bytes = b"1", **options: object) -> Envelope:
 
 async def send(
     shard: Shard, *envelopes: Envelope, age_ms: int = 0, depth: int = 0
-) -> calls.Relayed:
+) -> calls.RelayResult:
     """Send messages whose rows were read so long ago."""
     call = calls.publish_rows(
         shard.prefix,
@@ -29,7 +29,9 @@ async def send(
     return await shard.transport.perform(call)
 
 
-async def offer(shard: Shard, worker: str, *deleted: str, database: str = "db") -> calls.Relay:
+async def offer(
+    shard: Shard, worker: str, *deleted: str, database: str = "db"
+) -> calls.RelayElection:
     return await shard.transport.perform(calls.relay(shard.prefix, database, worker, deleted))
 
 
@@ -89,8 +91,8 @@ async def test_what_cannot_be_stored_is_named_and_holds_up_no_others(shard: Shar
 
 async def test_one_worker_at_a_time_is_chosen_to_send(shard: Shard):
     answers = [await offer(shard, name) for name in ("anna", "ben", "anna")]
-    assert [answer.is_chosen for answer in answers] == [True, False, True]
-    assert (await offer(shard, "ben", database="another")).is_chosen
+    assert [answer.is_elected for answer in answers] == [True, False, True]
+    assert (await offer(shard, "ben", database="another")).is_elected
 
     shard.redis.delete(shard.named("relay:db"))
-    assert (await offer(shard, "ben")).is_chosen
+    assert (await offer(shard, "ben")).is_elected

@@ -6,7 +6,12 @@ from collections.abc import Awaitable, Callable
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.snapshot import HeldGroups, Snapshot, held_groups, snapshot_decoder
+from groupqueue.core.inspection.snapshot import (
+    HeldGroups,
+    Snapshot,
+    decode_held_groups,
+    snapshot_decoder,
+)
 from tests.transport.envelopes import promote, scheduled, send, set_due
 from tests.transport.group_states import STATES, check, create_group_in_state
 from tests.transport.scripts.test_dead_letter_groups import doom
@@ -24,7 +29,7 @@ async def start(shard: Shard) -> bool:
 
 
 async def held(shard: Shard) -> HeldGroups:
-    return await shard.transport.perform(calls.held(shard.prefix, "0", 20, held_groups))
+    return await shard.transport.perform(calls.held(shard.prefix, "0", 20, decode_held_groups))
 
 
 async def snapshot(shard: Shard) -> Snapshot:
@@ -55,7 +60,9 @@ async def test_stopping_and_starting_twice_is_told(shard: Shard):
 
 
 async def test_a_repetition_has_no_second_effect(shard: Shard):
-    async def repeated(call: calls.Call[bool], undo: Callable[[Shard], Awaitable[bool]]) -> None:
+    async def repeated(
+        call: calls.ScriptCall[bool], undo: Callable[[Shard], Awaitable[bool]]
+    ) -> None:
         assert await shard.transport.perform(call) is True
         await undo(shard)
         before = shard.dump(without="wake")

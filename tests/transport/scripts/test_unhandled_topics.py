@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.details import explanation
+from groupqueue.core.inspection.details import decode_explanation
 from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
 from tests.transport.shards import ONE_HOUR, Shard
 
@@ -28,7 +28,7 @@ async def test_a_group_without_a_handler_says_so_and_its_wait_counts(sync_shard:
     since_ms = int(shard.now_ms()) - 60_000
     shard.redis.hset(shard.named("unhandled"), "a", f"{since_ms} gone")
 
-    found = await shard.perform(calls.explain, "a", explanation)
+    found = await shard.perform(calls.explain, "a", decode_explanation)
     seen = await snapshot(shard)
 
     assert found.state == "unhandled"

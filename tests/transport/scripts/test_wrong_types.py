@@ -11,9 +11,9 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.histogram import Figures
-from groupqueue.core.inspection.details import explanation
-from groupqueue.core.inspection.snapshot import held_groups, snapshot_decoder
+from groupqueue.core.histogram import TopicStats
+from groupqueue.core.inspection.details import decode_explanation
+from groupqueue.core.inspection.snapshot import decode_held_groups, snapshot_decoder
 from groupqueue.exceptions import WrongKeyType
 from groupqueue.transport import scripts
 from tests.transport.envelopes import concurrent, held, keyed, scheduled, send
@@ -214,7 +214,9 @@ async def _purge(shard: Shard) -> Operation:
 
 async def _explain(shard: Shard) -> Operation:
     await _two_leases(shard)
-    return lambda: shard.transport.perform(calls.explain(shard.prefix, "second", explanation))
+    return lambda: shard.transport.perform(
+        calls.explain(shard.prefix, "second", decode_explanation)
+    )
 
 
 async def _peek(shard: Shard) -> Operation:
@@ -309,7 +311,7 @@ async def _depart(shard: Shard) -> Operation:
 
 
 async def _report(shard: Shard) -> Operation:
-    call = calls.report(shard.prefix, [("topic", Figures(handled=1))])
+    call = calls.report(shard.prefix, [("topic", TopicStats(handled=1))])
     return lambda: shard.transport.perform(call)
 
 
@@ -321,7 +323,7 @@ async def _trend(shard: Shard) -> Operation:
 async def _held(shard: Shard) -> Operation:
     await shard.publish("second")
     await shard.transport.perform(calls.pause(shard.prefix, "second", "why"))
-    return lambda: shard.transport.perform(calls.held(shard.prefix, "0", 20, held_groups))
+    return lambda: shard.transport.perform(calls.held(shard.prefix, "0", 20, decode_held_groups))
 
 
 async def _errors(shard: Shard) -> Operation:
@@ -562,7 +564,7 @@ async def test_what_is_no_number_stops_no_operation(sync_shard: Shard):
                     messages = {tier.messages for tier in snapshot.tiers}
                     assert messages - untouched <= {-2, -1, 0, 1, 2, 3}
                     for group in ("first", "second"):
-                        await perform(calls.explain(shard.prefix, group, explanation))
+                        await perform(calls.explain(shard.prefix, group, decode_explanation))
                     for lease in await shard.claim_all():
                         await shard.transport.ack(lease)
 
@@ -574,7 +576,9 @@ async def test_a_group_without_a_sensible_moment_can_be_looked_at(shard: Shard):
 
         call = calls.inspect(shard.prefix, 50, snapshot_decoder(50))
         snapshot = await shard.transport.perform(call)
-        explained = await shard.transport.perform(calls.explain(shard.prefix, "group", explanation))
+        explained = await shard.transport.perform(
+            calls.explain(shard.prefix, "group", decode_explanation)
+        )
 
         [seen] = [*snapshot.waiting, *snapshot.parked]
         assert (seen.group, seen.state) == ("group", explained.state)

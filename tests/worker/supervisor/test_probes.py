@@ -14,7 +14,7 @@ from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     """What came back."""
 
     status: int
@@ -28,16 +28,16 @@ class Probed:
         self.port = free_port()
         self.worker = harness.start_worker("--http", f"127.0.0.1:{self.port}", *options)
 
-    def get(self, path: str) -> Answer:
+    def get(self, path: str) -> HttpResponse:
         """Ask for a path; status 0 while nothing listens there."""
         try:
             url = f"http://127.0.0.1:{self.port}{path}"
             with urllib.request.urlopen(url, timeout=30) as response:
-                return Answer(response.status, response.read().decode())
+                return HttpResponse(response.status, response.read().decode())
         except urllib.error.HTTPError as error:
-            return Answer(error.code, error.read().decode())
+            return HttpResponse(error.code, error.read().decode())
         except urllib.error.URLError:
-            return Answer(0, "")
+            return HttpResponse(0, "")
 
     def wait_for(self, path: str, status: int, text: str = "") -> None:
         """Return once a path answers so."""

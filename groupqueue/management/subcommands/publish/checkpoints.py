@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from groupqueue.core.messages import Outgoing
-from groupqueue.management.subcommands.publish.readers import Record
+from groupqueue.management.subcommands.publish.readers import InputRecord
 from groupqueue.transport import dedup
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ class Run(NamedTuple):
     """The options that make the same file another run."""
     name: str
     by_content: bool
-    records: Callable[[], Iterator[Record]]
+    records: Callable[[], Iterator[InputRecord]]
     """Reads those that are not refused."""
     message: Callable[[Any, str], Outgoing]
     """Makes a message of a payload and a dedup key."""
@@ -73,7 +73,7 @@ class Run(NamedTuple):
     def _names_of_notes(self) -> Iterator[str]:
         return (f"file:{self._digest(record)}" for record in self.records())
 
-    def _digest(self, record: Record) -> str:
+    def _digest(self, record: InputRecord) -> str:
         written = json.dumps([self.way, record.payload], sort_keys=True)
         return hashlib.sha256(written.encode()).hexdigest()[:20]
 

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, NamedTuple
 from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.core.messages import Outgoing
-from groupqueue.core.payload_types import Misfit
+from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.exceptions import (
     GroupQueueError,
     InvalidArgument,
@@ -28,7 +28,12 @@ from groupqueue.management import arguments
 from groupqueue.management.base import EXIT_NOT_DONE, EXIT_USAGE, Options, Output, Subcommand
 from groupqueue.management.output import note
 from groupqueue.management.subcommands.publish.checkpoints import Run, chunked, name_of_run
-from groupqueue.management.subcommands.publish.readers import Layout, Record, layout_of, records
+from groupqueue.management.subcommands.publish.readers import (
+    InputFormat,
+    InputRecord,
+    layout_of,
+    records,
+)
 from groupqueue.publishing import publish_and_count_duplicates, publish_many, validate_message
 from groupqueue.queues import Queue
 
@@ -42,7 +47,7 @@ class Checked(NamedTuple):
 
     messages: int
     groups: int
-    refused: Sequence[Record]
+    refused: Sequence[InputRecord]
     first: Outgoing | None
 
     @property
@@ -130,7 +135,7 @@ def _begun(run: Run, options: Options, checked: Checked) -> Run:
     return run
 
 
-def _send(run: Run, options: Options, checked: Checked, layout: Layout) -> Output:
+def _send(run: Run, options: Options, checked: Checked, layout: InputFormat) -> Output:
     done, known, line = 0, 0, next(run.records()).line
     try:
         for chunk in chunked(_begun(run, options, checked).messages(), MESSAGES_AT_ONCE):
@@ -195,7 +200,7 @@ def _filled(template: str, payload: Any) -> str:
         ) from error
 
 
-def _check(queue: Queue, options: Options, found: Iterator[Record]) -> Checked:
+def _check(queue: Queue, options: Options, found: Iterator[InputRecord]) -> Checked:
     handler = get_handler(options["topic"])
     read, count, groups, refused, first = handler and handler.read_payload, 0, set(), [], None
     for record in found:
@@ -208,20 +213,20 @@ def _check(queue: Queue, options: Options, found: Iterator[Record]) -> Checked:
                     read(record.payload)
                 groups.add(message.group or record.line)
                 first, count = first or message, count + 1
-        except (InvalidMessage, Misfit) as error:
+        except (InvalidMessage, PayloadMismatch) as error:
             fault = str(error)
         if fault:
-            refused.append(Record(record.line, None, fault))
+            refused.append(InputRecord(record.line, None, fault))
         if (count + len(refused)) % MESSAGES_AT_ONCE == 0:
             _tell(f"{count + len(refused):,} messages looked at")
     return Checked(count, len(groups), refused, first)
 
 
-def _records(file: BinaryIO, layout: Layout, options: Options) -> Iterator[Record]:
+def _records(file: BinaryIO, layout: InputFormat, options: Options) -> Iterator[InputRecord]:
     return records(file, layout, as_json=options["as_json"] or ())
 
 
-def _without(found: Iterator[Record], refused: set[int]) -> Iterator[Record]:
+def _without(found: Iterator[InputRecord], refused: set[int]) -> Iterator[InputRecord]:
     return (record for record in found if record.line not in refused)
 
 
@@ -256,7 +261,7 @@ def _document(outcome: str, checked: Checked, published: int, known: int = 0) ->
     }
 
 
-def _refused(checked: Checked, layout: Layout) -> Output:
+def _refused(checked: Checked, layout: InputFormat) -> Output:
     shown = [f"{layout.unit} {each.line}: {note(each.fault, 200)}" for each in checked.refused]
     more = len(shown) - MOST_REFUSED_SHOWN
     shown[MOST_REFUSED_SHOWN:] = [f"and {more:,} more"] if more > 0 else []
@@ -270,7 +275,9 @@ def _refused(checked: Checked, layout: Layout) -> Output:
     )
 
 
-def _dry(checked: Checked, layout: Layout | None, known: int = 0, *, doubt: str = "") -> Output:
+def _dry(
+    checked: Checked, layout: InputFormat | None, known: int = 0, *, doubt: str = ""
+) -> Output:
     lines = [f"would publish {checked.messages - known:,} messages in {checked.groups:,} groups"]
     if known or doubt:
         lines[0] += f"; {doubt or f'{known:,} were published before'}"
@@ -282,7 +289,7 @@ def _dry(checked: Checked, layout: Layout | None, known: int = 0, *, doubt: str 
     return Output(document=_document("dry run", checked, 0, known), text="\n".join(lines))
 
 
-def _broken_off(done: int, known: int, line: int, layout: Layout, why: str) -> Output:
+def _broken_off(done: int, known: int, line: int, layout: InputFormat, why: str) -> Output:
     text = (
         f"broke off at {layout.unit} {line}: {why}\nRun the same command again: it leaves out what"
         " was published"

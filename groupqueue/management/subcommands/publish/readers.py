@@ -30,7 +30,7 @@ _BEGINNINGS = (
 )
 
 
-class Record(NamedTuple):
+class InputRecord(NamedTuple):
     """One payload of a file, or why there is none."""
 
     line: int
@@ -38,7 +38,7 @@ class Record(NamedTuple):
     fault: str = ""
 
 
-class Layout(NamedTuple):
+class InputFormat(NamedTuple):
     """How a file is written."""
 
     encoding: str
@@ -76,7 +76,7 @@ def layout_of(
     delimiter: str | None,
     header_line: int | None,
     needed: Collection[str],
-) -> Layout:
+) -> InputFormat:
     """Find out how a file is written, as far as it is not said; a table has the columns `needed`.
 
     Raises InvalidArgument for a table whose columns cannot be told, or have the same name.
@@ -85,11 +85,11 @@ def layout_of(
     if form is None and not name.lower().endswith(TABLES):
         with _text(file, found) as text:
             if _is_object(text):
-                return Layout(found, is_object=True)
+                return InputFormat(found, is_object=True)
         with _text(file, found) as text:
-            return Layout(found, is_array=_is_array(text, name))
+            return InputFormat(found, is_array=_is_array(text, name))
     if form in ("lines", "array"):
-        return Layout(found, is_array=form == "array")
+        return InputFormat(found, is_array=form == "array")
     above = max(0, (header_line or 1) - 1)
     with _text(file, found) as text:
         sample = list(itertools.islice(text, above + LINES_LOOKED_AT))
@@ -100,10 +100,14 @@ def layout_of(
     rows = {line: row for line, row, _ in _rows(sample, delimiter) if any(row)}
     if header_line is None:
         header_line = _header_line(rows, _usual_width(sample, delimiter)[1], needed)
-    return Layout(found, delimiter, header_line, _columns(header_line, rows.get(header_line, [])))
+    return InputFormat(
+        found, delimiter, header_line, _columns(header_line, rows.get(header_line, []))
+    )
 
 
-def records(file: BinaryIO, layout: Layout, *, as_json: Collection[str] = ()) -> Iterator[Record]:
+def records(
+    file: BinaryIO, layout: InputFormat, *, as_json: Collection[str] = ()
+) -> Iterator[InputRecord]:
     """Yield the payloads of a file from its first line on; empty lines are left out.
 
     A row of a table becomes a dict of texts, without the spaces around them. Those of the columns
@@ -112,7 +116,7 @@ def records(file: BinaryIO, layout: Layout, *, as_json: Collection[str] = ()) ->
     file.seek(0)
     with _text(file, layout.encoding) as text:
         if layout.is_array:
-            yield from itertools.starmap(Record, enumerate(_read_array(text.read()), 1))
+            yield from itertools.starmap(InputRecord, enumerate(_read_array(text.read()), 1))
             return
         if layout.is_object:
             yield _read_json(1, text.read())
@@ -124,7 +128,7 @@ def records(file: BinaryIO, layout: Layout, *, as_json: Collection[str] = ()) ->
             return
         for line, row, fault in _rows(text, layout.delimiter):
             if fault:
-                yield Record(line, None, fault)
+                yield InputRecord(line, None, fault)
             elif line > layout.header_line and any(row):
                 yield _read_row(line, row, layout.columns, as_json)
 
@@ -206,11 +210,11 @@ def _read_array(written: str) -> list[Any]:
     return items
 
 
-def _read_json(number: int, line: str) -> Record:
+def _read_json(number: int, line: str) -> InputRecord:
     try:
-        return Record(number, json.loads(line))
+        return InputRecord(number, json.loads(line))
     except (ValueError, RecursionError) as error:
-        return Record(number, None, f"it is no JSON: {error}")
+        return InputRecord(number, None, f"it is no JSON: {error}")
 
 
 # Tables ---------------------------------------------------------------------------------
@@ -310,20 +314,20 @@ def _columns(line: int, row: Sequence[str]) -> Sequence[str]:
 
 def _read_row(
     line: int, row: Sequence[str], columns: Sequence[str], as_json: Collection[str]
-) -> Record:
+) -> InputRecord:
     # Files that were joined may each have begun with a byte order mark.
     if [cell.lstrip("\ufeff").strip('"') for cell in row[: _width(row)]] == list(columns):
-        return Record(line, None, "it repeats the header")
+        return InputRecord(line, None, "it repeats the header")
     payload: dict[str, Any] = {}
     for number, (name, cell) in enumerate(itertools.zip_longest(columns, row, fillvalue=""), 1):
         is_row_number = number == 1 and cell.isdecimal()  # as pandas and R write them
         if not name and cell and not is_row_number:
-            return Record(line, None, f"its cell {number} is in no column of the header")
+            return InputRecord(line, None, f"its cell {number} is in no column of the header")
         if name in as_json:
             try:
                 payload[name] = json.loads(cell) if cell else None
             except (ValueError, RecursionError):
-                return Record(line, None, f"its {name} is no JSON: {cell[:50]!r}")
+                return InputRecord(line, None, f"its {name} is no JSON: {cell[:50]!r}")
         elif name:
             payload[name] = cell
-    return Record(line, payload)
+    return InputRecord(line, payload)
