@@ -73,7 +73,7 @@ class Layout(NamedTuple):
 
 
 def shard_hash(name: str) -> int:
-    """Return the 16 bits that choose a group's shard, as hash_of in lua/sharding/_routing.lua does.
+    """Return the 16 bits that choose a group's shard, as hash_group in lua/sharding/_routing.lua does.
 
     A message without a group has its id for one, whose end counts as it is: see `colocate_id`.
     """
@@ -107,7 +107,7 @@ class MessagesMigrating(GroupQueueError):
 def parse_routing_error(text: str) -> GroupQueueError | None:
     """Return the refusal that a script's error stands for, if any.
 
-    See refuse in lua/sharding/_routing.lua.
+    See reject_call in lua/sharding/_routing.lua.
     """
     found = _REFUSAL.search(text)
     if found is None:

@@ -2,7 +2,7 @@
 
 Processes send without locks. Each reads all rows of a group in their order, so a message is never
 sent before an earlier one; and the server stores each id once
-(see leave_relayed in lua/publish/_outbox.lua), so it does not matter how many processes send
+(see find_relayed in lua/publish/_outbox.lua), so it does not matter how many processes send
 a row, or where one dies.
 """
 

@@ -27,7 +27,7 @@ def count_duplicates(queue: str, messages: Sequence[Outgoing]) -> int:
     names: dict[int, list[str]] = {}
     for each in messages:
         if key := each.dedup_key:
-            # See sent_message in lua/publish/_append.lua; a message has one of the two at most.
+            # See parse_message in lua/publish/_append.lua; a message has one of the two at most.
             both = (key, f"{key}\udcff{each.group or ''}")
             names.setdefault(layout.shard_of(each.group or key), []).extend(both)
     return sum(len(_values(queue, those, shard)) for shard, those in names.items())

@@ -14,8 +14,8 @@ _DEFINE = re.compile(r"^--@define (\w+)\n", re.MULTILINE)
 _INVALID_DIRECTIVE = re.compile(r"^--@(?!(?:include|lazy) \w+\n).*", re.MULTILINE)
 _INCLUDE = re.compile(r"^--@(include|lazy) (\w+)\n", re.MULTILINE)
 _FLAGS = re.compile(r"^-- FLAGS ?([\w, -]*)$", re.MULTILINE)
-_CHECKS = """--@include publish_fault
-local fault = publish_fault()
+_CHECKS = """--@include validate_publish
+local fault = validate_publish()
 if fault then return redis.error_reply("ARGUMENTS " .. fault) end
 """
 

@@ -57,7 +57,7 @@ class Looking(Steps):
         assert text(told["doomed"]) == (f"{len(doom.ids)} {doom.behind}" if doom else "")
 
     def _check_row(self, row: list[Any], name: str) -> None:
-        """Hold what is told of a group against the model; see group_row in inspection/_rows.lua."""
+        """Hold what is told of a group against the model; see describe_group in inspection/_rows.lua."""
         model = self.model
         group = model.groups.get(name) or Group(name, name, 0, [], 0)
         started = model.started(name)

@@ -24,16 +24,16 @@ PROMOTED, TRIMMED = 1, 1
 BOUNDS: tuple[tuple[tuple[str, str], ...], ...] = (
     (
         (
-            "DEAD_LETTERED_AT_ONCE, DEAD_UNFIT_PAUSE_MS = 100,",
-            "DEAD_LETTERED_AT_ONCE, DEAD_UNFIT_PAUSE_MS = 2,",
+            "DEAD_LETTER_CHUNK_SIZE, DEAD_LETTER_RETRY_MS = 100,",
+            "DEAD_LETTER_CHUNK_SIZE, DEAD_LETTER_RETRY_MS = 2,",
         ),
     ),
-    (("DROPPED_AT_ONCE = 100", "DROPPED_AT_ONCE = 2"),),
-    (("MOST_MESSAGES = 10, 1000,", "MOST_MESSAGES = 10, 3,"),),
-    (("PIECE = 16", "PIECE = 1"),),
-    (("MOST_PROMOTED_BYTES = 1000,", f"MOST_PROMOTED_BYTES = {PROMOTED},"),),
-    (("MOST_TRIMMED = 500", f"MOST_TRIMMED = {TRIMMED}"),),
-    (("SEARCHED_AT_ONCE = 1000, 50", "SEARCHED_AT_ONCE = 1000, 1"),),
+    (("DROP_CHUNK_SIZE = 100", "DROP_CHUNK_SIZE = 2"),),
+    (("MAX_MESSAGES = 10, 1000,", "MAX_MESSAGES = 10, 3,"),),
+    (("_READ_SIZE = 16", "_READ_SIZE = 1"),),
+    (("MAX_PROMOTED_BYTES = 1000,", f"MAX_PROMOTED_BYTES = {PROMOTED},"),),
+    (("MAX_TRIMMED = 500", f"MAX_TRIMMED = {TRIMMED}"),),
+    (("SEARCH_CHUNK_SIZE = 1000, 50", "SEARCH_CHUNK_SIZE = 1000, 1"),),
     (("#values, 1000 do", "#values, 2 do"), ("from + 999, #values", "from + 1, #values")),
 )
 

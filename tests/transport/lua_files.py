@@ -118,7 +118,7 @@ def permissions() -> list[str]:
 
 def commands_of(part: str) -> set[str]:
     """Return every command that a script or section names where it sends one."""
-    sending = r'(?:redis\.p?call|reads?|read_if_fit)\("(\w+)"'
+    sending = r'(?:redis\.p?call|read|read_key|try_read)\("(\w+)"'
     return set(re.findall(sending, read_code(part)))
 
 
@@ -126,16 +126,16 @@ def commands() -> set[str]:
     """Return every command that a script sends."""
     text = "\n".join(map(read_code, parts()))
     sent = set().union(*map(commands_of, parts()))
-    sizes = re.search(r"SIZE_OF = \{(.*?)\n\}", text, re.DOTALL)
+    sizes = re.search(r"SIZE_COMMANDS = \{(.*?)\n\}", text, re.DOTALL)
     by_table = set(re.findall(r'= "([A-Z]+)"', sizes[1] if sizes else ""))
-    return sent | by_table | set(re.findall(r'SIZE_OF\[\w+\] or "(\w+)"', text))
+    return sent | by_table | set(re.findall(r'SIZE_COMMANDS\[\w+\] or "(\w+)"', text))
 
 
 def counters() -> set[str]:
     """Return every counter that a script keeps."""
     text = "\n".join(map(read_code, parts()))
     by_outcome = re.search(r"COUNTERS = \{(.*?)\}", text, re.DOTALL)
-    named = set(re.findall(r'tally\(shard, "(\w+)"', text))
+    named = set(re.findall(r'increment_stat\(shard, "(\w+)"', text))
     return named | set(re.findall(r'= "(\w+)"', by_outcome[1] if by_outcome else ""))
 
 

@@ -55,7 +55,7 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [
             {
                 "group": "group-0",
-                "terms": f"{SPECIAL_ENVELOPES[0].id} 3 7 +60000 1",
+                "options": f"{SPECIAL_ENVELOPES[0].id} 3 7 +60000 1",
                 "body": b"body",
                 "dedup_key": "key",
                 "dedup_ms": 8,
@@ -64,7 +64,7 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             },
             {
                 "group": "group-1",
-                "terms": f"{ENVELOPES[1].id} 1   0",
+                "options": f"{ENVELOPES[1].id} 1   0",
                 "body": b"body-1",
                 "dedup_key": "",
                 "dedup_ms": "",
@@ -139,7 +139,7 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "worker": "worker-1",
             "number": 5,
             "visibility_ms": 30_000,
-            "want": 17,
+            "max_groups": 17,
             "free_threads": 11,
             "batch": 12,
             "min_tier": 1,
@@ -207,12 +207,12 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "recover": (
         calls.recover("prefix", "worker-1", after_token=7, upto_turn=12, cursor="42", is_dead=True),
-        {"worker": "worker-1", "after_token": 7, "upto_turn": 12, "cursor": "42", "is_dead": 1},
+        {"worker": "worker-1", "after_token": 7, "last_fetch": 12, "cursor": "42", "is_dead": 1},
         [],
     ),
     "stop": (
         calls.stop("prefix", "x", operation="me"),
-        {"why": "x", "operation": "me"},
+        {"reason": "x", "operation": "me"},
         [],
     ),
     "start": (calls.start("prefix", operation="me"), {"operation": "me"}, []),
@@ -228,7 +228,7 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "pause": (
         calls.pause("prefix", "group-1", "x", operation="once"),
-        {"group": "group-1", "why": "x", "operation": "once"},
+        {"group": "group-1", "reason": "x", "operation": "once"},
         [],
     ),
     "resume": (
@@ -284,7 +284,7 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "submit": (
         calls.submit("prefix", "a job", "to do"),
-        {"job": "a job", "asked": "to do", "upto": ""},
+        {"job": "a job", "request": "to do", "cutoff": ""},
         [],
     ),
     "jobs": (calls.jobs("prefix", "a job", "17", len), {"job": "a job", "cursor": "17"}, []),
@@ -333,9 +333,9 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "id": LEASES[1].id,
             "group": "group-1",
             "body": b"",
-            "kept_ms": 9000,
+            "ttl_ms": 9000,
             "token": 7001,
-            "word": "FAILED",
+            "status": "FAILED",
             "detail": b"boom",
         },
         [],
@@ -345,7 +345,7 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         calls.heartbeat("prefix", "worker-1", {"pid": 7, "host": "here"}, kept_ms=9000),
         {
             "worker": "worker-1",
-            "kept_ms": 9000,
+            "ttl_ms": 9000,
             "schema": 1,
             "fields": 2,
         },
@@ -364,13 +364,13 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     "clear_retired": (calls.clear_retired("prefix", "7 4"), {"layout": "7 4", "cursor": ""}, []),
     "pack": (
         calls.pack("prefix", 7, 3, replicated=True),
-        {"delivered": 7, "passed": 3, "holds": 0, "replicated": 1},
+        {"delivered": 7, "offset": 3, "pause_leased": 0, "replicated": 1},
         [],
     ),
     "unpack": (
         calls.unpack("prefix", [2, "token", 9], 3, 7),
         {"sender": 3, "number": 7},
-        [{"word": word} for word in (2, "token", 9)],
+        [{"value": word} for word in (2, "token", 9)],
     ),
     "depart": (calls.depart("prefix", "worker-1"), {"worker": "worker-1"}, []),
     "report": (
@@ -378,7 +378,7 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "prefix", [("a", TopicStats({"handled": 2, 31: 1})), ("b", TopicStats(failed=1))]
         ),
         {"count": 2},
-        [{"topic": "a", "figures": "handled=2 31=1"}, {"topic": "b", "figures": "failed=1"}],
+        [{"topic": "a", "metrics": "handled=2 31=1"}, {"topic": "b", "metrics": "failed=1"}],
     ),
     "trend": (calls.trend("prefix", 60, 0, len), {"minutes": 60, "last": 0}, []),
     "errors": (calls.errors("prefix", "42", 20, len), {"cursor": "42", "limit": 20}, []),
@@ -401,7 +401,7 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "rank": (
         calls.rank("prefix", "messages", "42", 50, 20),
-        {"order": "messages", "cursor": "42", "names": 50, "most": 20},
+        {"order": "messages", "cursor": "42", "names": 50, "limit": 20},
         [],
     ),
     "describe": (
@@ -463,7 +463,7 @@ def test_a_header_says_what_the_script_is_for_and_keeps_and_all_its_arguments():
                 assert re.search(r"^KEYS\[1\] prefix ", header.text, re.MULTILINE)
                 assert "KEYS[2]" not in text
                 assert re.search(r"^Reply \{", header.text, re.MULTILINE)
-                assert re.search(r"^Keeps: \w", header.text, re.MULTILINE)
+                assert re.search(r"^Invariants: \w", header.text, re.MULTILINE)
                 numbers = {int(number) for number in re.findall(r"ARGV\[(\d+)\]", text)}
                 assert numbers <= set(range(1, len(header.fixed) + 1))
 
@@ -506,7 +506,7 @@ def test_scripts_avoid_tostring_and_use_only_the_server_clock():
 
                 assert "tostring" not in code, "it rounds large numbers"
                 assert not re.search(r"\bos\.|math\.random", code)
-                assert code.count('"TIME"') == (part == "@begin")
+                assert code.count('"TIME"') == (part == "@init_shard")
 
 
 def test_only_bounded_commands_are_sent():
@@ -531,19 +531,19 @@ def test_only_bounded_commands_are_sent():
         "pack",
         "peek",
         "scan_ids",
-        "@lease_more",
-        "@recorded",
-        "@window_of",
+        "@extend_batch",
+        "@read_task_record",
+        "@read_window",
     }
     assert senders["LRANGE"] <= ranges
     assert not any(re.search(r'"LRANGE".*, -1', lua_files.read_code(part)) for part in ranges)
     assert senders["HSCAN"] <= {
         *("adopt", "errors", "find", "held", "inspect", "jobs", "locate", "purge", "rank"),
         *("leavers", "move_status", "recover", "survey"),
-        *("@count_messages", "@unhandled_topics"),
+        *("@count_messages", "@get_unhandled_topics"),
     }
     # The last: of counters, of which there are few.
-    assert senders["HGETALL"] <= {"inspect", "explain", "trend", "@fields_of"}
+    assert senders["HGETALL"] <= {"inspect", "explain", "trend", "@read_hash"}
 
 
 def test_failure_03_leases_begin_and_end_in_one_place_each():
@@ -562,10 +562,10 @@ def test_failure_03_leases_begin_and_end_in_one_place_each():
         ("PEXPIRE", "renew"),
         # The one way in which a lease ends; and the end of a group, messages and all.
         ("DEL", "@end_leases"),
-        ("DEL", "@forget_group"),
+        ("DEL", "@clear_group_state"),
         # To mend what was broken by hand: a lock that would never end, or is no token.
-        ("PEXPIRE", "@mend_group"),
-        ("DEL", "@mend_group"),
+        ("PEXPIRE", "@repair_group"),
+        ("DEL", "@repair_group"),
     }
 
 
@@ -591,7 +591,7 @@ def test_each_part_includes_what_it_calls_and_calls_what_it_includes():
             words |= set(re.findall(r"pcall\((\w+),", code))
             with row(part):
                 assert words & others == included
-    assert all_included == set(SECTIONS) - {"publish_fault"}  # of the exported script alone
+    assert all_included == set(SECTIONS) - {"validate_publish"}  # of the exported script alone
 
 
 # Loading ---------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from groupqueue.core.calls.base import (
 )
 
 MAX_AUDITED_PER_CALL = 100
-# The same numbers as for the scripts: see is_whole_number in lua/common/_values.lua.
+# The same numbers as for the scripts: see is_integer in lua/common/_values.lua.
 _WHOLE_NUMBER = re.compile(rb"(?=.{0,17}\Z)(?:-?\d+)?")
 
 

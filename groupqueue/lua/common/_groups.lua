@@ -1,12 +1,12 @@
 -- Place groups in the ready sets, look up their messages and delete their state.
 
---@define tier_of
--- tier_of: the tier of a group, as text. `known` is what `prio` says, if the caller has read it. If that
+--@define get_tier
+-- get_tier: the tier of a group, as text. `known` is what `prio` says, if the caller has read it. If that
 -- is no tier, the ready sets are searched for the group, so that it never gets into a second one.
 --@include read
 local TIERS = { "4", "3", "2", "1", "0" }
 
-local function tier_of(shard, group, known)
+local function get_tier(shard, group, known)
   local tier = known
   if tier == nil then tier = redis.call("HGET", shard.prefix .. ":prio", group) end
   if tier and string.match(tier, "^[0-4]$") then return tier end
@@ -20,10 +20,10 @@ end
 -- place_groups: put groups in line after a change: those with messages into their tier's ready set
 -- at their due moment, drained ones out of every record.
 -- Takes rows {{group, tier, due (text), messages left}, …}; a paused group's due moment is +inf.
---@lazy hold_due
+--@lazy apply_hold
 --@include has_flag
---@lazy end_width
---@lazy leave_lane
+--@lazy keep_width_if_active
+--@lazy release_slot
 local function place_groups(shard, rows)
   local prefix = shard.prefix
   local ready, drained, forgotten, held = {}, {}, {}, {}
@@ -32,13 +32,13 @@ local function place_groups(shard, rows)
     if row[4] == 0 then
       drained[tier] = drained[tier] or {}
       table.insert(drained[tier], group)
-      if not has_flag(shard, "wide") or not end_width(shard, group) then table.insert(forgotten, group) end
+      if not has_flag(shard, "wide") or not keep_width_if_active(shard, group) then table.insert(forgotten, group) end
     else
       if shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group) == 1 then
         due = "+inf"
         held[group] = true
       elseif shard.size.held > 0 then
-        due = hold_due(shard, group, due)
+        due = apply_hold(shard, group, due)
       end
       local members = ready[tier] or {}
       ready[tier] = members
@@ -53,34 +53,34 @@ local function place_groups(shard, rows)
   end
   if #forgotten > 0 then redis.call("HDEL", prefix .. ":prio", unpack(forgotten)) end
   if has_flag(shard, "wide") then
-    for _, row in ipairs(rows) do leave_lane(shard, row[1], row[4], held[row[1]]) end
+    for _, row in ipairs(rows) do release_slot(shard, row[1], row[4], held[row[1]]) end
   end
 end
 
---@define allow_reading
--- allow_reading: set how many messages, and how many bytes of them, a call may read; see window_of.
-local function allow_reading(shard)
+--@define reset_read_budget
+-- reset_read_budget: set how many messages, and how many bytes of them, a call may read; see read_window.
+local function reset_read_budget(shard)
   shard.may_read, shard.may_read_bytes = 2000, 4194304
 end
 
---@define window_of
--- window_of: the first 58 bytes of each of a group's first messages, and whether the group has no more.
+--@define read_window
+-- read_window: the first 58 bytes of each of a group's first messages, and whether the group has no more.
 -- It reads a thousand at most, within `shard.may_read_bytes`, and subtracts what it has read from that and
 -- from `shard.may_read`. A call reads each group once.
---@include digits
---@include read_if_fit
-local MOST_IN_WINDOW, FIRST_READ = 1000, 16
+--@include format_int
+--@include try_read
+local MAX_IN_WINDOW, FIRST_READ = 1000, 16
 
-local function window_of(shard, group)
+local function read_window(shard, group)
   shard.windows = shard.windows or {}
   local known = shard.windows[group]
   if known then return known.heads, known.is_whole end
   local list, heads, piece, bytes = shard.prefix .. ":q:" .. group, {}, FIRST_READ, 0
-  local depth = read_if_fit("LLEN", list) or 0
-  local upto = math.min(depth, MOST_IN_WINDOW)
+  local depth = try_read("LLEN", list) or 0
+  local upto = math.min(depth, MAX_IN_WINDOW)
   while #heads < upto and bytes < shard.may_read_bytes do
     local from = #heads
-    local found = redis.call("LRANGE", list, digits(from), digits(math.min(upto, from + piece) - 1))
+    local found = redis.call("LRANGE", list, format_int(from), format_int(math.min(upto, from + piece) - 1))
     for _, element in ipairs(found) do
       heads[#heads + 1] = string.sub(element, 1, 58)
       bytes = bytes + #element
@@ -92,22 +92,22 @@ local function window_of(shard, group)
   return heads, #heads == depth
 end
 
---@define position_in
--- position_in: where a message stands in its group, 1 for the head; nil when it is not there any more.
+--@define find_position
+-- find_position: where a message stands in its group, 1 for the head; nil when it is not there any more.
 -- What comes behind the messages that are read was published later, and ids sort by time.
---@include window_of
-local function position_in(shard, group, id)
-  local heads, is_whole = window_of(shard, group)
+--@include read_window
+local function find_position(shard, group, id)
+  local heads, is_whole = read_window(shard, group)
   for position, head in ipairs(heads) do
     if string.sub(head, 1, 32) == id then return position end
   end
   return not is_whole and id > string.sub(heads[#heads], 1, 32) and #heads + 1 or nil
 end
 
---@define end_halt
--- end_halt: end the halt of a group whose halted head is gone. An operator's pause from before the
+--@define clear_halt
+-- clear_halt: end the halt of a group whose halted head is gone. An operator's pause from before the
 -- halt, which is noted behind it, stays.
-local function end_halt(shard, group)
+local function clear_halt(shard, group)
   local key = shard.prefix .. ":paused"
   local why = shard.size.paused > 0 and redis.call("HGET", key, group)
   if not why or string.sub(why, 1, 6) ~= "halted" then return end
@@ -119,11 +119,11 @@ local function end_halt(shard, group)
   end
 end
 
---@define forget_heads
--- forget_heads: delete the counters and errors of heads that have left their groups.
+--@define clear_head_state
+-- clear_head_state: delete the counters and errors of heads that have left their groups.
 -- Only heads with failures are among `outages`, and only those with errors among `unhandled` and `details`.
 -- No script checks the types of these three, so a wrong one is left to the audit.
-local function forget_heads(shard, groups)
+local function clear_head_state(shard, groups)
   if #groups == 0 then return end
   redis.call("HDEL", shard.prefix .. ":attempts", unpack(groups))
   if shard.size.failures > 0 and redis.call("HDEL", shard.prefix .. ":failures", unpack(groups)) > 0 then
@@ -135,26 +135,26 @@ local function forget_heads(shard, groups)
   end
 end
 
---@define forget_group
--- forget_group: delete the records of a group whose messages are gone, its lease included. What an
+--@define clear_group_state
+-- clear_group_state: delete the records of a group whose messages are gone, its lease included. What an
 -- operator has set stays.
---@include forget_heads
---@include end_halt
---@include leave_lane
---@include end_width
---@include lessen_dead_lettering
-local function forget_group(shard, group, tier)
+--@include clear_head_state
+--@include clear_halt
+--@include release_slot
+--@include keep_width_if_active
+--@include decrement_doomed
+local function clear_group_state(shard, group, tier)
   redis.call("DEL", shard.prefix .. ":lock:" .. group, shard.prefix .. ":batch:" .. group)
   redis.call("ZREM", shard.prefix .. ":ready:" .. tier, group)
   redis.call("HDEL", shard.prefix .. ":prio", group)
   redis.call("HDEL", shard.prefix .. ":holders", group)
-  forget_heads(shard, { group })
+  clear_head_state(shard, { group })
   -- Alone they are there only after a worker of release 0.1.
   redis.pcall("HDEL", shard.prefix .. ":outages", group)
   redis.pcall("HDEL", shard.prefix .. ":unhandled", group)
   redis.pcall("HDEL", shard.prefix .. ":details", group)
-  end_halt(shard, group)
-  end_width(shard, group)
-  leave_lane(shard, group, 0) -- always, as editing by hand may have removed the flag `wide`
-  lessen_dead_lettering(shard, group)
+  clear_halt(shard, group)
+  keep_width_if_active(shard, group)
+  release_slot(shard, group, 0) -- always, as editing by hand may have removed the flag `wide`
+  decrement_doomed(shard, group)
 end

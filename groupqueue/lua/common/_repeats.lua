@@ -12,10 +12,10 @@ local function is_repeated(shard, publisher, sequence)
   return last and (tonumber(last) or 0) >= tonumber(sequence), layout
 end
 
---@define note_call
--- note_call: remember the number of a publisher's call that took effect.
+--@define record_call
+-- record_call: remember the number of a publisher's call that took effect.
 local PUBLISHER_KEPT_MS = "600000" -- far longer than a client repeats a call
 
-local function note_call(shard, publisher, sequence)
+local function record_call(shard, publisher, sequence)
   redis.call("SET", shard.prefix .. ":publisher:" .. publisher, sequence, "PX", PUBLISHER_KEPT_MS)
 end

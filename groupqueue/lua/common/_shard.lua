@@ -1,30 +1,30 @@
 -- Open a shard, read its keys with type checks, and manage its flags and wake-up signals.
 
---@define begin
+--@define init_shard
 -- begin: what every script needs first: the prefix, and the server's clock, read once. A call that says why it has
 -- come to this shard is held to that, see admit.
---@lazy admit
-local function begin(prefix)
+--@lazy check_route
+local function init_shard(prefix)
   local time = redis.call("TIME")
   local now_us = tonumber(time[1]) * 1000000 + tonumber(time[2])
   local shard = { prefix = prefix, now_us = now_us,
     now = now_us / 1000, -- epoch ms with the µs as its fraction: scores never tie
     now_ms = math.floor(now_us / 1000), size = false, flags = "" }
-  if KEYS[3] then admit(shard) end
+  if KEYS[3] then check_route(shard) end
   return shard
 end
 
 --@define open_shard
 -- open_shard: begin a script, and check the types of the keys that it names. So an error ends the
--- script before anything is written. Counters and hints are not checked: see add_to and hint.
+-- script before anything is written. Counters and hints are not checked: see increment and hint.
 -- `shard.size[name]` is the size of each key, 0 when it does not exist; for `fence` it is the last
 -- token itself, false when there is none. With `scheduled` among the names, `shard.size.held` is how
 -- many scheduled messages were published with `hold`. With `paused`, `shard.flags` has the queue's
 -- flags, see set_flag.
 --@include read
---@include begin
+--@include init_shard
 -- Asking for a key's size costs a third of asking for its type, and fails for another type as well.
-local SIZE_OF = { -- all others are hashes
+local SIZE_COMMANDS = { -- all others are hashes
   wake = "LLEN", dead = "XLEN", log = "XLEN", fence = "GET", workers = "ZCARD", jobs = "ZCARD", scheduled = "ZCARD",
   deep = "ZCARD", leaving = "ZCARD", parcel = "LLEN",
   ["ready:0"] = "ZCARD", ["ready:1"] = "ZCARD", ["ready:2"] = "ZCARD",
@@ -35,10 +35,10 @@ local function open_shard(prefix, names)
   -- With all its fields from the start the table need not grow, which would cost more.
   local size = { paused = 0, held = 0, scheduled = 0, attempts = 0, failures = 0, errors = 0, holders = 0, fence = false,
     ["ready:0"] = 0, ["ready:1"] = 0, ["ready:2"] = 0, ["ready:3"] = 0, ["ready:4"] = 0 }
-  local shard = begin(prefix)
+  local shard = init_shard(prefix)
   shard.size = size
   for _, name in ipairs(names) do
-    size[name] = read(SIZE_OF[name] or "HLEN", prefix .. ":" .. name)
+    size[name] = read(SIZE_COMMANDS[name] or "HLEN", prefix .. ":" .. name)
   end
   if size.paused > 0 then shard.flags = redis.call("HGET", prefix .. ":paused", "") or "" end
   if shard.flags ~= "" then
@@ -57,9 +57,9 @@ local function open_shard(prefix, names)
   return shard
 end
 
---@define other_type
--- other_type: the type of a key, if it exists and its type is not the one that a command is for.
-local function other_type(command, key)
+--@define get_wrong_type
+-- get_wrong_type: the type of a key, if it exists and its type is not the one that a command is for.
+local function get_wrong_type(command, key)
   local types = {
     GET = "string", HINCRBY = "hash", HLEN = "hash", HGETALL = "hash", HMGET = "hash", HSCAN = "hash",
     LINDEX = "list", LLEN = "list", LPUSH = "list", XLEN = "stream", XRANGE = "stream", ZCARD = "zset",
@@ -72,23 +72,23 @@ end
 --@define read
 -- read: send a command that only reads. A key of another type ends the script with an error that names
 -- the key. So scripts call this before their first write.
---@lazy other_type
+--@lazy get_wrong_type
 local function read(command, key, ...)
   local found = redis.pcall(command, key, ...)
   if type(found) ~= "table" or not found.err then return found end
-  local actual = other_type(command, key)
+  local actual = get_wrong_type(command, key)
   if actual then error("WRONGKEY " .. key .. " is a " .. actual, 0) end
   error(found) -- another error, such as a missing permission
 end
 
---@define read_if_fit
--- read_if_fit: as `read`, but returns false for a key of another type. For the keys of one group, when
+--@define try_read
+-- try_read: as `read`, but returns false for a key of another type. For the keys of one group, when
 -- the call must go on with other groups.
---@lazy other_type
-local function read_if_fit(command, key, ...)
+--@lazy get_wrong_type
+local function try_read(command, key, ...)
   local found = redis.pcall(command, key, ...)
   if type(found) ~= "table" or not found.err then return found end
-  if other_type(command, key) then return false end
+  if get_wrong_type(command, key) then return false end
   error(found)
 end
 
@@ -122,16 +122,16 @@ local function set_flag(shard, word, is_on)
   end
 end
 
---@define hint
+--@define wake_worker
 -- hint: wake one idle worker. A hint carries no work. A few are enough, since a worker that leaves due
 -- groups behind sends the next hint. No hint is certain to arrive: the key may be of another type, and a
 -- worker with a minimum priority may miss the hint that was for it. So workers also look from time to
 -- time.
---@include read_if_fit
+--@include try_read
 local HINTS_KEPT = 16
 
-local function hint(shard)
+local function wake_worker(shard)
   local hints = shard.prefix .. ":wake"
-  local waiting = read_if_fit("LLEN", hints)
+  local waiting = try_read("LLEN", hints)
   if waiting and waiting < HINTS_KEPT then redis.call("LPUSH", hints, "1") end
 end

@@ -4,10 +4,10 @@
 -- ARGV[1] count   integer  dead letters, 1..500
 -- then per entry: entry
 -- Reply {dead letters thrown away}
--- Keeps: entries that are gone already are passed over.
+-- Invariants: entries that are gone already are passed over.
 --@include open_shard
---@include tally
+--@include increment_stat
 local shard = open_shard(KEYS[1], { "dead" })
 local dropped = redis.call("XDEL", shard.prefix .. ":dead", unpack(ARGV, 2, 1 + tonumber(ARGV[1])))
-tally(shard, "dropped", dropped)
+increment_stat(shard, "dropped", dropped)
 return { dropped }

@@ -7,7 +7,7 @@
 -- ARGV[4] order   oldest | newest   which comes first
 -- Reply {dead letters in all, {{entry id, {field, value, …}}, …}}; then "moved" if the number of shards has
 --   ever changed: dead letters from other shards are older than their entry ids, as their field `died` says
--- Keeps: nothing is written.
+-- Invariants: nothing is written.
 --@include open_shard
 local shard = open_shard(KEYS[1], { "dead" })
 local dead = shard.prefix .. ":dead"

@@ -1,7 +1,7 @@
 -- Summarize groups, errors and unhandled topics for operators.
 
---@define group_row
--- group_row: what operators are shown of one group, by name:
+--@define describe_group
+-- describe_group: what operators are shown of one group, by name:
 --   group, tier, due (text, or ""), depth, head (58 bytes or ""), token, left_ms (of the lease), holder,
 --   heard_ms (the holder's last heartbeat, or "" if it is not in the registry),
 --   deliveries, failures, error, error_kind (see there), topic (of a head that has failed, or ""),
@@ -11,19 +11,19 @@
 --   halted (how many of a wide group's messages)
 -- Tier and due moment are looked up when they are not given.
 --@include read
---@include tier_of
---@include failures_of
+--@include get_tier
+--@include get_failure_count
 --@include has_flag
---@include width_of
---@include read_if_fit
---@include free_of
---@include error_kind
-local function group_row(shard, group, tier, due)
+--@include get_width
+--@include try_read
+--@include get_next_allowed_us
+--@include normalize_error
+local function describe_group(shard, group, tier, due)
   local prefix = shard.prefix
   local function field(name)
     return redis.call("HGET", prefix .. ":" .. name, group) or ""
   end
-  tier = tier or tier_of(shard, group)
+  tier = tier or get_tier(shard, group)
   due = due or redis.call("ZSCORE", prefix .. ":ready:" .. tier, group) or ""
   local token = read("GET", prefix .. ":lock:" .. group) or ""
   local head = read("LINDEX", prefix .. ":q:" .. group, 0) or ""
@@ -31,17 +31,17 @@ local function group_row(shard, group, tier, due)
   local holder = is_leased and field("holders") or ""
   local last_error, unhandled = field("errors"), field("unhandled")
   local details = last_error ~= "" and read("HGET", prefix .. ":details", group) or unhandled
-  local width, lanes = width_of(shard, group), prefix .. ":places:" .. group
-  local started = width and read_if_fit("ZCARD", lanes)
+  local width, lanes = get_width(shard, group), prefix .. ":places:" .. group
+  local started = width and try_read("ZCARD", lanes)
   return {
     group = group, tier = tier, due = due, depth = read("LLEN", prefix .. ":q:" .. group),
     head = string.sub(head, 1, 58), token = token,
     left_ms = is_leased and redis.call("PTTL", prefix .. ":lock:" .. group) or 0,
     holder = holder, heard_ms = is_leased and read("ZSCORE", prefix .. ":workers", holder) or "",
-    deliveries = string.match(field("attempts"), "^%d+") or "", failures = failures_of(shard, group),
-    error = last_error, error_kind = error_kind(last_error), topic = string.match(details, "^%d+ ([^\n]*)") or "",
+    deliveries = string.match(field("attempts"), "^%d+") or "", failures = get_failure_count(shard, group),
+    error = last_error, error_kind = normalize_error(last_error), topic = string.match(details, "^%d+ ([^\n]*)") or "",
     unhandled = unhandled, paused = field("paused"),
-    rate = has_flag(shard, "rates") and field("rates") or "", free_us = free_of(shard, group),
+    rate = has_flag(shard, "rates") and field("rates") or "", free_us = get_next_allowed_us(shard, group),
     is_holding = shard.size.held > 0
       and redis.call("HEXISTS", prefix .. ":scheduled:held", string.sub(head, 1, 32)) or 0,
     width = width or 0, started = started or 0,
@@ -50,26 +50,26 @@ local function group_row(shard, group, tier, due)
   }
 end
 
---@define error_kind
+--@define normalize_error
 -- error_kind: the first line of an error's text with numbers, ids and addresses as `#`, so that the same
 -- fault has the same kind in all groups.
-local MOST_BYTES = 300
+local MAX_BYTES = 300
 
-local function error_kind(text)
-  local kind = string.sub(string.match(text, "^[^\n]*"), 1, MOST_BYTES)
+local function normalize_error(text)
+  local kind = string.sub(string.match(text, "^[^\n]*"), 1, MAX_BYTES)
   if not string.find(kind, "%d") then return kind end
   kind = string.gsub(kind, "%f[%w]%a*%d%w*", "#") -- each word that has a digit
   return (string.gsub(kind, "#[%x%-.:,#]*#", "#")) -- what has several, such as a UUID
 end
 
---@define unhandled_topics
--- unhandled_topics: for which topics groups are parked because no worker had a handler: {{name, value, …}, …}
+--@define get_unhandled_topics
+-- get_unhandled_topics: for which topics groups are parked because no worker had a handler: {{name, value, …}, …}
 -- of topic, groups and since_ms, 100 topics at most; and by tier since when the first of these groups waits.
---@include named
---@include tier_of
-local MOST_GROUPS, MOST_TOPICS = 10000, 100
+--@include flatten
+--@include get_tier
+local MAX_GROUPS, MAX_TOPICS = 10000, 100
 
-local function unhandled_topics(shard)
+local function get_unhandled_topics(shard)
   local found, topics, since_of_tier, cursor, seen = {}, {}, {}, "0", 0
   repeat
     local page = redis.call("HSCAN", shard.prefix .. ":unhandled", cursor, "COUNT", "1000")
@@ -85,14 +85,14 @@ local function unhandled_topics(shard)
       if topic then known.groups = known.groups + 1 end
       if topic and since_ms < known.since_ms then known.since_ms, known.first = since_ms, page[2][index] end
     end
-  until cursor == "0" or seen >= MOST_GROUPS
+  until cursor == "0" or seen >= MAX_GROUPS
   table.sort(topics, function(a, b) return a.groups > b.groups end)
   local rows = {}
   for index, one in ipairs(topics) do
-    local tier = tier_of(shard, one.first)
+    local tier = get_tier(shard, one.first)
     since_of_tier[tier] = math.min(since_of_tier[tier] or one.since_ms, one.since_ms)
-    if index <= MOST_TOPICS then
-      rows[index] = named({ topic = one.topic, groups = one.groups, since_ms = one.since_ms })
+    if index <= MAX_TOPICS then
+      rows[index] = flatten({ topic = one.topic, groups = one.groups, since_ms = one.since_ms })
     end
   end
   return rows, since_of_tier

@@ -4,13 +4,13 @@
 -- ARGV[1] count   integer  groups, 1..200
 -- then per group: group
 -- Reply {now_ms, {group, …}}
---   group  {name, value, …}, see group_row in inspection/_rows.lua
--- Keeps: nothing is written.
+--   group  {name, value, …}, see describe_group in inspection/_rows.lua
+-- Invariants: nothing is written.
 --@include open_shard
---@include group_row
---@include named
+--@include describe_group
+--@include flatten
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local rows = {}
-for number = 1, tonumber(ARGV[1]) do rows[number] = named(group_row(shard, ARGV[number + 1])) end
+for number = 1, tonumber(ARGV[1]) do rows[number] = flatten(describe_group(shard, ARGV[number + 1])) end
 return { shard.now_ms, rows }

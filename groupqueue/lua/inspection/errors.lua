@@ -6,11 +6,11 @@
 -- Reply {groups with an error in all, cursor, groups on this page, {kind, …}, groups of other kinds}
 --   kind  {name, value, …} of topic ("" if unknown), error, retried, halted (how many groups), first_ms,
 --         last_ms (when it was seen, or 0), group (one of them); the 200 kinds with the most groups
--- Keeps: nothing is written.
+-- Invariants: nothing is written.
 --@include open_shard
---@include error_kind
---@include named
-local AT_ONCE, MOST_KINDS = 500, 200
+--@include normalize_error
+--@include flatten
+local AT_ONCE, MAX_KINDS = 500, 200
 local shard = open_shard(KEYS[1], { "errors", "details", "unhandled", "failures", "paused" })
 local page = redis.call("HSCAN", shard.prefix .. ":errors", ARGV[1], "COUNT", ARGV[2])
 local names, texts, known, kinds = {}, {}, {}, {}
@@ -18,7 +18,7 @@ local names, texts, known, kinds = {}, {}, {}, {}
 local function note(group, text, details, failures, paused)
   local last_ms, topic = string.match(details or "", "^(%d+) ([^\n]*)")
   local halted_ms = string.match(paused or "", "^halted (%d+)")
-  topic, text = topic or "", error_kind(text)
+  topic, text = topic or "", normalize_error(text)
   local kind = known[topic .. "\n" .. text]
   if not kind then
     kind = { topic = topic, error = text, group = group, retried = 0, halted = 0, first_ms = math.huge, last_ms = 0 }
@@ -49,6 +49,6 @@ table.sort(kinds, function(a, b) return a.retried + a.halted > b.retried + b.hal
 local rows, others = {}, 0
 for index, kind in ipairs(kinds) do
   if kind.first_ms == math.huge then kind.first_ms = 0 end
-  if index <= MOST_KINDS then rows[index] = named(kind) else others = others + kind.retried + kind.halted end
+  if index <= MAX_KINDS then rows[index] = flatten(kind) else others = others + kind.retried + kind.halted end
 end
 return { shard.size.errors, page[1], #names, rows, others }

@@ -9,19 +9,19 @@
 -- ARGV[6] limit    integer  1..200; how many groups to return besides exact matches
 -- Reply {now_ms, names in all, cursor, groups found on this page but not returned, {group, …}}; the first may
 --   be no group at all
---   group  {name, value, …}, see group_row in inspection/_rows.lua
--- Keeps: nothing is written; started messages of wide groups are passed over.
+--   group  {name, value, …}, see describe_group in inspection/_rows.lua
+-- Invariants: nothing is written; started messages of wide groups are passed over.
 --@include open_shard
---@include group_row
---@include named
---@include wide_of
+--@include describe_group
+--@include flatten
+--@include get_parent_group
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local source, text, limit = ARGV[1], ARGV[5], tonumber(ARGV[6])
 local beginning, others, rows, left_out, lowered = {}, {}, {}, 0, string.lower(text)
 local page = redis.call("HSCAN", shard.prefix .. ":" .. source, ARGV[2], "MATCH", ARGV[4], "COUNT", ARGV[3])
 
-local function add(group) rows[#rows + 1] = named(group_row(shard, group)) end
+local function add(group) rows[#rows + 1] = flatten(describe_group(shard, group)) end
 
 if source == "prio" and ARGV[2] == "0" then
   add(text)
@@ -30,7 +30,7 @@ end
 local max_rows = #rows + limit -- the exact names may not exist, so they do not count
 for index = 1, #page[2], 2 do
   local group = page[2][index]
-  if group ~= "" and group ~= text and group ~= lowered and not wide_of(group) then
+  if group ~= "" and group ~= text and group ~= lowered and not get_parent_group(group) then
     local among = string.lower(string.sub(group, 1, #text)) == lowered and beginning or others
     if #among < limit then among[#among + 1] = group else left_out = left_out + 1 end
   end

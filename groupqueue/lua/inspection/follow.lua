@@ -5,30 +5,30 @@
 -- then per message: group, id
 -- Reply {{"waiting" | "trying" | "retried" | "halted" | "gone", its last error}, …}; the caller asks again
 --   for messages that have no answer
--- Keeps: nothing is written. Each is looked for among the first thousand messages of its group; after 2,000
+-- Invariants: nothing is written. Each is looked for among the first thousand messages of its group; after 2,000
 -- messages or 4 MB the call ends.
 --@include open_shard
---@include allow_reading
---@include position_in
---@include read_if_fit
---@include leased_name
---@include leased_together
---@include failures_of
+--@include reset_read_budget
+--@include find_position
+--@include try_read
+--@include get_lease_name
+--@include get_batch_size
+--@include get_failure_count
 local shard = open_shard(KEYS[1], { "failures", "errors", "paused", "scheduled:data" })
 local prefix = shard.prefix
-allow_reading(shard)
+reset_read_budget(shard)
 
 local function become_of(group, id)
-  group = leased_name(shard, group, id)
-  local head = read_if_fit("LINDEX", prefix .. ":q:" .. group, 0)
-  local position = head and string.sub(head, 1, 32) == id and 1 or head and position_in(shard, group, id)
+  group = get_lease_name(shard, group, id)
+  local head = try_read("LINDEX", prefix .. ":q:" .. group, 0)
+  local position = head and string.sub(head, 1, 32) == id and 1 or head and find_position(shard, group, id)
   if not position then return redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 and "waiting" or "gone", "" end
   local is_leased = redis.call("EXISTS", prefix .. ":lock:" .. group) == 1
-  local word = is_leased and position <= leased_together(shard, group) and "trying" or "waiting"
+  local word = is_leased and position <= get_batch_size(shard, group) and "trying" or "waiting"
   if position > 1 then return word, "" end
   if word == "waiting" then
     local held = redis.call("HGET", prefix .. ":paused", group) or ""
-    word = string.sub(held, 1, 6) == "halted" and "halted" or failures_of(shard, group) ~= "0" and "retried" or word
+    word = string.sub(held, 1, 6) == "halted" and "halted" or get_failure_count(shard, group) ~= "0" and "retried" or word
   end
   return word, redis.call("HGET", prefix .. ":errors", group) or ""
 end

@@ -5,12 +5,12 @@
 --                 held (longest first) | waiting (due the longest first; all of them on one page)
 -- ARGV[2] cursor  string   "0" at first, then what the last reply said, until "0"
 -- ARGV[3] names   integer  about how many groups to look at; a small hash is read as a whole
--- ARGV[4] most    integer  how many to return; 0 only counts halted groups
+-- ARGV[4] limit    integer  how many to return; 0 only counts halted groups
 -- Reply {groups in all, cursor, halted groups on this page, {group, number, …}}, the largest number first: of
 --   messages, or the ms since which it is held or due as a negative number
--- Keeps: nothing is written. Groups with equal numbers keep the order of the hash.
+-- Invariants: nothing is written. Groups with equal numbers keep the order of the hash.
 --@include open_shard
---@include digits
+--@include format_int
 local shard = open_shard(KEYS[1], { "prio", "paused", "deep", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, order, most = shard.prefix, ARGV[1], tonumber(ARGV[4])
 local best, least, count = {}, -math.huge, 0
@@ -37,8 +37,8 @@ local total, following, halted = 0, "0", 0
 if order == "waiting" then
   local now = string.format("%.3f", shard.now)
   for tier = 4, 0, -1 do
-    local ready = prefix .. ":ready:" .. digits(tier)
-    local due = redis.call("ZRANGE", ready, "-inf", now, "BYSCORE", "LIMIT", "0", digits(most), "WITHSCORES")
+    local ready = prefix .. ":ready:" .. format_int(tier)
+    local due = redis.call("ZRANGE", ready, "-inf", now, "BYSCORE", "LIMIT", "0", format_int(most), "WITHSCORES")
     for index = 1, #due, 2 do consider(due[index], -tonumber(due[index + 1])) end
     total = total + redis.call("ZCOUNT", ready, "-inf", now)
   end
@@ -59,7 +59,7 @@ else
     if type(depth) == "number" and depth > 0 then consider(group, depth) end
   end
   if ARGV[2] == "0" then
-    local deep = redis.call("ZRANGE", prefix .. ":deep", 0, digits(most - 1), "REV")
+    local deep = redis.call("ZRANGE", prefix .. ":deep", 0, format_int(most - 1), "REV")
     for _, group in ipairs(deep) do
       measure(group)
       seen[group] = true
@@ -71,5 +71,5 @@ else
 end
 keep_best()
 local reply = {}
-for _, one in ipairs(best) do reply[#reply + 1], reply[#reply + 2] = one[1], digits(one[2]) end
+for _, one in ipairs(best) do reply[#reply + 1], reply[#reply + 2] = one[1], format_int(one[2]) end
 return { total, following, halted, reply }

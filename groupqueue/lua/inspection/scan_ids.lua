@@ -9,18 +9,18 @@
 --   messages: an id, which is returned if the message is scheduled or was started in a wide group
 --   groups: how many messages at the front of the list are unread, or "" for all; lists are read backwards
 --   dead: the last entry that was read, or "" for none; the group is ignored
--- Keeps: nothing is written. A call stops after about 2,000 messages or 4 MB.
+-- Invariants: nothing is written. A call stops after about 2,000 messages or 4 MB.
 --@include open_shard
---@include allow_reading
---@include digits
+--@include reset_read_budget
+--@include format_int
 --@include read
---@include read_if_fit
---@include leased_name
+--@include try_read
+--@include get_lease_name
 local PAGE_SIZE = 32
 
 local shard = open_shard(KEYS[1], { "paused", "dead", "scheduled:data" })
 local prefix, ids = shard.prefix, {}
-allow_reading(shard)
+reset_read_budget(shard)
 
 local function collect(element)
   ids[#ids + 1] = string.sub(element, 1, 32)
@@ -32,20 +32,20 @@ end
 local readers = {}
 
 function readers.messages(group, id)
-  if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 or leased_name(shard, group, id) ~= group then
+  if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 or get_lease_name(shard, group, id) ~= group then
     collect(id)
   end
 end
 
 function readers.groups(group, cursor)
   local list = prefix .. ":q:" .. group
-  local unread = tonumber(cursor) or read_if_fit("LLEN", list) or 0
+  local unread = tonumber(cursor) or try_read("LLEN", list) or 0
   if unread == 0 then return nil end
   local first = math.max(0, unread - PAGE_SIZE)
-  local elements = redis.call("LRANGE", list, digits(first), digits(unread - 1))
+  local elements = redis.call("LRANGE", list, format_int(first), format_int(unread - 1))
   for _, element in ipairs(elements) do collect(element) end
   if #elements == 0 then return "" end -- The list has shrunk: continue at its new end.
-  return first > 0 and digits(first) or nil
+  return first > 0 and format_int(first) or nil
 end
 
 function readers.dead(_, cursor)
@@ -65,6 +65,6 @@ while finished < count and shard.may_read > 0 and shard.may_read_bytes > 0 do
   cursor = reader(ARGV[3 + 2 * finished], cursor or ARGV[4 + 2 * finished])
   if not cursor then finished = finished + 1 end
 end
-local redriven = read_if_fit("HGET", prefix .. ":stats", "redriven") or "0"
+local redriven = try_read("HGET", prefix .. ":stats", "redriven") or "0"
 local version = redriven .. " " .. (read("GET", prefix .. ":layout") or "")
 return { version, ids, finished, cursor or "" }

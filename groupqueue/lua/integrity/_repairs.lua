@@ -1,21 +1,21 @@
 -- Repair the inconsistencies found by the integrity checks.
 
---@define mend_group
--- mend_group: repair a group, given its faults and what see_group saw.
--- Keeps: its messages and their order; a lease whose lock is there; a sound due moment.
---@include digits
---@include score
+--@define repair_group
+-- repair_group: repair a group, given its faults and what read_group_state saw.
+-- Invariants: its messages and their order; a lease whose lock is there; a sound due moment.
+--@include format_int
+--@include format_score
 --@include has_flag
---@include is_moment
---@include is_due_moment
---@include lessen_dead_lettering
---@include tier_of
---@include wanted_lane
---@include forget_group
+--@include is_timestamp
+--@include is_valid_due_time
+--@include decrement_doomed
+--@include get_tier
+--@include get_expected_slot
+--@include clear_group_state
 --@include place_groups
 --@include set_flag
 local LEASE_LEFT_MS = 60000 -- a worker that is alive renews its lease sooner
-local LONGEST_LEFT_MS = 604800000 -- a week
+local MAX_LEFT_MS = 604800000 -- a week
 
 -- When the lease of a group ends, as text; nil when it has none. Gives an expiry to a lock without one.
 local function lease_end(shard, seen, has_fault)
@@ -23,11 +23,11 @@ local function lease_end(shard, seen, has_fault)
   local left_ms = seen.left_ms
   if left_ms == -1 or has_fault["lock-too-long"] then
     local due = left_ms == -1 and seen.stands[1] and seen.stands[1].due
-    if not is_moment(due, shard.now_ms + LONGEST_LEFT_MS) then due = 0 end
+    if not is_timestamp(due, shard.now_ms + MAX_LEFT_MS) then due = 0 end
     left_ms = math.max(LEASE_LEFT_MS, math.floor(tonumber(due)) - shard.now_ms)
-    redis.call("PEXPIRE", shard.prefix .. ":lock:" .. seen.group, digits(left_ms))
+    redis.call("PEXPIRE", shard.prefix .. ":lock:" .. seen.group, format_int(left_ms))
   end
-  return digits(shard.now_ms + left_ms)
+  return format_int(shard.now_ms + left_ms)
 end
 
 -- Notes the width 1 for a wide group whose width is lost or cannot be read.
@@ -40,7 +40,7 @@ end
 local function mend_width(shard, seen, has_fault, tier)
   if has_fault["bad-width"] then make_wide(shard, seen.group) end
   if not has_fault["no-place"] then return end
-  redis.call("ZADD", shard.prefix .. ":places:" .. seen.wide, wanted_lane(shard, seen), seen.group)
+  redis.call("ZADD", shard.prefix .. ":places:" .. seen.wide, get_expected_slot(shard, seen), seen.group)
   if redis.call("HEXISTS", shard.prefix .. ":wide", seen.wide) == 0 then make_wide(shard, seen.wide) end
   redis.call("HSETNX", shard.prefix .. ":prio", seen.wide, tier)
 end
@@ -51,7 +51,7 @@ local function mend_notes(shard, seen, has_fault)
   if has_fault["bad-pause"] then
     local kind = string.find(seen.paused, "^halted") and "halted" or "paused"
     local told = string.gsub(string.sub(seen.paused, 1, 200), "%c", " ")
-    seen.paused = kind .. " " .. digits(shard.now_ms) .. " " .. told
+    seen.paused = kind .. " " .. format_int(shard.now_ms) .. " " .. told
     redis.call("HSET", prefix .. ":paused", group, seen.paused)
   end
   if has_fault["bad-rate"] then
@@ -61,23 +61,23 @@ local function mend_notes(shard, seen, has_fault)
   if has_fault["bad-doom"] then
     local behind = string.match(seen.doomed, "^[1-9]%d* (.*)$")
     if behind then
-      redis.call("HSET", prefix .. ":doomed", group, digits(seen.depth) .. " " .. behind)
+      redis.call("HSET", prefix .. ":doomed", group, format_int(seen.depth) .. " " .. behind)
     else
-      lessen_dead_lettering(shard, group)
+      decrement_doomed(shard, group)
     end
   end
 end
 
-local function mend_group(shard, seen, has_fault)
+local function repair_group(shard, seen, has_fault)
   local prefix, group = shard.prefix, seen.group
   local tier = string.match(seen.tier or "", "^[0-4]$") or (seen.stands[1] and seen.stands[1].tier)
   if not tier then -- a wide group has that of its started messages
     local started = seen.started > 0 and redis.call("ZRANGE", prefix .. ":places:" .. group, "0", "0")[1]
-    tier = started and tier_of(shard, started) or "0"
+    tier = started and get_tier(shard, started) or "0"
   end
   local due
   for _, stand in ipairs(seen.stands) do
-    if is_due_moment(shard, seen, stand.due) and (not due or stand.tier == tier) then due = stand.due end
+    if is_valid_due_time(shard, seen, stand.due) and (not due or stand.tier == tier) then due = stand.due end
     if stand.tier ~= tier then redis.call("ZREM", prefix .. ":ready:" .. stand.tier, group) end
   end
   if has_fault["bad-token"] then -- its worker can no longer settle it
@@ -87,11 +87,11 @@ local function mend_group(shard, seen, has_fault)
   -- place_groups forgets that a message waits for a lane (2), so the message becomes due now and
   -- asks for a lane itself.
   local is_late = seen.lane == "2"
-  if not due or is_late or has_fault["bad-token"] or has_fault["lock-gone"] then due = score(shard.now) end
+  if not due or is_late or has_fault["bad-token"] or has_fault["lock-gone"] then due = format_score(shard.now) end
   mend_notes(shard, seen, has_fault)
   mend_width(shard, seen, has_fault, tier)
   if seen.depth == 0 then
-    forget_group(shard, group, tier)
+    clear_group_state(shard, group, tier)
     if seen.started > 0 then redis.call("HSET", prefix .. ":prio", group, tier) end
     return
   end
@@ -110,11 +110,11 @@ local function mend_group(shard, seen, has_fault)
   end
 end
 
---@define mend_message
--- mend_message: repair the records of a scheduled message, given what message_faults saw. Returns
--- whether it could. Keeps: a message that is stored nowhere else is not lost.
---@include digits
---@include forget_scheduled
+--@define repair_message
+-- repair_message: repair the records of a scheduled message, given what check_message saw. Returns
+-- whether it could. Invariants: a message that is stored nowhere else is not lost.
+--@include format_int
+--@include delete_scheduled
 
 -- Adds data that is no message to the dead letters: no script would look at it again, and there
 -- operators see it. Returns whether the stream took it.
@@ -127,33 +127,33 @@ local function set_aside(shard, seen)
   return type(added) == "string"
 end
 
-local function mend_message(shard, seen, word)
+local function repair_message(shard, seen, word)
   local prefix, id = shard.prefix, seen.id
   if word == "bad-schedule" then return false end
   if word == "never-due" or word == "bad-moment" then
-    redis.call("ZADD", prefix .. ":scheduled", digits(shard.now_ms), id)
+    redis.call("ZADD", prefix .. ":scheduled", format_int(shard.now_ms), id)
   elseif word == "data-alone" then
     if not set_aside(shard, seen) then return false end
-    forget_scheduled(shard, { id })
+    delete_scheduled(shard, { id })
   elseif word == "scheduled-twice" then
     if seen.is_there == nil then return false end
     redis.call("HDEL", prefix .. (seen.is_there and ":scheduled:data" or ":scheduled:held"), id)
-    redis.call("ZADD", prefix .. ":scheduled", "NX", digits(shard.now_ms), id)
+    redis.call("ZADD", prefix .. ":scheduled", "NX", format_int(shard.now_ms), id)
   else
-    forget_scheduled(shard, { id })
+    delete_scheduled(shard, { id })
   end
   return true
 end
 
---@define mend_queue
--- mend_queue: repair one fault of the queue itself, given what queue_faults saw. Returns whether it
--- could. Keeps: a stopped queue stays stopped until an operator starts it.
---@include digits
+--@define repair_queue
+-- repair_queue: repair one fault of the queue itself, given what check_queue saw. Returns whether it
+-- could. Invariants: a stopped queue stays stopped until an operator starts it.
+--@include format_int
 --@include has_flag
 --@include set_flag
 local function mend_flag(shard, seen, word)
   if word == "stopped" and has_flag(shard, word) then
-    redis.call("HSET", shard.prefix .. ":meta", "stopped", digits(shard.now_ms) .. " why is not known any more")
+    redis.call("HSET", shard.prefix .. ":meta", "stopped", format_int(shard.now_ms) .. " why is not known any more")
   elseif string.sub(word, 1, 1) ~= "'" then
     set_flag(shard, word, not has_flag(shard, word))
   else -- the text as a whole: write anew the flags that scripts find in it
@@ -169,7 +169,7 @@ end
 
 local function mend_backlog(shard, seen, tier)
   if seen.sums and seen.sums[tier] then
-    redis.call("HSET", shard.prefix .. ":backlog", tier, digits(seen.sums[tier]))
+    redis.call("HSET", shard.prefix .. ":backlog", tier, format_int(seen.sums[tier]))
   elseif string.find(tier, "^[0-4]$") then
     return false
   else
@@ -178,13 +178,13 @@ local function mend_backlog(shard, seen, tier)
   return true
 end
 
-local function mend_queue(shard, seen, word, detail)
+local function repair_queue(shard, seen, word, detail)
   local prefix = shard.prefix
   if word == "wrong-flag" then
     mend_flag(shard, seen, detail)
   elseif word == "bad-pause" then
     local told = string.gsub(string.sub(seen.stop, 1, 200), "%c", " ")
-    redis.call("HSET", prefix .. ":meta", "stopped", digits(shard.now_ms) .. " " .. told)
+    redis.call("HSET", prefix .. ":meta", "stopped", format_int(shard.now_ms) .. " " .. told)
   elseif word == "bad-rate" then
     redis.call("HDEL", prefix .. ":rates", "")
     set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)

@@ -6,28 +6,28 @@
 -- ARGV[2] count   integer  names, 1..100
 -- then per name: name
 -- Reply {names judged, {{name, word, detail}, …}}; the caller asks again for the other names
--- Keeps: nothing is written. All records of a name are read at one moment, so that changes under way are
+-- Invariants: nothing is written. All records of a name are read at one moment, so that changes under way are
 -- no faults. A thousand messages are read per group; after 2,000 messages or 4 MB the call ends.
 --@include open_shard
---@include judge
---@include allow_reading
---@include window_of
+--@include find_faults
+--@include reset_read_budget
+--@include read_window
 --@include is_in_window
---@include is_sound
+--@include has_valid_header
 --@include is_dead_letter
---@include started_name
---@include digits
+--@include get_subgroup_name
+--@include format_int
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "doomed", "wide",
   "rates", "backlog", "stats", "meta", "fence", "dead", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup", "workers", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-allow_reading(shard)
+reset_read_budget(shard)
 
 local function list_faults(group)
   local faults, is_seen, bad = {}, {}, 0
-  for position, head in ipairs((window_of(shard, group))) do
+  for position, head in ipairs((read_window(shard, group))) do
     local id = string.sub(head, 1, 32)
-    if not is_sound(head) then
-      if bad == 0 then table.insert(faults, { "bad-message", digits(position - 1) }) end
+    if not has_valid_header(head) then
+      if bad == 0 then table.insert(faults, { "bad-message", format_int(position - 1) }) end
       bad = bad + 1
     elseif is_seen[id] then
       table.insert(faults, { "twice-in-group", id })
@@ -50,7 +50,7 @@ local function dead_letter_faults(entry)
     return faults
   end
   local id = string.sub(dead_letter.element, 1, 32)
-  local is_started = redis.call("EXISTS", shard.prefix .. ":q:" .. started_name(dead_letter.group, id)) == 1
+  local is_started = redis.call("EXISTS", shard.prefix .. ":q:" .. get_subgroup_name(dead_letter.group, id)) == 1
   if is_started or is_in_window(shard, dead_letter.group, id) then
     table.insert(faults, { "dead-and-alive", id .. " " .. dead_letter.group })
   end
@@ -66,7 +66,7 @@ for number = 1, tonumber(ARGV[2]) do
   elseif kind == "letter" then
     faults = dead_letter_faults(name)
   else
-    faults = judge(shard, kind, name)
+    faults = find_faults(shard, kind, name)
   end
   for _, fault in ipairs(faults) do table.insert(found, { fault[3] or name, fault[1], fault[2] }) end
   judged = judged + 1

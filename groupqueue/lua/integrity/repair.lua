@@ -7,26 +7,26 @@
 -- then per name: name
 -- Reply {names judged, {{name, word, detail}, …} of what was mended}; the caller asks again for the other
 --   names
--- Keeps: what is sound is not touched; no message is thrown away, and each group keeps its order.
+-- Invariants: what is sound is not touched; no message is thrown away, and each group keeps its order.
 --@include open_shard
---@include judge
---@include allow_reading
---@include mend_group
---@include mend_message
---@include mend_queue
---@include kind_of
---@include bad_counters
---@include bad_value
---@include free_lane
---@include is_whole_number
---@include hint
+--@include find_faults
+--@include reset_read_budget
+--@include repair_group
+--@include repair_message
+--@include repair_queue
+--@include classify_key
+--@include find_invalid_counters
+--@include find_invalid_value
+--@include offer_slot
+--@include is_integer
+--@include wake_worker
 local KEPT_FOR_MS = "3600000"
 
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "doomed", "wide",
   "rates", "backlog", "stats", "meta", "fence", "wake", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup", "workers", "dead", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 shard.size.held = shard.size["scheduled:held"] -- open_shard may say 0 when data is missing
-allow_reading(shard)
+reset_read_budget(shard)
 
 -- Each returns the faults that it has mended.
 local mends = {}
@@ -34,16 +34,16 @@ local mends = {}
 local function mend_judged(faults, seen)
   local has_fault = {}
   for _, fault in ipairs(faults) do has_fault[fault[1]] = true end
-  if #faults > 0 then mend_group(shard, seen, has_fault) end
+  if #faults > 0 then repair_group(shard, seen, has_fault) end
   return faults
 end
 
 function mends.group(name)
-  return mend_judged(judge(shard, "group", name))
+  return mend_judged(find_faults(shard, "group", name))
 end
 
 local function mended_of(kind, name, put_right)
-  local faults, seen = judge(shard, kind, name)
+  local faults, seen = find_faults(shard, kind, name)
   local mended = {}
   for _, fault in ipairs(faults) do
     if put_right(seen, fault) then table.insert(mended, fault) end
@@ -52,22 +52,22 @@ local function mended_of(kind, name, put_right)
 end
 
 function mends.message(name)
-  return mended_of("message", name, function(seen, fault) return mend_message(shard, seen, fault[1]) end)
+  return mended_of("message", name, function(seen, fault) return repair_message(shard, seen, fault[1]) end)
 end
 
 function mends.queue(name)
-  return mended_of("queue", name, function(seen, fault) return mend_queue(shard, seen, fault[1], fault[2]) end)
+  return mended_of("queue", name, function(seen, fault) return repair_queue(shard, seen, fault[1], fault[2]) end)
 end
 
 function mends.flags(name)
-  return mended_of("flags", name, function(seen, fault) return mend_queue(shard, seen, fault[1], fault[2]) end)
+  return mended_of("flags", name, function(seen, fault) return repair_queue(shard, seen, fault[1], fault[2]) end)
 end
 
 -- With too many groups to count in one step, the caller has counted the messages.
 function mends.backlog(counted)
   local tier, messages = string.match(counted, "^([0-4]) (%d+)$")
   local noted = redis.call("HGET", shard.prefix .. ":backlog", tier) or "0"
-  if is_whole_number(noted) then return {} end
+  if is_integer(noted) then return {} end
   redis.call("HSET", shard.prefix .. ":backlog", tier, messages)
   return { { "wrong-backlog", tier .. ", " .. string.sub(noted, 1, 50) .. ", " .. messages, "" } }
 end
@@ -80,21 +80,21 @@ function mends.worker(name)
 end
 
 function mends.places(member, wide)
-  local faults, seen = judge(shard, "places:" .. wide, member)
+  local faults, seen = find_faults(shard, "places:" .. wide, member)
   if seen then return mend_judged(faults, seen) end
   for _, fault in ipairs(faults) do
     redis.call("ZREM", shard.prefix .. ":places:" .. wide, fault[2])
-    free_lane(shard, wide)
+    offer_slot(shard, wide)
   end
   return faults
 end
 
 function mends.key(name)
   local key = shard.prefix .. ":" .. name
-  local kind, expires, per = kind_of(name)
+  local kind, expires, per = classify_key(name)
   local mended = {}
   if not expires or redis.call("TYPE", key).ok ~= kind then return mended end
-  local value = bad_value(shard, name, per)
+  local value = find_invalid_value(shard, name, per)
   if value then
     redis.call("DEL", key)
     return { { "bad-value", value } }
@@ -103,7 +103,7 @@ function mends.key(name)
     redis.call("PEXPIRE", key, KEPT_FOR_MS)
     table.insert(mended, { "no-expiry", "" })
   end
-  for _, counter in ipairs(per == "stats" and bad_counters(key) or {}) do
+  for _, counter in ipairs(per == "stats" and find_invalid_counters(key) or {}) do
     redis.call("HDEL", key, counter[1])
     table.insert(mended, { "bad-counter", table.concat(counter, " ") })
   end
@@ -118,5 +118,5 @@ for number = 1, tonumber(ARGV[2]) do
   for _, fault in ipairs(mends[kind](name, wide)) do table.insert(mended, { fault[3] or name, fault[1], fault[2] }) end
   judged = judged + 1
 end
-if #mended > 0 then hint(shard) end
+if #mended > 0 then wake_worker(shard) end
 return { judged, mended }

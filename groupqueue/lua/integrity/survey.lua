@@ -10,15 +10,15 @@
 --   those without messages; ids of messages and workers; entries of dead letters; any members of `places:<group>`);
 --   messages (in the page's groups of a ready set); backlog (what is noted of that tier, or "");
 --   wide (groups whose `places:<group>` is among the keys)
--- Keeps: nothing is written; what exists from the first page to the last is read at least once; `own` and
+-- Invariants: nothing is written; what exists from the first page to the last is read at least once; `own` and
 -- `keys` accept keys of any type.
 --@include open_shard
---@include kind_of
---@include named
---@include bad_counters
---@include bad_value
+--@include classify_key
+--@include flatten
+--@include find_invalid_counters
+--@include find_invalid_value
 --@include read
---@include read_if_fit
+--@include try_read
 -- Sources whose names are no groups, or are groups to be judged even if they have messages.
 local NAMES_ALL = { scheduled = true, workers = true, places = true }
 
@@ -28,7 +28,7 @@ local faults, names, wide, messages = {}, {}, {}, 0
 
 local function name_group(group)
   if group == "" then return nil end -- see set_flag
-  local depth = read_if_fit("LLEN", prefix .. ":q:" .. group)
+  local depth = try_read("LLEN", prefix .. ":q:" .. group)
   messages = messages + (depth or 0)
   if depth == 0 then table.insert(names, group) end
 end
@@ -37,7 +37,7 @@ local function check_key(name)
   local key = prefix .. ":" .. name
   local actual = redis.call("TYPE", key).ok
   if actual == "none" then return nil end
-  local kind, expires, per, which = kind_of(name)
+  local kind, expires, per, which = classify_key(name)
   if not kind then
     table.insert(faults, { name, "unknown-key", actual })
     return nil
@@ -47,10 +47,10 @@ local function check_key(name)
     return nil
   end
   if expires and redis.call("PTTL", key) == -1 then table.insert(faults, { name, "no-expiry", "" }) end
-  local value = bad_value(shard, name, per)
+  local value = find_invalid_value(shard, name, per)
   if value then table.insert(faults, { name, "bad-value", value }) end
   if per == "stats" then
-    for _, counter in ipairs(bad_counters(key)) do
+    for _, counter in ipairs(find_invalid_counters(key)) do
       table.insert(faults, { name, "bad-counter", table.concat(counter, " ") })
     end
   elseif per == "q" or (per == "lock" and redis.call("EXISTS", prefix .. ":q:" .. which) == 0) then
@@ -63,7 +63,7 @@ end
 -- Reads a page of a hash or zset; returns the cursor of the next one.
 local function name_fields()
   local key = prefix .. ":" .. source
-  local page = kind_of(source) == "zset" and read("ZSCAN", key, cursor, "COUNT", limit)
+  local page = classify_key(source) == "zset" and read("ZSCAN", key, cursor, "COUNT", limit)
     or read("HSCAN", key, cursor, "COUNT", limit)
   for index = 1, #page[2], 2 do
     if NAMES_ALL[string.match(source, "^%a+")] then
@@ -92,5 +92,5 @@ else
   local tier = string.match(source, "^ready:(%d)$")
   backlog = tier and redis.call("HGET", prefix .. ":backlog", tier) or ""
 end
-return named({ cursor = following, faults = faults, names = names, messages = messages, backlog = backlog,
+return flatten({ cursor = following, faults = faults, names = names, messages = messages, backlog = backlog,
   wide = wide })

@@ -5,9 +5,9 @@
 -- ARGV[2] from    string   entry id to begin with, or +
 -- ARGV[3] limit   integer  1..500
 -- Reply {entry id from which to go on, or "", {{entry id, {field, value, …}}, …}}
--- Keeps: nothing is written; a call looks at a thousand entries.
+-- Invariants: nothing is written; a call looks at a thousand entries.
 --@include open_shard
-local MOST_SEARCHED = 1000
+local MAX_SEARCHED = 1000
 
 local shard = open_shard(KEYS[1], { "log" })
 local function is_about(fields, target)
@@ -17,7 +17,7 @@ local function is_about(fields, target)
   return false
 end
 
-local found, most = {}, ARGV[1] == "" and tonumber(ARGV[3]) or MOST_SEARCHED
+local found, most = {}, ARGV[1] == "" and tonumber(ARGV[3]) or MAX_SEARCHED
 local page = redis.call("XREVRANGE", shard.prefix .. ":log", ARGV[2], "-", "COUNT", most)
 for _, entry in ipairs(page) do
   if ARGV[1] == "" or is_about(entry[2], ARGV[1]) then found[#found + 1] = entry end

@@ -8,11 +8,11 @@
 -- ARGV[5] error     string  the last one; "" for none
 -- then per message: id, group
 -- Reply {"ok"} | {"taken"} | {"ended", state}
--- Keeps: one living worker carries out a job, and notes the messages that it is about to send on their way.
+-- Invariants: one living worker carries out a job, and notes the messages that it is about to send on their way.
 --@include open_shard
---@include digits
+--@include format_int
 --@include read
---@include is_taken
+--@include is_job_claimed
 local ENDED, FOLLOWED_KEPT_S = { stopped = true, done = true, failed = true }, "2592000"
 
 local shard = open_shard(KEYS[1], { "jobs", "workers" })
@@ -24,7 +24,7 @@ if not noted then
   redis.call("ZREM", prefix .. ":jobs", id) -- it was kept for long enough
   return { "ended", "" }
 end
-if worker ~= "" and worker ~= holder and is_taken(shard, id) then return { "taken" } end
+if worker ~= "" and worker ~= holder and is_job_claimed(shard, id) then return { "taken" } end
 -- What its worker did until it heard of a stop counts, too.
 if ARGV[4] ~= "" and (worker == holder or not ENDED[noted]) then
   redis.call("HSET", job, "progress", ARGV[4], "error", ARGV[5])
@@ -33,8 +33,8 @@ if ENDED[noted] then return { "ended", noted } end
 if worker ~= "" then redis.call("HSET", job, "worker", worker) end
 if state ~= "" then redis.call("HSET", job, "state", state) end
 if ENDED[state] then
-  redis.call("HSET", job, "ended", digits(shard.now_ms))
-  redis.call("ZADD", prefix .. ":jobs", digits(shard.now_ms), id)
+  redis.call("HSET", job, "ended", format_int(shard.now_ms))
+  redis.call("ZADD", prefix .. ":jobs", format_int(shard.now_ms), id)
   redis.call("DEL", followed)
 elseif #ARGV > 5 then
   redis.call("HSET", followed, unpack(ARGV, 6))

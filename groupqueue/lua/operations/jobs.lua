@@ -4,10 +4,10 @@
 -- ARGV[1] job     string   its id; "" for all jobs
 -- ARGV[2] cursor  string   for the messages: "0" at first, then what the last reply said, until "0"
 -- Reply {cursor, {{id, {field, value, …}}, …}, {message id, group, …}}
--- Keeps: nothing is written.
+-- Invariants: nothing is written.
 --@include open_shard
---@include fields_of
---@include named
+--@include read_hash
+--@include flatten
 --@include read
 local shard = open_shard(KEYS[1], { "jobs" })
 local prefix, page, rows = shard.prefix, { "0", {} }, {}
@@ -18,6 +18,6 @@ else
   page = read("HSCAN", prefix .. ":followed:" .. ARGV[1], ARGV[2], "COUNT", "500")
 end
 for _, id in ipairs(ids) do
-  if read("HLEN", prefix .. ":job:" .. id) > 0 then rows[#rows + 1] = { id, named(fields_of(prefix .. ":job:" .. id)) } end
+  if read("HLEN", prefix .. ":job:" .. id) > 0 then rows[#rows + 1] = { id, flatten(read_hash(prefix .. ":job:" .. id)) } end
 end
 return { page[1], rows, page[2] }

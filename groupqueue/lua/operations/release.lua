@@ -5,17 +5,17 @@
 -- ARGV[2] token   integer or ""  the lease to end; "" for the one there is, or all of a wide group
 -- ARGV[3] operation  string  tells a repetition from a new call
 -- Reply {"ok", token} | {"not leased"} | {"repeated"}
--- Keeps: the delivery does not count; lock and score change together; a repeated call does not end
+-- Invariants: the delivery does not count; lock and score change together; a repeated call does not end
 -- a lease that a worker was given in between.
 --@include open_shard
 --@include read
---@include score
---@include tier_of
---@include hand_back
---@include started_of
---@include hint
+--@include format_score
+--@include get_tier
+--@include release_leases
+--@include get_subgroups
+--@include wake_worker
 --@include is_repeated
---@include note_call
+--@include record_call
 local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, group = shard.prefix, ARGV[1]
@@ -26,12 +26,12 @@ local function find_lease(leased)
   if not token or (ARGV[2] ~= "" and ARGV[2] ~= token) then return end
   ended = token
   local depth = read("LLEN", prefix .. ":q:" .. leased)
-  table.insert(rows, { leased, tier_of(shard, leased), score(shard.now - 0.001), depth })
+  table.insert(rows, { leased, get_tier(shard, leased), format_score(shard.now - 0.001), depth })
 end
 find_lease(group)
-for _, started in ipairs(started_of(shard, group, "1")) do find_lease(started) end
+for _, started in ipairs(get_subgroups(shard, group, "1")) do find_lease(started) end
 if #rows == 0 then return { "not leased" } end
-hand_back(shard, rows)
-note_call(shard, ARGV[3], "1")
-hint(shard)
+release_leases(shard, rows)
+record_call(shard, ARGV[3], "1")
+wake_worker(shard)
 return { "ok", ended }

@@ -5,21 +5,21 @@
 -- ARGV[2] halted_ms  integer or ""  then only if it was halted at that moment
 -- ARGV[3] operation  string  tells a repetition from a new call
 -- Reply {"ok", "paused" | "halted"} | {"not paused"} | {"repeated"}
--- Keeps: a leased group's score is its lease's deadline again. Up to a thousand halted messages of a
+-- Invariants: a leased group's score is its lease's deadline again. Up to a thousand halted messages of a
 -- wide group go on as well.
 --@include open_shard
---@include digits
---@include score
---@include tier_of
---@include forget_heads
---@include hold_due
---@include started_of
---@include wide_of
---@include width_of
---@include free_lane
---@include hint
+--@include format_int
+--@include format_score
+--@include get_tier
+--@include clear_head_state
+--@include apply_hold
+--@include get_subgroups
+--@include get_parent_group
+--@include get_width
+--@include offer_slot
+--@include wake_worker
 --@include is_repeated
---@include note_call
+--@include record_call
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, group = shard.prefix, ARGV[1]
@@ -29,26 +29,26 @@ local function let_go(held, now)
   local why = redis.call("HGET", prefix .. ":paused", held)
   if not why then return end
   local kind = string.match(why, "^%a+")
-  local lease_ms, due = redis.call("PTTL", prefix .. ":lock:" .. held), score(now)
-  due = lease_ms > 0 and digits(shard.now_ms + lease_ms) or hold_due(shard, held, due)
+  local lease_ms, due = redis.call("PTTL", prefix .. ":lock:" .. held), format_score(now)
+  due = lease_ms > 0 and format_int(shard.now_ms + lease_ms) or apply_hold(shard, held, due)
   redis.call("HDEL", prefix .. ":paused", held)
-  if kind == "halted" then forget_heads(shard, { held }) end
-  redis.call("ZADD", prefix .. ":ready:" .. tier_of(shard, held), "XX", due, held)
+  if kind == "halted" then clear_head_state(shard, { held }) end
+  redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, held), "XX", due, held)
   first = first or kind or "paused" -- a note that was written by hand may not say which
 end
 local noted = ARGV[2] ~= "" and redis.call("HGET", prefix .. ":paused", group)
 if ARGV[2] ~= "" and string.match(noted or "", "^halted (%d+)") ~= ARGV[2] then return { "not paused" } end
 let_go(group, shard.now)
-for _, halted in ipairs(started_of(shard, group, "3")) do
+for _, halted in ipairs(get_subgroups(shard, group, "3")) do
   let_go(halted, shard.now - 0.001)
   redis.call("ZADD", prefix .. ":places:" .. group, "0", halted)
 end
-local wide = wide_of(group)
+local wide = get_parent_group(group)
 if wide then redis.call("ZADD", prefix .. ":places:" .. wide, "XX", "0", group) end
 if not first then return { "not paused" } end
-for _ = 1, width_of(shard, wide or group) or 0 do
-  if not free_lane(shard, wide or group) then break end
+for _ = 1, get_width(shard, wide or group) or 0 do
+  if not offer_slot(shard, wide or group) then break end
 end
-note_call(shard, ARGV[3], "1")
-hint(shard)
+record_call(shard, ARGV[3], "1")
+wake_worker(shard)
 return { "ok", first }

@@ -1,6 +1,6 @@
 -- Parse and validate published messages, and append them to their groups.
 
---@define spread
+--@define expand_arguments
 -- spread: the arguments of publish_with with each option as one of its own, 11 per message. They are
 -- sent as 7, since some services take at most 3,999 words per command and a call has up to 500
 -- messages. Its `terms` are, with a space between them:
@@ -10,7 +10,7 @@
 --   due           "" | +delay_ms | epoch_ms   when it joins its group
 --   hold          0 | 1    1: it joins its group now, which then waits until it is due
 --   committed_ms  optional: the commit time of an outbox row, which replaces "now"; returned in `committed`, by id
-local function spread(sent)
+local function expand_arguments(sent)
   local all = { committed = {}, unpack(sent, 1, 5) }
   for at = 6, #sent, 7 do
     local id, tier, expires_ms, due, hold, committed_ms =
@@ -24,11 +24,11 @@ local function spread(sent)
   return all
 end
 
---@define sent_message
--- sent_message: a message of publish_with as a table, given the arguments as `spread` returns them.
+--@define parse_message
+-- parse_message: a message of publish_with as a table, given the arguments as `spread` returns them.
 -- In a queue with a layout a dedup key is one of its group: "<key>\255<group, if it has one>".
---@include digits
-local function sent_message(shard, sent, number, layout)
+--@include format_int
+local function parse_message(shard, sent, number, layout)
   local at, m = 6 + number * 11, {}
   m.group, m.tier, m.id, m.body = sent[at], sent[at + 1], sent[at + 2], sent[at + 3]
   local expires_ms, due = sent[at + 4], sent[at + 5]
@@ -45,14 +45,14 @@ local function sent_message(shard, sent, number, layout)
   end
   m.by_key, m.digest = string.match(sent[at + 9], "^(%*?)(.*)$")
   m.width = sent[at + 10]
-  m.element = m.id .. digits(shard.now_ms) .. m.expires .. m.body
+  m.element = m.id .. format_int(shard.now_ms) .. m.expires .. m.body
   return m
 end
 
---@define publish_fault
--- publish_fault: say what is wrong with another program's arguments for `publish`, if anything.
---@lazy hash_of
-local function publish_fault()
+--@define validate_publish
+-- validate_publish: say what is wrong with another program's arguments for `publish`, if anything.
+--@lazy hash_group
+local function validate_publish()
   if #KEYS < 1 or #KEYS > 2 then return "give the prefix as the key, and with shards a second key" end
   if #ARGV < 7 or #ARGV > 3004 or (#ARGV - 4) % 3 ~= 0 then
     return "give publisher, sequence, arrival and tiers, then group, id and body of 1 to 1,000 messages"
@@ -70,8 +70,8 @@ local function publish_fault()
     if #id ~= 32 or string.find(id, "%X") then return "an id must be 32 hexadecimal digits, without dashes" end
     if ids[id] then return "an id is given twice" end
     if #group > 512 then return "a group has more than 512 bytes" end
-    if shard and group ~= "" and hash_of(group) % tonumber(shards) ~= tonumber(shard) then
-      return "a group belongs in shard " .. hash_of(group) % tonumber(shards)
+    if shard and group ~= "" and hash_group(group) % tonumber(shards) ~= tonumber(shard) then
+      return "a group belongs in shard " .. hash_group(group) % tonumber(shards)
     end
     if groups[group] then return "a group is named twice: its further messages follow it with an empty text" end
     if group ~= "" then groups[group], count = true, count + 1 end
@@ -82,11 +82,11 @@ local function publish_fault()
   end
 end
 
---@define arrive
+--@define stage_message
 -- arrive: add a message to those that `append` is to put at the end of their groups. Returns the
 -- group's number.
 --@include add_element
-local function arrive(arriving, group, tier, element)
+local function stage_message(arriving, group, tier, element)
   local number = arriving.numbers[group]
   if not number then
     number = #arriving.groups + 1
@@ -119,16 +119,16 @@ end
 --   following how many messages the script will append after these, or nil; new groups leave them room
 --             in line
 -- Returns how many groups became claimable.
--- Keeps: a group stands in one tier; a leased, parked or paused group is not disturbed. The types of
+-- Invariants: a group stands in one tier; a leased, parked or paused group is not disturbed. The types of
 -- the groups' keys are not asked for, which saves a command per group. A push to a key that is no
 -- list fails before anything else is written; then the other groups' messages are taken back, and
 -- the error names the key.
---@include digits
---@include add_to
+--@include format_int
+--@include increment
 --@include read
---@lazy widen
---@lazy place_new
---@lazy note_depth
+--@lazy set_width
+--@lazy place_new_groups
+--@lazy record_depth
 local MANY = 200 -- groups are noted as large with so many messages, and with each further so many
 local IS_TIER = { ["0"] = true, ["1"] = true, ["2"] = true, ["3"] = true, ["4"] = true }
 
@@ -160,10 +160,10 @@ local function give(shard, arriving, arrival, given)
     if tier then added[tier] = (added[tier] or 0) + count end
     if length >= MANY and length % MANY < count then deep[#deep + 1], deep[#deep + 2] = group, length end
   end
-  if deep[1] then note_depth(shard, deep, MANY) end
-  -- Before place_new: a free lane must not make a group due whose new head is to hold it.
-  for number, width in pairs(arriving.widths or {}) do widen(shard, groups[number], width) end
-  return new[1] and place_new(shard, arriving, arrival, new, added) or 0, added
+  if deep[1] then record_depth(shard, deep, MANY) end
+  -- Before place_new_groups: a free lane must not make a group due whose new head is to hold it.
+  for number, width in pairs(arriving.widths or {}) do set_width(shard, groups[number], width) end
+  return new[1] and place_new_groups(shard, arriving, arrival, new, added) or 0, added
 end
 
 local function append(shard, arriving, arrival)
@@ -175,19 +175,19 @@ local function append(shard, arriving, arrival)
     if groups[given.groups + 1] then read("LLEN", list .. groups[given.groups + 1]) end -- it names the key
     error(told, 0)
   end
-  for tier, count in pairs(added) do add_to(shard.prefix .. ":backlog", tier, digits(count)) end
+  for tier, count in pairs(added) do increment(shard.prefix .. ":backlog", tier, format_int(count)) end
   return told
 end
 
---@define place_new
--- place_new: put groups in line that had no messages, or have lost their tier; see append.
+--@define place_new_groups
+-- place_new_groups: put groups in line that had no messages, or have lost their tier; see append.
 -- Takes {{group, tier if one is noted, count, was_empty, number}, …}. For groups without a noted tier it
 -- adds the number of new messages to `added[tier]`. Returns how many groups became claimable.
--- Keeps: the types of all keys are checked before the first write.
---@include digits
+-- Invariants: the types of all keys are checked before the first write.
+--@include format_int
 --@include read
---@include score
---@lazy tier_of
+--@include format_score
+--@lazy get_tier
 
 -- Sends a command with at most a thousand values at a time, the bound for `unpack`. Returns the sum of
 -- the replies.
@@ -204,13 +204,13 @@ end
 -- When a new group is due, as text.
 local function due_moment(shard, arriving, arrival, one)
   local held_until = one.was_empty and arriving.held and arriving.held[one.number]
-  if held_until then return digits(held_until) end
+  if held_until then return format_int(held_until) end
   -- New groups are due in the order given, a µs apart, the last one now.
   local behind = #arriving.groups - one.number + (arriving.following or 0)
-  return arrival == "front" and "0" or score(shard.now - behind / 1000)
+  return arrival == "front" and "0" or format_score(shard.now - behind / 1000)
 end
 
-local function place_new(shard, arriving, arrival, new, added)
+local function place_new_groups(shard, arriving, arrival, new, added)
   local names, noted, ready, claimable = {}, {}, {}, 0
   for index, one in ipairs(new) do names[index] = one.group end
   local paused = read("HMGET", shard.prefix .. ":paused", unpack(names))
@@ -218,7 +218,7 @@ local function place_new(shard, arriving, arrival, new, added)
     local tier = one.tier
     if not tier then
       -- A group that has messages but no tier has lost it to editing by hand.
-      tier = one.was_empty and string.sub(arriving.tiers, one.number, one.number) or tier_of(shard, one.group, false)
+      tier = one.was_empty and string.sub(arriving.tiers, one.number, one.number) or get_tier(shard, one.group, false)
       noted[#noted + 1], noted[#noted + 2] = one.group, tier
       added[tier] = (added[tier] or 0) + one.count
     end

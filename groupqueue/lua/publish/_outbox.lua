@@ -1,7 +1,7 @@
 -- Deduplicate, order and defer messages relayed from the outbox.
 
---@define leave_relayed
--- leave_relayed: which of a call's messages from a database are here already, or were. Returns {[id] = true},
+--@define find_relayed
+-- find_relayed: which of a call's messages from a database are here already, or were. Returns {[id] = true},
 -- or nil when their rows were read too long ago: what was done meanwhile may be forgotten.
 -- `relayed` has each such message with minus the ms when it was stored, until its row is known to be deleted;
 -- then with the ms when it may be forgotten, see `relay`. Each row was there when it was read, and a row that is
@@ -9,7 +9,7 @@
 --@include read
 local READ_WITHIN_MS = 60000
 
-local function leave_relayed(shard, database, sent)
+local function find_relayed(shard, database, sent)
   if tonumber(sent[2]) < shard.now_ms - READ_WITHIN_MS then return nil end
   local relayed, known = shard.prefix .. ":relayed:" .. database, {}
   if read("ZCARD", relayed) == 0 then return known end
@@ -19,35 +19,35 @@ local function leave_relayed(shard, database, sent)
   return known
 end
 
---@define note_relayed
--- note_relayed: remember which of a call's messages from a database are here now; `known` are those that were,
--- see leave_relayed. A duplicate is remembered as well: its key may be forgotten before its row is deleted.
--- Those in `deleted`, a text, have no rows any more: see forget_relayed.
---@include digits
---@include forget_relayed
-local function note_relayed(shard, database, known, fresh, duplicates, sent, deleted)
+--@define record_relayed
+-- record_relayed: remember which of a call's messages from a database are here now; `known` are those that were,
+-- see find_relayed. A duplicate is remembered as well: its key may be forgotten before its row is deleted.
+-- Those in `deleted`, a text, have no rows any more: see expire_relayed.
+--@include format_int
+--@include expire_relayed
+local function record_relayed(shard, database, known, fresh, duplicates, sent, deleted)
   local relayed = shard.prefix .. ":relayed:" .. database
   for _, m in ipairs(fresh) do known[m.id] = true end
   for at = 1, #duplicates, 2 do known[sent[8 + duplicates[at] * 11]] = true end
-  for id in pairs(known) do redis.call("ZADD", relayed, "NX", digits(-shard.now_ms), id) end
-  forget_relayed(shard, relayed, string.gmatch(deleted, "%S+"))
+  for id in pairs(known) do redis.call("ZADD", relayed, "NX", format_int(-shard.now_ms), id) end
+  expire_relayed(shard, relayed, string.gmatch(deleted, "%S+"))
 end
 
---@define forget_relayed
--- forget_relayed: forget messages from a database a minute after their rows were deleted, when no call can come
+--@define expire_relayed
+-- expire_relayed: forget messages from a database a minute after their rows were deleted, when no call can come
 -- any more that has read them; `deleted` iterates over the ids of more such messages.
---@include digits
+--@include format_int
 local FORGOTTEN_AFTER_MS = 60000
 
-local function forget_relayed(shard, relayed, deleted)
-  for id in deleted do redis.call("ZADD", relayed, "XX", digits(shard.now_ms + FORGOTTEN_AFTER_MS), id) end
-  redis.call("ZREMRANGEBYSCORE", relayed, "0", digits(shard.now_ms))
+local function expire_relayed(shard, relayed, deleted)
+  for id in deleted do redis.call("ZADD", relayed, "XX", format_int(shard.now_ms + FORGOTTEN_AFTER_MS), id) end
+  redis.call("ZREMRANGEBYSCORE", relayed, "0", format_int(shard.now_ms))
 end
 
 --@define order_rows
 -- order_rows: sort new messages from a database into the order in which they would have joined their groups, had
 -- each been sent at its commit. outbox/ordering.py applies the same rule across calls.
--- Keeps: no message overtakes an earlier unscheduled one of its group, nor an earlier one with the same delay, even
+-- Invariants: no message overtakes an earlier unscheduled one of its group, nor an earlier one with the same delay, even
 -- if their publishers' clocks disagree. For that, `relayed` keeps the last commit time per delay and group for a
 -- minute. Returns the members and scores that the caller has to add to it.
 -- The half millisecond marks a valid score: resharding copies the members with new, whole scores.
@@ -93,11 +93,11 @@ local function order_rows(shard, database, fresh)
   return scores
 end
 
---@define leave_full
--- leave_full: which of a call's new messages from a database are left to wait there, as their groups are full.
+--@define split_by_capacity
+-- split_by_capacity: which of a call's new messages from a database are left to wait there, as their groups are full.
 -- Returns the others, and the numbers of these. What follows one of them in its group waits as well.
 --@include read
-local function leave_full(shard, fresh, max_depth)
+local function split_by_capacity(shard, fresh, max_depth)
   local others, full, room = {}, {}, {}
   for _, m in ipairs(fresh) do
     local left = room[m.group] or max_depth - read("LLEN", shard.prefix .. ":q:" .. m.group)

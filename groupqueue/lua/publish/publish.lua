@@ -10,29 +10,29 @@
 --   id                32 hex digits
 --   body              bytes    opaque
 -- Reply {"ok", groups made claimable} | {"repeated"}
--- Keeps: a group stands in exactly one tier; a leased, parked or paused group is not
+-- Invariants: a group stands in exactly one tier; a leased, parked or paused group is not
 -- disturbed; a repeated call has no second effect; scheduled messages that are due by now come first. The
 -- server refuses this script when it is out of memory.
---@include begin
---@include digits
---@include tally
---@lazy hint
+--@include init_shard
+--@include format_int
+--@include increment_stat
+--@lazy wake_worker
 --@include add_element
 --@include append
 --@include is_scheduled_due
---@lazy join_due
---@lazy wait_behind
+--@lazy promote_before_publish
+--@lazy defer_messages
 --@include is_repeated
---@include note_call
---@lazy admit_publish
+--@include record_call
+--@lazy check_publish_route
 local NEVER = "0000000000000"
 
-local shard = begin(KEYS[1])
+local shard = init_shard(KEYS[1])
 local is_again, layout = is_repeated(shard, ARGV[1], ARGV[2])
 if is_again then return { "repeated" } end
-if (layout or #KEYS > 1) and #ARGV > 4 then admit_publish(shard, layout) end
+if (layout or #KEYS > 1) and #ARGV > 4 then check_publish_route(shard, layout) end
 
-local stamp, groups, elements, number = digits(shard.now_ms) .. NEVER, {}, {}, 0
+local stamp, groups, elements, number = format_int(shard.now_ms) .. NEVER, {}, {}, 0
 for at = 5, #ARGV, 3 do
   local element = ARGV[at + 1] .. stamp .. ARGV[at + 2]
   if ARGV[at] == "" then
@@ -43,12 +43,12 @@ for at = 5, #ARGV, 3 do
   end
 end
 local arriving, claimable = { groups = groups, tiers = ARGV[4], elements = elements }, 0
-if number > 0 and is_scheduled_due(shard) and join_due(shard) then
-  wait_behind(shard, arriving)
+if number > 0 and is_scheduled_due(shard) and promote_before_publish(shard) then
+  defer_messages(shard, arriving)
 else
   claimable = append(shard, arriving, ARGV[3])
 end
-note_call(shard, ARGV[1], ARGV[2])
-tally(shard, "published", (#ARGV - 4) / 3)
-if claimable > 0 then hint(shard) end
+record_call(shard, ARGV[1], ARGV[2])
+increment_stat(shard, "published", (#ARGV - 4) / 3)
+if claimable > 0 then wake_worker(shard) end
 return { "ok", claimable }

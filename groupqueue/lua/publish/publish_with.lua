@@ -10,7 +10,7 @@
 -- ARGV[5] count       integer  messages, 1..500
 -- then per message:
 --   group             string
---   terms             id, tier, expires_ms, due, hold and optionally committed_ms: see spread
+--   options             id, tier, expires_ms, due, hold and optionally committed_ms: see spread
 --   body              bytes    opaque
 --   dedup_key         string or ""
 --   dedup_ms          integer or ""  how long the key is remembered
@@ -21,43 +21,43 @@
 --   | {"full", number, depth}; numbers count from 0
 --   For messages from a database {"ok", as above, as above, the server's time in ms, {number, …} of those whose
 --   groups are full, {number, first id, …} of conflicts} | {"late", 0, {}}
--- Keeps: as publish; all messages of a call or none; a duplicate has no effect. Only a message with `hold`
+-- Invariants: as publish; all messages of a call or none; a duplicate has no effect. Only a message with `hold`
 -- takes its place before scheduled ones that are due and too many to join at once. A message from a database is
--- stored once, however often its row is read, see leave_relayed; those that cannot be stored hold up no others.
---@include spread
+-- stored once, however often its row is read, see find_relayed; those that cannot be stored hold up no others.
+--@include expand_arguments
 --@include open_shard
---@include digits
+--@include format_int
 --@include read
---@include sent_message
---@include tally
---@include hint
---@include arrive
+--@include parse_message
+--@include increment_stat
+--@include wake_worker
+--@include stage_message
 --@include append
---@include score
---@include noted_message
+--@include format_score
+--@include encode_scheduled
 --@include is_scheduled_due
---@lazy join_due
+--@lazy promote_before_publish
 --@include is_repeated
---@lazy leave_relayed
---@lazy leave_full
+--@lazy find_relayed
+--@lazy split_by_capacity
 --@lazy order_rows
---@lazy note_relayed
---@include note_call
+--@lazy record_relayed
+--@include record_call
 --@lazy check_layout
---@lazy admit_messages
---@lazy note_leaving
+--@lazy check_message_routes
+--@lazy mark_for_migration
 local shard = open_shard(KEYS[1], { "paused", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup" })
-local ARGV = spread(ARGV)
+local ARGV = expand_arguments(ARGV)
 local prefix, count = shard.prefix, tonumber(ARGV[5])
 local database = string.match(ARGV[1], "^@(%S+)")
 local is_again, layout = false, database and read("GET", prefix .. ":layout")
 if not database then is_again, layout = is_repeated(shard, ARGV[1], ARGV[2]) end
 if (layout or #KEYS > 1) and not is_again then check_layout(shard, layout) end
 local messages, relayed = {}, {}
-for index = 1, count do messages[index] = sent_message(shard, ARGV, index - 1, layout) end
-if shard.move then admit_messages(shard, messages, database) end
-if database then relayed = leave_relayed(shard, database, ARGV) end
+for index = 1, count do messages[index] = parse_message(shard, ARGV, index - 1, layout) end
+if shard.move then check_message_routes(shard, messages, database) end
+if database then relayed = find_relayed(shard, database, ARGV) end
 if not relayed then return { "late", 0, {} } end
 
 -- The id of the first message with the same dedup key, and whether it is another's: its content
@@ -104,16 +104,16 @@ local commit_scores = has_due and order_rows(shard, database, fresh) or {}
 for _, m in ipairs(fresh) do has_width = has_width or (m.width ~= "" and (m.hold or not m.due)) end
 if has_width then
   read("HLEN", prefix .. ":wide")
-  for tier = 0, 4 do read("ZCARD", prefix .. ":ready:" .. digits(tier)) end
+  for tier = 0, 4 do read("ZCARD", prefix .. ":ready:" .. format_int(tier)) end
 end
-local is_crowded = shard.size.scheduled > 0 and is_scheduled_due(shard) and join_due(shard)
+local is_crowded = shard.size.scheduled > 0 and is_scheduled_due(shard) and promote_before_publish(shard)
 local max_depth = tonumber(ARGV[4])
-if database and max_depth > 0 then fresh, full = leave_full(shard, fresh, max_depth) end
+if database and max_depth > 0 then fresh, full = split_by_capacity(shard, fresh, max_depth) end
 for index, m in ipairs(fresh) do
-  -- It joins behind those that are due and could not join yet, see wait_behind.
+  -- It joins behind those that are due and could not join yet, see defer_messages.
   if is_crowded and not (m.hold or m.due) then m.due = shard.now + index / 1000 end
   if m.hold or not m.due then
-    local at = arrive(arriving, m.group, m.tier, m.element)
+    local at = stage_message(arriving, m.group, m.tier, m.element)
     if not first_numbers[at] then first_numbers[at], arriving.held[at] = m.number, m.due end
     if m.width ~= "" then arriving.widths[at] = m.width end
   end
@@ -130,29 +130,29 @@ if shard.size.scheduled > 0 then
 end
 for _, m in ipairs(fresh) do
   if m.due then
-    redis.call("ZADD", prefix .. ":scheduled", m.due % 1 == 0 and digits(m.due) or score(m.due), m.id)
+    redis.call("ZADD", prefix .. ":scheduled", m.due % 1 == 0 and format_int(m.due) or format_score(m.due), m.id)
     if m.hold then -- it is in its group already
       redis.call("HSET", prefix .. ":scheduled:held", m.id, m.group)
     else
-      redis.call("HSET", prefix .. ":scheduled:data", m.id, noted_message(m.group, m.tier, m.width, m.element))
-      if shard.move then note_leaving(shard, m.group, "scheduled " .. m.id, score(m.due)) end
+      redis.call("HSET", prefix .. ":scheduled:data", m.id, encode_scheduled(m.group, m.tier, m.width, m.element))
+      if shard.move then mark_for_migration(shard, m.group, "scheduled " .. m.id, format_score(m.due)) end
     end
     if m.dedup_key ~= "" then redis.call("HSET", prefix .. ":scheduled:dedup", m.id, m.dedup_key) end
     is_sooner = is_sooner or not earliest or m.due < tonumber(earliest)
   end
   if m.dedup_key ~= "" and m.window_end > shard.now_ms then
-    redis.call("SET", prefix .. ":dedup:" .. m.dedup_key, m.id .. m.digest, "PX", digits(m.window_end - shard.now_ms))
+    redis.call("SET", prefix .. ":dedup:" .. m.dedup_key, m.id .. m.digest, "PX", format_int(m.window_end - shard.now_ms))
   end
 end
 if database then
-  for member, kept in pairs(commit_scores) do redis.call("ZADD", prefix .. ":relayed:" .. database, score(kept), member) end
-  note_relayed(shard, database, relayed, fresh, duplicates, ARGV, string.sub(ARGV[1], #database + 2))
+  for member, kept in pairs(commit_scores) do redis.call("ZADD", prefix .. ":relayed:" .. database, format_score(kept), member) end
+  record_relayed(shard, database, relayed, fresh, duplicates, ARGV, string.sub(ARGV[1], #database + 2))
 else
-  note_call(shard, ARGV[1], ARGV[2])
+  record_call(shard, ARGV[1], ARGV[2])
 end
-tally(shard, "published", #fresh)
-tally(shard, "duplicates", #duplicates / 2)
+increment_stat(shard, "published", #fresh)
+increment_stat(shard, "duplicates", #duplicates / 2)
 -- If a message is due sooner than all others, a worker has to learn of the new moment.
-if claimable > 0 or is_sooner or shard.has_freed then hint(shard) end
+if claimable > 0 or is_sooner or shard.has_freed then wake_worker(shard) end
 if database then return { "ok", claimable, duplicates, shard.now_ms, full, conflicts } end
 return { "ok", claimable, duplicates }

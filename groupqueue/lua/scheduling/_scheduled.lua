@@ -1,14 +1,14 @@
 -- Store scheduled messages and move them to their groups when they are due.
 
---@define noted_message
--- noted_message: a message as `scheduled:data` has it until it joins its group. The width may be nil.
-local function noted_message(group, tier, width, element)
+--@define encode_scheduled
+-- encode_scheduled: a message as `scheduled:data` has it until it joins its group. The width may be nil.
+local function encode_scheduled(group, tier, width, element)
   return string.format("M%s%04d%04d", tier, tonumber(width) or 0, #group) .. group .. element
 end
 
---@define noted_group
--- noted_group: the group of a message as `scheduled:data` has it, see noted_message.
-local function noted_group(noted)
+--@define parse_scheduled_group
+-- parse_scheduled_group: the group of a message as `scheduled:data` has it, see encode_scheduled.
+local function parse_scheduled_group(noted)
   return string.sub(noted, 11, 10 + (tonumber(string.sub(noted, 7, 10)) or 0))
 end
 
@@ -24,15 +24,15 @@ end
 -- promote: let scheduled messages that are due join their groups, in the order of their moments: as many
 -- as a bounded call can. Returns the ms until the next one is due: 0 when some that are due are left, -1
 -- for none.
--- Keeps: the cost does not grow with the number of scheduled messages. What could fail is checked for
+-- Invariants: the cost does not grow with the number of scheduled messages. What could fail is checked for
 -- each message first, as the script may have written already.
---@include digits
---@include arrive
+--@include format_int
+--@include stage_message
 --@include append
---@include read_if_fit
---@include forget_scheduled
-local MOST_PROMOTED, MOST_PROMOTED_BYTES = 1000, 4194304 -- about 20 ms on a slow server
-local FIRST_PIECE = 16 -- messages read at first, before their size is known
+--@include try_read
+--@include delete_scheduled
+local MAX_PROMOTED, MAX_PROMOTED_BYTES = 1000, 4194304 -- about 20 ms on a slow server
+local INITIAL_PROMOTE_READ_SIZE = 16 -- messages read at first, before their size is known
 
 -- The group, tier, element and width of a scheduled message. All are nil when there is no data: the
 -- message has `hold` and is in its group already, or it is gone. The tier alone is nil when the message
@@ -47,7 +47,7 @@ local function understood(shard, arriving, id, noted)
     if kind ~= "list" and kind ~= "none" then tier = nil end
   end
   if width == "0000" then width = nil end
-  if width and not read_if_fit("HLEN", shard.prefix .. ":wide") then tier = nil end
+  if width and not try_read("HLEN", shard.prefix .. ":wide") then tier = nil end
   return group, tier, string.sub(noted, 11 + #group), width
 end
 
@@ -60,29 +60,29 @@ local function join(shard, ids, from, upto)
     local group, tier, element, width = understood(shard, arriving, id, noted)
     if group and not tier then
       -- Try again in a second: an operator may have repaired it by then.
-      redis.call("ZADD", shard.prefix .. ":scheduled", digits(shard.now_ms + 1000), id)
+      redis.call("ZADD", shard.prefix .. ":scheduled", format_int(shard.now_ms + 1000), id)
     else
       done[#done + 1] = id
     end
     if tier then
-      local at = arrive(arriving, group, tier, element)
-      if width then arriving.widths[at] = digits(tonumber(width)) end
+      local at = stage_message(arriving, group, tier, element)
+      if width then arriving.widths[at] = format_int(tonumber(width)) end
       bytes = bytes + #noted
     end
   end
   append(shard, arriving, "fair")
-  forget_scheduled(shard, done)
+  delete_scheduled(shard, done)
   return bytes
 end
 
 local function promote(shard)
   local scheduled = shard.prefix .. ":scheduled"
-  local ids = redis.call("ZRANGE", scheduled, "-inf", digits(shard.now_ms), "BYSCORE", "LIMIT", 0, MOST_PROMOTED)
-  local joined, bytes, piece = 0, 0, FIRST_PIECE
-  while joined < #ids and bytes < MOST_PROMOTED_BYTES do
+  local ids = redis.call("ZRANGE", scheduled, "-inf", format_int(shard.now_ms), "BYSCORE", "LIMIT", 0, MAX_PROMOTED)
+  local joined, bytes, piece = 0, 0, INITIAL_PROMOTE_READ_SIZE
+  while joined < #ids and bytes < MAX_PROMOTED_BYTES do
     local upto = math.min(#ids, joined + piece)
     bytes, joined = bytes + join(shard, ids, joined + 1, upto), upto
-    piece = math.max(1, math.floor((MOST_PROMOTED_BYTES - bytes) * joined / math.max(1, bytes)))
+    piece = math.max(1, math.floor((MAX_PROMOTED_BYTES - bytes) * joined / math.max(1, bytes)))
   end
   -- `claim` skips tiers that were empty when the shard was opened.
   for tier = 0, joined > 0 and 4 or -1 do shard.size["ready:" .. tier] = 1 end
@@ -90,48 +90,48 @@ local function promote(shard)
   return nearest and math.max(0, tonumber(nearest) - shard.now_ms) or -1
 end
 
---@define join_due
--- join_due: let scheduled messages that are due join their groups before others are published, which must
+--@define promote_before_publish
+-- promote_before_publish: let scheduled messages that are due join their groups before others are published, which must
 -- not overtake them. Returns whether more are due than could join: then what is published now has to wait
--- behind them, see wait_behind.
+-- behind them, see defer_messages.
 -- While a key is of another type nothing joins: claims name the key, and publishing goes on.
 --@include open_shard
 --@include promote
---@include hint
-local function join_due(shard)
-  local is_sound, opened = pcall(open_shard, shard.prefix, { "prio", "paused", "scheduled", "scheduled:data",
+--@include wake_worker
+local function promote_before_publish(shard)
+  local has_valid_header, opened = pcall(open_shard, shard.prefix, { "prio", "paused", "scheduled", "scheduled:data",
     "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-  if not is_sound then return false end
+  if not has_valid_header then return false end
   local next_ms = promote(opened)
   shard.flags = opened.flags
-  hint(shard)
+  wake_worker(shard)
   return next_ms == 0
 end
 
---@define wait_behind
--- wait_behind: have messages join their groups behind scheduled ones that are due and could not join yet, as
+--@define defer_messages
+-- defer_messages: have messages join their groups behind scheduled ones that are due and could not join yet, as
 -- if they were scheduled for now. Takes `groups`, `tiers` and `elements` as `append` does.
--- Keeps: their order, by moments a µs apart. The types of `scheduled` and `scheduled:data` were checked.
---@include score
---@include noted_message
---@lazy note_leaving
-local function wait_behind(shard, arriving)
+-- Invariants: their order, by moments a µs apart. The types of `scheduled` and `scheduled:data` were checked.
+--@include format_score
+--@include encode_scheduled
+--@lazy mark_for_migration
+local function defer_messages(shard, arriving)
   local count = 0
   for number, group in ipairs(arriving.groups) do
     local those, tier = arriving.elements[number], string.sub(arriving.tiers, number, number)
     for _, element in ipairs(type(those) == "table" and those or { those }) do
       local id = string.sub(element, 1, 32)
-      redis.call("ZADD", shard.prefix .. ":scheduled", score(shard.now + count / 1000), id)
-      redis.call("HSET", shard.prefix .. ":scheduled:data", id, noted_message(group, tier, nil, element))
-      if shard.move then note_leaving(shard, group, "scheduled " .. id, score(shard.now + count / 1000)) end
+      redis.call("ZADD", shard.prefix .. ":scheduled", format_score(shard.now + count / 1000), id)
+      redis.call("HSET", shard.prefix .. ":scheduled:data", id, encode_scheduled(group, tier, nil, element))
+      if shard.move then mark_for_migration(shard, group, "scheduled " .. id, format_score(shard.now + count / 1000)) end
       count = count + 1
     end
   end
 end
 
---@define forget_scheduled
--- forget_scheduled: delete the records of messages that are not scheduled any more.
-local function forget_scheduled(shard, ids)
+--@define delete_scheduled
+-- delete_scheduled: delete the records of messages that are not scheduled any more.
+local function delete_scheduled(shard, ids)
   if #ids == 0 then return end
   redis.call("ZREM", shard.prefix .. ":scheduled", unpack(ids))
   redis.call("HDEL", shard.prefix .. ":scheduled:data", unpack(ids))
@@ -150,15 +150,15 @@ local function is_held(shard, element)
   return tonumber(redis.call("ZSCORE", shard.prefix .. ":scheduled", id) or "0") > shard.now_ms
 end
 
---@define hold_due
--- hold_due: when a group is due, given when it would be: a head that was published with `hold`
+--@define apply_hold
+-- apply_hold: when a group is due, given when it would be: a head that was published with `hold`
 -- keeps its group waiting until its own moment, unless the group is being dead-lettered.
 --@include has_flag
---@include read_if_fit
-local function hold_due(shard, group, due)
+--@include try_read
+local function apply_hold(shard, group, due)
   local prefix = shard.prefix
   if shard.size.held == 0 then return due end
-  local head = read_if_fit("LINDEX", prefix .. ":q:" .. group, 0)
+  local head = try_read("LINDEX", prefix .. ":q:" .. group, 0)
   local id = head and string.sub(head, 1, 32)
   if not id or redis.call("HEXISTS", prefix .. ":scheduled:held", id) == 0 then return due end
   if has_flag(shard, "doomed") and redis.call("HEXISTS", prefix .. ":doomed", group) == 1 then return due end

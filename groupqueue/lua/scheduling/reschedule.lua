@@ -4,21 +4,21 @@
 -- ARGV[1] id      string   the message's id
 -- ARGV[2] due     +delay_ms | epoch_ms
 -- Reply {"ok"} | {"not scheduled"}
--- Keeps: a message with `hold` keeps its position; a leased or paused group is not disturbed.
+-- Invariants: a message with `hold` keeps its position; a leased or paused group is not disturbed.
 --@include open_shard
---@lazy admit_id
---@lazy note_leaving
---@include digits
---@include score
+--@lazy check_id_route
+--@lazy mark_for_migration
+--@include format_int
+--@include format_score
 --@include read
---@include tier_of
+--@include get_tier
 --@include place_groups
---@include hint
---@include noted_group
+--@include wake_worker
+--@include parse_scheduled_group
 local shard = open_shard(KEYS[1], { "prio", "paused", "scheduled", "scheduled:data",
   "scheduled:held", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, id = shard.prefix, ARGV[1]
-if shard.move then admit_id(shard, id) end
+if shard.move then check_id_route(shard, id) end
 local group = redis.call("HGET", prefix .. ":scheduled:held", id)
 local former = redis.call("ZSCORE", prefix .. ":scheduled", id)
 local is_noted = group or redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1
@@ -29,13 +29,13 @@ local depth = group and read("LLEN", prefix .. ":q:" .. group)
 -- A message with `hold` is like any other once it is due; or its group may have been purged.
 if group and (depth == 0 or tonumber(former) <= shard.now_ms) then return { "not scheduled" } end
 
-redis.call("ZADD", prefix .. ":scheduled", digits(due), id)
+redis.call("ZADD", prefix .. ":scheduled", format_int(due), id)
 if shard.move and not group then
-  note_leaving(shard, noted_group(redis.call("HGET", prefix .. ":scheduled:data", id)), "scheduled " .. id, digits(due))
+  mark_for_migration(shard, parse_scheduled_group(redis.call("HGET", prefix .. ":scheduled:data", id)), "scheduled " .. id, format_int(due))
 end
 local is_waiting = group and redis.call("EXISTS", prefix .. ":lock:" .. group) == 0
 if is_waiting and string.sub(redis.call("LINDEX", prefix .. ":q:" .. group, 0), 1, 32) == id then
-  place_groups(shard, { { group, tier_of(shard, group), score(shard.now), depth } })
+  place_groups(shard, { { group, get_tier(shard, group), format_score(shard.now), depth } })
 end
-hint(shard)
+wake_worker(shard)
 return { "ok" }

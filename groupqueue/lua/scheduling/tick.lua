@@ -15,21 +15,21 @@
 -- ARGV[12] body     bytes    opaque
 -- Reply {word, server time in ms}: "published"; "known": a worker has seen to this tick; "early"; or why it
 --   is left out: "new" (from before the schedule), "late", "running" or "full"
--- Keeps: as publish; each tick is decided once, and only one later than those before; a new schedule begins
+-- Invariants: as publish; each tick is decided once, and only one later than those before; a new schedule begins
 -- without the ticks from before a worker knew it.
 --@include open_shard
---@lazy note_leaving
---@include digits
---@include tally
---@include hint
+--@lazy mark_for_migration
+--@include format_int
+--@include increment_stat
+--@include wake_worker
 --@include append
---@include allow_reading
---@lazy position_in
+--@include reset_read_budget
+--@lazy find_position
 --@include has_flag
---@lazy started_name
+--@lazy get_subgroup_name
 --@include is_scheduled_due
---@lazy join_due
---@lazy wait_behind
+--@lazy promote_before_publish
+--@lazy defer_messages
 --@include read
 local KEPT_MS = "2592000000" -- 30 days after a worker has last asked
 local MAX_SKEW_MS = 60000 -- after a failover or resharding, a slower clock must not repeat ticks
@@ -42,12 +42,12 @@ if last_id == id then return { "published", now_ms } end -- the reply was lost
 
 local function is_unfinished()
   if not last_id or not last_group then return false end
-  if has_flag(shard, "wide") and redis.call("EXISTS", prefix .. ":q:" .. started_name(last_group, last_id)) == 1 then
+  if has_flag(shard, "wide") and redis.call("EXISTS", prefix .. ":q:" .. get_subgroup_name(last_group, last_id)) == 1 then
     return true
   end
-  allow_reading(shard)
+  reset_read_budget(shard)
   return redis.call("HEXISTS", prefix .. ":scheduled:data", last_id) == 1
-    or redis.call("EXISTS", prefix .. ":q:" .. last_group) == 1 and position_in(shard, last_group, last_id) ~= nil
+    or redis.call("EXISTS", prefix .. ":q:" .. last_group) == 1 and find_position(shard, last_group, last_id) ~= nil
 end
 
 local function decided()
@@ -64,26 +64,26 @@ local function publish()
   local list, max_depth = prefix .. ":q:" .. group, tonumber(ARGV[8])
   read("LLEN", list) -- before anything is written
   local arriving, claimable = { groups = { group }, tiers = ARGV[10] }, 0
-  arriving.elements = { id .. digits(now_ms) .. "0000000000000" .. ARGV[12] }
-  if is_scheduled_due(shard) and join_due(shard) then
-    wait_behind(shard, arriving)
+  arriving.elements = { id .. format_int(now_ms) .. "0000000000000" .. ARGV[12] }
+  if is_scheduled_due(shard) and promote_before_publish(shard) then
+    defer_messages(shard, arriving)
   else
     if max_depth > 0 and redis.call("LLEN", list) >= max_depth then return "full" end
     claimable = append(shard, arriving, ARGV[7])
   end
   redis.call("HSET", key, "id", id, "group", group)
-  tally(shard, "published", 1)
-  if claimable > 0 then hint(shard) end
+  increment_stat(shard, "published", 1)
+  if claimable > 0 then wake_worker(shard) end
   return "published"
 end
 
-if shard.move then note_leaving(shard, group, "key schedule:" .. ARGV[1]) end
+if shard.move then mark_for_migration(shard, group, "key schedule:" .. ARGV[1]) end
 local word = decided()
 if word == "published" then word = publish() end
 if tick_ms and word ~= "early" then
   redis.call("HSET", key, "times", ARGV[2])
   redis.call("HSETNX", key, "group", group) -- with which it goes to another shard
-  if word ~= "known" then redis.call("HSET", key, "tick", digits(tick_ms), "became", word) end
+  if word ~= "known" then redis.call("HSET", key, "tick", format_int(tick_ms), "became", word) end
 end
 redis.call("PEXPIRE", key, KEPT_MS)
 return { word, now_ms }

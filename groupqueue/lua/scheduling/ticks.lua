@@ -4,10 +4,10 @@
 -- ARGV[1] count   integer  schedules, 0..500
 -- then per schedule: topic
 -- Reply {server time in ms, {times, tick in ms, what became of it}, …}, each "" if it is not known
--- Keeps: nothing is written.
---@include begin
+-- Invariants: nothing is written.
+--@include init_shard
 --@include read
-local shard = begin(KEYS[1])
+local shard = init_shard(KEYS[1])
 local found = { shard.now_ms }
 for at = 2, #ARGV do
   local row = read("HMGET", shard.prefix .. ":schedule:" .. ARGV[at], "times", "tick", "became")

@@ -3,7 +3,7 @@
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] shards  integer  how many they are to serve
 -- Reply {worker, …}
--- Keeps: nothing is written; 10,000 workers are looked at.
+-- Invariants: nothing is written; 10,000 workers are looked at.
 --@include open_shard
 --@include read
 local SILENT_MS = 15000 -- three heartbeats

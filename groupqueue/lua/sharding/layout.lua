@@ -5,7 +5,7 @@
 --                            which counts if its version is higher; or ""
 -- ARGV[2] if_unused  string  the layout for a shard that has none, no worker, and never had a message; or ""
 -- Reply {the shard's layout, or ""}
--- Keeps: versions only grow; a shard with a layout has schema 2, which stops workers that know no shards.
+-- Invariants: versions only grow; a shard with a layout has schema 2, which stops workers that know no shards.
 --@include open_shard
 --@include read
 --@include set_flag

@@ -4,19 +4,19 @@
 -- ARGV[1] cursor  string  what the last reply said, once its rows are delivered; "" at first
 -- Reply {cursor, or "" at the end, last fencing token, {{kind, name, value, …}, …}}; the rows are for `unpack` in
 --   every other shard, as their groups are not known
--- Keeps: groups go on as ever. What is written meanwhile is noted by the script that writes it, see note_leaving.
+-- Invariants: groups go on as ever. What is written meanwhile is noted by the script that writes it, see mark_for_migration.
 -- How far it is stands beside what it has noted, so a failover takes both back. On another server it begins anew, as
 -- cursors of SCAN mean something else there.
 --@include open_shard
---@include digits
+--@include format_int
 --@include read
---@include read_if_fit
+--@include try_read
 --@include is_token
 --@include is_listed
---@include hash_of
---@include note_leaving
---@include note_dead_leaving
---@include noted_group
+--@include hash_group
+--@include mark_for_migration
+--@include mark_dead_letters
+--@include parse_scheduled_group
 -- In this order, as messages go from one to a later one.
 local SOURCES, PAGE = " scheduled:data prio paused rates dead keys", "1000"
 local shard = open_shard(KEYS[1], { "fence", "meta", "leaving", "move", "dead", "scheduled" })
@@ -37,14 +37,14 @@ if string.match(listed or "", "^%S*") ~= server then listed = server .. " 0" .. 
 local cursor, source, further = string.match(listed, "^%S+ (%S+) (%S+)(.*)$")
 
 local function note_dedup_key(key, name)
-  local noted, group = read_if_fit("GET", key), string.match(name, "\255(.*)$")
+  local noted, group = try_read("GET", key), string.match(name, "\255(.*)$")
   if not noted then return end
   if not group then -- from when the queue had one shard
-    if shard.number == 0 then rows[#rows + 1] = { "key", name, digits(redis.call("PTTL", key)), "string", noted } end
+    if shard.number == 0 then rows[#rows + 1] = { "key", name, format_int(redis.call("PTTL", key)), "string", noted } end
     return
   end
   if group == "" then group = string.sub(noted, 1, 32) end
-  if hash_of(group) % shard.move.former == shard.number then return note_leaving(shard, group, "copy " .. name) end
+  if hash_group(group) % shard.move.former == shard.number then return mark_for_migration(shard, group, "copy " .. name) end
   if shard.move.phase == "listing" then redis.call("DEL", key) end -- an earlier move has left it behind
 end
 
@@ -53,17 +53,17 @@ local function note_key(key)
   local per, which = string.match(name, "^(%a+):(.+)$")
   if per == "dedup" then return note_dedup_key(key, name) end
   if per == "relayed" then further = further .. " " .. name end
-  local group = per == "tat" and which or per == "result" and read_if_fit("LINDEX", key, "0")
-    or per == "schedule" and (read_if_fit("HMGET", key, "group") or {})[1]
-  if group then note_leaving(shard, group, "key " .. name) end
+  local group = per == "tat" and which or per == "result" and try_read("LINDEX", key, "0")
+    or per == "schedule" and (try_read("HMGET", key, "group") or {})[1]
+  if group then mark_for_migration(shard, group, "key " .. name) end
 end
 
 local function note_field(name, value)
   if source == "scheduled:data" then
-    local group = noted_group(value)
-    note_leaving(shard, group, "scheduled " .. name, redis.call("ZSCORE", prefix .. ":scheduled", name) or "0")
+    local group = parse_scheduled_group(value)
+    mark_for_migration(shard, group, "scheduled " .. name, redis.call("ZSCORE", prefix .. ":scheduled", name) or "0")
   elseif name ~= "" then
-    note_leaving(shard, name)
+    mark_for_migration(shard, name)
   elseif shard.number == 0 and source == "rates" then
     rows[#rows + 1] = { "field", "", "rates", value }
   elseif shard.number == 0 and redis.call("HEXISTS", prefix .. ":meta", "stopped") == 1 then
@@ -73,7 +73,7 @@ end
 
 local page
 if source == "dead" then
-  page = { note_dead_leaving(shard) and "0" or "1" }
+  page = { mark_dead_letters(shard) and "0" or "1" }
 elseif source == "keys" then
   page = redis.call("SCAN", cursor, "MATCH", prefix .. ":*", "COUNT", PAGE)
   for _, key in ipairs(page[2]) do note_key(key) end

@@ -3,7 +3,7 @@
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] cursor  string  from the last reply; "0" at first
 -- Reply {layout or "", groups, scheduled messages, dead letters, cursor or "0" at the end, {group, state, …}}
--- Keeps: nothing is written.
+-- Invariants: nothing is written.
 --@include open_shard
 --@include read
 local cursor = ARGV[1]

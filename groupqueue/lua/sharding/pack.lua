@@ -2,44 +2,44 @@
 -- FLAGS allow-oom
 -- KEYS[1] prefix     routing key of the shard
 -- ARGV[1] delivered  integer  the number of the last parcel that `unpack` has taken, or 0
--- ARGV[2] passed     integer  how many groups to pass over, as they are still leased
--- ARGV[3] holds      0 | 1    whether a leased group is kept from its next lease
+-- ARGV[2] offset     integer  how many groups to pass over, as they are still leased
+-- ARGV[3] pause_leased      0 | 1    whether a leased group is kept from its next lease
 -- ARGV[4] replicated 0 | 1    whether a group is marked as drained one parcel before it leaves, see whereabouts
 -- Reply {groups that are still to leave, how many of the next ones are leased, number of the parcel, shard that it
 --   is for, {word, …}}; the words are the rows that `unpack` takes, and none if there is nothing to send now;
 --   -1 groups if they have to be listed first
--- Keeps: there is one parcel, which is returned until it is delivered. A hundred groups at a time are not claimed
+-- Invariants: there is one parcel, which is returned until it is delivered. A hundred groups at a time are not claimed
 -- any more; each goes once its lease has ended. Publishers append here until all of it has arrived, and wait only
 -- while its last piece is under way, at most a second per parcel.
 --@include open_shard
---@include digits
+--@include format_int
 --@include set_flag
---@include started_of
+--@include get_subgroups
 --@include is_token
 --@include is_scheduled_due
---@lazy join_due
---@include note_dead_leaving
+--@lazy promote_before_publish
+--@include mark_dead_letters
 --@include pack_group
---@include primary_id
-local AT_ONCE, CLOSED_MS, MOST_WORDS, MOST_BYTES = 100, 1000, 3000, 4194304
+--@include get_primary_id
+local AT_ONCE, CLOSED_MS, MAX_WORDS, MAX_BYTES = 100, 1000, 3000, 4194304
 local shard = open_shard(KEYS[1], { "prio", "holders", "paused", "fence", "dead", "scheduled", "scheduled:data",
   "leaving", "moving", "move", "parcel", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, leased = shard.prefix, 0
 local leaving, moving, move, key = prefix .. ":leaving", prefix .. ":moving", prefix .. ":move", prefix .. ":parcel"
-local primary = ARGV[4] == "1" and primary_id()
+local primary = ARGV[4] == "1" and get_primary_id()
 local number, target = unpack(redis.call("HMGET", move, "parcel", "target"))
 if shard.move.is_listing then return { -1, 0, "0", "0", {} } end
 
 -- Each row is stored before what it stands for is deleted, so that an error loses nothing.
 local parcel = { words = 0, bytes = 0, ids = {} }
 function parcel.add(...)
-  parcel.words = redis.call("RPUSH", key, digits(select("#", ...)), ...)
+  parcel.words = redis.call("RPUSH", key, format_int(select("#", ...)), ...)
   for _, word in ipairs({ ... }) do parcel.bytes = parcel.bytes + #word end
 end
-function parcel.has_room() return parcel.words < MOST_WORDS and parcel.bytes < MOST_BYTES end
+function parcel.has_room() return parcel.words < MAX_WORDS and parcel.bytes < MAX_BYTES end
 
 local function is_in_flight(group)
-  for _, started in ipairs(started_of(shard, group, "1")) do
+  for _, started in ipairs(get_subgroups(shard, group, "1")) do
     if redis.call("EXISTS", prefix .. ":lock:" .. started) == 1 then return true end
   end
   return redis.call("EXISTS", prefix .. ":lock:" .. group) == 1
@@ -61,7 +61,7 @@ local function send_on(group)
   local is_drained = has_begun and parcel.words == before
   if not is_drained or (primary and not was_drained) then
     if is_drained then redis.call("HSET", move, "drained " .. group, primary) end
-    return redis.call("HSET", moving, group, digits(shard.now_ms + CLOSED_MS))
+    return redis.call("HSET", moving, group, format_int(shard.now_ms + CLOSED_MS))
   end
   parcel.add("arrived", group)
   redis.call("HDEL", moving, group)
@@ -69,10 +69,10 @@ local function send_on(group)
 end
 
 local function fill()
-  local found = redis.call("ZRANGE", leaving, ARGV[2], digits(tonumber(ARGV[2]) + AT_ONCE - 1), "WITHSCORES")
-  if #found == 0 or (is_scheduled_due(shard) and join_due(shard)) or not note_dead_leaving(shard) then return end
+  local found = redis.call("ZRANGE", leaving, ARGV[2], format_int(tonumber(ARGV[2]) + AT_ONCE - 1), "WITHSCORES")
+  if #found == 0 or (is_scheduled_due(shard) and promote_before_publish(shard)) or not mark_dead_letters(shard) then return end
   -- By the clock, so that a primary that has missed the last parcels does not use their numbers again.
-  number, target = digits(math.max(shard.now_us, tonumber(number or "0") + 1)), digits(tonumber(found[2]))
+  number, target = format_int(math.max(shard.now_us, tonumber(number or "0") + 1)), format_int(tonumber(found[2]))
   redis.call("HSET", move, "parcel", number, "target", target)
   set_flag(shard, "moving", true)
   for at = 1, #found, 2 do
@@ -87,4 +87,4 @@ if shard.size.parcel == 0 or number == ARGV[1] then
   redis.call("HSET", move, "ids", table.concat(parcel.ids, " "))
 end
 return { redis.call("ZCARD", leaving), leased, number or "0", target or "0",
-  redis.call("LRANGE", key, "0", digits(2 * MOST_WORDS)) }
+  redis.call("LRANGE", key, "0", format_int(2 * MAX_WORDS)) }

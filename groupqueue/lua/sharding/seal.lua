@@ -3,10 +3,10 @@
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] commit  0 | 1  0 prepares; 1 commits, and is sent once replicas have acknowledged the preparation
 -- Reply {"ok"} | {"unlisted"}: the list is incomplete, or the seal was not prepared
--- Keeps: a failover never reopens the list. A new primary treats a prepared seal as committed, see check_layout.
+-- Invariants: a failover never reopens the list. A new primary treats a prepared seal as committed, see check_layout.
 --@include open_shard
 --@include is_listed
---@include primary_id
+--@include get_primary_id
 local should_commit = ARGV[1] == "1"
 local shard = open_shard(KEYS[1], { "move" })
 local move = shard.prefix .. ":move"
@@ -15,6 +15,6 @@ if not is_listed(listed) or (should_commit and listed == "complete") then return
 if should_commit then
   redis.call("HSET", move, "listed", "all")
 elseif listed == "complete" then
-  redis.call("HSET", move, "listed", "prepared " .. primary_id())
+  redis.call("HSET", move, "listed", "prepared " .. get_primary_id())
 end
 return { "ok" }

@@ -3,18 +3,18 @@
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] sender  integer  the shard that it is from
 -- ARGV[2] number  integer  of the parcel; 0 for rows that may come twice
--- then per word: word; a row is how many words it has, its kind, a name and values,
+-- then per value: value; a row is how many words it has, its kind, a name and values,
 --   see unpack_row in sharding/_migration.lua
 -- Reply {"ok"} | {"repeated"} | {"later"}: scheduled messages are due, which have to join their groups first
--- Keeps: a parcel has one effect; a group is not claimed before all of it has arrived; fencing tokens only grow.
+-- Invariants: a parcel has one effect; a group is not claimed before all of it has arrived; fencing tokens only grow.
 --@include open_shard
 --@include read
 --@include set_flag
---@include tier_of
---@include hold_due
---@include hint
+--@include get_tier
+--@include apply_hold
+--@include wake_worker
 --@include is_scheduled_due
---@lazy join_due
+--@lazy promote_before_publish
 --@include unpack_row
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "outages", "errors", "unhandled", "details", "paused",
   "rates", "doomed", "wide", "meta", "fence", "dead", "scheduled", "scheduled:data", "scheduled:held", "scheduled:dedup",
@@ -30,7 +30,7 @@ while at < #ARGV do
   if row[1] == "relayed" then read("ZCARD", prefix .. ":" .. row[2]) end
   rows[#rows + 1], at = row, at + #row + 1
 end
-if number > 0 and is_scheduled_due(shard) and join_due(shard) then return { "later" } end
+if number > 0 and is_scheduled_due(shard) and promote_before_publish(shard) then return { "later" } end
 
 shard.due = {}
 for _, row in ipairs(rows) do unpack_row(shard, row) end
@@ -38,15 +38,15 @@ for _, flag in ipairs({ "moving", "rates", "doomed", "wide" }) do
   set_flag(shard, flag, redis.call("HLEN", prefix .. ":" .. flag) > 0)
 end
 for group, due in pairs(shard.due) do
-  local ready = prefix .. ":ready:" .. tier_of(shard, group)
+  local ready = prefix .. ":ready:" .. get_tier(shard, group)
   if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then
     redis.call("ZADD", ready, "+inf", group)
   else
-    redis.call("ZADD", ready, "NX", hold_due(shard, group, due), group)
+    redis.call("ZADD", ready, "NX", apply_hold(shard, group, due), group)
   end
 end
 if number > 0 then
   redis.call("HSET", prefix .. ":move", ARGV[1], ARGV[2])
-  hint(shard)
+  wake_worker(shard)
 end
 return { "ok" }

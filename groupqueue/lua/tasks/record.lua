@@ -4,24 +4,24 @@
 -- ARGV[1] id      string   of the task's message
 -- ARGV[2] group   string
 -- ARGV[3] body    bytes    the message as it was published
--- ARGV[4] kept_ms  integer  how long the result is kept from now on
+-- ARGV[4] ttl_ms  integer  how long the result is kept from now on
 -- ARGV[5] token   integer  of the lease; 0 when the task was published
--- ARGV[6] word    "RUNNING" | "READY" | "FAILED" | "SUCCESSFUL"; "" when it was published
+-- ARGV[6] status    "RUNNING" | "READY" | "FAILED" | "SUCCESSFUL"; "" when it was published
 -- ARGV[7] detail  bytes    the error or the value, as the codec writes it; "" for the name of the worker
 -- Reply {"ok" | "stale", group, body, entry, …}   an entry is "<token> <word> <ms> <detail>"
--- Keeps: a lease writes nothing once a later one has written. A repetition changes nothing. The last hundred
+-- Invariants: a lease writes nothing once a later one has written. A repetition changes nothing. The last hundred
 -- entries are kept.
 --@include open_shard
---@lazy note_leaving
---@include digits
---@include leased_name
---@include recorded
-local MOST_KEPT = 102
+--@lazy mark_for_migration
+--@include format_int
+--@include get_lease_name
+--@include read_task_record
+local MAX_KEPT = 102
 
 local shard = open_shard(KEYS[1], { "paused", "holders" })
 local id, token, word, detail = ARGV[1], ARGV[5], ARGV[6], ARGV[7]
-local result, record = shard.prefix .. ":result:" .. id, recorded(shard, id)
-if shard.move then note_leaving(shard, ARGV[2], "key result:" .. id) end
+local result, record = shard.prefix .. ":result:" .. id, read_task_record(shard, id)
+if shard.move then mark_for_migration(shard, ARGV[2], "key result:" .. id) end
 if #record == 0 then
   record = { ARGV[2], ARGV[3] }
   redis.call("RPUSH", result, unpack(record))
@@ -32,10 +32,10 @@ local latest_token, latest_word = string.match(record[3] and record[#record] or 
 local is_stale = tonumber(latest_token) > tonumber(token)
 if not (is_stale or (latest_token == token and latest_word == word)) then
   if detail == "" then
-    detail = redis.call("HGET", shard.prefix .. ":holders", leased_name(shard, ARGV[2], id)) or ""
+    detail = redis.call("HGET", shard.prefix .. ":holders", get_lease_name(shard, ARGV[2], id)) or ""
   end
-  record[#record + 1] = table.concat({ token, word, digits(shard.now_ms), detail }, " ")
-  if #record > MOST_KEPT then redis.call("LREM", result, "1", table.remove(record, 3)) end
+  record[#record + 1] = table.concat({ token, word, format_int(shard.now_ms), detail }, " ")
+  if #record > MAX_KEPT then redis.call("LREM", result, "1", table.remove(record, 3)) end
   redis.call("RPUSH", result, record[#record])
   redis.call("PEXPIRE", result, ARGV[4])
 end

@@ -5,7 +5,7 @@
 -- Takes {{number (its own), outcome, group, token, id, done, together, value, error, details}, …}:
 --   outcome  ack | retry | release | dead | dead_group | halt
 --   together how many messages the lease has, if several; -1 for one that goes alone after a crash
---            (see lease_more); else nil
+--            (see extend_batch); else nil
 --   done     with `together`: how many messages are finished, from the head on; for another outcome
 --            than ack, the next one is what the outcome is about
 --   value    retry, release: delay in ms; dead, dead_group, halt: the reason. A retry may add "outage", for
@@ -16,32 +16,32 @@
 -- others go on.
 -- Returns a flat list of word, messages left: "ok" | "stale" | "moved".
 -- Everything is checked before the first write; a group settles once per call.
---@include digits
---@include add_to
---@include score
---@include tally
+--@include format_int
+--@include increment
+--@include format_score
+--@include increment_stat
 --@include read
---@include read_if_fit
---@include tier_of
---@include forget_heads
+--@include try_read
+--@include get_tier
+--@include clear_head_state
 --@include end_leases
---@lazy finish_first
---@lazy end_otherwise
+--@lazy ack_batch_prefix
+--@lazy settle_unacked
 local COUNTERS = { ack = "acked", retry = "retried", release = "released", dead = "dead",
   dead_group = "dead", halt = "halted" }
 
 -- The words for all settlements, and those to carry out: their token and the head's id are right.
 local function checked(shard, settlements, is_strict)
-  local reads = is_strict and read or read_if_fit
+  local read_key = is_strict and read or try_read
   local words, accepted, groups, locks, seen = {}, {}, {}, {}, {}
   local list, lock = shard.prefix .. ":q:", shard.prefix .. ":lock:"
   for number, s in ipairs(settlements) do locks[number] = lock .. s.group end
-  local tokens = locks[2] and redis.call("MGET", unpack(locks)) or { locks[1] and reads("GET", locks[1]) }
+  local tokens = locks[2] and redis.call("MGET", unpack(locks)) or { locks[1] and read_key("GET", locks[1]) }
   for number, s in ipairs(settlements) do
     local word, group, head = "stale", s.group, nil
     s.list = list .. group
     if tokens[number] == s.token and not seen[group] then
-      head, word = reads("LINDEX", s.list, "0"), "moved"
+      head, word = read_key("LINDEX", s.list, "0"), "moved"
     end
     words[number * 2 - 1], words[number * 2] = word, 0
     if s.outcome == "dead" or s.outcome == "dead_group" then
@@ -56,7 +56,7 @@ local function checked(shard, settlements, is_strict)
   if #groups > 0 then
     local tiers = read("HMGET", shard.prefix .. ":prio", unpack(groups))
     shard.knows_tiers = true
-    for index, s in ipairs(accepted) do s.tier = tier_of(shard, s.group, tiers[index]) end
+    for index, s in ipairs(accepted) do s.tier = get_tier(shard, s.group, tiers[index]) end
   end
   return words, accepted
 end
@@ -66,21 +66,21 @@ local function settle(shard, settlements, is_strict)
   local rows, heads, tallies, removed = {}, {}, {}, {}
   local function count(counter, number) tallies[counter] = (tallies[counter] or 0) + number end
   -- Groups that are settled together are due in the order given, a µs apart, all before now. So a
-  -- started message goes before the waiting ones of its wide group, see free_lane.
+  -- started message goes before the waiting ones of its wide group, see offer_slot.
   local first = shard.now - (#accepted + 1) / 1000
   for index, s in ipairs(accepted) do
     s.now = first + index / 1000
     local finished, gone, due = 0, 1, s.now
-    if s.together then finished, gone = finish_first(shard, s), tonumber(s.done) end
+    if s.together then finished, gone = ack_batch_prefix(shard, s), tonumber(s.done) end
     if s.outcome ~= "ack" then
-      gone, due = end_otherwise(shard, s)
+      gone, due = settle_unacked(shard, s)
     elseif gone == 1 then
       redis.call("LPOP", s.list)
     else
       redis.call("LPOP", s.list, s.done)
     end
     local left, number = redis.call("LLEN", s.list), s.number
-    rows[index] = { s.group, s.tier, score(due), left }
+    rows[index] = { s.group, s.tier, format_score(due), left }
     words[number * 2 - 1], words[number * 2] = "ok", left
     if gone > 0 then heads[#heads + 1] = s.group end
     if gone + finished > 0 then removed[s.tier] = (removed[s.tier] or 0) + gone + finished end
@@ -92,47 +92,47 @@ local function settle(shard, settlements, is_strict)
       count("released", math.max(0, tonumber(s.together) - begun))
     end
   end
-  forget_heads(shard, heads)
+  clear_head_state(shard, heads)
   end_leases(shard, rows)
   for tier, gone in pairs(removed) do
-    add_to(shard.prefix .. ":backlog", tier, digits(-gone))
+    increment(shard.prefix .. ":backlog", tier, format_int(-gone))
   end
-  for counter, counted in pairs(tallies) do tally(shard, counter, counted) end
+  for counter, counted in pairs(tallies) do increment_stat(shard, counter, counted) end
   return words
 end
 
---@define end_otherwise
--- end_otherwise: settle a head with another outcome than ack; see settle. Returns how many messages
+--@define settle_unacked
+-- settle_unacked: settle a head with another outcome than ack; see settle. Returns how many messages
 -- left the group, and when the group is due again.
---@include digits
---@include uncount
---@include add_failure
---@include note_error
---@include read_if_fit
+--@include format_int
+--@include decrement_deliveries
+--@include record_failure
+--@include record_error
+--@include try_read
 --@include set_flag
 --@include dead_letter
---@include wide_of
+--@include get_parent_group
 local outcomes = {}
 
 function outcomes.retry(shard, s)
   local delay_ms, kind = string.match(s.value, "^(%d+) ?(.*)$")
-  local first_ms = add_failure(shard, s.group)
-  if kind == "outage" then add_failure(shard, s.group, first_ms) end
-  note_error(shard, s.group, s.error, nil, s.details)
+  local first_ms = record_failure(shard, s.group)
+  if kind == "outage" then record_failure(shard, s.group, first_ms) end
+  record_error(shard, s.group, s.error, nil, s.details)
   return 0, s.now + tonumber(delay_ms)
 end
 
 function outcomes.release(shard, s)
   local delay_ms, topic = string.match(s.value, "^(%d+) ?(.*)$")
-  uncount(shard, s.group)
-  if s.error ~= "" then note_error(shard, s.group, s.error, topic ~= "" and topic) end
+  decrement_deliveries(shard, s.group)
+  if s.error ~= "" then record_error(shard, s.group, s.error, topic ~= "" and topic) end
   return 0, s.now + tonumber(delay_ms)
 end
 
 -- A head that is given up because its handler failed has one failure more. One that is given up
 -- because its workers crashed (the reason "poison") has not.
 local function count_last_failure(shard, s)
-  if s.value ~= "poison" then add_failure(shard, s.group) end
+  if s.value ~= "poison" then record_failure(shard, s.group) end
 end
 
 -- Lets a group wait until an operator resumes it.
@@ -140,8 +140,8 @@ local function halt_group(shard, s)
   -- If an operator paused the group during the lease, that stays noted behind the halt.
   local paused = shard.size.paused > 0 and redis.call("HGET", shard.prefix .. ":paused", s.group)
   redis.call("HSET", shard.prefix .. ":paused", s.group,
-    "halted " .. digits(shard.now_ms) .. " " .. s.value .. (paused and "\n" .. paused or ""))
-  note_error(shard, s.group, s.error, nil, s.details)
+    "halted " .. format_int(shard.now_ms) .. " " .. s.value .. (paused and "\n" .. paused or ""))
+  record_error(shard, s.group, s.error, nil, s.details)
   shard.size.paused = 1
   return 0, s.now
 end
@@ -168,16 +168,16 @@ function outcomes.dead_group(shard, s)
   local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. s.group, 0), 1, 32)
   local gone, due = outcomes.dead(shard, s)
   if gone == 0 then return gone, due end
-  local whole = wide_of(s.group) or s.group
-  local left = read_if_fit("LLEN", shard.prefix .. ":q:" .. whole) or 0
+  local whole = get_parent_group(s.group) or s.group
+  local left = try_read("LLEN", shard.prefix .. ":q:" .. whole) or 0
   if left > 0 then
-    redis.call("HSET", shard.prefix .. ":doomed", whole, digits(left) .. " " .. id)
+    redis.call("HSET", shard.prefix .. ":doomed", whole, format_int(left) .. " " .. id)
     set_flag(shard, "doomed", true)
   end
   return 1, s.now
 end
 
-local function end_otherwise(shard, s)
+local function settle_unacked(shard, s)
   return outcomes[s.outcome](shard, s)
 end
 
@@ -197,55 +197,55 @@ local function end_leases(shard, rows)
   place_groups(shard, rows)
 end
 
---@define finish_first
--- finish_first: of a lease of several messages, finish those before the one that the settlement is
+--@define ack_batch_prefix
+-- ack_batch_prefix: of a lease of several messages, finish those before the one that the settlement is
 -- about; see settle. That one becomes the head, with one delivery. Returns how many messages left the
 -- group.
---@include digits
---@include read_if_fit
---@include forget_heads
-local function finish_first(shard, s)
+--@include format_int
+--@include try_read
+--@include clear_head_state
+local function ack_batch_prefix(shard, s)
   local note, gone = shard.prefix .. ":batch:" .. s.group, tonumber(s.done)
   -- After a crash the messages go alone; each that is acknowledged leaves one less to go so.
-  local left = s.together == "-1" and -(tonumber(read_if_fit("GET", note) or "") or 0) or 0
+  local left = s.together == "-1" and -(tonumber(try_read("GET", note) or "") or 0) or 0
   if s.outcome == "ack" then left = left - 1 end
   if left > 0 and s.outcome ~= "dead" and s.outcome ~= "dead_group" then
-    redis.call("SET", note, digits(-left), "KEEPTTL")
+    redis.call("SET", note, format_int(-left), "KEEPTTL")
   else
     redis.call("DEL", note)
   end
   if s.outcome == "ack" or gone == 0 then return 0 end
   redis.call("LPOP", shard.prefix .. ":q:" .. s.group, s.done)
-  forget_heads(shard, { s.group })
+  clear_head_state(shard, { s.group })
   redis.call("HSET", shard.prefix .. ":attempts", s.group, "1")
   return gone
 end
 
---@define leased_together
--- leased_together: how many messages a group's lease has; see lease_more. `batch:<group>` counts only
+--@define get_batch_size
+-- get_batch_size: how many messages a group's lease has; see extend_batch. `batch:<group>` counts only
 -- if it names the lease's token: it may be left from a worker that crashed.
---@include read_if_fit
-local function leased_together(shard, group)
-  local note = read_if_fit("GET", shard.prefix .. ":batch:" .. group) or ""
+--@include try_read
+local function get_batch_size(shard, group)
+  local note = try_read("GET", shard.prefix .. ":batch:" .. group) or ""
   local together, token = string.match(note, "^([1-9]%d*) (%d+)$")
-  if not together or read_if_fit("GET", shard.prefix .. ":lock:" .. group) ~= token then return 1 end
+  if not together or try_read("GET", shard.prefix .. ":lock:" .. group) ~= token then return 1 end
   return tonumber(together)
 end
 
---@define hand_back
--- hand_back: end leases whose deliveries do not count; of a lease of several messages, none does.
+--@define release_leases
+-- release_leases: end leases whose deliveries do not count; of a lease of several messages, none does.
 -- Takes rows as place_groups does.
---@include tally
---@include uncount
---@include leased_together
+--@include increment_stat
+--@include decrement_deliveries
+--@include get_batch_size
 --@include end_leases
 local ENDED_AT_ONCE = 400
 
-local function hand_back(shard, rows)
+local function release_leases(shard, rows)
   local ending, messages = {}, 0
   for index, row in ipairs(rows) do
-    uncount(shard, row[1])
-    local together = leased_together(shard, row[1])
+    decrement_deliveries(shard, row[1])
+    local together = get_batch_size(shard, row[1])
     if together > 1 then redis.call("DEL", shard.prefix .. ":batch:" .. row[1]) end
     messages = messages + together
     ending[#ending + 1] = row
@@ -254,64 +254,64 @@ local function hand_back(shard, rows)
       ending = {}
     end
   end
-  tally(shard, "released", messages)
+  increment_stat(shard, "released", messages)
 end
 
---@define uncount
+--@define decrement_deliveries
 -- uncount: take back the last delivery of a group's head, as if it had not been delivered.
-local function uncount(shard, group)
+local function decrement_deliveries(shard, group)
   local left = redis.pcall("HINCRBY", shard.prefix .. ":attempts", group, -1)
   if type(left) == "table" or left <= 0 then -- a table is an error: the field was edited by hand
     redis.call("HDEL", shard.prefix .. ":attempts", group)
   end
 end
 
---@define add_failure
--- add_failure: count a failure of a group's head, and keep the moment of the first one, which is returned.
+--@define record_failure
+-- record_failure: count a failure of a group's head, and keep the moment of the first one, which is returned.
 -- With `first_ms`, that moment, it is counted as trouble outside: that has a count of its own, `outages`,
 -- beside that of all failures.
---@include digits
-local function add_failure(shard, group, first_ms)
+--@include format_int
+local function record_failure(shard, group, first_ms)
   local key = shard.prefix .. (first_ms and ":outages" or ":failures")
   local noted = redis.pcall("HGET", key, group)
   local count, since = string.match(type(noted) == "string" and noted or "", "^(%d+) (%d+)$")
   -- A worker of release 0.1 has left the outages of an earlier head.
   if first_ms and since and tonumber(since) < tonumber(first_ms) then count, since = nil, nil end
-  since = since or digits(shard.now_ms)
+  since = since or format_int(shard.now_ms)
   -- pcall, since no script checks the type of `outages`, and this must not end half-way.
-  redis.pcall("HSET", key, group, digits((tonumber(count) or 0) + 1) .. " " .. since)
+  redis.pcall("HSET", key, group, format_int((tonumber(count) or 0) + 1) .. " " .. since)
   if not first_ms then shard.size.failures = math.max(shard.size.failures, 1) end
   return since
 end
 
---@define failures_of
--- failures_of: how many failures a group's head has had, as text.
-local function failures_of(shard, group)
+--@define get_failure_count
+-- get_failure_count: how many failures a group's head has had, as text.
+local function get_failure_count(shard, group)
   return string.match(redis.call("HGET", shard.prefix .. ":failures", group) or "", "^%d+") or "0"
 end
 
---@define note_error
--- note_error: keep the last error of a group's head, for operators, and since when it waits for a worker
+--@define record_error
+-- record_error: keep the last error of a group's head, for operators, and since when it waits for a worker
 -- that has a handler of its `topic`, if that is the error. `details` are the head's topic and, on the next
 -- lines, the traceback, if the worker has told them; only so many tracebacks are kept.
---@include digits
-local MOST_TRACEBACKS = 10000
+--@include format_int
+local MAX_TRACEBACKS = 10000
 
 local function note_details(shard, group, details)
   local key = shard.prefix .. ":details"
   -- pcall, since no script checks its type, and this must not end half-way.
   local kept = redis.pcall("HLEN", key)
-  if type(kept) == "number" and kept >= MOST_TRACEBACKS then details = string.match(details, "^[^\n]*") end
-  redis.pcall("HSET", key, group, digits(shard.now_ms) .. " " .. details)
+  if type(kept) == "number" and kept >= MAX_TRACEBACKS then details = string.match(details, "^[^\n]*") end
+  redis.pcall("HSET", key, group, format_int(shard.now_ms) .. " " .. details)
 end
 
-local function note_error(shard, group, text, topic, details)
+local function record_error(shard, group, text, topic, details)
   if (details or "") ~= "" then note_details(shard, group, details) end
   local is_first = redis.call("HSET", shard.prefix .. ":errors", group, text) == 1
   shard.size.errors = math.max(shard.size.errors, 1)
   local key = shard.prefix .. ":unhandled"
   if not topic then return is_first or redis.pcall("HDEL", key, group) end
   local noted = redis.pcall("HGET", key, group)
-  local since = type(noted) == "string" and string.match(noted, "^%d+") or digits(shard.now_ms)
+  local since = type(noted) == "string" and string.match(noted, "^%d+") or format_int(shard.now_ms)
   redis.pcall("HSET", key, group, since .. " " .. topic)
 end

@@ -5,12 +5,12 @@
 -- ARGV[2] count   integer  topics that the worker has handlers for
 -- then per topic: name
 -- Reply {cursor, groups that go on}
--- Keeps: leased, paused and halted groups stay as they are. The others stand in line as if they had never
+-- Invariants: leased, paused and halted groups stay as they are. The others stand in line as if they had never
 -- been parked.
 --@include open_shard
---@include tier_of
---@include digits
---@include hint
+--@include get_tier
+--@include format_int
+--@include wake_worker
 local shard = open_shard(KEYS[1], { "prio", "paused", "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, is_known, adopted = shard.prefix, {}, 0
 for number = 1, tonumber(ARGV[2]) do is_known[ARGV[number + 2]] = true end
@@ -21,11 +21,11 @@ for index = 1, #page[2], 2 do
   if is_known[topic] and redis.call("EXISTS", prefix .. ":lock:" .. group) == 0 then
     redis.call("HDEL", prefix .. ":unhandled", group)
     if redis.call("HEXISTS", prefix .. ":paused", group) == 0 then
-      redis.call("ZADD", prefix .. ":ready:" .. tier_of(shard, group), "XX", "LT",
-        digits(math.min(tonumber(since_ms), shard.now_ms)), group) -- later, if the clock has gone back
+      redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), "XX", "LT",
+        format_int(math.min(tonumber(since_ms), shard.now_ms)), group) -- later, if the clock has gone back
       adopted = adopted + 1
     end
   end
 end
-if adopted > 0 then hint(shard) end
+if adopted > 0 then wake_worker(shard) end
 return { page[1], adopted }

@@ -5,11 +5,11 @@
 -- ARGV[2] visibility_ms  integer  how long the lease lasts
 -- ARGV[3] min_tier       0..4     tiers below are left alone
 -- Reply {{{group, token, deliveries, failures, tier, element}} or {}, wait_ms}
--- Keeps: a group is leased to one worker; lock and score change together.
+-- Invariants: a group is leased to one worker; lock and score change together.
 --@include open_shard
 --@lazy promote
 --@include claim
---@include sooner
+--@include min_wait
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "scheduled", "fence", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local scheduled_ms = shard.size.scheduled > 0 and promote(shard) or -1
@@ -17,4 +17,4 @@ local leases, wait_ms = claim(shard, {
   worker = ARGV[1], visibility_ms = tonumber(ARGV[2]), want = 1, batch = 1, queue_rate = "", group_rate = "",
   min_tier = tonumber(ARGV[3]), preferred = 0, threshold = -1,
 })
-return { leases, sooner(wait_ms, scheduled_ms) }
+return { leases, min_wait(wait_ms, scheduled_ms) }

@@ -7,19 +7,19 @@
 -- ARGV[3] id      string   the head's id
 -- ARGV[4] change  -1 | 1   is added to the deliveries
 -- Reply {"ok" | "stale" | "moved"}
--- Keeps: the lease stays as it is.
+-- Invariants: the lease stays as it is.
 --@include open_shard
 --@include read
---@include add_to
---@include uncount
+--@include increment
+--@include decrement_deliveries
 local shard = open_shard(KEYS[1], { "attempts" })
 local prefix, group = shard.prefix, ARGV[1]
 if read("GET", prefix .. ":lock:" .. group) ~= ARGV[2] then return { "stale" } end
 local head = read("LINDEX", prefix .. ":q:" .. group, 0)
 if not head or string.sub(head, 1, 32) ~= ARGV[3] then return { "moved" } end
 if ARGV[4] == "1" then
-  add_to(prefix .. ":attempts", group, "1")
+  increment(prefix .. ":attempts", group, "1")
 else
-  uncount(shard, group)
+  decrement_deliveries(shard, group)
 end
 return { "ok" }

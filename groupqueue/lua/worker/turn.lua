@@ -4,7 +4,7 @@
 -- ARGV[1] worker         string   id of the claiming worker
 -- ARGV[2] number         integer  of the worker's turn, to recognise one that arrives late; 0 for none
 -- ARGV[3] visibility_ms  integer  how long each lease lasts
--- ARGV[4] want           integer  groups to claim, 0..400
+-- ARGV[4] max_groups           integer  groups to claim, 0..400
 -- ARGV[5] free_threads   integer  groups that can begin at once, see worker/_claim.lua
 -- ARGV[6] batch          integer  messages that a lease may take, 1..1000
 -- ARGV[7] min_tier       0..4     tiers below are left alone
@@ -20,7 +20,7 @@
 --   -2 when nothing was claimed because more scheduled messages are due than could join their groups
 --   and, when there are any, a fourth: {group, id, …} of expired messages that were dropped,
 --   and a fifth of messages dead-lettered because they waited behind a head that was
--- Keeps: settling needs the token and the head's id; a group is leased to one worker; a turn that leaves
+-- Invariants: settling needs the token and the head's id; a group is leased to one worker; a turn that leaves
 -- due groups behind wakes another worker; a turn that its worker has given up claims nothing, see
 -- recover.
 --@include open_shard
@@ -28,10 +28,10 @@
 --@include settle
 --@lazy promote
 --@include claim
---@include sooner
---@include hint
---@lazy is_low_due
---@include is_given_up
+--@include min_wait
+--@include wake_worker
+--@lazy is_lower_tier_due
+--@include is_fetch_abandoned
 local shard = open_shard(KEYS[1], { "attempts", "failures", "errors", "holders", "paused", "fence",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 
@@ -51,7 +51,7 @@ for number = 1, tonumber(ARGV[12]) do
   settlements[number] = s
 end
 local want = tonumber(ARGV[4])
-if want > 0 and is_given_up(shard, ARGV[1], ARGV[2]) then want = 0 end
+if want > 0 and is_fetch_abandoned(shard, ARGV[1], ARGV[2]) then want = 0 end
 -- Before any other write, as it may find that `dead` is of another type.
 local words = settle(shard, settlements, false)
 if want > 0 and not shard.knows_tiers then read("HLEN", KEYS[1] .. ":prio") end -- nothing was settled
@@ -64,11 +64,11 @@ local leases, wait_ms = claim(shard, {
   batch = tonumber(ARGV[6]), min_tier = min_tier, preferred = tonumber(ARGV[8]),
   threshold = tonumber(ARGV[9]), queue_rate = ARGV[10], group_rate = ARGV[11],
 })
-wait_ms = sooner(wait_ms, scheduled_ms)
+wait_ms = min_wait(wait_ms, scheduled_ms)
 if wait_ms == 0 then
-  hint(shard)
-elseif min_tier > 0 and is_low_due(shard, min_tier) then
-  hint(shard) -- another worker has to claim from the tiers that this one leaves alone
+  wake_worker(shard)
+elseif min_tier > 0 and is_lower_tier_due(shard, min_tier) then
+  wake_worker(shard) -- another worker has to claim from the tiers that this one leaves alone
 end
 if is_joining then wait_ms = -2 end
 if shard.dead_lettered then return { words, leases, wait_ms, shard.expired or {}, shard.dead_lettered } end

@@ -73,7 +73,7 @@ class ShardRotation:
     def get_peer_fields(self, *, is_idle: bool) -> dict[str, str | int]:
         """Return what a heartbeat in shard 0 tells other workers.
 
-        See fleet_of in lua/worker/_registry.lua.
+        See sample_peers in lua/worker/_registry.lua.
         """
         if len(self.active) == 1:
             return {}

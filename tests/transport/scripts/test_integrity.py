@@ -452,7 +452,7 @@ async def test_an_audit_ends_at_its_limit_and_a_repair_lists_no_more(sync_shard:
 @pytest.fixture
 def _ten_thousand_are_a_hundred() -> Iterator[None]:
     """Have the scripts not count the messages of more than 100 groups, instead of 10,000."""
-    old, new = "MOST_GROUPS_COUNTED = 10000\n", "MOST_GROUPS_COUNTED = 100\n"
+    old, new = "MAX_GROUPS_COUNTED = 10000\n", "MAX_GROUPS_COUNTED = 100\n"
     assert old in lua_files.read("@count_messages")
     files = {path: text.replace(old, new) for path, text in scripts._read_files().items()}
     with lua_files.override(files):
@@ -531,7 +531,7 @@ def test_every_kind_that_is_mendable_is_tried():
 
 
 def test_every_key_of_the_table_is_known_with_its_type_and_no_other():
-    code = lua_files.read_code("@kind_of")
+    code = lua_files.read_code("@classify_key")
     own, per = code.split("KEY_TYPES_PER")[:2]
     known = {
         name or quoted: kind
