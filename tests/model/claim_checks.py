@@ -168,6 +168,7 @@ def _start(model: Model, request: Request, lease: Lease) -> Group:
     assert may_go(model, request, whole), f"{whole} was not to be started"
     group = Group(key_of(lease), whole.name, whole.tier, [whole.messages.pop(0)], whole.since)
     group.deliveries, group.failures, group.error = whole.deliveries, whole.failures, whole.error
+    group.unhandled, group.unhandled_since = whole.unhandled, whole.unhandled_since
     if whole.deliveries or whole.failures or whole.error is not None:
         # It was tried before the group was wide, perhaps with others that go alone from now on.
         model.together.pop(whole.key, None)

@@ -113,7 +113,9 @@ def _check_moment(model: Model, found: Found, group: Group, score: float) -> Non
         # It looks again by itself in a minute at most, or was put off by a rate.
         assert score < float("inf"), f"{group} is not held"
         is_far, has_rate = score > now + DAY_MS - SLACK_MS, bool(model.rates or model.used)
-        assert not is_far or group.is_parked or whole_is_held or has_rate
+        # Dead-lettering overrides the head's hold only once a started message frees its slot.
+        awaits_slot = model.is_holding(group.head) and bool(model.started(group.name))
+        assert not is_far or group.is_parked or whole_is_held or has_rate or awaits_slot
         assert has_rate or score < now + DAY_MS + SLACK_MS, (
             f"{group} is due in {score - now:.0f} ms"
         )

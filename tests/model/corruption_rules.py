@@ -381,6 +381,9 @@ class Accidents(Working):
 
     def _claim_all(self) -> None:
         asked: dict[str, Any] = {"batch": 1, "preference": Preference(), "visibility_days": 1}
+        # A fetch claims nothing until all due messages are promoted.
+        while self.model.still_to_join():
+            self.turn(worker=WORKERS[0], chosen=[], want=0, fate="answered", **asked)
         self.turn(worker=WORKERS[0], chosen=[], want=50, fate="answered", **asked)
         self.told_tier = NO_TIER
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import time
 from collections import Counter
 from functools import cache
 from typing import Any, TypeVar
@@ -75,6 +76,10 @@ class LossyTransport(RedisTransport):
 
     def _execute(self, *command: Any) -> Any:
         reply = super()._execute(*command)
+        if self.is_narrow:
+            # Messages published behind a promotion backlog are due in the next millisecond. A
+            # full-size promotion takes longer than that; a narrowed one may not.
+            time.sleep(0.0011)
         if self._is_losing:
             self._is_losing, self._lost = False, [reply]
             raise redis.ConnectionError("the reply is lost")

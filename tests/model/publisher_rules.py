@@ -32,6 +32,7 @@ class Publishing(Steps):
     def publish_from_a_database(self, *, names: list[str], is_lost: bool) -> None:
         """Send rows of a database; perhaps again, and then with another one behind them."""
         messages = [self._message(name) for name in names]
+        stored = 0
         rounds = [messages[:-1], messages] if is_lost else [messages]
         for sent in filter(None, rounds):
             call = calls.publish_rows(
@@ -41,7 +42,10 @@ class Publishing(Steps):
                 read_ms=int(self._now_ms()),
             )
             assert not self.transport.perform(call).is_late
-        self.model.publish(messages)
+            # Each call promotes due messages, so the model has to follow call by call.
+            self.model.publish(sent[stored:])
+            stored = len(sent)
+            self.audit()
         self.transport.perform(calls.relay(self.prefix, "db", "anna", [messages[0].id]))
 
     @step(

@@ -1,7 +1,7 @@
 """Do the scripts do what a plain model of a queue says, whatever comes after what?
 
 `make test` runs the same few sequences each time. `make model` and `make test-all` run
-`MODEL_EXAMPLES` new ones, and shrink a failing sequence before printing it, which can take minutes.
+`MODEL_EXAMPLES` new ones. `MODEL_SHRINK=1` shrinks a failing sequence, which takes minutes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BETWEEN_SHARDS = {
 HOW = settings(
     stateful_step_count=STEPS_PER_LIFE,
     derandomize=not ASKED_FOR,
-    phases=[Phase.generate, Phase.shrink] if LIVES > QUICK_LIVES else [Phase.generate],
+    phases=[Phase.generate, Phase.shrink] if os.environ.get("MODEL_SHRINK") else [Phase.generate],
     deadline=None,
     database=None,
     print_blob=bool(ASKED_FOR),
