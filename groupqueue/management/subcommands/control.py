@@ -144,9 +144,9 @@ def purge(queue: Queue, options: Options) -> Output:
         ok="threw {messages:,} messages of group {group} away",
         empty="group {group} has no messages",
     )
-    if left is None or not (left.waiting or left.error):
+    if left is None or not (left.waiting or left.trouble):
         return answer
-    more = left.error or f"not thrown away: {left.waiting:,} in the outbox, which will be sent"
+    more = left.trouble or f"not thrown away: {left.waiting:,} in the outbox, which will be sent"
     return replace(
         answer,
         document=answer.document | {"outbox": left._asdict()},

@@ -197,8 +197,8 @@ def _of_outbox(queue: Queue) -> list[Finding]:
     backlog = get_backlog(queue.name)
     if backlog is None:
         return []
-    if backlog.error:
-        return [Finding("outbox", "error", backlog.error, "Was migrate run?")]
+    if backlog.trouble:
+        return [Finding("outbox", "error", backlog.trouble, "Was migrate run?")]
     found = []
     if backlog.longest_wait_seconds > PATIENCE_SECONDS:
         since = output.humanised(backlog.longest_wait_seconds)

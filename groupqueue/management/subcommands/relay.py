@@ -13,8 +13,8 @@ from groupqueue.transport.connections import get_transport
 def relay(queue: Queue, options: Options) -> Output:
     """Send all that waits and has room in its group; perhaps also what was refused."""
     before = get_backlog(queue.name)
-    if before and before.error:
-        raise CommandError(f"{before.error}. Was migrate run?", returncode=EXIT_UNAVAILABLE)
+    if before and before.trouble:
+        raise CommandError(f"{before.trouble}. Was migrate run?", returncode=EXIT_UNAVAILABLE)
     sent = dropped = 0
     for using in get_outbox_databases(queue.name):
         from groupqueue.outbox import queries  # noqa: PLC0415 - its app has tables
