@@ -196,7 +196,9 @@ class Accidents(Working):
     def _spoil_pause(self, group: Group) -> None:
         self.redis.hset(self._key("paused"), self._member(group), "because")
         self._mend("group", group.key, "bad-pause")
-        self.model.holds[group.key] = Hold(is_paused=True)
+        self.model.holds[group.key] = (
+            Hold(halted="because") if group.is_started else Hold(is_paused=True)
+        )
 
     def _spoil_doom(self, group: Group) -> None:
         doom = self.model.doomed[group.key]
