@@ -1,54 +1,56 @@
--- Manage wide groups, which can have several messages in flight at once.
+-- Manage concurrent groups, which can have several messages in flight at once.
+--
+-- When a message of a concurrent group starts, it moves to a subgroup: a single-message group that is leased
+-- and settled like any other. A subgroup needs one of its parent's slots to be in flight.
 
 --@define get_parent_group
--- get_parent_group: the wide group that a started message belongs to; nil for any other group. A started message
--- is a group called "<group>\255<id>". UTF-8 has no byte 255, so no other group has such a name.
+-- Return the parent of a subgroup, or nil for any other group. Subgroups are named "<group>\255<id>". Byte
+-- 255 never occurs in UTF-8, so the name cannot collide with a user's group.
 local function get_parent_group(group)
   if string.byte(group, -33) ~= 255 then return nil end
   return string.sub(group, 1, -34)
 end
 
 --@define get_subgroup_name
--- get_subgroup_name: the name of a started message of a wide group, which is a group of its own; see get_parent_group.
--- Takes the message's element or id. An element that is no message may be shorter than an id.
-local NO_ID = string.rep("0", 32)
+-- Return the subgroup name for an element or message id. A corrupt element may be shorter than an id.
+local ID_PADDING = string.rep("0", 32)
 
-local function get_subgroup_name(wide, element)
+local function get_subgroup_name(parent, element)
   local id = string.sub(element, 1, 32)
-  return wide .. "\255" .. id .. string.sub(NO_ID, #id + 1)
+  return parent .. "\255" .. id .. string.sub(ID_PADDING, #id + 1)
 end
 
 --@define get_lease_name
--- get_lease_name: the name by which a message of a group is leased: the group's, unless it is a started message
--- of a wide group.
+-- Return the name under which a message is leased: its subgroup if it has one, otherwise its group.
 --@include has_flag
 --@include get_subgroup_name
 local function get_lease_name(shard, group, id)
-  local started = has_flag(shard, "wide") and get_subgroup_name(group, id)
-  return started and redis.call("EXISTS", shard.prefix .. ":q:" .. started) == 1 and started or group
+  local subgroup = has_flag(shard, "wide") and get_subgroup_name(group, id)
+  return subgroup and redis.call("EXISTS", shard.prefix .. ":q:" .. subgroup) == 1 and subgroup or group
 end
 
 --@define get_subgroups
--- get_subgroups: the names of a wide group's started messages, a thousand at most: all, or those with a
--- score in `places:<group>`, such as 1 for in flight; see offer_slot.
+-- Return up to 1,000 subgroups of a concurrent group, optionally filtered by slot state (see offer_slot).
 --@include has_flag
 --@include try_read
 --@include get_parent_group
-local MAX_STARTED = "1000"
+local MAX_SUBGROUPS = "1000"
 
-local function get_subgroups(shard, group, kind)
-  local lanes = shard.prefix .. ":places:" .. group
-  if not has_flag(shard, "wide") or not try_read("ZCARD", lanes) then return {} end
-  local started = {}
-  local found = redis.call("ZRANGE", lanes, kind or "-inf", kind or "+inf", "BYSCORE", "LIMIT", "0", MAX_STARTED)
-  for _, member in ipairs(found) do
-    if get_parent_group(member) == group then table.insert(started, member) end -- others were put there by hand
+local function get_subgroups(shard, group, slot_state)
+  local slots_key = shard.prefix .. ":places:" .. group
+  if not has_flag(shard, "wide") or not try_read("ZCARD", slots_key) then return {} end
+  local subgroups = {}
+  local members = redis.call("ZRANGE", slots_key, slot_state or "-inf", slot_state or "+inf", "BYSCORE",
+    "LIMIT", "0", MAX_SUBGROUPS)
+  for _, member in ipairs(members) do
+    -- Ignore manually added members.
+    if get_parent_group(member) == group then table.insert(subgroups, member) end
   end
-  return started
+  return subgroups
 end
 
 --@define get_width
--- get_width: how many messages of a group may be in flight at once; nil if it is not wide.
+-- Return a group's concurrency limit, or nil if it is not a concurrent group.
 --@include has_flag
 local function get_width(shard, group)
   local width = has_flag(shard, "wide") and redis.call("HGET", shard.prefix .. ":wide", group)
@@ -56,26 +58,25 @@ local function get_width(shard, group)
 end
 
 --@define set_width
--- widen: note how many messages of a group may be in flight at once, and give new lanes away. Every
--- group has the width 1 to begin with, so a 1 is noted only where it changes something.
+-- Set a group's concurrency limit and offer any new slots. The default of 1 is only stored if it replaces
+-- another value.
 --@include get_width
 --@include set_flag
 --@include offer_slot
 --@include try_read
 local function set_width(shard, group, width)
-  local former = get_width(shard, group)
-  if not former and width == "1" then return end
+  local previous = get_width(shard, group)
+  if not previous and width == "1" then return end
   redis.call("HSET", shard.prefix .. ":wide", group, width)
-  if not former then return set_flag(shard, "wide", true) end
+  if not previous then return set_flag(shard, "wide", true) end
   if not try_read("ZCARD", shard.prefix .. ":places:" .. group) then return end
-  for _ = former + 1, tonumber(width) do
+  for _ = previous + 1, tonumber(width) do
     if not offer_slot(shard, group) then break end
   end
 end
 
 --@define keep_width_if_active
--- keep_width_if_active: tell whether a group whose list is empty still has started messages. If not, forget its
--- width.
+-- Return whether a group with an empty list still has subgroups. If it has none, delete its width.
 --@include has_flag
 --@include try_read
 --@include set_flag
@@ -89,8 +90,8 @@ local function keep_width_if_active(shard, group)
 end
 
 --@define start_next
--- start_next: make the head of a wide group's list a group of its own, if a lane is free.
--- Returns that group, or nil when there is nothing to start.
+-- Move the head of a concurrent group to a new subgroup if a slot is free. Return the subgroup, or nil if
+-- nothing can start.
 --@include format_score
 --@include get_subgroup_name
 --@include try_read
@@ -99,127 +100,130 @@ end
 --@include drop_expired
 --@include place_groups
 --@include handle_damaged_group
-local FULL_MS = 60000 -- offer_slot makes the group due sooner; this is for a lane that was lost
-local KNOWN_OF_HEADS = { "attempts", "failures", "outages", "errors", "unhandled", "details" }
+local FULL_RECHECK_MS = 60000 -- Fallback for a lost slot; offer_slot normally wakes the group earlier.
+local HEAD_STATE_HASHES = { "attempts", "failures", "outages", "errors", "unhandled", "details" }
 
--- A head that was delivered before its group was wide keeps its counters and error.
-local function take_along(shard, wide, group)
-  for _, name in ipairs(KNOWN_OF_HEADS) do
-    local known = (shard.size[name] or shard.size.errors) > 0 and redis.pcall("HGET", shard.prefix .. ":" .. name, wide)
-    if type(known) == "string" then
-      redis.call("HSET", shard.prefix .. ":" .. name, group, known)
-      redis.call("HDEL", shard.prefix .. ":" .. name, wide)
-      redis.call("DEL", shard.prefix .. ":batch:" .. wide)
+-- A head that was delivered before its group became concurrent keeps its counters and error.
+local function move_head_state(shard, parent, group)
+  for _, name in ipairs(HEAD_STATE_HASHES) do
+    local value = (shard.size[name] or shard.size.errors) > 0
+      and redis.pcall("HGET", shard.prefix .. ":" .. name, parent)
+    if type(value) == "string" then
+      redis.call("HSET", shard.prefix .. ":" .. name, group, value)
+      redis.call("HDEL", shard.prefix .. ":" .. name, parent)
+      redis.call("DEL", shard.prefix .. ":batch:" .. parent)
     end
   end
-  redis.call("HDEL", shard.prefix .. ":holders", wide)
+  redis.call("HDEL", shard.prefix .. ":holders", parent)
 end
 
-local function start_next(shard, wide, tier, width)
-  local prefix, list, lanes = shard.prefix, shard.prefix .. ":q:" .. wide, shard.prefix .. ":places:" .. wide
+local function start_next(shard, parent, tier, width)
+  local prefix, list, slots_key = shard.prefix, shard.prefix .. ":q:" .. parent, shard.prefix .. ":places:" .. parent
   local element = redis.pcall("LINDEX", list, 0)
-  -- It may still be leased since before it was wide.
-  if type(element) ~= "string" or redis.call("EXISTS", prefix .. ":lock:" .. wide) == 1 then
-    handle_damaged_group(shard, wide, tier, element)
+  -- The group may still hold a lease from before it became concurrent.
+  if type(element) ~= "string" or redis.call("EXISTS", prefix .. ":lock:" .. parent) == 1 then
+    handle_damaged_group(shard, parent, tier, element)
     return nil
   end
   if is_expired(shard, element) then
-    drop_expired(shard, wide, tier)
+    drop_expired(shard, parent, tier)
     return nil
   end
-  local is_full = not try_read("ZCARD", lanes) or redis.call("ZCOUNT", lanes, "1", "1") >= width
+  local is_full = not try_read("ZCARD", slots_key) or redis.call("ZCOUNT", slots_key, "1", "1") >= width
   if is_full or is_held(shard, element) then
-    place_groups(shard, { { wide, tier, format_score(shard.now + (is_full and FULL_MS or 0)), 1 } })
+    place_groups(shard, { { parent, tier, format_score(shard.now + (is_full and FULL_RECHECK_MS or 0)), 1 } })
     return nil
   end
-  local group = get_subgroup_name(wide, element)
-  if not try_read("LLEN", prefix .. ":q:" .. group) then -- wait until an operator repairs the key
-    handle_damaged_group(shard, wide, tier, {})
+  local group = get_subgroup_name(parent, element)
+  if not try_read("LLEN", prefix .. ":q:" .. group) then -- Wait for an operator to repair the key.
+    handle_damaged_group(shard, parent, tier, {})
     return nil
   end
   redis.call("LPOP", list)
   redis.call("RPUSH", prefix .. ":q:" .. group, element)
   redis.call("HSET", prefix .. ":prio", group, tier)
-  redis.call("ZADD", lanes, "1", group)
-  take_along(shard, wide, group)
-  place_groups(shard, { { wide, tier, format_score(shard.now), redis.call("LLEN", list) } })
+  redis.call("ZADD", slots_key, "1", group)
+  move_head_state(shard, parent, group)
+  place_groups(shard, { { parent, tier, format_score(shard.now), redis.call("LLEN", list) } })
   return group
 end
 
 --@define acquire_slot
--- acquire_slot: tell whether a started message of a wide group may be in flight again. If so, it is
--- given a lane; if not, it waits for one, see offer_slot.
+-- Try to give a subgroup a slot and return whether it has one. Otherwise it waits; see offer_slot.
 --@include format_int
 --@include try_read
 --@include get_width
-local LATE_MS = 60000 -- offer_slot makes the message due sooner; this is for a lane that was lost
+local SLOT_RECHECK_MS = 60000 -- Fallback for a lost slot; offer_slot normally wakes the subgroup earlier.
 
-local function acquire_slot(shard, group, tier, wide)
-  local lanes = shard.prefix .. ":places:" .. wide
-  local in_flight = try_read("ZCARD", lanes) and redis.call("ZCOUNT", lanes, "1", "1")
-  local is_paused = redis.call("HEXISTS", shard.prefix .. ":paused", wide) == 1
+local function acquire_slot(shard, group, tier, parent)
+  local slots_key = shard.prefix .. ":places:" .. parent
+  local in_flight = try_read("ZCARD", slots_key) and redis.call("ZCOUNT", slots_key, "1", "1")
+  local is_paused = redis.call("HEXISTS", shard.prefix .. ":paused", parent) == 1
   if in_flight and not is_paused then
-    -- In flight already: its worker has fallen silent.
-    if redis.call("ZSCORE", lanes, group) == "1" then return true end
-    if in_flight < (get_width(shard, wide) or 1) then
-      redis.call("ZADD", lanes, "1", group)
+    -- The subgroup still has the slot from its expired lease.
+    if redis.call("ZSCORE", slots_key, group) == "1" then return true end
+    if in_flight < (get_width(shard, parent) or 1) then
+      redis.call("ZADD", slots_key, "1", group)
       return true
     end
   end
-  if in_flight then redis.call("ZADD", lanes, "2", group) end
-  redis.call("HDEL", shard.prefix .. ":holders", group) -- of a lease that ran out
-  redis.call("ZADD", shard.prefix .. ":ready:" .. tier, "XX", format_int(shard.now_ms + LATE_MS), group)
+  if in_flight then redis.call("ZADD", slots_key, "2", group) end
+  redis.call("HDEL", shard.prefix .. ":holders", group) -- Left by an expired lease.
+  redis.call("ZADD", shard.prefix .. ":ready:" .. tier, "XX", format_int(shard.now_ms + SLOT_RECHECK_MS), group)
   return false
 end
 
 --@define offer_slot
--- offer_slot: give a free lane of a wide group to its next message. Started messages that wait for
--- a lane go first; returns whether there was one.
--- `places:<group>` scores each started message: 1 has a lane (in flight), 0 has none (parked, for
--- example), 2 is due and waits for a lane, 3 is halted. A started message becomes due a µs before
--- now, so that it goes before those that were never started.
--- Invariants: a paused group stays as it is; `resume` gives its lanes away.
+-- Offer a free slot to a concurrent group's next message. Subgroups waiting for a slot take precedence: they
+-- become due 1 µs before now, ahead of messages that have not started. Return whether one was waiting.
+--
+-- The score in `places:<group>` is each subgroup's slot state:
+--   0  no slot (for example, parked)
+--   1  in flight
+--   2  due and waiting for a slot
+--   3  halted
+-- Invariants: a paused group is unchanged; `resume` offers its slots later.
 --@include format_score
 --@include try_read
 --@include get_tier
 --@include keep_width_if_active
 --@lazy apply_hold
-local function offer_slot(shard, wide)
+local function offer_slot(shard, parent)
   local prefix = shard.prefix
-  local lanes = prefix .. ":places:" .. wide
-  if (try_read("LLEN", prefix .. ":q:" .. wide) or 0) == 0 and not keep_width_if_active(shard, wide) then
-    redis.call("HDEL", prefix .. ":prio", wide)
+  local slots_key = prefix .. ":places:" .. parent
+  if (try_read("LLEN", prefix .. ":q:" .. parent) or 0) == 0 and not keep_width_if_active(shard, parent) then
+    redis.call("HDEL", prefix .. ":prio", parent)
     return false
   end
-  if redis.call("HEXISTS", prefix .. ":paused", wide) == 1 then return false end
-  local late = redis.call("ZRANGE", lanes, "2", "2", "BYSCORE", "LIMIT", "0", "1")[1]
-  if late then
-    redis.call("ZADD", lanes, "0", late)
-  elseif redis.call("EXISTS", prefix .. ":lock:" .. wide) == 1 then
-    return false -- still leased since before it was wide
+  if redis.call("HEXISTS", prefix .. ":paused", parent) == 1 then return false end
+  local waiting = redis.call("ZRANGE", slots_key, "2", "2", "BYSCORE", "LIMIT", "0", "1")[1]
+  if waiting then
+    redis.call("ZADD", slots_key, "0", waiting)
+  elseif redis.call("EXISTS", prefix .. ":lock:" .. parent) == 1 then
+    return false -- Still leased from before the group became concurrent.
   end
-  shard.has_freed = true
-  local next, due = late or wide, format_score(late and shard.now - 0.001 or shard.now)
-  if not late and shard.size.held > 0 then due = apply_hold(shard, wide, due) end
-  redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, next), "XX", "LT", due, next)
-  return late ~= nil
+  shard.has_free_slot = true
+  local next_group, due = waiting or parent, format_score(waiting and shard.now - 0.001 or shard.now)
+  if not waiting and shard.size.held > 0 then due = apply_hold(shard, parent, due) end
+  redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, next_group), "XX", "LT", due, next_group)
+  return waiting ~= nil
 end
 
 --@define release_slot
--- release_slot: take the lane back from a started message that is not in flight any more, and give it
--- to the next. `left` is 0 when the message is gone for good.
+-- Release the slot of a subgroup that is no longer in flight and offer it to the next message. `remaining` is
+-- 0 if the subgroup's message was removed.
 --@include try_read
 --@include get_parent_group
 --@include offer_slot
-local function release_slot(shard, group, left, is_halted)
-  local wide = get_parent_group(group)
-  if not wide then return end
-  local lanes = shard.prefix .. ":places:" .. wide
-  if not try_read("ZCARD", lanes) then return end
-  if left == 0 then
-    redis.call("ZREM", lanes, group)
+local function release_slot(shard, group, remaining, is_halted)
+  local parent = get_parent_group(group)
+  if not parent then return end
+  local slots_key = shard.prefix .. ":places:" .. parent
+  if not try_read("ZCARD", slots_key) then return end
+  if remaining == 0 then
+    redis.call("ZREM", slots_key, group)
   else
-    redis.call("ZADD", lanes, is_halted and "3" or "0", group)
+    redis.call("ZADD", slots_key, is_halted and "3" or "0", group)
   end
-  offer_slot(shard, wide)
+  offer_slot(shard, parent)
 end

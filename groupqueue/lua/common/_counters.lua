@@ -1,61 +1,60 @@
 -- Update a shard's counters and statistics.
 
 --@define increment
--- increment: add to a counter in a hash, and return the new value. Scripts count after their first
--- write, when an error would leave things half done. So a field that is no number is no error here;
--- see reset_counter.
+-- Increment a hash field and return its new value. Counters are updated after a script's first write, when an
+-- error would leave a partial update, so invalid values are reset instead of raising an error.
 --@lazy reset_counter
-local function increment(key, field, by)
-  local now = redis.pcall("HINCRBY", key, field, by)
-  if type(now) ~= "table" then return now end
-  return reset_counter(key, field, by, now)
+local function increment(key, field, amount)
+  local result = redis.pcall("HINCRBY", key, field, amount)
+  if type(result) ~= "table" then return result end
+  return reset_counter(key, field, amount, result)
 end
 
 --@define reset_counter
--- reset_counter: deal with a counter that could not be added to, which only editing by hand can cause.
--- A value that is no number, or is too large, begins anew. A key of another type is left as it is for
--- an operator, and nothing is counted.
+-- Recover from a failed increment of a manually edited counter. Reset a non-numeric or oversized value. Leave
+-- a key of the wrong type for an operator to repair, and count nothing.
 --@include is_integer
 --@include get_wrong_type
-local function reset_counter(key, field, by, refusal)
+local function reset_counter(key, field, amount, increment_error)
   if get_wrong_type("HINCRBY", key) then return 0 end
-  local noted = redis.call("HGET", key, field)
-  if not noted or is_integer(noted) then error(refusal) end
-  redis.call("HSET", key, field, by)
-  return tonumber(by)
+  local stored = redis.call("HGET", key, field)
+  if not stored or is_integer(stored) then error(increment_error) end
+  redis.call("HSET", key, field, amount)
+  return tonumber(amount)
 end
 
 --@define increment_stat
--- tally: add to a counter of `stats`, in total and for the running minute, which is kept for 48 hours.
+-- Increment a `stats` counter, both the total and the current minute's bucket (kept for 48 hours).
 --@include format_int
 --@include increment
-local MINUTES_KEPT_S = "172800"
+local METRICS_TTL_SECONDS = "172800"
 
 local function increment_stat(shard, counter, count)
   if count == 0 then return end
-  local number, minute = format_int(count), shard.prefix .. ":stats:" .. format_int(math.floor(shard.now_us / 60000000))
-  increment(shard.prefix .. ":stats", counter, number)
-  if increment(minute, counter, number) == count then
-    redis.call("EXPIRE", minute, MINUTES_KEPT_S)
+  local amount, minute_key =
+    format_int(count), shard.prefix .. ":stats:" .. format_int(math.floor(shard.now_us / 60000000))
+  increment(shard.prefix .. ":stats", counter, amount)
+  if increment(minute_key, counter, amount) == count then
+    redis.call("EXPIRE", minute_key, METRICS_TTL_SECONDS)
   end
 end
 
 --@define record_depth
--- record_depth: remember groups that have many messages, so that operators find the largest of very many groups.
--- Takes {group, messages, …}. For each it looks at another one that was noted, and forgets it if it has fewer than
--- `least` messages by now. No script depends on the key, so a wrong type is left to the audit.
+-- Record large groups so that operators can find them without a full scan. `depths` is {group, depth, …}. For
+-- each addition, sample one recorded group and remove it if it has shrunk below `min_depth`. Delivery does
+-- not depend on this key, so a wrong type is left for the audit to report.
 --@include format_int
-local KEPT_S = "172800"
+local DEPTH_TTL_SECONDS = "172800"
 
-local function record_depth(shard, deep, least)
+local function record_depth(shard, depths, min_depth)
   local key = shard.prefix .. ":deep"
-  for index = 1, #deep, 2 do
-    redis.pcall("ZADD", key, format_int(deep[index + 1]), deep[index])
+  for index = 1, #depths, 2 do
+    redis.pcall("ZADD", key, format_int(depths[index + 1]), depths[index])
     local size = redis.pcall("ZCARD", key)
-    local at = type(size) == "number" and format_int((shard.now_us + index) % size)
-    local other = at and redis.pcall("ZRANGE", key, at, at)[1]
-    local depth = other and redis.pcall("LLEN", shard.prefix .. ":q:" .. other)
-    if type(depth) == "number" and depth < least then redis.pcall("ZREM", key, other) end
+    local rank = type(size) == "number" and format_int((shard.now_us + index) % size)
+    local sampled = rank and redis.pcall("ZRANGE", key, rank, rank)[1]
+    local depth = sampled and redis.pcall("LLEN", shard.prefix .. ":q:" .. sampled)
+    if type(depth) == "number" and depth < min_depth then redis.pcall("ZREM", key, sampled) end
   end
-  redis.pcall("EXPIRE", key, KEPT_S)
+  redis.pcall("EXPIRE", key, DEPTH_TTL_SECONDS)
 end

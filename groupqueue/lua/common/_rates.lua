@@ -1,8 +1,8 @@
 -- Enforce the rate limits of queues and groups.
 
 --@define parse_rate
--- parse_rate: the interval in µs and the burst of a rate such as "6000000 1". Returns nil for a text
--- that is no rate, and for a burst that takes more than ten years to come back.
+-- Parse a rate such as "6000000 1" into its interval (µs) and burst. Return nil if it is malformed or the
+-- burst takes more than ten years to refill.
 local MAX_REFILL_US = 3660 * 86400000000
 
 local function parse_rate(text)
@@ -13,67 +13,66 @@ local function parse_rate(text)
 end
 
 --@define get_rate
--- get_rate: how often messages of a group may be delivered, as a table of group, interval_us and burst:
--- one message per interval, and `burst` at once after a quiet time; nil for no limit. The empty name
--- stands for the whole queue. A sound rate that an operator has set, in `rates`, wins over the default.
--- Each shard has an equal part of the queue's rate.
+-- Return a group's rate limit as {group, interval_us, burst}, or nil if it has none. The empty name means the
+-- whole queue, whose rate is divided equally among its shards. A valid override in `rates` takes precedence
+-- over `default`.
 --@include has_flag
 --@include parse_rate
 --@include try_read
 local function get_rate(shard, group, default)
-  local said = has_flag(shard, "rates") and redis.call("HGET", shard.prefix .. ":rates", group)
-  if said == "none" then return nil end
-  local interval_us, burst = parse_rate(said or default)
-  if said and not interval_us then interval_us, burst = parse_rate(default) end
+  local override = has_flag(shard, "rates") and redis.call("HGET", shard.prefix .. ":rates", group)
+  if override == "none" then return nil end
+  local interval_us, burst = parse_rate(override or default)
+  if override and not interval_us then interval_us, burst = parse_rate(default) end
   if not interval_us then return nil end
   local layout = group == "" and try_read("GET", shard.prefix .. ":layout")
   if layout then
-    local former = string.match(layout, " (%d+) %a+ing$") -- while groups are to move
-    local shards = math.max(tonumber(string.match(layout, " (%d+)") or "1"), tonumber(former or "1"))
+    local previous = string.match(layout, " (%d+) %a+ing$") -- Only matches during resharding.
+    local shards = math.max(tonumber(string.match(layout, " (%d+)") or "1"), tonumber(previous or "1"))
     interval_us, burst = interval_us * shards, math.max(1, math.floor(burst / shards))
   end
   return { group = group, interval_us = interval_us, burst = burst }
 end
 
 --@define get_allowance
--- allowance: how many messages a rate lets through now; if none, also the ms until the next may go.
--- Sets `rate.free_us`, the moment from which one may go.
--- This is the generic cell rate algorithm: `tat:<group>` begins with the theoretical arrival time of
--- the next message, in µs. The burst says how much earlier a message may come.
+-- Return how many messages the rate limit allows now and, if none, the ms until it allows the next. Also set
+-- `rate.next_allowed_us`.
+-- This is the generic cell rate algorithm: `tat:<group>` starts with the next message's theoretical arrival
+-- time in µs, and the burst determines how much earlier a message is allowed.
 --@include try_read
 --@include consume_rate
-local MAX_ARRIVAL_US = 3660 * 86400000000 -- no rate takes longer; see parse_rate
+local MAX_ARRIVAL_US = 3660 * 86400000000 -- The longest valid refill time; see parse_rate.
 
 local function get_allowance(shard, rate)
-  local noted = try_read("GET", shard.prefix .. ":tat:" .. rate.group) or ""
-  rate.arrival_us = math.max(tonumber(string.match(noted, "^%d+") or "0"), shard.now_us)
+  local stored = try_read("GET", shard.prefix .. ":tat:" .. rate.group) or ""
+  rate.arrival_us = math.max(tonumber(string.match(stored, "^%d+") or "0"), shard.now_us)
   if rate.arrival_us > shard.now_us + MAX_ARRIVAL_US then rate.arrival_us = shard.now_us end
-  -- Messages that went through lead no further ahead, but the server's clock may have gone back since.
-  local furthest_us = shard.now_us + rate.burst * rate.interval_us
-  if rate.arrival_us > furthest_us then
-    rate.arrival_us = furthest_us
+  -- The arrival time can only exceed this bound if the server clock has moved backwards.
+  local latest_us = shard.now_us + rate.burst * rate.interval_us
+  if rate.arrival_us > latest_us then
+    rate.arrival_us = latest_us
     consume_rate(shard, rate, 0)
   end
-  rate.free_us = rate.arrival_us - (rate.burst - 1) * rate.interval_us
-  local spare_us = shard.now_us - rate.free_us
+  rate.next_allowed_us = rate.arrival_us - (rate.burst - 1) * rate.interval_us
+  local spare_us = shard.now_us - rate.next_allowed_us
   if spare_us < 0 then return 0, math.ceil(-spare_us / 1000) end
   return math.floor(spare_us / rate.interval_us) + 1, 0
 end
 
 --@define consume_rate
--- consume_rate: note that `count` messages went through a rate; call `allowance` first.
+-- Charge `count` messages to a rate limit. Call get_allowance first.
 --@include format_int
 local function consume_rate(shard, rate, count)
   rate.arrival_us = rate.arrival_us + count * rate.interval_us
-  rate.free_us = rate.arrival_us - (rate.burst - 1) * rate.interval_us
+  rate.next_allowed_us = rate.arrival_us - (rate.burst - 1) * rate.interval_us
   redis.call("SET", shard.prefix .. ":tat:" .. rate.group,
-    format_int(rate.arrival_us) .. " " .. format_int(rate.free_us),
+    format_int(rate.arrival_us) .. " " .. format_int(rate.next_allowed_us),
     "PX", format_int(math.ceil((rate.arrival_us - shard.now_us) / 1000)))
 end
 
 --@define get_next_allowed_us
--- get_next_allowed_us: the moment from which a rate lets a group's next message go, in µs, as text; "" when the
--- rate has not been used lately. The empty name stands for the whole queue.
+-- Return when the rate limit allows a group's next message, as a string in µs, or "" if it has not been used
+-- recently. The empty name means the whole queue.
 --@include try_read
 local function get_next_allowed_us(shard, group)
   return string.match(try_read("GET", shard.prefix .. ":tat:" .. group) or "", " (%d+)$") or ""

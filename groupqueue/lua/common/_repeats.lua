@@ -1,21 +1,21 @@
 -- Detect repeated calls, so that a retry does not take effect twice.
 
 --@define is_repeated
--- is_repeated: tell a repeated or late call from a new one. Each publisher numbers its calls, and
--- makes one at a time. Each call of an operator has an id of its own, and the number 1.
--- Returns the shard's layout as well, see check_layout, for which a publish so needs no command of its own.
+-- Return whether a call is a duplicate or arrived late. A publisher numbers its calls and sends one at a
+-- time; an operator action has a unique id and the sequence number 1.
+-- Also return the shard layout (see check_layout), which saves a command per publish.
 --@include read
 local function is_repeated(shard, publisher, sequence)
   local key = shard.prefix .. ":publisher:" .. publisher
   local last, layout = unpack(redis.call("MGET", key, shard.prefix .. ":layout"))
-  last = last or read("GET", key) -- MGET does not tell of another type
+  last = last or read("GET", key) -- MGET does not report a wrong type.
   return last and (tonumber(last) or 0) >= tonumber(sequence), layout
 end
 
 --@define record_call
--- record_call: remember the number of a publisher's call that took effect.
-local PUBLISHER_KEPT_MS = "600000" -- far longer than a client repeats a call
+-- Record the sequence number of a call that took effect.
+local PUBLISHER_TTL_MS = "600000" -- Much longer than a client's retry window.
 
 local function record_call(shard, publisher, sequence)
-  redis.call("SET", shard.prefix .. ":publisher:" .. publisher, sequence, "PX", PUBLISHER_KEPT_MS)
+  redis.call("SET", shard.prefix .. ":publisher:" .. publisher, sequence, "PX", PUBLISHER_TTL_MS)
 end

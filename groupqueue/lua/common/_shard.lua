@@ -1,30 +1,29 @@
 -- Open a shard, read its keys with type checks, and manage its flags and wake-up signals.
 
 --@define init_shard
--- begin: what every script needs first: the prefix, and the server's clock, read once. A call that says why it has
--- come to this shard is held to that, see admit.
+-- Create the shard context: the key prefix and the server time, read once. If the call has a group routing
+-- key, verify it with check_route.
 --@lazy check_route
 local function init_shard(prefix)
   local time = redis.call("TIME")
   local now_us = tonumber(time[1]) * 1000000 + tonumber(time[2])
   local shard = { prefix = prefix, now_us = now_us,
-    now = now_us / 1000, -- epoch ms with the µs as its fraction: scores never tie
+    now = now_us / 1000, -- Epoch ms with a µs fraction, to avoid tied scores.
     now_ms = math.floor(now_us / 1000), size = false, flags = "" }
   if KEYS[3] then check_route(shard) end
   return shard
 end
 
 --@define open_shard
--- open_shard: begin a script, and check the types of the keys that it names. So an error ends the
--- script before anything is written. Counters and hints are not checked: see increment and hint.
--- `shard.size[name]` is the size of each key, 0 when it does not exist; for `fence` it is the last
--- token itself, false when there is none. With `scheduled` among the names, `shard.size.held` is how
--- many scheduled messages were published with `hold`. With `paused`, `shard.flags` has the queue's
--- flags, see set_flag.
+-- Create the shard context and type-check the named keys, so that errors occur before the first write.
+-- Counters and wake-up signals need no check; see increment and wake_worker. Sets:
+--   shard.size[name]  the size of each key, or 0; for `fence`, the last token or false
+--   shard.size.held   the number of messages scheduled with `hold`, if `scheduled` is named
+--   shard.flags       the queue's flags (see set_flag), if `paused` is named
 --@include read
 --@include init_shard
--- Asking for a key's size costs a third of asking for its type, and fails for another type as well.
-local SIZE_COMMANDS = { -- all others are hashes
+-- A size command costs a third as much as TYPE and also fails on a wrong type.
+local SIZE_COMMANDS = { -- All other keys are hashes.
   wake = "LLEN", dead = "XLEN", log = "XLEN", fence = "GET", workers = "ZCARD", jobs = "ZCARD", scheduled = "ZCARD",
   deep = "ZCARD", leaving = "ZCARD", parcel = "LLEN",
   ["ready:0"] = "ZCARD", ["ready:1"] = "ZCARD", ["ready:2"] = "ZCARD",
@@ -32,9 +31,9 @@ local SIZE_COMMANDS = { -- all others are hashes
 }
 
 local function open_shard(prefix, names)
-  -- With all its fields from the start the table need not grow, which would cost more.
-  local size = { paused = 0, held = 0, scheduled = 0, attempts = 0, failures = 0, errors = 0, holders = 0, fence = false,
-    ["ready:0"] = 0, ["ready:1"] = 0, ["ready:2"] = 0, ["ready:3"] = 0, ["ready:4"] = 0 }
+  -- Preallocate the fields, because growing a table is slower.
+  local size = { paused = 0, held = 0, scheduled = 0, attempts = 0, failures = 0, errors = 0, holders = 0,
+    fence = false, ["ready:0"] = 0, ["ready:1"] = 0, ["ready:2"] = 0, ["ready:3"] = 0, ["ready:4"] = 0 }
   local shard = init_shard(prefix)
   shard.size = size
   for _, name in ipairs(names) do
@@ -42,23 +41,23 @@ local function open_shard(prefix, names)
   end
   if size.paused > 0 then shard.flags = redis.call("HGET", prefix .. ":paused", "") or "" end
   if shard.flags ~= "" then
-    -- The keys that exist only in queues with a flag, by that flag.
-    local KEY_OF = { stopped = "meta", rates = "rates", doomed = "doomed", wide = "wide", moving = "moving" }
-    for word in string.gmatch(shard.flags, "%a+") do
-      if KEY_OF[word] then read("HLEN", prefix .. ":" .. KEY_OF[word]) end
+    -- Keys that are only used while the corresponding flag is set.
+    local FLAG_KEYS = { stopped = "meta", rates = "rates", doomed = "doomed", wide = "wide", moving = "moving" }
+    for flag in string.gmatch(shard.flags, "%a+") do
+      if FLAG_KEYS[flag] then read("HLEN", prefix .. ":" .. FLAG_KEYS[flag]) end
     end
   end
   if size.scheduled > 0 then
-    -- Messages with `hold` have no data, so equal sizes say that there are none. Then scripts need
-    -- not look at the heads of groups.
-    local data = size["scheduled:data"] or read("HLEN", prefix .. ":scheduled:data")
-    if data ~= size.scheduled then size.held = read("HLEN", prefix .. ":scheduled:held") end
+    -- Held messages have no data entry. Equal sizes therefore mean that there are none, and scripts can skip
+    -- checking group heads.
+    local data_size = size["scheduled:data"] or read("HLEN", prefix .. ":scheduled:data")
+    if data_size ~= size.scheduled then size.held = read("HLEN", prefix .. ":scheduled:held") end
   end
   return shard
 end
 
 --@define get_wrong_type
--- get_wrong_type: the type of a key, if it exists and its type is not the one that a command is for.
+-- Return a key's type if it exists and is incompatible with `command`, otherwise nil.
 local function get_wrong_type(command, key)
   local types = {
     GET = "string", HINCRBY = "hash", HLEN = "hash", HGETALL = "hash", HMGET = "hash", HSCAN = "hash",
@@ -70,51 +69,50 @@ local function get_wrong_type(command, key)
 end
 
 --@define read
--- read: send a command that only reads. A key of another type ends the script with an error that names
--- the key. So scripts call this before their first write.
+-- Run a read-only command, raising an error that names the key if it has the wrong type. Call this before the
+-- script's first write.
 --@lazy get_wrong_type
 local function read(command, key, ...)
-  local found = redis.pcall(command, key, ...)
-  if type(found) ~= "table" or not found.err then return found end
+  local reply = redis.pcall(command, key, ...)
+  if type(reply) ~= "table" or not reply.err then return reply end
   local actual = get_wrong_type(command, key)
   if actual then error("WRONGKEY " .. key .. " is a " .. actual, 0) end
-  error(found) -- another error, such as a missing permission
+  error(reply) -- Some other error, such as a missing permission.
 end
 
 --@define try_read
--- try_read: as `read`, but returns false for a key of another type. For the keys of one group, when
--- the call must go on with other groups.
+-- Like `read`, but return false on a wrong type, so that one damaged group does not block the others.
 --@lazy get_wrong_type
 local function try_read(command, key, ...)
-  local found = redis.pcall(command, key, ...)
-  if type(found) ~= "table" or not found.err then return found end
+  local reply = redis.pcall(command, key, ...)
+  if type(reply) ~= "table" or not reply.err then return reply end
   if get_wrong_type(command, key) then return false end
-  error(found)
+  error(reply)
 end
 
 --@define has_flag
--- has_flag: tell whether a flag of this queue is set; see set_flag.
-local function has_flag(shard, word)
-  return shard.flags ~= "" and string.find(shard.flags, word, 1, true) ~= nil
+-- Return whether a queue flag is set; see set_flag.
+local function has_flag(shard, flag)
+  return shard.flags ~= "" and string.find(shard.flags, flag, 1, true) ~= nil
 end
 
 --@define set_flag
--- set_flag: note whether this queue uses something special. Scripts read `paused` anyway, so the flags
--- are in its empty field, which no group can have, and queues without flags pay nothing for them:
+-- Set or clear a queue flag. Flags are stored in `paused` under the empty field, which is not a valid group
+-- name. Scripts read that hash anyway, so flags cost nothing in queues that have none.
 --   stopped  the whole queue is paused
---   rates    groups or the queue have a rate of their own
+--   rates    the queue or a group has a rate override
 --   doomed   groups are being dead-lettered
---   wide     groups have several messages in flight at once
---   moving   groups are on their way from or to another shard
-local function set_flag(shard, word, is_on)
-  local words = {}
+--   wide     concurrent groups exist
+--   moving   groups are migrating to or from another shard
+local function set_flag(shard, flag, enabled)
+  local flags = {}
   for other in string.gmatch(shard.flags, "%a+") do
-    -- Not `~=`: has_flag finds it in any text.
-    if not string.find(other, word, 1, true) then words[#words + 1] = other end
+    -- Match substrings, as has_flag does.
+    if not string.find(other, flag, 1, true) then flags[#flags + 1] = other end
   end
-  if is_on then words[#words + 1] = word end
-  shard.flags = table.concat(words, " ")
-  if #words > 0 then
+  if enabled then flags[#flags + 1] = flag end
+  shard.flags = table.concat(flags, " ")
+  if #flags > 0 then
     redis.call("HSET", shard.prefix .. ":paused", "", shard.flags)
     shard.size.paused = math.max(shard.size.paused, 1)
   else
@@ -123,15 +121,14 @@ local function set_flag(shard, word, is_on)
 end
 
 --@define wake_worker
--- hint: wake one idle worker. A hint carries no work. A few are enough, since a worker that leaves due
--- groups behind sends the next hint. No hint is certain to arrive: the key may be of another type, and a
--- worker with a minimum priority may miss the hint that was for it. So workers also look from time to
--- time.
+-- Wake one idle worker. Signals carry no data, and a few are enough because a worker that leaves due groups
+-- unclaimed sends another. Workers also poll, since a signal can be lost: the key may have the wrong type, or
+-- a worker with a minimum priority may miss a signal meant for it.
 --@include try_read
-local HINTS_KEPT = 16
+local MAX_WAKEUPS = 16
 
 local function wake_worker(shard)
-  local hints = shard.prefix .. ":wake"
-  local waiting = try_read("LLEN", hints)
-  if waiting and waiting < HINTS_KEPT then redis.call("LPUSH", hints, "1") end
+  local key = shard.prefix .. ":wake"
+  local pending = try_read("LLEN", key)
+  if pending and pending < MAX_WAKEUPS then redis.call("LPUSH", key, "1") end
 end

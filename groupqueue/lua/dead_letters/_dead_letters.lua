@@ -1,9 +1,9 @@
 -- Move messages to the dead-letter stream and validate its entries.
 
 --@define dead_letter
--- dead_letter: move a group's head to the dead letters, with its error and counters, the traceback (from
--- `details`, see record_error; without them the one that is noted), and how often it was redriven. Returns
--- true. When the stream `dead` takes no more, writes nothing and returns false and the reason.
+-- Move a group's head to the dead letters with its error, counters, traceback and redrive count. The
+-- traceback comes from `details` (see record_error) and defaults to the stored one. Return true on success.
+-- If the stream rejects the entry, write nothing and return false and the error.
 --@include get_failure_count
 --@include get_parent_group
 --@include get_width
@@ -11,44 +11,45 @@
 --@include delete_scheduled
 local MAX_WITH_TRACEBACK = 10000
 
--- What only some dead letters have: {name, value, …}.
-local function further_fields(shard, group, whole, id, details)
-  local fields, width = {}, get_width(shard, whole)
+-- Return a dead letter's optional fields as {name, value, …}.
+local function get_optional_fields(shard, group, parent, id, details)
+  local fields, width = {}, get_width(shard, parent)
   local function add(name, value)
     fields[#fields + 1], fields[#fields + 2] = name, value
   end
   if width then add("width", format_int(width)) end
   details = details or redis.pcall("HGET", shard.prefix .. ":details", group)
   local traceback = type(details) == "string" and string.match(details, "\n(.+)$")
-  if traceback and redis.call("XLEN", shard.prefix .. ":dead") < MAX_WITH_TRACEBACK then add("traceback", traceback) end
+  if traceback and redis.call("XLEN", shard.prefix .. ":dead") < MAX_WITH_TRACEBACK then
+    add("traceback", traceback)
+  end
   local redriven = redis.pcall("GET", shard.prefix .. ":redriven:" .. id)
   if type(redriven) == "string" then add("redriven", redriven) end
   return fields
 end
 
-local function dead_letter(shard, group, tier, reason, message, details)
+local function dead_letter(shard, group, tier, reason, error_text, details)
   local prefix = shard.prefix
   local list = prefix .. ":q:" .. group
   local element = redis.call("LINDEX", list, 0)
-  local whole = get_parent_group(group) or group
+  local parent = get_parent_group(group) or group
   local added = redis.pcall("XADD", prefix .. ":dead", "*",
-    "group", whole, "tier", tier, "element", element, "reason", reason, "error", message,
+    "group", parent, "tier", tier, "element", element, "reason", reason, "error", error_text,
     "deliveries", redis.call("HGET", prefix .. ":attempts", group) or "0",
     "failures", get_failure_count(shard, group),
-    unpack(further_fields(shard, group, whole, string.sub(element, 1, 32), details)))
+    unpack(get_optional_fields(shard, group, parent, string.sub(element, 1, 32), details)))
   if type(added) == "table" and added.err then return false, added.err end
   redis.call("LPOP", list)
-  -- It may have been published with `hold`.
+  -- The message may have been published with `hold`.
   if shard.size.held > 0 then delete_scheduled(shard, { string.sub(element, 1, 32) }) end
   return true
 end
 
 --@define dead_letter_remaining
--- dead_letter_remaining: dead-letter the messages that waited behind a dead-lettered head, if its group is
--- being dead-lettered: a hundred at most, within `shard.may_drop`, but at least one.
--- They are noted in `shard.dead_lettered` as group, id, ….
--- Returns whether the group was being dead-lettered, and has been put in line again.
--- Invariants: messages published after the head was dead-lettered stay.
+-- If a group is marked in `doomed`, dead-letter its next messages: at least one and at most 100, within
+-- `shard.drop_budget`. Append each group and id to `shard.dead_lettered`. Return whether the group was marked
+-- and has been requeued.
+-- Invariants: messages published after the head was dead-lettered are kept.
 --@include format_int
 --@include increment
 --@include format_score
@@ -63,21 +64,21 @@ local DEAD_LETTER_CHUNK_SIZE, DEAD_LETTER_RETRY_MS = 100, 1000
 
 local function dead_letter_remaining(shard, group, tier)
   local prefix, list = shard.prefix, shard.prefix .. ":q:" .. group
-  local note = has_flag(shard, "doomed") and redis.call("HGET", prefix .. ":doomed", group)
-  local left = note and try_read("LLEN", list)
-  if not left then return false end
-  local count, behind = string.match(note, "^([1-9]%d*) (.*)$")
-  if not count or left == 0 then -- only editing by hand can leave it so
+  local record = has_flag(shard, "doomed") and redis.call("HGET", prefix .. ":doomed", group)
+  local remaining = record and try_read("LLEN", list)
+  if not remaining then return false end
+  local count, head_id = string.match(record, "^([1-9]%d*) (.*)$")
+  if not count or remaining == 0 then -- Only possible after a manual edit.
     decrement_doomed(shard, group)
     return false
   end
-  local is_fit, why = try_read("XLEN", prefix .. ":dead"), "WRONGKEY " .. prefix .. ":dead is no stream"
-  local most, done = math.max(1, math.min(DEAD_LETTER_CHUNK_SIZE, shard.may_drop, tonumber(count), left)), 0
+  local ok, error_text = try_read("XLEN", prefix .. ":dead"), "WRONGKEY " .. prefix .. ":dead is no stream"
+  local limit, done = math.max(1, math.min(DEAD_LETTER_CHUNK_SIZE, shard.drop_budget, tonumber(count), remaining)), 0
   shard.dead_lettered = shard.dead_lettered or {}
-  while is_fit and done < most do
+  while ok and done < limit do
     local id = string.sub(redis.call("LINDEX", list, 0), 1, 32)
-    is_fit, why = dead_letter(shard, group, tier, "group", "it waited behind message " .. behind)
-    if is_fit then
+    ok, error_text = dead_letter(shard, group, tier, "group", "it waited behind message " .. head_id)
+    if ok then
       done = done + 1
       table.insert(shard.dead_lettered, group)
       table.insert(shard.dead_lettered, id)
@@ -85,35 +86,36 @@ local function dead_letter_remaining(shard, group, tier)
     end
   end
   if done == 0 then
-    redis.call("HSET", prefix .. ":errors", group, why)
+    redis.call("HSET", prefix .. ":errors", group, error_text)
     redis.call("ZADD", prefix .. ":ready:" .. tier, "XX", format_int(shard.now_ms + DEAD_LETTER_RETRY_MS), group)
     return true
   end
-  decrement_doomed(shard, group, done < left and done or nil) -- with none left it ends, whatever the count
-  shard.may_drop = shard.may_drop - done
-  place_groups(shard, { { group, tier, format_score(shard.now), left - done } })
+  -- An empty group clears the mark, whatever the count.
+  decrement_doomed(shard, group, done < remaining and done or nil)
+  shard.drop_budget = shard.drop_budget - done
+  place_groups(shard, { { group, tier, format_score(shard.now), remaining - done } })
   increment(prefix .. ":backlog", tier, format_int(-done))
   increment_stat(shard, "dead", done)
   return true
 end
 
 --@define decrement_doomed
--- decrement_doomed: note that `gone` messages have left a group that is being dead-lettered. With
--- the last of them, or without a number, the dead-lettering ends.
--- `position` is where a single message stood, 1 for the head. Messages published since the group's
--- head was dead-lettered stand further back, and do not count.
+-- Subtract `removed` from the number of a group's messages awaiting dead-lettering. Clear the mark if the
+-- count reaches zero or `removed` is nil.
+-- `position` is the position of a single removed message (1 for the head). Messages beyond the count were
+-- published later and do not affect it.
 --@include format_int
 --@include has_flag
 --@include set_flag
-local function decrement_doomed(shard, group, gone, position)
+local function decrement_doomed(shard, group, removed, position)
   local key = shard.prefix .. ":doomed"
-  local note = has_flag(shard, "doomed") and redis.call("HGET", key, group)
-  if not note then return end
-  local count, behind = string.match(note, "^(%d+) (.*)$")
+  local record = has_flag(shard, "doomed") and redis.call("HGET", key, group)
+  if not record then return end
+  local count, head_id = string.match(record, "^(%d+) (.*)$")
   count = tonumber(count) or 0
   if position and position > count then return end
-  if gone and gone < count then
-    redis.call("HSET", key, group, format_int(count - gone) .. " " .. behind)
+  if removed and removed < count then
+    redis.call("HSET", key, group, format_int(count - removed) .. " " .. head_id)
     return
   end
   redis.call("HDEL", key, group)
@@ -121,7 +123,7 @@ local function decrement_doomed(shard, group, gone, position)
 end
 
 --@define is_dead_letter
--- is_dead_letter: whether an entry of the stream `dead` has the fields that `redrive` needs.
+-- Return whether an entry of the `dead` stream has the fields that `redrive` needs.
 local function is_dead_letter(fields)
   return (fields.group or "") ~= "" and fields.element and string.find(fields.tier or "", "^[0-4]$") ~= nil
 end

@@ -1,10 +1,10 @@
--- drop: throw dead letters away.
+-- drop: delete dead letters.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] count   integer  dead letters, 1..500
+-- ARGV[1] count   integer  number of dead letters, 1..500
 -- then per entry: entry
--- Reply {dead letters thrown away}
--- Invariants: entries that are gone already are passed over.
+-- Reply {dead letters deleted}
+-- Invariants: missing entries are ignored.
 --@include open_shard
 --@include increment_stat
 local shard = open_shard(KEYS[1], { "dead" })

@@ -1,15 +1,14 @@
--- redrive: put dead letters back into their groups, to be handled again.
+-- redrive: move dead letters back to their groups.
 -- FLAGS
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] place   front | tail   before the waiting messages, where they came from, or behind them
--- ARGV[2] count   integer  dead letters, 1..100
+-- ARGV[1] place   front | tail  insert before or after the waiting messages
+-- ARGV[2] count   integer       number of dead letters, 1..100
 -- then per entry: entry
--- Reply {dead letters put back}; entries that are gone, or are no dead letters, are passed over
--- Invariants: what was redriven is known for 30 days, so that a message that dies again tells when it first did.
--- The dead letters of a group return in the order given, oldest first, behind messages that
--- are leased; they have fresh attempts, and dedup does not apply. A halted or paused group stays so,
--- and a due one is due since the same moment. Messages put in front end the dead-lettering of their
--- group: what still waits there stays.
+-- Reply {dead letters redriven}; missing and invalid entries are ignored
+-- Invariants: messages return in the given order, oldest first, after any leased messages. Their attempts are
+-- reset and deduplication does not apply. A halted or paused group remains so, and a due group keeps its due
+-- time. Redriving to the front cancels any pending dead-lettering of the group. Redrive history is kept for
+-- 30 days, so a message that fails again shows when it was first dead-lettered.
 --@include open_shard
 --@include format_int
 --@include increment
@@ -27,18 +26,17 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "p
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 
--- How often each message was redriven, and when it first died.
-local REDRIVEN_KEPT_S, redriven = "2592000", {}
+-- Maps each message id to its redrive count and the time it was first dead-lettered.
+local REDRIVEN_TTL_SECONDS, redriven = "2592000", {}
 
 local function read_dead_letter(entry)
-  local found, dead_letter = redis.call("XRANGE", prefix .. ":dead", entry, entry)[1], {}
-  for index = 1, found and #found[2] or 0, 2 do dead_letter[found[2][index]] = found[2][index + 1] end
+  local record, dead_letter = redis.call("XRANGE", prefix .. ":dead", entry, entry)[1], {}
+  for index = 1, record and #record[2] or 0, 2 do dead_letter[record[2][index]] = record[2][index + 1] end
   return is_dead_letter(dead_letter) and dead_letter or nil
 end
 
--- The dead letters by group, and their entries. All that may be unfit is read here, before the
--- first write.
-local function gather()
+-- Return the dead letters by group, and their entry ids. All type checks happen here, before the first write.
+local function collect_dead_letters()
   local groups, entries, seen = {}, {}, {}
   for number = 1, tonumber(ARGV[2]) do
     local entry = ARGV[number + 2]
@@ -66,16 +64,16 @@ local function gather()
   return groups, entries
 end
 
-local function put_in_front(group)
+local function prepend(group)
   local list = prefix .. ":q:" .. group.name
   local leased = group.is_leased and redis.call("LPOP", list, format_int(group.leased)) or {}
   for index = #group.elements, 1, -1 do redis.call("LPUSH", list, group.elements[index]) end
   for index = #leased, 1, -1 do redis.call("LPUSH", list, leased[index]) end
-  -- The counters of the head that is second now.
+  -- The counters belonged to the previous head.
   if not group.is_leased then clear_head_state(shard, { group.name }) end
 end
 
-local groups, entries = gather()
+local groups, entries = collect_dead_letters()
 for index, group in ipairs(groups) do
   local tier = redis.call("HGET", prefix .. ":prio", group.name)
   local is_new = not tier and group.depth == 0
@@ -84,16 +82,16 @@ for index, group in ipairs(groups) do
     redis.call("HSET", prefix .. ":prio", group.name, tier)
   end
   if ARGV[1] == "front" then
-    put_in_front(group)
-    decrement_doomed(shard, group.name) -- the waiting messages followed a head that is back
+    prepend(group)
+    decrement_doomed(shard, group.name) -- The head that caused the dead-lettering is back.
   else
     redis.call("RPUSH", prefix .. ":q:" .. group.name, unpack(group.elements))
   end
   if not group.is_leased then
-    local held = shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group.name) == 1
-    local due = held and "+inf" or format_score(shard.now - (#groups - index) / 1000)
+    local is_paused = shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group.name) == 1
+    local due = is_paused and "+inf" or format_score(shard.now - (#groups - index) / 1000)
     if ARGV[1] == "front" and group.depth > 0 then
-      -- The new head need not wait for what the former one waits for.
+      -- The new head does not inherit the previous head's delay.
       redis.call("ZADD", prefix .. ":ready:" .. tier, "XX", "LT", due, group.name)
     else
       redis.call("ZADD", prefix .. ":ready:" .. tier, "NX", due, group.name)
@@ -102,8 +100,8 @@ for index, group in ipairs(groups) do
   if group.width and is_new then set_width(shard, group.name, group.width) end
   increment(prefix .. ":backlog", tier, format_int(#group.elements))
 end
-for id, noted in pairs(redriven) do
-  redis.call("SET", prefix .. ":redriven:" .. id, noted, "EX", REDRIVEN_KEPT_S)
+for id, history in pairs(redriven) do
+  redis.call("SET", prefix .. ":redriven:" .. id, history, "EX", REDRIVEN_TTL_SECONDS)
 end
 if #entries > 0 then
   redis.call("XDEL", prefix .. ":dead", unpack(entries))

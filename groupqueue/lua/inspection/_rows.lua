@@ -1,15 +1,23 @@
--- Summarize groups, errors and unhandled topics for operators.
+-- Summarise groups, errors and unhandled topics for operators.
 
 --@define describe_group
--- describe_group: what operators are shown of one group, by name:
---   group, tier, due (text, or ""), depth, head (58 bytes or ""), token, left_ms (of the lease), holder,
---   heard_ms (the holder's last heartbeat, or "" if it is not in the registry),
---   deliveries, failures, error, error_kind (see there), topic (of a head that has failed, or ""),
---   unhandled ("<ms> <topic>" if it is parked because no worker had a handler),
---   paused (why it is held), rate (of its own), free_us (the moment from which a rate lets it go, or ""),
---   is_holding (1 if its head was published with `hold`), width (of a wide group, or 0), in_flight, started,
---   halted (how many of a wide group's messages)
--- Tier and due moment are looked up when they are not given.
+-- Return a group's summary. `tier` and `due` are looked up if omitted. Missing strings are "".
+--   group, tier, depth      the name, tier and number of messages
+--   due                     the ready-set score, as a string
+--   head                    the 58-byte header of the first message
+--   token, left_ms, holder  the lease's token, remaining time and worker
+--   heard_ms                the holder's last heartbeat, if it is registered
+--   deliveries, failures    the head's counters
+--   error, error_kind       the head's last error and its normalised form; see normalize_error
+--   topic                   the head's topic, if it has failed
+--   unhandled               "<ms> <topic>" if no worker had a handler
+--   paused                  the pause or halt record
+--   rate                    the group's rate override
+--   free_us                 when the rate limit allows the next message
+--   is_holding              1 if the head was published with `hold`
+--   width                   the concurrency limit, or 0 for an ordinary group
+--   started                 the number of subgroups
+--   in_flight, halted       the number of subgroups in each of these states
 --@include read
 --@include get_tier
 --@include get_failure_count
@@ -31,8 +39,8 @@ local function describe_group(shard, group, tier, due)
   local holder = is_leased and field("holders") or ""
   local last_error, unhandled = field("errors"), field("unhandled")
   local details = last_error ~= "" and read("HGET", prefix .. ":details", group) or unhandled
-  local width, lanes = get_width(shard, group), prefix .. ":places:" .. group
-  local started = width and try_read("ZCARD", lanes)
+  local width, slots_key = get_width(shard, group), prefix .. ":places:" .. group
+  local started = width and try_read("ZCARD", slots_key)
   return {
     group = group, tier = tier, due = due, depth = read("LLEN", prefix .. ":q:" .. group),
     head = string.sub(head, 1, 58), token = token,
@@ -45,55 +53,57 @@ local function describe_group(shard, group, tier, due)
     is_holding = shard.size.held > 0
       and redis.call("HEXISTS", prefix .. ":scheduled:held", string.sub(head, 1, 32)) or 0,
     width = width or 0, started = started or 0,
-    in_flight = started and redis.call("ZCOUNT", lanes, "1", "1") or 0,
-    halted = started and redis.call("ZCOUNT", lanes, "3", "3") or 0,
+    in_flight = started and redis.call("ZCOUNT", slots_key, "1", "1") or 0,
+    halted = started and redis.call("ZCOUNT", slots_key, "3", "3") or 0,
   }
 end
 
 --@define normalize_error
--- error_kind: the first line of an error's text with numbers, ids and addresses as `#`, so that the same
--- fault has the same kind in all groups.
+-- Return the first line of an error with numbers, ids and addresses replaced by `#`, so that similar errors
+-- can be grouped.
 local MAX_BYTES = 300
 
 local function normalize_error(text)
   local kind = string.sub(string.match(text, "^[^\n]*"), 1, MAX_BYTES)
   if not string.find(kind, "%d") then return kind end
-  kind = string.gsub(kind, "%f[%w]%a*%d%w*", "#") -- each word that has a digit
-  return (string.gsub(kind, "#[%x%-.:,#]*#", "#")) -- what has several, such as a UUID
+  kind = string.gsub(kind, "%f[%w]%a*%d%w*", "#") -- Words that contain a digit.
+  return (string.gsub(kind, "#[%x%-.:,#]*#", "#")) -- Sequences of such words, as in a UUID.
 end
 
 --@define get_unhandled_topics
--- get_unhandled_topics: for which topics groups are parked because no worker had a handler: {{name, value, …}, …}
--- of topic, groups and since_ms, 100 topics at most; and by tier since when the first of these groups waits.
+-- Return up to 100 topics that have no handler, each as a flattened {topic, groups, since_ms}. Also return
+-- the earliest time, by tier, at which a group was parked for that reason.
 --@include flatten
 --@include get_tier
 local MAX_GROUPS, MAX_TOPICS = 10000, 100
 
 local function get_unhandled_topics(shard)
-  local found, topics, since_of_tier, cursor, seen = {}, {}, {}, "0", 0
+  local by_topic, topics, since_by_tier, cursor, scanned = {}, {}, {}, "0", 0
   repeat
     local page = redis.call("HSCAN", shard.prefix .. ":unhandled", cursor, "COUNT", "1000")
     cursor = page[1]
     for index = 1, #page[2], 2 do
       local since_ms, topic = string.match(page[2][index + 1], "^(%d+) (.*)$")
-      local known = topic and found[topic]
-      since_ms, seen = tonumber(since_ms), seen + 1
-      if topic and not known then
-        known = { topic = topic, groups = 0, since_ms = since_ms, first = page[2][index] }
-        found[topic], topics[#topics + 1] = known, known
+      local summary = topic and by_topic[topic]
+      since_ms, scanned = tonumber(since_ms), scanned + 1
+      if topic and not summary then
+        summary = { topic = topic, groups = 0, since_ms = since_ms, first = page[2][index] }
+        by_topic[topic], topics[#topics + 1] = summary, summary
       end
-      if topic then known.groups = known.groups + 1 end
-      if topic and since_ms < known.since_ms then known.since_ms, known.first = since_ms, page[2][index] end
+      if topic then summary.groups = summary.groups + 1 end
+      if topic and since_ms < summary.since_ms then
+        summary.since_ms, summary.first = since_ms, page[2][index]
+      end
     end
-  until cursor == "0" or seen >= MAX_GROUPS
+  until cursor == "0" or scanned >= MAX_GROUPS
   table.sort(topics, function(a, b) return a.groups > b.groups end)
   local rows = {}
-  for index, one in ipairs(topics) do
-    local tier = get_tier(shard, one.first)
-    since_of_tier[tier] = math.min(since_of_tier[tier] or one.since_ms, one.since_ms)
+  for index, summary in ipairs(topics) do
+    local tier = get_tier(shard, summary.first)
+    since_by_tier[tier] = math.min(since_by_tier[tier] or summary.since_ms, summary.since_ms)
     if index <= MAX_TOPICS then
-      rows[index] = flatten({ topic = one.topic, groups = one.groups, since_ms = one.since_ms })
+      rows[index] = flatten({ topic = summary.topic, groups = summary.groups, since_ms = summary.since_ms })
     end
   end
-  return rows, since_of_tier
+  return rows, since_by_tier
 end

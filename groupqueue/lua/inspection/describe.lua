@@ -1,11 +1,11 @@
--- describe: read what operators are shown of groups, given their names.
+-- describe: read the summaries of the given groups.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] count   integer  groups, 1..200
+-- ARGV[1] count   integer  number of groups, 1..200
 -- then per group: group
 -- Reply {now_ms, {group, …}}
 --   group  {name, value, …}, see describe_group in inspection/_rows.lua
--- Invariants: nothing is written.
+-- Invariants: read-only.
 --@include open_shard
 --@include describe_group
 --@include flatten

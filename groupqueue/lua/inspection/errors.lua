@@ -1,28 +1,28 @@
--- errors: count the groups whose heads have failed by topic and kind of error, page by page.
+-- errors: count failing groups by topic and error kind, one page per call.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] cursor  string   "0" at first, then what the last reply said, until "0"
--- ARGV[2] limit   integer  1..10000; about how many groups to look at; a small hash is read as a whole
--- Reply {groups with an error in all, cursor, groups on this page, {kind, …}, groups of other kinds}
---   kind  {name, value, …} of topic ("" if unknown), error, retried, halted (how many groups), first_ms,
---         last_ms (when it was seen, or 0), group (one of them); the 200 kinds with the most groups
--- Invariants: nothing is written.
+-- ARGV[1] cursor  string   scan cursor; starts and ends at "0"
+-- ARGV[2] limit   integer  approximate groups to scan, 1..10000; small hashes are read in full
+-- Reply {total groups with an error, cursor, groups on this page, {kind, …}, groups of other kinds}
+--   kind  {name, value, …} with topic ("" if unknown), error, retried and halted (group counts), first_ms and
+--         last_ms (0 if unknown) and group (an example). Only the 200 most common kinds are returned.
+-- Invariants: read-only.
 --@include open_shard
 --@include normalize_error
 --@include flatten
-local AT_ONCE, MAX_KINDS = 500, 200
+local CHUNK_SIZE, MAX_KINDS = 500, 200
 local shard = open_shard(KEYS[1], { "errors", "details", "unhandled", "failures", "paused" })
 local page = redis.call("HSCAN", shard.prefix .. ":errors", ARGV[1], "COUNT", ARGV[2])
-local names, texts, known, kinds = {}, {}, {}, {}
+local names, texts, kinds_by_key, kinds = {}, {}, {}, {}
 
-local function note(group, text, details, failures, paused)
+local function count_error(group, text, details, failures, paused)
   local last_ms, topic = string.match(details or "", "^(%d+) ([^\n]*)")
   local halted_ms = string.match(paused or "", "^halted (%d+)")
   topic, text = topic or "", normalize_error(text)
-  local kind = known[topic .. "\n" .. text]
+  local kind = kinds_by_key[topic .. "\n" .. text]
   if not kind then
     kind = { topic = topic, error = text, group = group, retried = 0, halted = 0, first_ms = math.huge, last_ms = 0 }
-    known[topic .. "\n" .. text], kinds[#kinds + 1] = kind, kind
+    kinds_by_key[topic .. "\n" .. text], kinds[#kinds + 1] = kind, kind
   end
   local state = halted_ms and "halted" or "retried"
   kind[state] = kind[state] + 1
@@ -33,16 +33,17 @@ local function note(group, text, details, failures, paused)
 end
 
 for index = 1, #page[2], 2 do names[#names + 1], texts[#texts + 1] = page[2][index], page[2][index + 1] end
-for from = 1, #names, AT_ONCE do
-  local upto = math.min(from + AT_ONCE - 1, #names)
-  local function fields(name)
+for start = 1, #names, CHUNK_SIZE do
+  local stop = math.min(start + CHUNK_SIZE - 1, #names)
+  local function read_fields(name)
     if shard.size[name] == 0 then return {} end
-    return redis.call("HMGET", shard.prefix .. ":" .. name, unpack(names, from, upto))
+    return redis.call("HMGET", shard.prefix .. ":" .. name, unpack(names, start, stop))
   end
-  local details, unhandled, failures, paused = fields("details"), fields("unhandled"), fields("failures"), fields("paused")
-  for index = from, upto do
-    local at = index - from + 1
-    note(names[index], texts[index], details[at] or unhandled[at], failures[at], paused[at])
+  local details, unhandled, failures, paused =
+    read_fields("details"), read_fields("unhandled"), read_fields("failures"), read_fields("paused")
+  for index = start, stop do
+    local offset = index - start + 1
+    count_error(names[index], texts[index], details[offset] or unhandled[offset], failures[offset], paused[offset])
   end
 end
 table.sort(kinds, function(a, b) return a.retried + a.halted > b.retried + b.halted end)

@@ -1,16 +1,22 @@
--- explain: read everything about one group, at a cost that does not depend on the queue's length.
+-- explain: read the full state of one group. The cost does not depend on the queue's length.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] group   string
--- ARGV[2] holder  string   the worker that has the group in another shard, to be told of; or ""
--- Reply {name, value, …} of now_ms; group, see describe_group in inspection/_rows.lua; ahead (due groups that have waited
---   longer); above (due groups in higher tiers); holder {field, value, …}; stopped (ms and reason of a
---   stop of the whole queue, or ""); queue_free_us (the moment from which the rate of the whole queue lets
---   a message go, or ""); doomed (how many of its messages are still to be dead-lettered, and the id of the
---   head that they follow, or ""); details (ms of the head's last failure, its topic and traceback, or "");
---   at_it (workers, see `inspect`, that last said that a handler is at a message of the group, and perhaps
---   others; of the first 200); heard_ms (the last heartbeat of ARGV[2], or "")
--- Invariants: nothing is written.
+-- ARGV[2] holder  string  a worker to report on that holds the group in another shard, or ""
+-- Reply {name, value, …} with:
+--   now_ms         the server time
+--   group          see describe_group in inspection/_rows.lua
+--   ahead          the number of due groups that have waited longer
+--   above          the number of due groups in higher tiers
+--   holder         the lease holder's registration, {field, value, …}
+--   heard_ms       the last heartbeat of ARGV[2], or ""
+--   stopped        "<ms> <reason>" if the queue is stopped, or ""
+--   queue_free_us  when the queue's rate limit allows the next message, or ""
+--   doomed         "<messages awaiting dead-lettering> <id of the failed head>", or ""
+--   details        the time, topic and traceback of the head's last failure, or ""
+--   at_it          workers (see `inspect`) that last reported running a handler for the group. Only the first
+--                  200 workers are checked, and false positives are possible.
+-- Invariants: read-only.
 --@include open_shard
 --@include read
 --@include describe_group
@@ -33,18 +39,19 @@ if row.token == "" and tonumber(due) and tonumber(due) <= shard.now then
   end
 end
 local holder = ARGV[2] ~= "" and ARGV[2] or row.holder
-local at_it = {}
+local busy_workers = {}
 local workers = redis.call("ZRANGE", prefix .. ":workers", 0, 199, "WITHSCORES")
 for index = 1, #workers, 2 do
   local key = prefix .. ":worker:" .. workers[index]
   local running = read("HGET", key, "running") or ""
-  -- Other names are written with escapes.
+  -- Names with special characters are escaped in `running`, so they match every busy worker.
   if running ~= "" and (string.find(group, "[^%w%-_.:/@ ]") or string.find(running, '"' .. group .. '"', 1, true)) then
-    at_it[#at_it + 1] = flatten({ id = workers[index], seen_ms = workers[index + 1], fields = read("HGETALL", key) })
+    busy_workers[#busy_workers + 1] =
+      flatten({ id = workers[index], seen_ms = workers[index + 1], fields = read("HGETALL", key) })
   end
 end
 return flatten({
-  at_it = at_it, now_ms = shard.now_ms, group = flatten(row), ahead = ahead, above = above,
+  at_it = busy_workers, now_ms = shard.now_ms, group = flatten(row), ahead = ahead, above = above,
   holder = holder ~= "" and read("HGETALL", prefix .. ":worker:" .. holder) or {},
   heard_ms = ARGV[2] ~= "" and redis.call("ZSCORE", prefix .. ":workers", holder) or "",
   stopped = has_flag(shard, "stopped") and redis.call("HGET", prefix .. ":meta", "stopped") or "",

@@ -1,96 +1,102 @@
--- locate: look for a message by its id, or the beginning of it, page by page.
+-- locate: search for a message by id or id prefix, one page per call.
 -- FLAGS no-writes
 -- KEYS[1] prefix    routing key of the shard
--- ARGV[1] source    moment (what is scheduled; dead letters, and groups that became due, since it was published) |
---                   attempts (heads that were delivered) | prio (all messages of all groups)
--- ARGV[2] cursor    string   "0" at first, then what the last reply said, until "0"
--- ARGV[3] limit     integer  about how many messages to look at; a small hash is read as a whole
+-- ARGV[1] source    string   moment (scheduled messages, plus dead letters and due groups from since_ms
+--                            onwards) | attempts (delivered heads) | prio (all messages in all groups)
+-- ARGV[2] cursor    string   scan cursor; starts and ends at "0"
+-- ARGV[3] limit     integer  approximate messages to scan; small hashes are read in full
 -- ARGV[4] id        string   1..32 hex digits
--- ARGV[5] since_ms  integer  messages with such an id were published then or later
--- Reply {cursor, groups looked at, {{kind, group, id, entry of a dead letter or ""}, …}}
---   kind   scheduled | dead | waiting <how many messages are before it>
---   group  perhaps a started message of a wide group, see get_parent_group in common/_concurrency.lua
--- Invariants: nothing is written; reading ends after 4 MB. In a list, ids are expected to grow, so a message that was
--- put behind later ones is not found.
+-- ARGV[5] since_ms  integer  earliest possible publish time for this id
+-- Reply {cursor, groups scanned, {{kind, group, id, dead-letter entry id or ""}, …}}
+--   kind   scheduled | dead | waiting <messages ahead of it>
+--   group  may be a subgroup; see common/_concurrency.lua
+-- Invariants: read-only. A call stops after 4 MB. Lists are assumed to be sorted by id, so a message placed
+-- after newer ones is not found.
 --@include open_shard
 --@include format_int
 --@include try_read
 --@include parse_scheduled_group
-local MAX_BYTES, AT_ONCE, NEAR, EARLIER_MS = 4194304, 100, "100", 20 -- the publisher has a clock of its own
+-- Ids use the publisher's clock.
+local MAX_BYTES, CHUNK_SIZE, MAX_RECENT_GROUPS, CLOCK_SKEW_MS = 4194304, 100, "100", 20
 local shard = open_shard(KEYS[1], { "prio", "attempts", "dead", "scheduled", "scheduled:data", "scheduled:held",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, source, cursor, left, id = shard.prefix, ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
-local since = format_int(math.max(0, tonumber(ARGV[5]) - EARLIER_MS))
-local found, groups, bytes = {}, 0, 0
+local prefix, source, cursor, remaining, id = shard.prefix, ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
+local since = format_int(math.max(0, tonumber(ARGV[5]) - CLOCK_SKEW_MS))
+local matches, groups, bytes = {}, 0, 0
 
-local function is_it(element) return string.sub(element, 1, #id) == id end
+local function matches_id(element) return string.sub(element, 1, #id) == id end
 
--- Looks for it in a group; but for the head, that is the first message whose id is not below it.
-local function look_in(group, is_for_head)
+-- Check the group's head and, unless `head_only` is set, binary-search the rest.
+local function search_group(group, head_only)
   local list, low = prefix .. ":q:" .. group, 0
   local function id_at(index)
     local element = try_read("LINDEX", list, format_int(index)) or ""
-    left, bytes = left - 1, bytes + #element
+    remaining, bytes = remaining - 1, bytes + #element
     return string.sub(element, 1, 32)
   end
   groups = groups + 1
-  local here = id_at(0)
-  if not is_for_head and here < id and id_at(-1) >= id then
+  local candidate = id_at(0)
+  if not head_only and candidate < id and id_at(-1) >= id then
     local high = redis.call("LLEN", list) - 1
     while low < high do
       local middle = math.floor((low + high) / 2)
       if id_at(middle) < id then low = middle + 1 else high = middle end
     end
-    here = id_at(low)
+    candidate = id_at(low)
   end
-  if is_it(here) then found[#found + 1] = { "waiting " .. format_int(low), group, here, "" } end
+  if matches_id(candidate) then
+    matches[#matches + 1] = { "waiting " .. format_int(low), group, candidate, "" }
+  end
 end
 
-local function look_at_scheduled()
-  local is_whole, key = #id == 32, prefix .. ":scheduled"
-  local members = not is_whole and redis.call("ZSCAN", key, "0", "MATCH", id .. "*", "COUNT", format_int(left))[2]
+local function search_scheduled()
+  local is_full_id, key = #id == 32, prefix .. ":scheduled"
+  local members = not is_full_id
+    and redis.call("ZSCAN", key, "0", "MATCH", id .. "*", "COUNT", format_int(remaining))[2]
     or redis.call("ZSCORE", key, id) and { id } or {}
   for index = 1, #members, 2 do
     local data = redis.call("HGET", prefix .. ":scheduled:data", members[index])
     local group = data and parse_scheduled_group(data)
       or redis.call("HGET", prefix .. ":scheduled:held", members[index]) or ""
-    found[#found + 1] = { "scheduled", group, members[index], "" }
+    matches[#matches + 1] = { "scheduled", group, members[index], "" }
   end
 end
 
--- Returns where to go on.
-local function look_at_dead_letters(from)
-  while left > 0 and bytes < MAX_BYTES do
-    local letters = redis.call("XRANGE", prefix .. ":dead", from, "+", "COUNT", format_int(AT_ONCE))
-    for _, letter in ipairs(letters) do
+-- Return the next cursor.
+local function search_dead_letters(start)
+  while remaining > 0 and bytes < MAX_BYTES do
+    local entries = redis.call("XRANGE", prefix .. ":dead", start, "+", "COUNT", format_int(CHUNK_SIZE))
+    for _, entry in ipairs(entries) do
       local fields = {}
-      for index = 1, #letter[2], 2 do fields[letter[2][index]] = letter[2][index + 1] end
+      for index = 1, #entry[2], 2 do fields[entry[2][index]] = entry[2][index + 1] end
       local element = fields.element or ""
-      if is_it(element) then found[#found + 1] = { "dead", fields.group or "", string.sub(element, 1, 32), letter[1] } end
-      from, left, bytes = "(" .. letter[1], left - 1, bytes + #element + #(fields.traceback or "")
+      if matches_id(element) then
+        matches[#matches + 1] = { "dead", fields.group or "", string.sub(element, 1, 32), entry[1] }
+      end
+      start, remaining, bytes = "(" .. entry[1], remaining - 1, bytes + #element + #(fields.traceback or "")
     end
-    if #letters < AT_ONCE then return "0" end
+    if #entries < CHUNK_SIZE then return "0" end
   end
-  return from
+  return start
 end
 
 if source == "moment" then
   if cursor == "0" then
-    look_at_scheduled()
+    search_scheduled()
     for tier = 0, 4 do
       local ready = prefix .. ":ready:" .. format_int(tier)
-      for _, group in ipairs(redis.call("ZRANGE", ready, since, "+inf", "BYSCORE", "LIMIT", "0", NEAR)) do
-        look_in(group, true)
+      for _, group in ipairs(redis.call("ZRANGE", ready, since, "+inf", "BYSCORE", "LIMIT", "0", MAX_RECENT_GROUPS)) do
+        search_group(group, true)
       end
     end
     cursor = since
   end
-  cursor = look_at_dead_letters(cursor)
+  cursor = search_dead_letters(cursor)
 else
   repeat
-    local page = redis.call("HSCAN", prefix .. ":" .. source, cursor, "COUNT", format_int(AT_ONCE))
+    local page = redis.call("HSCAN", prefix .. ":" .. source, cursor, "COUNT", format_int(CHUNK_SIZE))
     cursor = page[1]
-    for index = 1, #page[2], 2 do look_in(page[2][index], source == "attempts") end
-  until cursor == "0" or left <= 0 or bytes >= MAX_BYTES
+    for index = 1, #page[2], 2 do search_group(page[2][index], source == "attempts") end
+  until cursor == "0" or remaining <= 0 or bytes >= MAX_BYTES
 end
-return { cursor, groups, found }
+return { cursor, groups, matches }

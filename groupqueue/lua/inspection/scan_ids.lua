@@ -2,14 +2,14 @@
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] source  messages | groups | dead
--- ARGV[2] count   integer  items, 1..500
+-- ARGV[2] count   integer  number of items, 1..500
 -- then per item: group, cursor
 -- Reply {version, {id, …}, items finished, cursor of the next item or ""}; the version changes with every redrive
 --   and every step of resharding. The cursor depends on the source:
---   messages: an id, which is returned if the message is scheduled or was started in a wide group
+--   messages: an id, which is returned if the message is scheduled or in a subgroup
 --   groups: how many messages at the front of the list are unread, or "" for all; lists are read backwards
 --   dead: the last entry that was read, or "" for none; the group is ignored
--- Invariants: nothing is written. A call stops after about 2,000 messages or 4 MB.
+-- Invariants: read-only. A call stops after about 2,000 messages or 4 MB.
 --@include open_shard
 --@include reset_read_budget
 --@include format_int
@@ -24,8 +24,8 @@ reset_read_budget(shard)
 
 local function collect(element)
   ids[#ids + 1] = string.sub(element, 1, 32)
-  shard.may_read = shard.may_read - 1
-  shard.may_read_bytes = shard.may_read_bytes - #element
+  shard.read_budget = shard.read_budget - 1
+  shard.read_budget_bytes = shard.read_budget_bytes - #element
 end
 
 -- Each reader returns the next cursor, or nil when its item is finished.
@@ -61,7 +61,7 @@ end
 
 local reader, count = readers[ARGV[1]], tonumber(ARGV[2])
 local finished, cursor = 0, nil
-while finished < count and shard.may_read > 0 and shard.may_read_bytes > 0 do
+while finished < count and shard.read_budget > 0 and shard.read_budget_bytes > 0 do
   cursor = reader(ARGV[3 + 2 * finished], cursor or ARGV[4 + 2 * finished])
   if not cursor then finished = finished + 1 end
 end

@@ -1,11 +1,11 @@
--- trend: read what was published and handled, minute by minute.
+-- trend: read per-minute publishing and handler metrics.
 -- FLAGS no-writes
 -- KEYS[1] prefix   routing key of the shard
--- ARGV[1] minutes  integer  how many, 1..120
--- ARGV[2] last     integer  the last one, in minutes since the epoch; 0 for the running one
--- Reply {now_ms, messages in the queue, {{minute, {counter, number, …}, {topic, figures, …}}, …}}, oldest first;
---   counters as in `stats`, figures as in worker/report.lua
--- Invariants: nothing is written.
+-- ARGV[1] minutes  integer  number of minutes, 1..120
+-- ARGV[2] last     integer  final minute, counted from the epoch; 0 for the current minute
+-- Reply {now_ms, backlog, {{minute, {counter, value, …}, {topic, metrics, …}}, …}}, oldest first
+--   The counters are those of `stats`. See worker/report.lua for the metrics.
+-- Invariants: read-only.
 --@include init_shard
 --@include format_int
 --@include try_read

@@ -1,8 +1,8 @@
 -- Repair the inconsistencies found by the integrity checks.
 
 --@define repair_group
--- repair_group: repair a group, given its faults and what read_group_state saw.
--- Invariants: its messages and their order; a lease whose lock is there; a sound due moment.
+-- Repair a group, given its faults and the result of read_group_state.
+-- Invariants: the messages, their order, an existing lease and a valid due time are preserved.
 --@include format_int
 --@include format_score
 --@include has_flag
@@ -14,85 +14,88 @@
 --@include clear_group_state
 --@include place_groups
 --@include set_flag
-local LEASE_LEFT_MS = 60000 -- a worker that is alive renews its lease sooner
-local MAX_LEFT_MS = 604800000 -- a week
+local MIN_REPAIRED_LEASE_MS = 60000 -- Long enough for a live worker to renew the lease.
+local MAX_REPAIRED_LEASE_MS = 604800000 -- One week.
 
--- When the lease of a group ends, as text; nil when it has none. Gives an expiry to a lock without one.
-local function lease_end(shard, seen, has_fault)
-  if not seen.is_leased then return nil end
-  local left_ms = seen.left_ms
-  if left_ms == -1 or has_fault["lock-too-long"] then
-    local due = left_ms == -1 and seen.stands[1] and seen.stands[1].due
-    if not is_timestamp(due, shard.now_ms + MAX_LEFT_MS) then due = 0 end
-    left_ms = math.max(LEASE_LEFT_MS, math.floor(tonumber(due)) - shard.now_ms)
-    redis.call("PEXPIRE", shard.prefix .. ":lock:" .. seen.group, format_int(left_ms))
+-- Return the lease deadline as a string, or nil if there is no lease. Fix a missing or excessive lock expiry.
+local function repair_deadline(shard, state, has_fault)
+  if not state.is_leased then return nil end
+  local ttl_ms = state.left_ms
+  if ttl_ms == -1 or has_fault["lock-too-long"] then
+    local due = ttl_ms == -1 and state.ready_entries[1] and state.ready_entries[1].due
+    if not is_timestamp(due, shard.now_ms + MAX_REPAIRED_LEASE_MS) then due = 0 end
+    ttl_ms = math.max(MIN_REPAIRED_LEASE_MS, math.floor(tonumber(due)) - shard.now_ms)
+    redis.call("PEXPIRE", shard.prefix .. ":lock:" .. state.group, format_int(ttl_ms))
   end
-  return format_int(shard.now_ms + left_ms)
+  return format_int(shard.now_ms + ttl_ms)
 end
 
--- Notes the width 1 for a wide group whose width is lost or cannot be read.
-local function make_wide(shard, wide)
-  redis.call("HSET", shard.prefix .. ":wide", wide, "1")
+-- Reset a missing or invalid width to 1.
+local function reset_width(shard, parent)
+  redis.call("HSET", shard.prefix .. ":wide", parent, "1")
   if not has_flag(shard, "wide") then set_flag(shard, "wide", true) end
 end
 
--- Repairs the width of a wide group, and the lane of a started message.
-local function mend_width(shard, seen, has_fault, tier)
-  if has_fault["bad-width"] then make_wide(shard, seen.group) end
+-- Repair a concurrent group's width or a subgroup's slot.
+local function repair_width(shard, state, has_fault, tier)
+  if has_fault["bad-width"] then reset_width(shard, state.group) end
   if not has_fault["no-place"] then return end
-  redis.call("ZADD", shard.prefix .. ":places:" .. seen.wide, get_expected_slot(shard, seen), seen.group)
-  if redis.call("HEXISTS", shard.prefix .. ":wide", seen.wide) == 0 then make_wide(shard, seen.wide) end
-  redis.call("HSETNX", shard.prefix .. ":prio", seen.wide, tier)
+  redis.call("ZADD", shard.prefix .. ":places:" .. state.parent, get_expected_slot(shard, state), state.group)
+  if redis.call("HEXISTS", shard.prefix .. ":wide", state.parent) == 0 then
+    reset_width(shard, state.parent)
+  end
+  redis.call("HSETNX", shard.prefix .. ":prio", state.parent, tier)
 end
 
--- Repairs or removes notes that scripts cannot read: of a pause or halt, a rate, a dead-lettering.
-local function mend_notes(shard, seen, has_fault)
-  local prefix, group = shard.prefix, seen.group
+-- Repair or delete malformed pause, halt, rate and dead-lettering records.
+local function repair_controls(shard, state, has_fault)
+  local prefix, group = shard.prefix, state.group
   if has_fault["bad-pause"] then
-    local kind = string.find(seen.paused, "^halted") and "halted" or "paused"
-    local told = string.gsub(string.sub(seen.paused, 1, 200), "%c", " ")
-    seen.paused = kind .. " " .. format_int(shard.now_ms) .. " " .. told
-    redis.call("HSET", prefix .. ":paused", group, seen.paused)
+    local kind = string.find(state.paused, "^halted") and "halted" or "paused"
+    local reason = string.gsub(string.sub(state.paused, 1, 200), "%c", " ")
+    state.paused = kind .. " " .. format_int(shard.now_ms) .. " " .. reason
+    redis.call("HSET", prefix .. ":paused", group, state.paused)
   end
   if has_fault["bad-rate"] then
     redis.call("HDEL", prefix .. ":rates", group)
     set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
   end
   if has_fault["bad-doom"] then
-    local behind = string.match(seen.doomed, "^[1-9]%d* (.*)$")
-    if behind then
-      redis.call("HSET", prefix .. ":doomed", group, format_int(seen.depth) .. " " .. behind)
+    local head_id = string.match(state.doomed, "^[1-9]%d* (.*)$")
+    if head_id then
+      redis.call("HSET", prefix .. ":doomed", group, format_int(state.depth) .. " " .. head_id)
     else
       decrement_doomed(shard, group)
     end
   end
 end
 
-local function repair_group(shard, seen, has_fault)
-  local prefix, group = shard.prefix, seen.group
-  local tier = string.match(seen.tier or "", "^[0-4]$") or (seen.stands[1] and seen.stands[1].tier)
-  if not tier then -- a wide group has that of its started messages
-    local started = seen.started > 0 and redis.call("ZRANGE", prefix .. ":places:" .. group, "0", "0")[1]
-    tier = started and get_tier(shard, started) or "0"
+local function repair_group(shard, state, has_fault)
+  local prefix, group = shard.prefix, state.group
+  local tier = string.match(state.tier or "", "^[0-4]$") or (state.ready_entries[1] and state.ready_entries[1].tier)
+  if not tier then -- A concurrent group has the same tier as its subgroups.
+    local subgroup = state.started > 0 and redis.call("ZRANGE", prefix .. ":places:" .. group, "0", "0")[1]
+    tier = subgroup and get_tier(shard, subgroup) or "0"
   end
   local due
-  for _, stand in ipairs(seen.stands) do
-    if is_valid_due_time(shard, seen, stand.due) and (not due or stand.tier == tier) then due = stand.due end
-    if stand.tier ~= tier then redis.call("ZREM", prefix .. ":ready:" .. stand.tier, group) end
+  for _, entry in ipairs(state.ready_entries) do
+    if is_valid_due_time(shard, state, entry.due) and (not due or entry.tier == tier) then due = entry.due end
+    if entry.tier ~= tier then redis.call("ZREM", prefix .. ":ready:" .. entry.tier, group) end
   end
-  if has_fault["bad-token"] then -- its worker can no longer settle it
+  if has_fault["bad-token"] then -- The worker can no longer settle this lease.
     redis.call("DEL", prefix .. ":lock:" .. group, prefix .. ":batch:" .. group)
-    seen.is_leased = false
+    state.is_leased = false
   end
-  -- place_groups forgets that a message waits for a lane (2), so the message becomes due now and
-  -- asks for a lane itself.
-  local is_late = seen.lane == "2"
-  if not due or is_late or has_fault["bad-token"] or has_fault["lock-gone"] then due = format_score(shard.now) end
-  mend_notes(shard, seen, has_fault)
-  mend_width(shard, seen, has_fault, tier)
-  if seen.depth == 0 then
+  -- place_groups clears the "waiting for a slot" state (2), so make the subgroup due to request one again.
+  local awaits_slot = state.slot == "2"
+  if not due or awaits_slot or has_fault["bad-token"] or has_fault["lock-gone"] then
+    due = format_score(shard.now)
+  end
+  repair_controls(shard, state, has_fault)
+  repair_width(shard, state, has_fault, tier)
+  if state.depth == 0 then
     clear_group_state(shard, group, tier)
-    if seen.started > 0 then redis.call("HSET", prefix .. ":prio", group, tier) end
+    if state.started > 0 then redis.call("HSET", prefix .. ":prio", group, tier) end
     return
   end
   redis.call("HSET", prefix .. ":prio", group, tier)
@@ -102,42 +105,43 @@ local function repair_group(shard, seen, has_fault)
     redis.pcall("HDEL", prefix .. ":outages", group)
   end
   if has_fault["bad-token"] or has_fault["lock-gone"] then redis.call("HDEL", prefix .. ":holders", group) end
-  local deadline = lease_end(shard, seen, has_fault)
+  local deadline = repair_deadline(shard, state, has_fault)
   if deadline then
-    redis.call("ZADD", prefix .. ":ready:" .. tier, seen.paused and "+inf" or deadline, group)
+    redis.call("ZADD", prefix .. ":ready:" .. tier, state.paused and "+inf" or deadline, group)
   else
-    place_groups(shard, { { group, tier, due, seen.depth } })
+    place_groups(shard, { { group, tier, due, state.depth } })
   end
 end
 
 --@define repair_message
--- repair_message: repair the records of a scheduled message, given what check_message saw. Returns
--- whether it could. Invariants: a message that is stored nowhere else is not lost.
+-- Repair a scheduled message's records, given the state from check_message. Return whether it succeeded.
+-- Invariants: the only copy of a message is never deleted.
 --@include format_int
 --@include delete_scheduled
 
--- Adds data that is no message to the dead letters: no script would look at it again, and there
--- operators see it. Returns whether the stream took it.
-local function set_aside(shard, seen)
-  local tier, length = string.match(seen.data, "^M([0-4])%d%d%d%d(%d%d%d%d)")
-  local upto = 10 + (tonumber(length) or 0)
-  local added = redis.pcall("XADD", shard.prefix .. ":dead", "*", "group", string.sub(seen.data, 11, upto), "tier", tier or "",
-    "element", string.sub(seen.data, length and upto + 1 or 1), "reason", "data-alone",
-    "error", "it was noted as scheduled message " .. seen.id .. ", for no moment", "deliveries", "0", "failures", "0")
+-- Move corrupt data that no script would read again to the dead letters, where operators can see it. Return
+-- whether the stream accepted it.
+local function dead_letter_corrupt_data(shard, state)
+  local tier, length = string.match(state.data, "^M([0-4])%d%d%d%d(%d%d%d%d)")
+  local group_end = 10 + (tonumber(length) or 0)
+  local added = redis.pcall("XADD", shard.prefix .. ":dead", "*",
+    "group", string.sub(state.data, 11, group_end), "tier", tier or "",
+    "element", string.sub(state.data, length and group_end + 1 or 1), "reason", "data-alone",
+    "error", "it was noted as scheduled message " .. state.id .. ", for no moment", "deliveries", "0", "failures", "0")
   return type(added) == "string"
 end
 
-local function repair_message(shard, seen, word)
-  local prefix, id = shard.prefix, seen.id
-  if word == "bad-schedule" then return false end
-  if word == "never-due" or word == "bad-moment" then
+local function repair_message(shard, state, code)
+  local prefix, id = shard.prefix, state.id
+  if code == "bad-schedule" then return false end
+  if code == "never-due" or code == "bad-moment" then
     redis.call("ZADD", prefix .. ":scheduled", format_int(shard.now_ms), id)
-  elseif word == "data-alone" then
-    if not set_aside(shard, seen) then return false end
+  elseif code == "data-alone" then
+    if not dead_letter_corrupt_data(shard, state) then return false end
     delete_scheduled(shard, { id })
-  elseif word == "scheduled-twice" then
-    if seen.is_there == nil then return false end
-    redis.call("HDEL", prefix .. (seen.is_there and ":scheduled:data" or ":scheduled:held"), id)
+  elseif code == "scheduled-twice" then
+    if state.is_in_group == nil then return false end
+    redis.call("HDEL", prefix .. (state.is_in_group and ":scheduled:data" or ":scheduled:held"), id)
     redis.call("ZADD", prefix .. ":scheduled", "NX", format_int(shard.now_ms), id)
   else
     delete_scheduled(shard, { id })
@@ -146,30 +150,30 @@ local function repair_message(shard, seen, word)
 end
 
 --@define repair_queue
--- repair_queue: repair one fault of the queue itself, given what check_queue saw. Returns whether it
--- could. Invariants: a stopped queue stays stopped until an operator starts it.
+-- Repair one queue-level fault, given the state from check_queue. Return whether it succeeded.
+-- Invariants: a stopped queue stays stopped until an operator starts it.
 --@include format_int
 --@include has_flag
 --@include set_flag
-local function mend_flag(shard, seen, word)
-  if word == "stopped" and has_flag(shard, word) then
+local function repair_flag(shard, state, flag)
+  if flag == "stopped" and has_flag(shard, flag) then
     redis.call("HSET", shard.prefix .. ":meta", "stopped", format_int(shard.now_ms) .. " why is not known any more")
-  elseif string.sub(word, 1, 1) ~= "'" then
-    set_flag(shard, word, not has_flag(shard, word))
-  else -- the text as a whole: write anew the flags that scripts find in it
-    local found = {}
-    for _, known in ipairs(seen.flags) do
-      if has_flag(shard, known) then table.insert(found, known) end
+  elseif string.sub(flag, 1, 1) ~= "'" then
+    set_flag(shard, flag, not has_flag(shard, flag))
+  else -- The whole value is malformed. Rewrite it with the flags that has_flag finds.
+    local enabled = {}
+    for _, name in ipairs(state.flags) do
+      if has_flag(shard, name) then table.insert(enabled, name) end
     end
     shard.flags = ""
     redis.call("HDEL", shard.prefix .. ":paused", "")
-    for _, known in ipairs(found) do set_flag(shard, known, true) end
+    for _, name in ipairs(enabled) do set_flag(shard, name, true) end
   end
 end
 
-local function mend_backlog(shard, seen, tier)
-  if seen.sums and seen.sums[tier] then
-    redis.call("HSET", shard.prefix .. ":backlog", tier, format_int(seen.sums[tier]))
+local function repair_backlog(shard, state, tier)
+  if state.sums and state.sums[tier] then
+    redis.call("HSET", shard.prefix .. ":backlog", tier, format_int(state.sums[tier]))
   elseif string.find(tier, "^[0-4]$") then
     return false
   else
@@ -178,22 +182,22 @@ local function mend_backlog(shard, seen, tier)
   return true
 end
 
-local function repair_queue(shard, seen, word, detail)
+local function repair_queue(shard, state, code, detail)
   local prefix = shard.prefix
-  if word == "wrong-flag" then
-    mend_flag(shard, seen, detail)
-  elseif word == "bad-pause" then
-    local told = string.gsub(string.sub(seen.stop, 1, 200), "%c", " ")
-    redis.call("HSET", prefix .. ":meta", "stopped", format_int(shard.now_ms) .. " " .. told)
-  elseif word == "bad-rate" then
+  if code == "wrong-flag" then
+    repair_flag(shard, state, detail)
+  elseif code == "bad-pause" then
+    local reason = string.gsub(string.sub(state.stop, 1, 200), "%c", " ")
+    redis.call("HSET", prefix .. ":meta", "stopped", format_int(shard.now_ms) .. " " .. reason)
+  elseif code == "bad-rate" then
     redis.call("HDEL", prefix .. ":rates", "")
     set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
-  elseif word == "bad-fence" then
-    redis.call("DEL", prefix .. ":fence") -- tokens go on from the clock
-  elseif word == "bad-counter" then
-    for _, counter in ipairs(seen.counters) do redis.call("HDEL", prefix .. ":stats", counter[1]) end
-  elseif word == "wrong-backlog" then
-    return mend_backlog(shard, seen, string.match(detail, "^[^,]*"))
+  elseif code == "bad-fence" then
+    redis.call("DEL", prefix .. ":fence") -- Tokens continue from the clock.
+  elseif code == "bad-counter" then
+    for _, counter in ipairs(state.counters) do redis.call("HDEL", prefix .. ":stats", counter[1]) end
+  elseif code == "wrong-backlog" then
+    return repair_backlog(shard, state, string.match(detail, "^[^,]*"))
   else
     return false
   end

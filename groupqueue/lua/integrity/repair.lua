@@ -1,13 +1,12 @@
--- repair: find faults as `audit` does, and mend them in the same step.
+-- repair: run the checks of `audit` and atomically repair the faults they find.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] kind    group | message (scheduled ones) | key | worker | queue | flags (of the queue) |
---                 places:<wide group> (its members) | backlog (the name is "<tier> <messages>")
--- ARGV[2] count   integer  names, 1..100
+-- ARGV[1] kind    string   group | message (scheduled) | key | worker | queue | flags | places:<group> (its
+--                          subgroups) | backlog (the name is "<tier> <messages>")
+-- ARGV[2] count   integer  number of names, 1..100
 -- then per name: name
--- Reply {names judged, {{name, word, detail}, …} of what was mended}; the caller asks again for the other
---   names
--- Invariants: what is sound is not touched; no message is thrown away, and each group keeps its order.
+-- Reply {names checked, {{name, repaired fault code, detail}, …}}; the caller resends any unchecked names
+-- Invariants: valid data is unchanged. No message is deleted, and each group keeps its order.
 --@include open_shard
 --@include find_faults
 --@include reset_read_budget
@@ -20,103 +19,107 @@
 --@include offer_slot
 --@include is_integer
 --@include wake_worker
-local KEPT_FOR_MS = "3600000"
+local DEFAULT_TTL_MS = "3600000"
 
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "doomed", "wide",
   "rates", "backlog", "stats", "meta", "fence", "wake", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup", "workers", "dead", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-shard.size.held = shard.size["scheduled:held"] -- open_shard may say 0 when data is missing
+shard.size.held = shard.size["scheduled:held"] -- open_shard may report 0 if data is missing.
 reset_read_budget(shard)
 
--- Each returns the faults that it has mended.
-local mends = {}
+-- Each function returns the faults that it repaired.
+local repairers = {}
 
-local function mend_judged(faults, seen)
+local function repair_group_faults(faults, state)
   local has_fault = {}
   for _, fault in ipairs(faults) do has_fault[fault[1]] = true end
-  if #faults > 0 then repair_group(shard, seen, has_fault) end
+  if #faults > 0 then repair_group(shard, state, has_fault) end
   return faults
 end
 
-function mends.group(name)
-  return mend_judged(find_faults(shard, "group", name))
+function repairers.group(name)
+  return repair_group_faults(find_faults(shard, "group", name))
 end
 
-local function mended_of(kind, name, put_right)
-  local faults, seen = find_faults(shard, kind, name)
-  local mended = {}
+local function check_and_repair(kind, name, repair_fault)
+  local faults, state = find_faults(shard, kind, name)
+  local repaired = {}
   for _, fault in ipairs(faults) do
-    if put_right(seen, fault) then table.insert(mended, fault) end
+    if repair_fault(state, fault) then table.insert(repaired, fault) end
   end
-  return mended
+  return repaired
 end
 
-function mends.message(name)
-  return mended_of("message", name, function(seen, fault) return repair_message(shard, seen, fault[1]) end)
+function repairers.message(name)
+  return check_and_repair("message", name, function(state, fault) return repair_message(shard, state, fault[1]) end)
 end
 
-function mends.queue(name)
-  return mended_of("queue", name, function(seen, fault) return repair_queue(shard, seen, fault[1], fault[2]) end)
+function repairers.queue(name)
+  return check_and_repair("queue", name,
+    function(state, fault) return repair_queue(shard, state, fault[1], fault[2]) end)
 end
 
-function mends.flags(name)
-  return mended_of("flags", name, function(seen, fault) return repair_queue(shard, seen, fault[1], fault[2]) end)
+function repairers.flags(name)
+  return check_and_repair("flags", name,
+    function(state, fault) return repair_queue(shard, state, fault[1], fault[2]) end)
 end
 
--- With too many groups to count in one step, the caller has counted the messages.
-function mends.backlog(counted)
-  local tier, messages = string.match(counted, "^([0-4]) (%d+)$")
-  local noted = redis.call("HGET", shard.prefix .. ":backlog", tier) or "0"
-  if is_integer(noted) then return {} end
+-- The caller supplies the count when there are too many groups to count in one call.
+function repairers.backlog(name)
+  local tier, messages = string.match(name, "^([0-4]) (%d+)$")
+  local stored = redis.call("HGET", shard.prefix .. ":backlog", tier) or "0"
+  if is_integer(stored) then return {} end
   redis.call("HSET", shard.prefix .. ":backlog", tier, messages)
-  return { { "wrong-backlog", tier .. ", " .. string.sub(noted, 1, 50) .. ", " .. messages, "" } }
+  return { { "wrong-backlog", tier .. ", " .. string.sub(stored, 1, 50) .. ", " .. messages, "" } }
 end
 
-function mends.worker(name)
-  return mended_of("worker", name, function(worker)
-    -- The next heartbeat of a living worker enters it again.
+function repairers.worker(name)
+  return check_and_repair("worker", name, function(worker)
+    -- A live worker registers again with its next heartbeat.
     return redis.call("ZREM", shard.prefix .. ":workers", worker) == 1
   end)
 end
 
-function mends.places(member, wide)
-  local faults, seen = find_faults(shard, "places:" .. wide, member)
-  if seen then return mend_judged(faults, seen) end
+function repairers.places(member, parent)
+  local faults, state = find_faults(shard, "places:" .. parent, member)
+  if state then return repair_group_faults(faults, state) end
   for _, fault in ipairs(faults) do
-    redis.call("ZREM", shard.prefix .. ":places:" .. wide, fault[2])
-    offer_slot(shard, wide)
+    redis.call("ZREM", shard.prefix .. ":places:" .. parent, fault[2])
+    offer_slot(shard, parent)
   end
   return faults
 end
 
-function mends.key(name)
+function repairers.key(name)
   local key = shard.prefix .. ":" .. name
-  local kind, expires, per = classify_key(name)
-  local mended = {}
-  if not expires or redis.call("TYPE", key).ok ~= kind then return mended end
-  local value = find_invalid_value(shard, name, per)
+  local kind, expires, family = classify_key(name)
+  local repaired = {}
+  if not expires or redis.call("TYPE", key).ok ~= kind then return repaired end
+  local value = find_invalid_value(shard, name, family)
   if value then
     redis.call("DEL", key)
     return { { "bad-value", value } }
   end
   if redis.call("PTTL", key) == -1 then
-    redis.call("PEXPIRE", key, KEPT_FOR_MS)
-    table.insert(mended, { "no-expiry", "" })
+    redis.call("PEXPIRE", key, DEFAULT_TTL_MS)
+    table.insert(repaired, { "no-expiry", "" })
   end
-  for _, counter in ipairs(per == "stats" and find_invalid_counters(key) or {}) do
+  for _, counter in ipairs(family == "stats" and find_invalid_counters(key) or {}) do
     redis.call("HDEL", key, counter[1])
-    table.insert(mended, { "bad-counter", table.concat(counter, " ") })
+    table.insert(repaired, { "bad-counter", table.concat(counter, " ") })
   end
-  return mended
+  return repaired
 end
 
-local judged, mended = 0, {}
-local kind, wide = string.match(ARGV[1], "^(%a+):?(.*)$")
+local checked, repaired = 0, {}
+local kind, parent = string.match(ARGV[1], "^(%a+):?(.*)$")
 for number = 1, tonumber(ARGV[2]) do
-  if shard.may_read <= 0 or shard.may_read_bytes <= 0 then break end
+  if shard.read_budget <= 0 or shard.read_budget_bytes <= 0 then break end
   local name = ARGV[number + 2]
-  for _, fault in ipairs(mends[kind](name, wide)) do table.insert(mended, { fault[3] or name, fault[1], fault[2] }) end
-  judged = judged + 1
+  for _, fault in ipairs(repairers[kind](name, parent)) do
+    table.insert(repaired, { fault[3] or name, fault[1], fault[2] })
+  end
+  checked = checked + 1
 end
-if #mended > 0 then wake_worker(shard) end
-return { judged, mended }
+if #repaired > 0 then wake_worker(shard) end
+return { checked, repaired }

@@ -1,10 +1,10 @@
--- jobs: read the operators' jobs; or one of them, with the messages that it has sent on their way.
+-- jobs: list bulk jobs, or read one job and the messages it is tracking.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] job     string   its id; "" for all jobs
--- ARGV[2] cursor  string   for the messages: "0" at first, then what the last reply said, until "0"
+-- ARGV[1] job     string  job id; "" for all jobs
+-- ARGV[2] cursor  string  scan cursor for the messages; starts and ends at "0"
 -- Reply {cursor, {{id, {field, value, …}}, …}, {message id, group, …}}
--- Invariants: nothing is written.
+-- Invariants: read-only.
 --@include open_shard
 --@include read_hash
 --@include flatten
@@ -18,6 +18,8 @@ else
   page = read("HSCAN", prefix .. ":followed:" .. ARGV[1], ARGV[2], "COUNT", "500")
 end
 for _, id in ipairs(ids) do
-  if read("HLEN", prefix .. ":job:" .. id) > 0 then rows[#rows + 1] = { id, flatten(read_hash(prefix .. ":job:" .. id)) } end
+  if read("HLEN", prefix .. ":job:" .. id) > 0 then
+    rows[#rows + 1] = { id, flatten(read_hash(prefix .. ":job:" .. id)) }
+  end
 end
 return { page[1], rows, page[2] }

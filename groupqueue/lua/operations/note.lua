@@ -1,17 +1,17 @@
--- note: write what an operator has done into the log.
+-- note: append an operator action to the audit log.
 -- FLAGS allow-oom
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] operation  string  tells a repetition from a new call
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] operation  string  unique id, used to detect retries
 -- then per field: name, value
 -- Reply {"ok"} | {"repeated"}
--- Invariants: the last 5,000 entries, and up to a hundred more.
+-- Invariants: the log keeps the last 5,000 entries, plus up to 100 because trimming is approximate.
 --@include open_shard
 --@include is_repeated
 --@include record_call
-local MAX_NOTED = "5000"
+local MAX_LOG_ENTRIES = "5000"
 
 local shard = open_shard(KEYS[1], { "log" })
 if is_repeated(shard, ARGV[1], "1") then return { "repeated" } end
-redis.call("XADD", shard.prefix .. ":log", "MAXLEN", "~", MAX_NOTED, "*", unpack(ARGV, 2))
+redis.call("XADD", shard.prefix .. ":log", "MAXLEN", "~", MAX_LOG_ENTRIES, "*", unpack(ARGV, 2))
 record_call(shard, ARGV[1], "1")
 return { "ok" }

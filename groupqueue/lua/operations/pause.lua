@@ -1,9 +1,9 @@
--- pause: let a group wait until an operator resumes it; a running lease may finish.
+-- pause: pause a group until an operator resumes it. An active lease may finish.
 -- FLAGS allow-oom
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] group   string
--- ARGV[2] reason     string   shown to operators; one line
--- ARGV[3] operation  string  tells a repetition from a new call
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] group      string
+-- ARGV[2] reason     string  shown to operators; one line
+-- ARGV[3] operation  string  unique id, used to detect retries
 -- Reply {"ok"} | {"already"} | {"repeated"}
 -- Invariants: a paused group's ready score is +inf; a leased group stays leased.
 --@include open_shard

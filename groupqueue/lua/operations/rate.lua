@@ -1,15 +1,15 @@
--- rate: set how often messages of a group, or of the whole queue, may be delivered.
+-- rate: override the rate limit of a group or of the whole queue.
 -- FLAGS allow-oom
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] group   string or ""   "" for the whole queue
--- ARGV[2] rate    "<interval in µs> <burst>" | "none" (no limit, whatever the settings say) |
---                 "" (as the settings say)
--- ARGV[3] cursor  string   "0" at first, then what the last reply said, until "0"
--- ARGV[4] operation  string  the same for all calls of one change
--- Reply {former rate, or "" when there was none, cursor}
--- Invariants: the rate applies from the next claim on, in whatever state a group is. Setting the same rate again
--- does not forget what it has let through. Groups that the former rate has put off are due now; of a wide
--- group a call looks at about 500 started messages.
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] group      string or ""  "" for the whole queue
+-- ARGV[2] rate       string        "<interval in µs> <burst>", "none" for no limit, or "" to restore the
+--                                  configured rate
+-- ARGV[3] cursor     string        scan cursor; starts and ends at "0"
+-- ARGV[4] operation  string        operation id, shared by all calls of one change
+-- Reply {previous rate or "", cursor}
+-- Invariants: the rate applies from the next claim, whatever the group's state. Setting the same rate again
+-- does not reset its usage. Groups deferred by the previous rate become due now. A call scans about 500
+-- subgroups.
 --@include open_shard
 --@lazy mark_for_migration
 --@include format_score
@@ -26,9 +26,9 @@
 local shard = open_shard(KEYS[1], { "prio", "paused", "rates", "scheduled", "ready:0", "ready:1",
   "ready:2", "ready:3", "ready:4" })
 local prefix, group, cursor = shard.prefix, ARGV[1], ARGV[3]
-local former = redis.call("HGET", prefix .. ":rates", group) or ""
-local is_new = cursor == "0" and former ~= ARGV[2]
-local free -- the moment in µs until which the former rate has put off groups
+local previous = redis.call("HGET", prefix .. ":rates", group) or ""
+local is_new = cursor == "0" and previous ~= ARGV[2]
+local deferred_until_us -- When groups deferred by the previous rate would have been due.
 
 if is_new then
   if shard.move then mark_for_migration(shard, group) end
@@ -38,33 +38,33 @@ if is_new then
     redis.call("HSET", prefix .. ":rates", group, ARGV[2])
   end
   set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
-  -- The new rate begins unused.
-  free = tonumber(get_next_allowed_us(shard, group))
+  -- The new rate starts with a full burst.
+  deferred_until_us = tonumber(get_next_allowed_us(shard, group))
   redis.call("DEL", prefix .. ":tat:" .. group)
 else
-  free = tonumber(try_read("GET", prefix .. ":publisher:" .. ARGV[4]) or "")
+  deferred_until_us = tonumber(try_read("GET", prefix .. ":publisher:" .. ARGV[4]) or "")
 end
-if not (is_new or free) then return { former, "0" } end
+if not (is_new or deferred_until_us) then return { previous, "0" } end
 
-local function let_go(put_off)
-  local ready = prefix .. ":ready:" .. get_tier(shard, put_off)
-  local due = redis.call("ZSCORE", ready, put_off)
-  if due and math.abs(tonumber(due) * 1000 - free) < 1 then
-    redis.call("ZADD", ready, "XX", apply_hold(shard, put_off, format_score(shard.now)), put_off)
+local function cancel_deferral(name)
+  local ready = prefix .. ":ready:" .. get_tier(shard, name)
+  local due = redis.call("ZSCORE", ready, name)
+  if due and math.abs(tonumber(due) * 1000 - deferred_until_us) < 1 then
+    redis.call("ZADD", ready, "XX", apply_hold(shard, name, format_score(shard.now)), name)
   end
 end
-local following, lanes = "0", prefix .. ":places:" .. group
-if free then
-  let_go(group)
-  if has_flag(shard, "wide") and try_read("ZCARD", lanes) then
-    local page = redis.call("ZSCAN", lanes, cursor, "COUNT", "500")
-    following = page[1]
+local next_cursor, slots_key = "0", prefix .. ":places:" .. group
+if deferred_until_us then
+  cancel_deferral(group)
+  if has_flag(shard, "wide") and try_read("ZCARD", slots_key) then
+    local page = redis.call("ZSCAN", slots_key, cursor, "COUNT", "500")
+    next_cursor = page[1]
     for index = 1, #page[2], 2 do
-      if get_parent_group(page[2][index]) == group then let_go(page[2][index]) end
+      if get_parent_group(page[2][index]) == group then cancel_deferral(page[2][index]) end
     end
   end
-  -- The next calls of this change, and a repetition of this one, read the moment from here.
-  if is_new and following ~= "0" then record_call(shard, ARGV[4], format_int(free)) end
+  -- Store the time for later pages and for retries of this call.
+  if is_new and next_cursor ~= "0" then record_call(shard, ARGV[4], format_int(deferred_until_us)) end
 end
 wake_worker(shard)
-return { former, following }
+return { previous, next_cursor }

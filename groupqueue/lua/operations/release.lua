@@ -1,12 +1,12 @@
--- release: end a group's lease for an operator; the worker that had it can no longer settle it.
+-- release: forcibly end a group's lease. Its worker can no longer settle it.
 -- FLAGS allow-oom
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] group   string
--- ARGV[2] token   integer or ""  the lease to end; "" for the one there is, or all of a wide group
--- ARGV[3] operation  string  tells a repetition from a new call
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] group      string
+-- ARGV[2] token      integer or ""  the lease to end; "" for all of the group's leases
+-- ARGV[3] operation  string         unique id, used to detect retries
 -- Reply {"ok", token} | {"not leased"} | {"repeated"}
--- Invariants: the delivery does not count; lock and score change together; a repeated call does not end
--- a lease that a worker was given in between.
+-- Invariants: the delivery is not counted. Lock and score change together. A retry does not end a newer
+-- lease.
 --@include open_shard
 --@include read
 --@include format_score
@@ -20,18 +20,18 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "sc
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, group = shard.prefix, ARGV[1]
 if is_repeated(shard, ARGV[3], "1") then return { "repeated" } end
-local rows, ended = {}, ""
-local function find_lease(leased)
-  local token = read("GET", prefix .. ":lock:" .. leased)
+local rows, released_token = {}, ""
+local function find_lease(name)
+  local token = read("GET", prefix .. ":lock:" .. name)
   if not token or (ARGV[2] ~= "" and ARGV[2] ~= token) then return end
-  ended = token
-  local depth = read("LLEN", prefix .. ":q:" .. leased)
-  table.insert(rows, { leased, get_tier(shard, leased), format_score(shard.now - 0.001), depth })
+  released_token = token
+  local depth = read("LLEN", prefix .. ":q:" .. name)
+  table.insert(rows, { name, get_tier(shard, name), format_score(shard.now - 0.001), depth })
 end
 find_lease(group)
-for _, started in ipairs(get_subgroups(shard, group, "1")) do find_lease(started) end
+for _, subgroup in ipairs(get_subgroups(shard, group, "1")) do find_lease(subgroup) end
 if #rows == 0 then return { "not leased" } end
 release_leases(shard, rows)
 record_call(shard, ARGV[3], "1")
 wake_worker(shard)
-return { "ok", ended }
+return { "ok", released_token }

@@ -1,12 +1,12 @@
--- set_tier: move a group with all its messages into another tier; its due moment stays.
+-- set_tier: move a group to another tier, keeping its due time.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] group   string
 -- ARGV[2] tier    0..4
--- ARGV[3] cursor  string  "0" at first, then what the last reply said, until "0"
+-- ARGV[3] cursor  string  scan cursor; starts and ends at "0"
 -- Reply {"ok" | "empty", cursor}
--- Invariants: a group stands in exactly one tier, in whatever state it is. Of a wide group a call moves
--- about 500 started messages; one that is started meanwhile is in the new tier already.
+-- Invariants: a group is in exactly one tier, whatever its state. A call moves about 500 subgroups; those
+-- created between calls already have the new tier.
 --@include open_shard
 --@include format_int
 --@include increment
@@ -19,32 +19,33 @@
 local shard = open_shard(KEYS[1], { "prio", "paused", "ready:0", "ready:1", "ready:2", "ready:3",
   "ready:4" })
 local prefix, group, tier = shard.prefix, ARGV[1], ARGV[2]
-local is_known, is_moved
-local function move(moved)
-  local depth = try_read("LLEN", prefix .. ":q:" .. moved) or 0
-  local known = redis.call("HGET", prefix .. ":prio", moved) -- of a wide group all may be started
-  if depth == 0 and not known then return end
-  local former = get_tier(shard, moved, known)
-  is_known = true
-  redis.call("HSET", prefix .. ":prio", moved, tier)
-  if former == tier then return end
-  is_moved = true
+local exists, has_moved
+local function move(name)
+  local depth = try_read("LLEN", prefix .. ":q:" .. name) or 0
+  -- Also set if all messages are in subgroups.
+  local stored_tier = redis.call("HGET", prefix .. ":prio", name)
+  if depth == 0 and not stored_tier then return end
+  local previous = get_tier(shard, name, stored_tier)
+  exists = true
+  redis.call("HSET", prefix .. ":prio", name, tier)
+  if previous == tier then return end
+  has_moved = true
   if depth == 0 then return end
-  local due = redis.call("ZSCORE", prefix .. ":ready:" .. former, moved)
-  redis.call("ZREM", prefix .. ":ready:" .. former, moved)
-  redis.call("ZADD", prefix .. ":ready:" .. tier, due or format_int(shard.now_ms), moved)
-  increment(prefix .. ":backlog", former, format_int(-depth))
+  local due = redis.call("ZSCORE", prefix .. ":ready:" .. previous, name)
+  redis.call("ZREM", prefix .. ":ready:" .. previous, name)
+  redis.call("ZADD", prefix .. ":ready:" .. tier, due or format_int(shard.now_ms), name)
+  increment(prefix .. ":backlog", previous, format_int(-depth))
   increment(prefix .. ":backlog", tier, format_int(depth))
 end
 read("LLEN", prefix .. ":q:" .. group)
 move(group)
-local cursor, lanes = "0", prefix .. ":places:" .. group
-if has_flag(shard, "wide") and try_read("ZCARD", lanes) then
-  local page = redis.call("ZSCAN", lanes, ARGV[3], "COUNT", "500")
+local cursor, slots_key = "0", prefix .. ":places:" .. group
+if has_flag(shard, "wide") and try_read("ZCARD", slots_key) then
+  local page = redis.call("ZSCAN", slots_key, ARGV[3], "COUNT", "500")
   cursor = page[1]
   for index = 1, #page[2], 2 do
     if get_parent_group(page[2][index]) == group then move(page[2][index]) end
   end
 end
-if is_moved then wake_worker(shard) end
-return { is_known and "ok" or "empty", cursor }
+if has_moved then wake_worker(shard) end
+return { exists and "ok" or "empty", cursor }

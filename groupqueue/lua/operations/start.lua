@@ -1,9 +1,9 @@
--- start: let a queue that was stopped go on.
+-- start: resume a stopped queue.
 -- FLAGS allow-oom
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] operation  string  tells a repetition from a new call
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] operation  string  unique id, used to detect retries
 -- Reply {"ok"} | {"not stopped"} | {"repeated"}
--- Invariants: groups that are paused or halted by themselves stay so.
+-- Invariants: individually paused or halted groups are not resumed.
 --@include open_shard
 --@include has_flag
 --@include set_flag

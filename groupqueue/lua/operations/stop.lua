@@ -1,9 +1,8 @@
--- stop: pause the whole queue: workers can claim nothing until an operator starts it again. Running leases
--- may finish, and publishing goes on.
+-- stop: block all claims until the queue is started again. Active leases may finish and publishing continues.
 -- FLAGS allow-oom
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] reason        string  shown to operators; one line
--- ARGV[2] operation  string  tells a repetition from a new call
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] reason     string  shown to operators; one line
+-- ARGV[2] operation  string  unique id, used to detect retries
 -- Reply {"ok"} | {"already"} | {"repeated"}
 -- Invariants: no group is changed.
 --@include open_shard

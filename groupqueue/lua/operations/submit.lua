@@ -1,16 +1,17 @@
--- submit: take a job from an operator, for workers to carry out.
+-- submit: create a bulk job for workers to run.
 -- FLAGS allow-oom
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] job     string   its id
--- ARGV[2] request   string   what to do, see core/operations/bulk_jobs.py
--- ARGV[3] cutoff    string   an entry id for each of several shards, see core/inspection/dead_letter_ids.py; or ""
+-- KEYS[1] prefix   routing key of the shard
+-- ARGV[1] job      string  job id
+-- ARGV[2] request  string  the encoded job; see core/operations/bulk_jobs.py
+-- ARGV[3] cutoff   string  one entry id per shard (see core/inspection/dead_letter_ids.py), or "" for this
+--                          shard's newest dead letter
 -- Reply {"ok"} | {"full"}
--- Invariants: a hundred jobs, without those that ended first; a repeated call has no second effect. `upto` is the
--- newest dead letter: later ones are not the job's.
+-- Invariants: at most 100 jobs are kept, and the earliest finished job is evicted first. Retries are
+-- idempotent. The job excludes dead letters newer than the cutoff.
 --@include open_shard
 --@include format_int
 --@include read
-local MAX_JOBS, KEPT_S = 100, "2592000"
+local MAX_JOBS, JOB_TTL_SECONDS = 100, "2592000"
 
 local shard = open_shard(KEYS[1], { "jobs", "dead" })
 local prefix, job = shard.prefix, shard.prefix .. ":job:" .. ARGV[1]
@@ -25,6 +26,6 @@ end
 local newest = redis.call("XREVRANGE", prefix .. ":dead", "+", "-", "COUNT", "1")[1]
 redis.call("HSET", job, "asked", ARGV[2], "state", "waiting", "since", format_int(shard.now_ms),
   "upto", ARGV[3] ~= "" and ARGV[3] or newest and newest[1] or "0-0")
-redis.call("EXPIRE", job, KEPT_S)
+redis.call("EXPIRE", job, JOB_TTL_SECONDS)
 redis.call("ZADD", prefix .. ":jobs", "0", ARGV[1])
 return { "ok" }

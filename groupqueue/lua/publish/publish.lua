@@ -1,18 +1,18 @@
--- publish: append messages to their groups, all of them or none.
+-- publish: atomically append messages to their groups.
 -- FLAGS
--- KEYS[1] prefix      routing key of the shard
--- ARGV[1] publisher   string   its id, for telling a repetition from a new call
--- ARGV[2] sequence    integer  the publisher's call number; grows by one per call
--- ARGV[3] arrival     fair | front   where a new group joins the line of its tier
--- ARGV[4] tiers       string   a digit 0..4 for each group, which is used if the group is new
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] publisher  string        publisher id, used to detect retries
+-- ARGV[2] sequence   integer       incremented with each call
+-- ARGV[3] arrival    fair | front  position of a new group in its tier's ready set
+-- ARGV[4] tiers      string        a digit 0..4 for each group, which is used if the group is new
 -- then per message:
---   group             string or ""  "": that of the message before; a group's messages stand together
---   id                32 hex digits
---   body              bytes    opaque
+--   group  string; "" repeats the previous group. A group's messages must be adjacent
+--   id     32 hex digits
+--   body   opaque bytes
 -- Reply {"ok", groups made claimable} | {"repeated"}
--- Invariants: a group stands in exactly one tier; a leased, parked or paused group is not
--- disturbed; a repeated call has no second effect; scheduled messages that are due by now come first. The
--- server refuses this script when it is out of memory.
+-- Invariants: a group is in exactly one tier. Leased, parked and paused groups keep their scores. Retries are
+-- idempotent. Scheduled messages that are already due come first. Redis rejects this script when it is out of
+-- memory.
 --@include init_shard
 --@include format_int
 --@include increment_stat
@@ -25,28 +25,28 @@
 --@include is_repeated
 --@include record_call
 --@lazy check_publish_route
-local NEVER = "0000000000000"
+local NO_EXPIRY = "0000000000000"
 
 local shard = init_shard(KEYS[1])
-local is_again, layout = is_repeated(shard, ARGV[1], ARGV[2])
-if is_again then return { "repeated" } end
+local is_retry, layout = is_repeated(shard, ARGV[1], ARGV[2])
+if is_retry then return { "repeated" } end
 if (layout or #KEYS > 1) and #ARGV > 4 then check_publish_route(shard, layout) end
 
-local stamp, groups, elements, number = format_int(shard.now_ms) .. NEVER, {}, {}, 0
-for at = 5, #ARGV, 3 do
-  local element = ARGV[at + 1] .. stamp .. ARGV[at + 2]
-  if ARGV[at] == "" then
+local timestamps, groups, elements, number = format_int(shard.now_ms) .. NO_EXPIRY, {}, {}, 0
+for offset = 5, #ARGV, 3 do
+  local element = ARGV[offset + 1] .. timestamps .. ARGV[offset + 2]
+  if ARGV[offset] == "" then
     add_element(elements, number, element)
   else
     number = number + 1
-    groups[number], elements[number] = ARGV[at], element
+    groups[number], elements[number] = ARGV[offset], element
   end
 end
-local arriving, claimable = { groups = groups, tiers = ARGV[4], elements = elements }, 0
+local staged, claimable = { groups = groups, tiers = ARGV[4], elements = elements }, 0
 if number > 0 and is_scheduled_due(shard) and promote_before_publish(shard) then
-  defer_messages(shard, arriving)
+  defer_messages(shard, staged)
 else
-  claimable = append(shard, arriving, ARGV[3])
+  claimable = append(shard, staged, ARGV[3])
 end
 record_call(shard, ARGV[1], ARGV[2])
 increment_stat(shard, "published", (#ARGV - 4) / 3)

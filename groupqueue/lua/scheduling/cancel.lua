@@ -1,11 +1,11 @@
--- cancel: take a scheduled message back before it is due.
+-- cancel: cancel a scheduled message before it is due.
 -- FLAGS allow-oom
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] id      string   the message's id
--- ARGV[2] operation  string  tells a repetition from a new call
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] id         string  the message's id
+-- ARGV[2] operation  string  unique id, used to detect retries
 -- Reply {"ok", group} | {"not scheduled"} | {"too deep", group} | {"repeated"}
--- Invariants: its dedup key is free again; a leased head stays. A message with `hold` is looked for among the
--- first 1,000 of its group.
+-- Invariants: the dedup key is freed. A leased head is never removed. A held message is only found among the
+-- first 1,000 messages of its group.
 --@include open_shard
 --@lazy check_id_route
 --@include increment
@@ -21,7 +21,7 @@
 --@include is_repeated
 --@include record_call
 --@include parse_scheduled_group
-local MAX_SEARCHED, SEARCH_CHUNK_SIZE = 1000, 50 -- a message may be large
+local MAX_SEARCHED, SEARCH_CHUNK_SIZE = 1000, 50 -- Small chunks, because messages can be large.
 
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "scheduled:data", "scheduled:held", "scheduled:dedup", "ready:0", "ready:1",
@@ -29,44 +29,46 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "p
 local prefix, id = shard.prefix, ARGV[1]
 if is_repeated(shard, ARGV[2], "1") then return { "repeated" } end
 if shard.move then check_id_route(shard, id) end
-local noted = redis.call("HGET", prefix .. ":scheduled:data", id)
+local data = redis.call("HGET", prefix .. ":scheduled:data", id)
 local group = redis.call("HGET", prefix .. ":scheduled:held", id)
 local due = redis.call("ZSCORE", prefix .. ":scheduled", id)
-if not due or not (noted or group) then return { "not scheduled" } end
+if not due or not (data or group) then return { "not scheduled" } end
 
 local dedup_key = redis.call("HGET", prefix .. ":scheduled:dedup", id)
-local first = dedup_key and read("GET", prefix .. ":dedup:" .. dedup_key)
-local function note_cancelled()
+local dedup_record = dedup_key and read("GET", prefix .. ":dedup:" .. dedup_key)
+local function finish_cancellation()
   delete_scheduled(shard, { id })
-  -- Free the dedup key, unless it belongs to another message by now.
-  if first and string.sub(first, 1, 32) == id then redis.call("DEL", prefix .. ":dedup:" .. dedup_key) end
+  -- Free the dedup key unless another message has reused it.
+  if dedup_record and string.sub(dedup_record, 1, 32) == id then
+    redis.call("DEL", prefix .. ":dedup:" .. dedup_key)
+  end
   increment_stat(shard, "cancelled", 1)
   record_call(shard, ARGV[2], "1")
 end
 
-if noted then
-  note_cancelled()
-  return { "ok", parse_scheduled_group(noted) }
+if data then
+  finish_cancellation()
+  return { "ok", parse_scheduled_group(data) }
 end
 
--- A message with `hold` is in its group already. Once it is due, it is like any other.
+-- A held message is already in its group, and cannot be cancelled once it is due.
 local list = prefix .. ":q:" .. group
 local depth = read("LLEN", list)
 if tonumber(due) <= shard.now_ms then return { "not scheduled" } end
 
-local function position_of()
-  for from = 0, math.min(depth, MAX_SEARCHED) - 1, SEARCH_CHUNK_SIZE do
-    local found = redis.call("LRANGE", list, from, from + SEARCH_CHUNK_SIZE - 1)
-    for index, element in ipairs(found) do
-      if string.sub(element, 1, 32) == id then return from + index, element end
+local function find_message()
+  for start = 0, math.min(depth, MAX_SEARCHED) - 1, SEARCH_CHUNK_SIZE do
+    local elements = redis.call("LRANGE", list, start, start + SEARCH_CHUNK_SIZE - 1)
+    for index, element in ipairs(elements) do
+      if string.sub(element, 1, 32) == id then return start + index, element end
     end
   end
 end
 
-local position, element = position_of()
+local position, element = find_message()
 if not position then
   if depth > MAX_SEARCHED then return { "too deep", group } end
-  delete_scheduled(shard, { id }) -- its group was purged
+  delete_scheduled(shard, { id }) -- The group was purged.
   return { "not scheduled" }
 end
 if position == 1 and redis.call("EXISTS", prefix .. ":lock:" .. group) == 1 then
@@ -76,7 +78,7 @@ local tier = get_tier(shard, group)
 redis.call("LREM", list, 1, element)
 increment(prefix .. ":backlog", tier, "-1")
 decrement_doomed(shard, group, 1, position)
-note_cancelled()
+finish_cancellation()
 if position == 1 then
   clear_head_state(shard, { group })
   place_groups(shard, { { group, tier, format_score(shard.now), depth - 1 } })

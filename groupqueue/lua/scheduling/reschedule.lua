@@ -1,10 +1,10 @@
 -- reschedule: change when a scheduled message is due.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] id      string   the message's id
+-- ARGV[1] id      string  the message's id
 -- ARGV[2] due     +delay_ms | epoch_ms
 -- Reply {"ok"} | {"not scheduled"}
--- Invariants: a message with `hold` keeps its position; a leased or paused group is not disturbed.
+-- Invariants: a held message keeps its position. Leased and paused groups keep their scores.
 --@include open_shard
 --@lazy check_id_route
 --@lazy mark_for_migration
@@ -20,18 +20,19 @@ local shard = open_shard(KEYS[1], { "prio", "paused", "scheduled", "scheduled:da
 local prefix, id = shard.prefix, ARGV[1]
 if shard.move then check_id_route(shard, id) end
 local group = redis.call("HGET", prefix .. ":scheduled:held", id)
-local former = redis.call("ZSCORE", prefix .. ":scheduled", id)
-local is_noted = group or redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1
-if not former or not is_noted then return { "not scheduled" } end
+local previous = redis.call("ZSCORE", prefix .. ":scheduled", id)
+local exists = group or redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1
+if not previous or not exists then return { "not scheduled" } end
 
 local due = tonumber(ARGV[2]) + (string.sub(ARGV[2], 1, 1) == "+" and shard.now_ms or 0)
 local depth = group and read("LLEN", prefix .. ":q:" .. group)
--- A message with `hold` is like any other once it is due; or its group may have been purged.
-if group and (depth == 0 or tonumber(former) <= shard.now_ms) then return { "not scheduled" } end
+-- A held message is no longer scheduled once it is due or its group has been purged.
+if group and (depth == 0 or tonumber(previous) <= shard.now_ms) then return { "not scheduled" } end
 
 redis.call("ZADD", prefix .. ":scheduled", format_int(due), id)
 if shard.move and not group then
-  mark_for_migration(shard, parse_scheduled_group(redis.call("HGET", prefix .. ":scheduled:data", id)), "scheduled " .. id, format_int(due))
+  mark_for_migration(shard, parse_scheduled_group(redis.call("HGET", prefix .. ":scheduled:data", id)),
+    "scheduled " .. id, format_int(due))
 end
 local is_waiting = group and redis.call("EXISTS", prefix .. ":lock:" .. group) == 0
 if is_waiting and string.sub(redis.call("LINDEX", prefix .. ":q:" .. group, 0), 1, 32) == id then

@@ -1,50 +1,51 @@
 -- Move groups between shards, and detect failovers during the move.
 
 --@define mark_for_migration
--- mark_for_migration: note that a group is here, if it is to leave, and perhaps something that goes with it and is not
--- found by its name: "<kind> <name>", see pack_group. A scheduled message comes with its moment.
--- Invariants: once groups move, none is added: what has left never comes back.
+-- Add a group to `leaving` if it belongs in another shard. `related` optionally identifies data that must
+-- move with the group but cannot be found from its name, as "<kind> <name>"; see pack_group. `due` is the due
+-- time of a scheduled message.
+-- Invariants: no group is added once migration has started, so a migrated group never returns.
 --@include format_int
 --@include get_parent_group
 --@include hash_group
-local function mark_for_migration(shard, group, belonging, due)
+local function mark_for_migration(shard, group, related, due)
   group = get_parent_group(group) or group
   local target, leaving = hash_group(group) % shard.move.shards, shard.prefix .. ":leaving"
   if target == shard.number or group == "" then return end
   if shard.move.is_listing then redis.call("ZADD", leaving, format_int(target), group) end
-  if belonging and redis.call("ZSCORE", leaving, group) then
-    redis.call("ZADD", shard.prefix .. ":belongings:" .. group, due or "-1", belonging)
+  if related and redis.call("ZSCORE", leaving, group) then
+    redis.call("ZADD", shard.prefix .. ":belongings:" .. group, due or "-1", related)
   end
 end
 
 --@define mark_dead_letters
--- mark_dead_letters: note the next dead letters as belonging to their groups; returns whether that was all of them.
+-- Mark the next page of dead letters to migrate with their groups. Return whether it was the last page.
 --@include mark_for_migration
-local LETTERS_AT_ONCE = 100
+local DEAD_LETTER_PAGE_SIZE = 100
 
 local function mark_dead_letters(shard)
   local move = shard.prefix .. ":move"
-  local found = redis.call("XRANGE", shard.prefix .. ":dead", redis.call("HGET", move, "dead") or "-", "+",
-    "COUNT", LETTERS_AT_ONCE)
-  for _, letter in ipairs(found) do
-    -- With zeros in front, entries sort as text in their order.
-    local entry = string.gsub(letter[1], "%d+", function(part) return string.rep("0", 20 - #part) .. part end)
-    if letter[2][1] == "group" then mark_for_migration(shard, letter[2][2], "dead " .. entry) end
+  local records = redis.call("XRANGE", shard.prefix .. ":dead", redis.call("HGET", move, "dead") or "-", "+",
+    "COUNT", DEAD_LETTER_PAGE_SIZE)
+  for _, record in ipairs(records) do
+    -- Zero-pad the entry id so that it sorts correctly as a string.
+    local entry = string.gsub(record[1], "%d+", function(part) return string.rep("0", 20 - #part) .. part end)
+    if record[2][1] == "group" then mark_for_migration(shard, record[2][2], "dead " .. entry) end
   end
-  if found[1] then redis.call("HSET", move, "dead", "(" .. found[#found][1]) end
-  return #found < LETTERS_AT_ONCE
+  if records[1] then redis.call("HSET", move, "dead", "(" .. records[#records][1]) end
+  return #records < DEAD_LETTER_PAGE_SIZE
 end
 
 --@define is_listed
--- is_listed: return whether the field `listed` of `move` says that the scan for leaving groups has finished. It holds
--- a cursor, then "complete", "prepared <get_primary_id>" and "all"; see sharding/seal.lua.
+-- Return whether the scan for groups to migrate has finished. The `listed` field of `move` holds a cursor,
+-- then "complete", "prepared <primary id>" and finally "all"; see sharding/seal.lua.
 local function is_listed(listed)
   return listed == "complete" or listed == "all" or string.find(listed or "", "^prepared ") ~= nil
 end
 
 --@define pack_group
--- pack_group: put as much of a group into a parcel as has room; returns whether nothing is left of it.
--- Invariants: messages go from the head on, and scheduled ones last, in the order of their moments.
+-- Pack as much of a group as fits in the migration batch. Return whether the group is fully packed.
+-- Invariants: messages are packed from the head, followed by scheduled messages in order of due time.
 --@include format_int
 --@include format_score
 --@include increment
@@ -52,75 +53,78 @@ end
 --@include get_tier
 --@include set_flag
 --@include pack_related
-local NOTED_BY_NAME = { "attempts", "failures", "outages", "errors", "unhandled", "details", "paused", "rates",
+local GROUP_STATE_HASHES = { "attempts", "failures", "outages", "errors", "unhandled", "details", "paused", "rates",
   "doomed", "wide" }
 
-local function pack_notes(shard, parcel, name)
-  for _, hash in ipairs(NOTED_BY_NAME) do
+local function pack_group_state(shard, batch, name)
+  for _, hash in ipairs(GROUP_STATE_HASHES) do
     local key = shard.prefix .. ":" .. hash
     local value = read("HMGET", key, name)[1]
     if value then
-      parcel.add("field", name, hash, value)
+      batch.add("field", name, hash, value)
       redis.call("HDEL", key, name)
-      if hash == "rates" or hash == "doomed" or hash == "wide" then set_flag(shard, hash, redis.call("HLEN", key) > 0) end
+      if hash == "rates" or hash == "doomed" or hash == "wide" then
+        set_flag(shard, hash, redis.call("HLEN", key) > 0)
+      end
     end
   end
-  redis.call("HDEL", shard.prefix .. ":holders", name) -- of a lease that ran out
-  pack_related(shard, parcel, "key", "batch:" .. name)
-  pack_related(shard, parcel, "key", "tat:" .. name)
+  redis.call("HDEL", shard.prefix .. ":holders", name) -- Left by an expired lease.
+  pack_related(shard, batch, "key", "batch:" .. name)
+  pack_related(shard, batch, "key", "tat:" .. name)
 end
 
--- Of a group, or of a started message of a wide one; the head goes in any case.
-local function pack_list(shard, parcel, name)
+-- Pack a group's or subgroup's list. The head is packed even if the batch is full.
+local function pack_list(shard, batch, name)
   local prefix, list = shard.prefix, shard.prefix .. ":q:" .. name
-  local depth, tier, taken = read("LLEN", list), get_tier(shard, name), 0
-  pack_notes(shard, parcel, name)
+  local depth, tier, packed = read("LLEN", list), get_tier(shard, name), 0
+  pack_group_state(shard, batch, name)
   if depth > 0 or redis.call("HEXISTS", prefix .. ":prio", name) == 1 then
     local due = redis.call("ZSCORE", prefix .. ":ready:" .. tier, name)
-    parcel.add("group", name, tier, due ~= "inf" and due or format_score(shard.now), format_score(shard.now))
+    batch.add("group", name, tier, due ~= "inf" and due or format_score(shard.now), format_score(shard.now))
   end
-  while taken < depth and (taken == 0 or parcel.has_room()) do
+  while packed < depth and (packed == 0 or batch.has_room()) do
     local element = redis.call("LPOP", list)
     local id = string.sub(element, 1, 32)
-    parcel.add("message", element)
-    taken = taken + 1
-    pack_related(shard, parcel, "key", "redriven:" .. id)
-    if shard.size.held > 0 then pack_related(shard, parcel, "scheduled", id, "scheduled:held") end
+    batch.add("message", element)
+    packed = packed + 1
+    pack_related(shard, batch, "key", "redriven:" .. id)
+    if shard.size.held > 0 then pack_related(shard, batch, "scheduled", id, "scheduled:held") end
   end
-  if taken > 0 then increment(prefix .. ":backlog", tier, format_int(-taken)) end
-  if taken < depth then return false end
+  if packed > 0 then increment(prefix .. ":backlog", tier, format_int(-packed)) end
+  if packed < depth then return false end
   redis.call("ZREM", prefix .. ":ready:" .. tier, name)
   redis.call("HDEL", prefix .. ":prio", name)
   return true
 end
 
--- Takes the members of a zset out, up to a score, while there is room; returns whether none is left.
-local function pack_members(parcel, key, upto, pack_one)
-  while parcel.has_room() do
-    local member, noted = unpack(redis.call("ZRANGE", key, "-inf", upto, "BYSCORE", "LIMIT", "0", "1", "WITHSCORES"))
+-- Pack sorted-set members up to `max_score` while the batch has room. Return whether all were packed.
+local function pack_members(batch, key, max_score, pack_member)
+  while batch.has_room() do
+    local member, score = unpack(redis.call("ZRANGE", key, "-inf", max_score, "BYSCORE", "LIMIT", "0", "1",
+      "WITHSCORES"))
     if not member then return true end
-    pack_one(member, noted)
+    pack_member(member, score)
     redis.call("ZREM", key, member)
-    parcel.bytes = parcel.bytes + 1000 -- what is gone by now is work as well
+    batch.bytes = batch.bytes + 1000 -- Bound the work even if the data no longer exists.
   end
   return false
 end
 
-local function pack_group(shard, parcel, group)
-  local belongings = shard.prefix .. ":belongings:" .. group
-  local function pack_noted(member) pack_related(shard, parcel, string.match(member, "^(%a+) (.*)$")) end
-  local function pack_started(name, lane)
-    pack_list(shard, parcel, name)
-    parcel.add("lane", name, group, lane)
+local function pack_group(shard, batch, group)
+  local related_key = shard.prefix .. ":belongings:" .. group
+  local function pack_item(member) pack_related(shard, batch, string.match(member, "^(%a+) (.*)$")) end
+  local function pack_subgroup(name, slot)
+    pack_list(shard, batch, name)
+    batch.add("lane", name, group, slot)
   end
-  return pack_members(parcel, belongings, "(0", pack_noted)
-    and pack_members(parcel, shard.prefix .. ":places:" .. group, "+inf", pack_started)
-    and pack_list(shard, parcel, group)
-    and pack_members(parcel, belongings, "+inf", pack_noted)
+  return pack_members(batch, related_key, "(0", pack_item)
+    and pack_members(batch, shard.prefix .. ":places:" .. group, "+inf", pack_subgroup)
+    and pack_list(shard, batch, group)
+    and pack_members(batch, related_key, "+inf", pack_item)
 end
 
 --@define pack_related
--- pack_related: put something that goes with a group into a parcel, unless it is gone by now.
+-- Add an item related to a group to the migration batch, if it still exists.
 --@include format_int
 --@include flatten
 --@include read_hash
@@ -128,56 +132,58 @@ end
 --@include delete_scheduled
 local packers = {}
 
--- The key stays, too: publishers ask here for as long as the group has not left.
-function packers.copy(shard, parcel, name)
+-- Keep the original key: publishers check it here until the group has migrated.
+function packers.copy(shard, batch, name)
   local key = shard.prefix .. ":" .. name
   local kind = redis.call("TYPE", key).ok
   local id = kind == "list" and string.match(name, "^result:(.*)$")
   local values = kind == "string" and { redis.call("GET", key) } or kind == "hash" and flatten(read_hash(key))
     or id and read_task_record(shard, id)
-  if id then table.insert(parcel.ids, id) end
-  if values then parcel.add("key", name, format_int(redis.call("PTTL", key)), kind, unpack(values)) end
+  if id then table.insert(batch.ids, id) end
+  if values then batch.add("key", name, format_int(redis.call("PTTL", key)), kind, unpack(values)) end
   return values
 end
 
-function packers.key(shard, parcel, name)
-  if packers.copy(shard, parcel, name) then redis.call("DEL", shard.prefix .. ":" .. name) end
+function packers.key(shard, batch, name)
+  if packers.copy(shard, batch, name) then redis.call("DEL", shard.prefix .. ":" .. name) end
 end
 
-function packers.relayed(shard, parcel, name)
+function packers.relayed(shard, batch, name)
   local id, relayed = string.sub(name, 1, 32), "relayed:" .. string.sub(name, 33)
-  local noted = redis.call("ZSCORE", shard.prefix .. ":" .. relayed, id)
-  if noted then parcel.add("relayed", relayed, id, tonumber(noted) > 0 and "deleted" or "") end
+  local stored = redis.call("ZSCORE", shard.prefix .. ":" .. relayed, id)
+  if stored then batch.add("relayed", relayed, id, tonumber(stored) > 0 and "deleted" or "") end
 end
 
-function packers.dead(shard, parcel, entry)
+function packers.dead(shard, batch, entry)
   entry = string.gsub(entry, "%f[%d]0+(%d)", "%1")
-  local letter = redis.call("XRANGE", shard.prefix .. ":dead", entry, entry)[1]
-  if not letter then return end
-  local fields = letter[2]
-  if fields[#fields - 1] ~= "died" then fields[#fields + 1], fields[#fields + 2] = "died", string.match(entry, "^%d+") end
-  parcel.add("dead", "", unpack(fields))
+  local record = redis.call("XRANGE", shard.prefix .. ":dead", entry, entry)[1]
+  if not record then return end
+  local fields = record[2]
+  if fields[#fields - 1] ~= "died" then
+    fields[#fields + 1], fields[#fields + 2] = "died", string.match(entry, "^%d+")
+  end
+  batch.add("dead", "", unpack(fields))
   redis.call("XDEL", shard.prefix .. ":dead", entry)
 end
 
-function packers.scheduled(shard, parcel, id, hash)
+function packers.scheduled(shard, batch, id, hash)
   local prefix = shard.prefix
   hash = hash or "scheduled:data"
-  local noted = redis.call("HGET", prefix .. ":" .. hash, id)
-  if not noted then return end
-  parcel.add("scheduled", id, redis.call("ZSCORE", prefix .. ":scheduled", id) or "0", hash, noted,
+  local stored = redis.call("HGET", prefix .. ":" .. hash, id)
+  if not stored then return end
+  batch.add("scheduled", id, redis.call("ZSCORE", prefix .. ":scheduled", id) or "0", hash, stored,
     redis.call("HGET", prefix .. ":scheduled:dedup", id) or "")
-  table.insert(parcel.ids, id)
+  table.insert(batch.ids, id)
   delete_scheduled(shard, { id })
 end
 
-local function pack_related(shard, parcel, kind, ...)
-  packers[kind](shard, parcel, ...)
+local function pack_related(shard, batch, kind, ...)
+  packers[kind](shard, batch, ...)
 end
 
 --@define unpack_row
--- unpack_row: write what a row of a parcel says: {kind, name, value, …}. Notes in `shard.due` when the groups that
--- have got messages are due.
+-- Apply one migration row, {kind, name, value, …}. Record the due times of groups that received messages in
+-- `shard.due`.
 --@include format_int
 --@include format_score
 --@include increment
@@ -186,7 +192,8 @@ end
 --@include expire_relayed
 local unpackers = {}
 
--- This server's clock may be behind the other one's. `clock` tells claims that it has not gone back, see correct_clock_jump.
+-- This server's clock may lag the source's. Set `clock` so that claims do not mistake that for a backward
+-- jump; see correct_clock_jump.
 function unpackers.token(shard, token)
   if tonumber(token) <= math.max(shard.now_us, tonumber(shard.size.fence or "0") or 0) then return end
   local clock, ahead_ms = shard.prefix .. ":clock", format_int(math.ceil((tonumber(token) - shard.now_us) / 1000))
@@ -205,7 +212,8 @@ function unpackers.arrived(shard, group)
   redis.call("HDEL", shard.prefix .. ":moving", group)
 end
 
--- The messages that follow are this group's. It waits no longer than it would have by the other clock.
+-- Start a group; the following message rows belong to it. Adjust its due time so that clock skew adds no
+-- delay.
 function unpackers.group(shard, group, tier, due, packed_at)
   redis.call("HSETNX", shard.prefix .. ":prio", group, tier)
   due = math.max(0, tonumber(due) - math.max(0, tonumber(packed_at) - shard.now))
@@ -223,13 +231,13 @@ function unpackers.field(shard, group, hash, value)
   redis.call("HSET", shard.prefix .. ":" .. hash, group, value)
 end
 
-function unpackers.lane(shard, started, group, lane)
-  redis.call("ZADD", shard.prefix .. ":places:" .. group, lane, started)
+function unpackers.lane(shard, subgroup, group, slot)
+  redis.call("ZADD", shard.prefix .. ":places:" .. group, slot, subgroup)
 end
 
-function unpackers.scheduled(shard, id, due, hash, noted, dedup_key)
+function unpackers.scheduled(shard, id, due, hash, stored, dedup_key)
   redis.call("ZADD", shard.prefix .. ":scheduled", due, id)
-  redis.call("HSET", shard.prefix .. ":" .. hash, id, noted)
+  redis.call("HSET", shard.prefix .. ":" .. hash, id, stored)
   if dedup_key ~= "" then redis.call("HSET", shard.prefix .. ":scheduled:dedup", id, dedup_key) end
   if hash == "scheduled:held" then shard.size.held = shard.size.held + 1 end
 end
@@ -238,12 +246,13 @@ function unpackers.dead(shard, _, ...)
   redis.call("XADD", shard.prefix .. ":dead", "*", ...)
 end
 
-function unpackers.key(shard, name, left_ms, kind, ...)
+function unpackers.key(shard, name, ttl_ms, kind, ...)
   local key = shard.prefix .. ":" .. name
-  if kind == "list" and redis.call("EXISTS", key) == 1 then return end -- a task's publisher came after its worker
+  -- The publisher's task record must not replace the worker's.
+  if kind == "list" and redis.call("EXISTS", key) == 1 then return end
   redis.call("DEL", key)
   redis.call(({ string = "SET", list = "RPUSH", hash = "HSET" })[kind], key, ...)
-  if left_ms ~= "-1" then redis.call("PEXPIRE", key, left_ms) end
+  if ttl_ms ~= "-1" then redis.call("PEXPIRE", key, ttl_ms) end
 end
 
 function unpackers.relayed(shard, name, id, deleted)
@@ -252,8 +261,8 @@ function unpackers.relayed(shard, name, id, deleted)
   if deleted ~= "" then expire_relayed(shard, relayed, string.gmatch(id, ".+")) end
 end
 
-function unpackers.stopped(shard, _, why)
-  redis.call("HSET", shard.prefix .. ":meta", "stopped", why)
+function unpackers.stopped(shard, _, record)
+  redis.call("HSET", shard.prefix .. ":meta", "stopped", record)
   set_flag(shard, "stopped", true)
 end
 
@@ -262,8 +271,8 @@ local function unpack_row(shard, row)
 end
 
 --@define get_primary_id
--- get_primary_id: return an id that changes with every failover, including one back to this server, or "unknown" if the
--- user may not send INFO.
+-- Return an id that changes with every failover, including one back to this server, or "unknown" if the user
+-- is not allowed to run INFO.
 local function get_primary_id()
   local info = redis.pcall("INFO", "server", "replication")
   local run_id = type(info) == "string" and string.match(info, "run_id:(%x+)")
@@ -272,8 +281,8 @@ local function get_primary_id()
 end
 
 --@define survived_failover
--- survived_failover: return whether a marker, given as the get_primary_id stored in it, was written by an earlier primary.
--- Such a marker has been replicated, so that primary may have taken the step that it announces.
+-- Return whether a marker was written by an earlier primary, given the primary id stored in it. Such a marker
+-- was replicated, so that primary may already have performed the next step.
 --@include get_primary_id
 local function survived_failover(writer)
   if not writer or writer == "unknown" then return false end

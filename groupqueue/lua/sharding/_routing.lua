@@ -1,8 +1,8 @@
 -- Reject calls that belong to another shard.
 
 --@define check_route
--- admit: refuse a call that belongs in another shard. KEYS[3] is "<prefix>:#<the group that it is about, if any>",
--- with a + for the # if it only adds to the group, as a publish does.
+-- Reject a call that belongs in another shard. KEYS[3] is "<prefix>:#<target group, if any>", with + instead
+-- of # if the call only appends to the group.
 --@include read
 --@include reject_call
 --@include check_layout
@@ -10,54 +10,62 @@
 local function check_route(shard)
   check_layout(shard, read("GET", shard.prefix .. ":layout"))
   local group = string.sub(KEYS[3], #shard.prefix + 3)
-  local where = shard.move and group ~= "" and locate_group(shard, group) or "here"
-  if where == "between" and string.sub(KEYS[3], #shard.prefix + 2, #shard.prefix + 2) == "+" then return end
-  if where ~= "here" then reject_call(shard, "GROUPMOVES", where, "the group moves to another shard") end
+  local location = shard.move and group ~= "" and locate_group(shard, group) or "here"
+  if location == "between" and string.sub(KEYS[3], #shard.prefix + 2, #shard.prefix + 2) == "+" then
+    return
+  end
+  if location ~= "here" then
+    reject_call(shard, "GROUPMOVES", location, "the group moves to another shard")
+  end
 end
 
 --@define check_publish_route
--- check_publish_route: refuse a call of `publish` that belongs in another shard.
+-- Reject a `publish` call that belongs in another shard.
 --@include check_layout
 --@lazy check_message_routes
 local function check_publish_route(shard, layout)
   check_layout(shard, layout)
   if not shard.move then return end
   local messages = {}
-  for at = 5, #ARGV, 3 do
-    table.insert(messages, { group = ARGV[at] == "" and messages[#messages].group or ARGV[at], id = ARGV[at + 1] })
+  for offset = 5, #ARGV, 3 do
+    table.insert(messages, { group = ARGV[offset] == "" and messages[#messages].group or ARGV[offset],
+      id = ARGV[offset + 1] })
   end
   check_message_routes(shard, messages)
 end
 
 --@define check_message_routes
--- check_message_routes: while groups move, refuse a publish for groups that have left or are closed; else note what it
--- adds to those that are to leave. Takes {{group, id, perhaps dedup_key}, …}, and the database that they are from.
+-- During resharding, reject a publish to groups that have migrated or are closed. Otherwise, mark the new
+-- data for migration. `messages` is {{group, id, optional dedup_key}, …}, and `database` is set for the
+-- outbox.
 --@include reject_call
 --@include read
 --@include locate_group
 --@include mark_for_migration
 local function check_message_routes(shard, messages, database)
-  local left, is_closed = {}, false
-  for _, m in ipairs(messages) do
-    m.key = (m.dedup_key or "") ~= "" and "dedup:" .. m.dedup_key
-    -- The dedup key of messages without a group goes with the first of them.
-    local noted = m.key and m.group == m.id and read("GET", shard.prefix .. ":" .. m.key)
-    m.goes_with = noted and string.sub(noted, 1, 32) or m.group
-    local where = locate_group(shard, m.goes_with)
-    if where == "left" then left[#left + 1] = m.id end
-    is_closed = is_closed or where == "closed"
+  local migrated_ids, is_closed = {}, false
+  for _, message in ipairs(messages) do
+    message.key = (message.dedup_key or "") ~= "" and "dedup:" .. message.dedup_key
+    -- The dedup key of ungrouped messages migrates with the first message that used it.
+    local stored = message.key and message.group == message.id and read("GET", shard.prefix .. ":" .. message.key)
+    message.routing_group = stored and string.sub(stored, 1, 32) or message.group
+    local location = locate_group(shard, message.routing_group)
+    if location == "left" then migrated_ids[#migrated_ids + 1] = message.id end
+    is_closed = is_closed or location == "closed"
   end
-  if left[1] or is_closed then
-    reject_call(shard, "MESSAGESMOVE", table.concat(left, " "), "groups of these messages move to other shards")
+  if migrated_ids[1] or is_closed then
+    reject_call(shard, "MESSAGESMOVE", table.concat(migrated_ids, " "), "groups of these messages move to other shards")
   end
-  for _, m in ipairs(messages) do
-    mark_for_migration(shard, m.goes_with, m.key and "copy " .. m.key)
-    if database then mark_for_migration(shard, m.goes_with, "relayed " .. m.id .. database) end
+  for _, message in ipairs(messages) do
+    mark_for_migration(shard, message.routing_group, message.key and "copy " .. message.key)
+    if database then
+      mark_for_migration(shard, message.routing_group, "relayed " .. message.id .. database)
+    end
   end
 end
 
 --@define check_id_route
--- check_id_route: while groups move, refuse a call about a scheduled message or a task that is between two shards.
+-- During resharding, reject a call for a scheduled message or task that is in transit.
 --@include reject_call
 --@include try_read
 --@include locate_group
@@ -67,46 +75,50 @@ local function check_id_route(shard, id)
   local data = redis.call("HGET", prefix .. ":scheduled:data", id)
   local group = data and parse_scheduled_group(data)
     or redis.call("HGET", prefix .. ":scheduled:held", id) or try_read("LINDEX", prefix .. ":result:" .. id, "0") or id
-  local where = locate_group(shard, group)
+  local location = locate_group(shard, group)
   local is_packed = #id == 32 and string.find(redis.call("HGET", prefix .. ":move", "ids") or "", id, 1, true)
-  if is_packed or where == "between" or where == "closed" then
+  if is_packed or location == "between" or location == "closed" then
     reject_call(shard, "GROUPMOVES", "between", "the message moves to another shard")
   end
 end
 
 --@define check_layout
--- check_layout: refuse a call whose shard was chosen by another layout than the stored one.
--- That is "<version> <shards>", or "<version> <shards> <former number> listing | moving | moved"; a queue without
--- one has one shard. KEYS[2] is "<prefix>:#<the caller's layout, without version>"; a call without it means "1".
--- Sets `shard.number`, and while groups are to move `shard.move`.
+-- Reject a call that was routed with a different shard layout than the stored one. Set `shard.number` and,
+-- during resharding, `shard.move`.
+-- A layout is "<version> <shards>" or "<version> <shards> <previous shards> listing | moving | moved". A
+-- queue without a layout has one shard. KEYS[2] is "<prefix>:#<the caller's layout without its version>", and
+-- the caller's layout defaults to "1".
 --@include reject_call
 --@lazy survived_failover
 local function check_layout(shard, stored)
   local layout = string.match(stored or "0 1", "^%d+ (.*)$") or "?"
   shard.number = tonumber(string.match(shard.prefix, "(%d+)}$") or "0")
-  local shards, former, phase = string.match(layout, "^(%S*) ?(%d*) ?(%a*)")
-  local said = KEYS[2] and string.sub(KEYS[2], #shard.prefix + 3) or "1"
-  -- Where the number alone leads to the right shard, a publisher need not know of the change.
-  if said ~= layout and not (said == shards and not KEYS[3] and (phase == "moved" or former == shards)) then
+  local shards, previous, phase = string.match(layout, "^(%S*) ?(%d*) ?(%a*)")
+  local caller_layout = KEYS[2] and string.sub(KEYS[2], #shard.prefix + 3) or "1"
+  -- A publisher need not know about resharding if the shard count alone routes it correctly.
+  if caller_layout ~= layout
+    and not (caller_layout == shards and not KEYS[3] and (phase == "moved" or previous == shards)) then
     reject_call(shard, "SHARDS", stored or "", not stored and "the queue has one shard, or no worker has served it yet"
-      or "the queue's number of shards is " .. shards .. (string.find(phase, "ing$") and " once reshard has ended" or "")
+      or "the queue's number of shards is " .. shards
+        .. (string.find(phase, "ing$") and " once reshard has ended" or "")
       .. ": give this process that number, and start it anew")
   end
   if phase == "listing" or phase == "moving" then
-    -- The phase alone reroutes nothing, as it may not be replicated yet: groups stay until the list is sealed.
+    -- The phase may not be replicated yet, so groups are only rerouted once the list is sealed.
     local listed = phase == "moving" and redis.call("HGET", shard.prefix .. ":move", "listed") or ""
     local is_sealed = listed == "all" or survived_failover(string.match(listed, "^prepared (.*)$"))
-    shard.move = { shards = tonumber(shards), former = tonumber(former), phase = phase, is_listing = not is_sealed }
+    shard.move = { shards = tonumber(shards), previous_shards = tonumber(previous), phase = phase,
+      is_listing = not is_sealed }
   end
 end
 
 --@define locate_group
--- whereabouts: where a group is while groups move: "here", "left", "between" two shards, or "closed" while its last
--- piece is under way.
+-- Return a group's location during resharding: "here", "left", "between" (partly migrated) or "closed" (its
+-- last batch is in transit).
 --@include get_parent_group
 --@include hash_group
 --@lazy survived_failover
-local CLOSED_AT_MOST_MS = 2000 -- the clock may go back
+local MAX_CLOSED_MS = 2000 -- Bounds the wait if the clock moves backwards.
 
 -- An earlier primary may have released a drained group, and sent its publishers to the new shard.
 local function may_have_left(prefix, group)
@@ -117,23 +129,23 @@ end
 local function locate_group(shard, group)
   if shard.move.is_listing then return "here" end
   group = get_parent_group(group) or group
-  local is_ours = hash_group(group) % shard.move.shards == shard.number
-  if not (is_ours or redis.call("ZSCORE", shard.prefix .. ":leaving", group)) then return "left" end
+  local belongs_here = hash_group(group) % shard.move.shards == shard.number
+  if not (belongs_here or redis.call("ZSCORE", shard.prefix .. ":leaving", group)) then return "left" end
   local until_ms = tonumber(redis.call("HGET", shard.prefix .. ":moving", group) or "")
   if not until_ms then return "here" end
   if may_have_left(shard.prefix, group) then return "left" end
-  return until_ms > shard.now_ms and until_ms < shard.now_ms + CLOSED_AT_MOST_MS and "closed" or "between"
+  return until_ms > shard.now_ms and until_ms < shard.now_ms + MAX_CLOSED_MS and "closed" or "between"
 end
 
 --@define hash_group
--- hash_group: the 16 bits that choose a group's shard, as in core/topology.py.
+-- Return the 16-bit hash that selects a group's shard. Must match core/topology.py.
 local function hash_group(group)
   local is_id = #group == 32 and string.sub(group, 13, 13) == "7" and not string.find(group, "[^0-9a-f]")
   return tonumber(string.sub(is_id and group or redis.sha1hex(group), -4), 16)
 end
 
 --@define reject_call
--- refuse: end a script whose call belongs elsewhere, before its first write; core/topology.py reads the error.
-local function reject_call(shard, word, detail, advice)
-  error(string.format("%s %d [", word, shard.number) .. detail .. "] " .. advice .. ".", 0)
+-- Abort a misrouted call before its first write. core/topology.py parses the error.
+local function reject_call(shard, code, detail, advice)
+  error(string.format("%s %d [", code, shard.number) .. detail .. "] " .. advice .. ".", 0)
 end

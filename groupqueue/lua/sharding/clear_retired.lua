@@ -19,8 +19,8 @@ local position = string.match(cursor, "^" .. primary .. " (%d+)$") or "0"
 local page = redis.call("SCAN", position, "MATCH", prefix .. ":*", "COUNT", "1000")
 for _, key in ipairs(page[2]) do
   local name = string.sub(key, #prefix + 2)
-  local kind, _, family = classify_key(name)
-  if kind and not KEPT[family or name] and not COUNTED[name] then redis.call("UNLINK", key) end
+  local key_type, _, family = classify_key(name)
+  if key_type and not KEPT[family or name] and not COUNTED[name] then redis.call("UNLINK", key) end
 end
 if page[1] ~= "0" then return { primary .. " " .. page[1] } end
 for name in pairs(COUNTED) do redis.call("UNLINK", prefix .. ":" .. name) end

@@ -1,19 +1,21 @@
--- lagging: name the workers that serve too few shards, or whose release knows none.
+-- lagging: list workers that serve too few shards or do not support sharding.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] shards  integer  how many they are to serve
+-- ARGV[1] shards  integer  required number of shards
 -- Reply {worker, …}
--- Invariants: nothing is written; 10,000 workers are looked at.
+-- Invariants: read-only. At most 10,000 workers are checked.
 --@include open_shard
 --@include read
-local SILENT_MS = 15000 -- three heartbeats
-local shard, found = open_shard(KEYS[1], { "workers" }), {}
+local HEARTBEAT_TIMEOUT_MS = 15000 -- Three heartbeat intervals.
+local shard, lagging = open_shard(KEYS[1], { "workers" }), {}
 local workers = redis.call("ZRANGE", shard.prefix .. ":workers", "0", "9999", "REV", "WITHSCORES")
-for at = 1, #workers, 2 do
-  local pid, shards = unpack(read("HMGET", shard.prefix .. ":worker:" .. workers[at], "pid", "shards"))
-  -- One that knows no shards would claim a group that moves, so it counts until it is forgotten.
+for offset = 1, #workers, 2 do
+  local pid, shards = unpack(read("HMGET", shard.prefix .. ":worker:" .. workers[offset], "pid", "shards"))
+  -- A worker without sharding support could claim a migrating group, so it counts until its registration
+  -- expires.
   local is_behind = not shards
-    or (tonumber(shards) or 0) < tonumber(ARGV[1]) and tonumber(workers[at + 1]) > shard.now_ms - SILENT_MS
-  if pid and is_behind then found[#found + 1] = workers[at] end
+    or (tonumber(shards) or 0) < tonumber(ARGV[1])
+      and tonumber(workers[offset + 1]) > shard.now_ms - HEARTBEAT_TIMEOUT_MS
+  if pid and is_behind then lagging[#lagging + 1] = workers[offset] end
 end
-return found
+return lagging

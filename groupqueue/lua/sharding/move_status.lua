@@ -1,9 +1,9 @@
--- move_status: report a shard's layout, how much it holds, and a page of the groups that resharding has paused.
+-- move_status: report a shard's layout, its size and a page of the groups paused by resharding.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] cursor  string  from the last reply; "0" at first
 -- Reply {layout or "", groups, scheduled messages, dead letters, cursor or "0" at the end, {group, state, …}}
--- Invariants: nothing is written.
+-- Invariants: read-only.
 --@include open_shard
 --@include read
 local cursor = ARGV[1]

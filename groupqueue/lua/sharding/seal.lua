@@ -1,4 +1,4 @@
--- seal: close the list of leaving groups. From then on, groups that are not on it are routed to their new shards.
+-- seal: close the list of migrating groups. Unlisted groups are then routed to their new shards.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] commit  0 | 1  0 prepares; 1 commits, and is sent once replicas have acknowledged the preparation

@@ -1,12 +1,13 @@
--- unpack: take in a parcel of another shard, see `pack`.
+-- unpack: apply a migration batch from another shard; see `pack`.
 -- FLAGS
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] sender  integer  the shard that it is from
--- ARGV[2] number  integer  of the parcel; 0 for rows that may come twice
--- then per value: value; a row is how many words it has, its kind, a name and values,
---   see unpack_row in sharding/_migration.lua
--- Reply {"ok"} | {"repeated"} | {"later"}: scheduled messages are due, which have to join their groups first
--- Invariants: a parcel has one effect; a group is not claimed before all of it has arrived; fencing tokens only grow.
+-- ARGV[1] sender  integer  source shard
+-- ARGV[2] number  integer  batch number; 0 for rows that are safe to apply twice
+-- then per value: value; each row consists of its length, kind, name and values.
+-- See unpack_row in sharding/_migration.lua.
+-- Reply {"ok"} | {"repeated"} | {"later"} if due scheduled messages must be promoted first
+-- Invariants: a batch is applied once. A group is not claimed until it has fully arrived. Fencing tokens only
+-- increase.
 --@include open_shard
 --@include read
 --@include set_flag
@@ -16,19 +17,22 @@
 --@include is_scheduled_due
 --@lazy promote_before_publish
 --@include unpack_row
-local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "outages", "errors", "unhandled", "details", "paused",
-  "rates", "doomed", "wide", "meta", "fence", "dead", "scheduled", "scheduled:data", "scheduled:held", "scheduled:dedup",
-  "moving", "move", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
+local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "outages", "errors", "unhandled",
+  "details", "paused", "rates", "doomed", "wide", "meta", "fence", "dead", "scheduled", "scheduled:data",
+  "scheduled:held", "scheduled:dedup", "moving", "move", "ready:0", "ready:1", "ready:2", "ready:3",
+  "ready:4" })
 local prefix, number = shard.prefix, tonumber(ARGV[2])
-if number > 0 and number <= tonumber(redis.call("HGET", prefix .. ":move", ARGV[1]) or "0") then return { "repeated" } end
+if number > 0 and number <= tonumber(redis.call("HGET", prefix .. ":move", ARGV[1]) or "0") then
+  return { "repeated" }
+end
 
-local rows, at = {}, 3
-while at < #ARGV do
-  local row = { unpack(ARGV, at + 1, at + tonumber(ARGV[at])) }
+local rows, offset = {}, 3
+while offset < #ARGV do
+  local row = { unpack(ARGV, offset + 1, offset + tonumber(ARGV[offset])) }
   if row[1] == "group" then read("LLEN", prefix .. ":q:" .. row[2]) end
   if row[1] == "lane" then read("ZCARD", prefix .. ":places:" .. row[3]) end
   if row[1] == "relayed" then read("ZCARD", prefix .. ":" .. row[2]) end
-  rows[#rows + 1], at = row, at + #row + 1
+  rows[#rows + 1], offset = row, offset + #row + 1
 end
 if number > 0 and is_scheduled_due(shard) and promote_before_publish(shard) then return { "later" } end
 

@@ -1,21 +1,23 @@
 -- End leases and record their outcomes.
 
 --@define settle
--- settle: end leases whose token is still the group's, and whose message is still its head.
--- Takes {{number (its own), outcome, group, token, id, done, together, value, error, details}, …}:
---   outcome  ack | retry | release | dead | dead_group | halt
---   together how many messages the lease has, if several; -1 for one that goes alone after a crash
---            (see extend_batch); else nil
---   done     with `together`: how many messages are finished, from the head on; for another outcome
---            than ack, the next one is what the outcome is about
---   value    retry, release: delay in ms; dead, dead_group, halt: the reason. A retry may add "outage", for
---            trouble outside, and a release the topic for which its worker has no handler
---   error    the error's text, for operators; "" for a release without one
---   details  the message's topic and, on the next lines, the traceback; "" or nil for neither
--- If `is_strict`, a group's key of another type is an error; if not, that settlement is stale and the
--- others go on.
--- Returns a flat list of word, messages left: "ok" | "stale" | "moved".
--- Everything is checked before the first write; a group settles once per call.
+-- Settle each lease whose token and head id still match. A settlement has these fields:
+--   number      its position in `settlements`
+--   outcome     ack | retry | release | dead | dead_group | halt
+--   group       the leased group
+--   token       the fencing token
+--   id          the id of the head
+--   batch_size  the number of messages in a batch, -1 for an isolated message (see extend_batch), or nil
+--   done        with `batch_size`, how many leading messages succeeded; an outcome other than ack applies to
+--               the next one
+--   value       the delay in ms (retry, release) or the reason (dead, dead_group, halt). A retry may append
+--               "outage" for a transient error, and a release the topic that has no handler
+--   error       the error text shown to operators; may be "" for a release
+--   details     the topic, followed by the traceback on the next lines; may be "" or nil
+-- With `is_strict`, a group key of the wrong type raises an error. Otherwise only that settlement is
+-- rejected.
+-- Return {status, remaining messages, …}, where status is "ok", "stale" or "moved".
+-- Invariants: all checks precede the first write. A group is settled at most once per call.
 --@include format_int
 --@include increment
 --@include format_score
@@ -30,80 +32,83 @@
 local COUNTERS = { ack = "acked", retry = "retried", release = "released", dead = "dead",
   dead_group = "dead", halt = "halted" }
 
--- The words for all settlements, and those to carry out: their token and the head's id are right.
-local function checked(shard, settlements, is_strict)
+-- Return the initial results, and the settlements whose token and head id match.
+local function validate_settlements(shard, settlements, is_strict)
   local read_key = is_strict and read or try_read
-  local words, accepted, groups, locks, seen = {}, {}, {}, {}, {}
+  local results, accepted, groups, locks, seen = {}, {}, {}, {}, {}
   local list, lock = shard.prefix .. ":q:", shard.prefix .. ":lock:"
-  for number, s in ipairs(settlements) do locks[number] = lock .. s.group end
+  for number, settlement in ipairs(settlements) do locks[number] = lock .. settlement.group end
   local tokens = locks[2] and redis.call("MGET", unpack(locks)) or { locks[1] and read_key("GET", locks[1]) }
-  for number, s in ipairs(settlements) do
-    local word, group, head = "stale", s.group, nil
-    s.list = list .. group
-    if tokens[number] == s.token and not seen[group] then
-      head, word = read_key("LINDEX", s.list, "0"), "moved"
+  for number, settlement in ipairs(settlements) do
+    local status, group, head = "stale", settlement.group, nil
+    settlement.list = list .. group
+    if tokens[number] == settlement.token and not seen[group] then
+      head, status = read_key("LINDEX", settlement.list, "0"), "moved"
     end
-    words[number * 2 - 1], words[number * 2] = word, 0
-    if s.outcome == "dead" or s.outcome == "dead_group" then
+    results[number * 2 - 1], results[number * 2] = status, 0
+    if settlement.outcome == "dead" or settlement.outcome == "dead_group" then
       read("XLEN", shard.prefix .. ":dead")
-      if s.outcome == "dead_group" then read("HLEN", shard.prefix .. ":doomed") end
+      if settlement.outcome == "dead_group" then read("HLEN", shard.prefix .. ":doomed") end
     end
-    if head and string.sub(head, 1, 32) == s.id then
+    if head and string.sub(head, 1, 32) == settlement.id then
       seen[group] = true
-      accepted[#accepted + 1], groups[#groups + 1] = s, group
+      accepted[#accepted + 1], groups[#groups + 1] = settlement, group
     end
   end
   if #groups > 0 then
     local tiers = read("HMGET", shard.prefix .. ":prio", unpack(groups))
-    shard.knows_tiers = true
-    for index, s in ipairs(accepted) do s.tier = get_tier(shard, s.group, tiers[index]) end
+    shard.tiers_checked = true
+    for index, settlement in ipairs(accepted) do
+      settlement.tier = get_tier(shard, settlement.group, tiers[index])
+    end
   end
-  return words, accepted
+  return results, accepted
 end
 
 local function settle(shard, settlements, is_strict)
-  local words, accepted = checked(shard, settlements, is_strict)
-  local rows, heads, tallies, removed = {}, {}, {}, {}
-  local function count(counter, number) tallies[counter] = (tallies[counter] or 0) + number end
-  -- Groups that are settled together are due in the order given, a µs apart, all before now. So a
-  -- started message goes before the waiting ones of its wide group, see offer_slot.
+  local results, accepted = validate_settlements(shard, settlements, is_strict)
+  local rows, heads, counts, removed = {}, {}, {}, {}
+  local function count(counter, number) counts[counter] = (counts[counter] or 0) + number end
+  -- Settled groups become due in the given order, 1 µs apart and all before now. This puts a subgroup ahead
+  -- of its parent's waiting messages; see offer_slot.
   local first = shard.now - (#accepted + 1) / 1000
-  for index, s in ipairs(accepted) do
-    s.now = first + index / 1000
-    local finished, gone, due = 0, 1, s.now
-    if s.together then finished, gone = ack_batch_prefix(shard, s), tonumber(s.done) end
-    if s.outcome ~= "ack" then
-      gone, due = settle_unacked(shard, s)
-    elseif gone == 1 then
-      redis.call("LPOP", s.list)
-    else
-      redis.call("LPOP", s.list, s.done)
+  for index, settlement in ipairs(accepted) do
+    settlement.now = first + index / 1000
+    local acked, popped, due = 0, 1, settlement.now
+    if settlement.batch_size then
+      acked, popped = ack_batch_prefix(shard, settlement), tonumber(settlement.done)
     end
-    local left, number = redis.call("LLEN", s.list), s.number
-    rows[index] = { s.group, s.tier, format_score(due), left }
-    words[number * 2 - 1], words[number * 2] = "ok", left
-    if gone > 0 then heads[#heads + 1] = s.group end
-    if gone + finished > 0 then removed[s.tier] = (removed[s.tier] or 0) + gone + finished end
-    count(COUNTERS[s.outcome], gone > 1 and gone or 1)
-    if s.together then
-      count("acked", finished)
-      -- The other messages of the lease are handed back.
-      local begun = tonumber(s.done) + (s.outcome == "ack" and 0 or 1)
-      count("released", math.max(0, tonumber(s.together) - begun))
+    if settlement.outcome ~= "ack" then
+      popped, due = settle_unacked(shard, settlement)
+    elseif popped == 1 then
+      redis.call("LPOP", settlement.list)
+    else
+      redis.call("LPOP", settlement.list, settlement.done)
+    end
+    local remaining, number = redis.call("LLEN", settlement.list), settlement.number
+    rows[index] = { settlement.group, settlement.tier, format_score(due), remaining }
+    results[number * 2 - 1], results[number * 2] = "ok", remaining
+    if popped > 0 then heads[#heads + 1] = settlement.group end
+    if popped + acked > 0 then removed[settlement.tier] = (removed[settlement.tier] or 0) + popped + acked end
+    count(COUNTERS[settlement.outcome], popped > 1 and popped or 1)
+    if settlement.batch_size then
+      count("acked", acked)
+      -- The rest of the batch is released.
+      local attempted = tonumber(settlement.done) + (settlement.outcome == "ack" and 0 or 1)
+      count("released", math.max(0, tonumber(settlement.batch_size) - attempted))
     end
   end
   clear_head_state(shard, heads)
   end_leases(shard, rows)
-  for tier, gone in pairs(removed) do
-    increment(shard.prefix .. ":backlog", tier, format_int(-gone))
+  for tier, popped in pairs(removed) do
+    increment(shard.prefix .. ":backlog", tier, format_int(-popped))
   end
-  for counter, counted in pairs(tallies) do increment_stat(shard, counter, counted) end
-  return words
+  for counter, total in pairs(counts) do increment_stat(shard, counter, total) end
+  return results
 end
 
 --@define settle_unacked
--- settle_unacked: settle a head with another outcome than ack; see settle. Returns how many messages
--- left the group, and when the group is due again.
+-- Apply an outcome other than ack. Return the number of messages removed and the group's next due time.
 --@include format_int
 --@include decrement_deliveries
 --@include record_failure
@@ -114,76 +119,78 @@ end
 --@include get_parent_group
 local outcomes = {}
 
-function outcomes.retry(shard, s)
-  local delay_ms, kind = string.match(s.value, "^(%d+) ?(.*)$")
-  local first_ms = record_failure(shard, s.group)
-  if kind == "outage" then record_failure(shard, s.group, first_ms) end
-  record_error(shard, s.group, s.error, nil, s.details)
-  return 0, s.now + tonumber(delay_ms)
+function outcomes.retry(shard, settlement)
+  local delay_ms, kind = string.match(settlement.value, "^(%d+) ?(.*)$")
+  local first_ms = record_failure(shard, settlement.group)
+  if kind == "outage" then record_failure(shard, settlement.group, first_ms) end
+  record_error(shard, settlement.group, settlement.error, nil, settlement.details)
+  return 0, settlement.now + tonumber(delay_ms)
 end
 
-function outcomes.release(shard, s)
-  local delay_ms, topic = string.match(s.value, "^(%d+) ?(.*)$")
-  decrement_deliveries(shard, s.group)
-  if s.error ~= "" then record_error(shard, s.group, s.error, topic ~= "" and topic) end
-  return 0, s.now + tonumber(delay_ms)
+function outcomes.release(shard, settlement)
+  local delay_ms, topic = string.match(settlement.value, "^(%d+) ?(.*)$")
+  decrement_deliveries(shard, settlement.group)
+  if settlement.error ~= "" then
+    record_error(shard, settlement.group, settlement.error, topic ~= "" and topic)
+  end
+  return 0, settlement.now + tonumber(delay_ms)
 end
 
--- A head that is given up because its handler failed has one failure more. One that is given up
--- because its workers crashed (the reason "poison") has not.
-local function count_last_failure(shard, s)
-  if s.value ~= "poison" then record_failure(shard, s.group) end
+-- Count the final handler failure. Worker crashes (reason "poison") do not count as failures.
+local function count_last_failure(shard, settlement)
+  if settlement.value ~= "poison" then record_failure(shard, settlement.group) end
 end
 
--- Lets a group wait until an operator resumes it.
-local function halt_group(shard, s)
-  -- If an operator paused the group during the lease, that stays noted behind the halt.
-  local paused = shard.size.paused > 0 and redis.call("HGET", shard.prefix .. ":paused", s.group)
-  redis.call("HSET", shard.prefix .. ":paused", s.group,
-    "halted " .. format_int(shard.now_ms) .. " " .. s.value .. (paused and "\n" .. paused or ""))
-  record_error(shard, s.group, s.error, nil, s.details)
+-- Halt a group until an operator resumes it.
+local function halt_group(shard, settlement)
+  -- Preserve a pause that was set during the lease by storing it on a second line.
+  local paused = shard.size.paused > 0 and redis.call("HGET", shard.prefix .. ":paused", settlement.group)
+  redis.call("HSET", shard.prefix .. ":paused", settlement.group,
+    "halted " .. format_int(shard.now_ms) .. " " .. settlement.value .. (paused and "\n" .. paused or ""))
+  record_error(shard, settlement.group, settlement.error, nil, settlement.details)
   shard.size.paused = 1
-  return 0, s.now
+  return 0, settlement.now
 end
 
-function outcomes.halt(shard, s)
-  count_last_failure(shard, s)
-  return halt_group(shard, s)
+function outcomes.halt(shard, settlement)
+  count_last_failure(shard, settlement)
+  return halt_group(shard, settlement)
 end
 
-function outcomes.dead(shard, s)
-  count_last_failure(shard, s)
-  local is_aside, why = dead_letter(shard, s.group, s.tier, s.value, s.error, s.details)
-  if is_aside then return 1, s.now end
-  -- The dead letters take no more: halt the group. So the message is not lost or overtaken, and
-  -- operators see why.
-  s.outcome, s.error = "halt", why .. "; " .. s.error
-  return halt_group(shard, s)
+function outcomes.dead(shard, settlement)
+  count_last_failure(shard, settlement)
+  local ok, error_text = dead_letter(shard, settlement.group, settlement.tier, settlement.value,
+    settlement.error, settlement.details)
+  if ok then return 1, settlement.now end
+  -- The dead-letter stream rejected the entry. Halt the group so that the message is neither lost nor
+  -- overtaken, and operators can see the error.
+  settlement.outcome, settlement.error = "halt", error_text .. "; " .. settlement.error
+  return halt_group(shard, settlement)
 end
 
--- The messages behind the head follow it. There may be any number of them, so the next claims
--- dead-letter them, a hundred at a time.
-function outcomes.dead_group(shard, s)
-  -- Not s.id, which is the lease's head: in a batch others went before it.
-  local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. s.group, 0), 1, 32)
-  local gone, due = outcomes.dead(shard, s)
-  if gone == 0 then return gone, due end
-  local whole = get_parent_group(s.group) or s.group
-  local left = try_read("LLEN", shard.prefix .. ":q:" .. whole) or 0
-  if left > 0 then
-    redis.call("HSET", shard.prefix .. ":doomed", whole, format_int(left) .. " " .. id)
+-- Dead-letter the head and mark the messages after it. There can be any number of them, so later claims
+-- dead-letter them 100 at a time.
+function outcomes.dead_group(shard, settlement)
+  -- In a batch, the failed message may differ from settlement.id, which is the first leased message.
+  local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. settlement.group, 0), 1, 32)
+  local popped, due = outcomes.dead(shard, settlement)
+  if popped == 0 then return popped, due end
+  local parent = get_parent_group(settlement.group) or settlement.group
+  local remaining = try_read("LLEN", shard.prefix .. ":q:" .. parent) or 0
+  if remaining > 0 then
+    redis.call("HSET", shard.prefix .. ":doomed", parent, format_int(remaining) .. " " .. id)
     set_flag(shard, "doomed", true)
   end
-  return 1, s.now
+  return 1, settlement.now
 end
 
-local function settle_unacked(shard, s)
-  return outcomes[s.outcome](shard, s)
+local function settle_unacked(shard, settlement)
+  return outcomes[settlement.outcome](shard, settlement)
 end
 
 --@define end_leases
--- end_leases: the one way in which a lease ends: its lock goes and its group is put in line, in
--- one step. Takes rows as place_groups does.
+-- Delete the locks and requeue the groups in one step. Every lease ends through this function. See
+-- place_groups for the format of `rows`.
 --@include place_groups
 local function end_leases(shard, rows)
   if #rows == 0 then return end
@@ -198,120 +205,117 @@ local function end_leases(shard, rows)
 end
 
 --@define ack_batch_prefix
--- ack_batch_prefix: of a lease of several messages, finish those before the one that the settlement is
--- about; see settle. That one becomes the head, with one delivery. Returns how many messages left the
--- group.
+-- Acknowledge the messages of a batch that precede the one being settled, which becomes the head with a
+-- delivery count of 1. Return the number of messages removed.
 --@include format_int
 --@include try_read
 --@include clear_head_state
-local function ack_batch_prefix(shard, s)
-  local note, gone = shard.prefix .. ":batch:" .. s.group, tonumber(s.done)
-  -- After a crash the messages go alone; each that is acknowledged leaves one less to go so.
-  local left = s.together == "-1" and -(tonumber(try_read("GET", note) or "") or 0) or 0
-  if s.outcome == "ack" then left = left - 1 end
-  if left > 0 and s.outcome ~= "dead" and s.outcome ~= "dead_group" then
-    redis.call("SET", note, format_int(-left), "KEEPTTL")
+local function ack_batch_prefix(shard, settlement)
+  local batch_key, popped = shard.prefix .. ":batch:" .. settlement.group, tonumber(settlement.done)
+  -- After a crash, each acknowledgement reduces the number of isolated messages by one.
+  local remaining = settlement.batch_size == "-1" and -(tonumber(try_read("GET", batch_key) or "") or 0) or 0
+  if settlement.outcome == "ack" then remaining = remaining - 1 end
+  if remaining > 0 and settlement.outcome ~= "dead" and settlement.outcome ~= "dead_group" then
+    redis.call("SET", batch_key, format_int(-remaining), "KEEPTTL")
   else
-    redis.call("DEL", note)
+    redis.call("DEL", batch_key)
   end
-  if s.outcome == "ack" or gone == 0 then return 0 end
-  redis.call("LPOP", shard.prefix .. ":q:" .. s.group, s.done)
-  clear_head_state(shard, { s.group })
-  redis.call("HSET", shard.prefix .. ":attempts", s.group, "1")
-  return gone
+  if settlement.outcome == "ack" or popped == 0 then return 0 end
+  redis.call("LPOP", shard.prefix .. ":q:" .. settlement.group, settlement.done)
+  clear_head_state(shard, { settlement.group })
+  redis.call("HSET", shard.prefix .. ":attempts", settlement.group, "1")
+  return popped
 end
 
 --@define get_batch_size
--- get_batch_size: how many messages a group's lease has; see extend_batch. `batch:<group>` counts only
--- if it names the lease's token: it may be left from a worker that crashed.
+-- Return the number of messages in a group's lease. `batch:<group>` may be left over from a crashed worker,
+-- so it only applies if its token matches the lock.
 --@include try_read
 local function get_batch_size(shard, group)
-  local note = try_read("GET", shard.prefix .. ":batch:" .. group) or ""
-  local together, token = string.match(note, "^([1-9]%d*) (%d+)$")
-  if not together or try_read("GET", shard.prefix .. ":lock:" .. group) ~= token then return 1 end
-  return tonumber(together)
+  local record = try_read("GET", shard.prefix .. ":batch:" .. group) or ""
+  local batch_size, token = string.match(record, "^([1-9]%d*) (%d+)$")
+  if not batch_size or try_read("GET", shard.prefix .. ":lock:" .. group) ~= token then return 1 end
+  return tonumber(batch_size)
 end
 
 --@define release_leases
--- release_leases: end leases whose deliveries do not count; of a lease of several messages, none does.
--- Takes rows as place_groups does.
+-- End leases without counting any of their deliveries. See place_groups for the format of `rows`.
 --@include increment_stat
 --@include decrement_deliveries
 --@include get_batch_size
 --@include end_leases
-local ENDED_AT_ONCE = 400
+local RELEASE_CHUNK_SIZE = 400
 
 local function release_leases(shard, rows)
-  local ending, messages = {}, 0
+  local chunk, messages = {}, 0
   for index, row in ipairs(rows) do
     decrement_deliveries(shard, row[1])
-    local together = get_batch_size(shard, row[1])
-    if together > 1 then redis.call("DEL", shard.prefix .. ":batch:" .. row[1]) end
-    messages = messages + together
-    ending[#ending + 1] = row
-    if #ending == ENDED_AT_ONCE or index == #rows then
-      end_leases(shard, ending)
-      ending = {}
+    local batch_size = get_batch_size(shard, row[1])
+    if batch_size > 1 then redis.call("DEL", shard.prefix .. ":batch:" .. row[1]) end
+    messages = messages + batch_size
+    chunk[#chunk + 1] = row
+    if #chunk == RELEASE_CHUNK_SIZE or index == #rows then
+      end_leases(shard, chunk)
+      chunk = {}
     end
   end
   increment_stat(shard, "released", messages)
 end
 
 --@define decrement_deliveries
--- uncount: take back the last delivery of a group's head, as if it had not been delivered.
+-- Undo the last delivery count of a group's head.
 local function decrement_deliveries(shard, group)
-  local left = redis.pcall("HINCRBY", shard.prefix .. ":attempts", group, -1)
-  if type(left) == "table" or left <= 0 then -- a table is an error: the field was edited by hand
+  local remaining = redis.pcall("HINCRBY", shard.prefix .. ":attempts", group, -1)
+  if type(remaining) == "table" or remaining <= 0 then -- A table is an error reply, caused by a manual edit.
     redis.call("HDEL", shard.prefix .. ":attempts", group)
   end
 end
 
 --@define record_failure
--- record_failure: count a failure of a group's head, and keep the moment of the first one, which is returned.
--- With `first_ms`, that moment, it is counted as trouble outside: that has a count of its own, `outages`,
--- beside that of all failures.
+-- Count a failure of a group's head and return the time of its first failure. If that time is passed as
+-- `first_ms`, update the separate transient error count in `outages` instead.
 --@include format_int
 local function record_failure(shard, group, first_ms)
   local key = shard.prefix .. (first_ms and ":outages" or ":failures")
-  local noted = redis.pcall("HGET", key, group)
-  local count, since = string.match(type(noted) == "string" and noted or "", "^(%d+) (%d+)$")
-  -- A worker of release 0.1 has left the outages of an earlier head.
+  local stored = redis.pcall("HGET", key, group)
+  local count, since = string.match(type(stored) == "string" and stored or "", "^(%d+) (%d+)$")
+  -- Discard a count that a version 0.1 worker left over from an earlier head.
   if first_ms and since and tonumber(since) < tonumber(first_ms) then count, since = nil, nil end
   since = since or format_int(shard.now_ms)
-  -- pcall, since no script checks the type of `outages`, and this must not end half-way.
+  -- Use pcall because `outages` is not type-checked and the script has already written.
   redis.pcall("HSET", key, group, format_int((tonumber(count) or 0) + 1) .. " " .. since)
   if not first_ms then shard.size.failures = math.max(shard.size.failures, 1) end
   return since
 end
 
 --@define get_failure_count
--- get_failure_count: how many failures a group's head has had, as text.
+-- Return the failure count of a group's head as a string.
 local function get_failure_count(shard, group)
   return string.match(redis.call("HGET", shard.prefix .. ":failures", group) or "", "^%d+") or "0"
 end
 
 --@define record_error
--- record_error: keep the last error of a group's head, for operators, and since when it waits for a worker
--- that has a handler of its `topic`, if that is the error. `details` are the head's topic and, on the next
--- lines, the traceback, if the worker has told them; only so many tracebacks are kept.
+-- Store the last error of a group's head. If `topic` is given, also record when the group started waiting for
+-- a handler of that topic. The optional `details` are the topic and traceback; the number of stored
+-- tracebacks is capped.
 --@include format_int
 local MAX_TRACEBACKS = 10000
 
-local function note_details(shard, group, details)
+local function record_details(shard, group, details)
   local key = shard.prefix .. ":details"
-  -- pcall, since no script checks its type, and this must not end half-way.
-  local kept = redis.pcall("HLEN", key)
-  if type(kept) == "number" and kept >= MAX_TRACEBACKS then details = string.match(details, "^[^\n]*") end
+  -- Use pcall because `details` is not type-checked and the script has already written.
+  local count = redis.pcall("HLEN", key)
+  if type(count) == "number" and count >= MAX_TRACEBACKS then details = string.match(details, "^[^\n]*") end
   redis.pcall("HSET", key, group, format_int(shard.now_ms) .. " " .. details)
 end
 
 local function record_error(shard, group, text, topic, details)
-  if (details or "") ~= "" then note_details(shard, group, details) end
+  if (details or "") ~= "" then record_details(shard, group, details) end
   local is_first = redis.call("HSET", shard.prefix .. ":errors", group, text) == 1
   shard.size.errors = math.max(shard.size.errors, 1)
   local key = shard.prefix .. ":unhandled"
   if not topic then return is_first or redis.pcall("HDEL", key, group) end
-  local noted = redis.pcall("HGET", key, group)
-  local since = type(noted) == "string" and string.match(noted, "^%d+") or format_int(shard.now_ms)
+  local stored = redis.pcall("HGET", key, group)
+  local since = type(stored) == "string" and string.match(stored, "^%d+") or format_int(shard.now_ms)
   redis.pcall("HSET", key, group, since .. " " .. topic)
 end

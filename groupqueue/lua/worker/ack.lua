@@ -1,17 +1,17 @@
--- ack: finish the leased head of a group.
+-- ack: acknowledge the leased head of a group.
 -- FLAGS allow-oom
--- KEYS[1] prefix    routing key of the shard
--- ARGV[1] group     string
--- ARGV[2] token     integer  the caller's fencing token
--- ARGV[3] id        string   the head's id
+-- KEYS[1] prefix  routing key of the shard
+-- ARGV[1] group   string
+-- ARGV[2] token   integer  the caller's fencing token
+-- ARGV[3] id      string   the head's id
 -- Reply {"ok" | "stale" | "moved", messages left in the group}
--- Invariants: only the worker that has the lease removes a message.
+-- Invariants: only the lease holder can remove a message.
 --@include open_shard
 --@include settle
 --@include wake_worker
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local ended = { outcome = "ack", group = ARGV[1], token = ARGV[2], id = ARGV[3], number = 1 }
-local words = settle(shard, { ended }, true)
-if words[2] > 0 or shard.has_freed then wake_worker(shard) end
-return words
+local settlement = { outcome = "ack", group = ARGV[1], token = ARGV[2], id = ARGV[3], number = 1 }
+local results = settle(shard, { settlement }, true)
+if results[2] > 0 or shard.has_free_slot then wake_worker(shard) end
+return results

@@ -1,28 +1,30 @@
--- adopt: let groups go on that were parked because no worker had a handler for their head's topic.
+-- adopt: resume groups that were parked because no worker had a handler for their topic.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] cursor  string   "0" at first, then what the last reply said, until "0"
--- ARGV[2] count   integer  topics that the worker has handlers for
+-- ARGV[1] cursor  string   scan cursor; starts and ends at "0"
+-- ARGV[2] count   integer  number of topics that the worker handles
 -- then per topic: name
--- Reply {cursor, groups that go on}
--- Invariants: leased, paused and halted groups stay as they are. The others stand in line as if they had never
--- been parked.
+-- Reply {cursor, groups resumed}
+-- Invariants: leased, paused and halted groups are unaffected. Resumed groups regain their original position
+-- in the ready set.
 --@include open_shard
 --@include get_tier
 --@include format_int
 --@include wake_worker
-local shard = open_shard(KEYS[1], { "prio", "paused", "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, is_known, adopted = shard.prefix, {}, 0
-for number = 1, tonumber(ARGV[2]) do is_known[ARGV[number + 2]] = true end
+local shard = open_shard(KEYS[1], { "prio", "paused", "unhandled", "ready:0", "ready:1", "ready:2",
+  "ready:3", "ready:4" })
+local prefix, has_handler, adopted = shard.prefix, {}, 0
+for number = 1, tonumber(ARGV[2]) do has_handler[ARGV[number + 2]] = true end
 local page = redis.call("HSCAN", prefix .. ":unhandled", ARGV[1], "COUNT", "400")
 for index = 1, #page[2], 2 do
   local group = page[2][index]
   local since_ms, topic = string.match(page[2][index + 1], "^(%d+) (.*)$")
-  if is_known[topic] and redis.call("EXISTS", prefix .. ":lock:" .. group) == 0 then
+  if has_handler[topic] and redis.call("EXISTS", prefix .. ":lock:" .. group) == 0 then
     redis.call("HDEL", prefix .. ":unhandled", group)
     if redis.call("HEXISTS", prefix .. ":paused", group) == 0 then
       redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), "XX", "LT",
-        format_int(math.min(tonumber(since_ms), shard.now_ms)), group) -- later, if the clock has gone back
+        -- since_ms is ahead after a clock jump.
+        format_int(math.min(tonumber(since_ms), shard.now_ms)), group)
       adopted = adopted + 1
     end
   end

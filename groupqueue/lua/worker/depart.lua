@@ -3,7 +3,7 @@
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] worker  string
 -- Reply {"ok"}
--- Invariants: a worker that has left leaves no key behind.
+-- Invariants: both the registry entry and the worker's hash are deleted.
 --@include read
 read("ZCARD", KEYS[1] .. ":workers")
 redis.call("ZREM", KEYS[1] .. ":workers", ARGV[1])

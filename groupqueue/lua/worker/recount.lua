@@ -1,13 +1,14 @@
--- recount: uncount the delivery of a leased head that waits in its worker, so that the worker's death
--- does not count as this message's crash; or count it again when a handler begins.
+-- recount: adjust the delivery count of a leased head.
+-- A worker decrements it while the message waits for a thread, so that a crash is not blamed on that message,
+-- and increments it again when the handler starts.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] group   string
 -- ARGV[2] token   integer  the caller's fencing token
 -- ARGV[3] id      string   the head's id
--- ARGV[4] change  -1 | 1   is added to the deliveries
+-- ARGV[4] change  -1 | 1   added to the delivery count
 -- Reply {"ok" | "stale" | "moved"}
--- Invariants: the lease stays as it is.
+-- Invariants: the lease is unchanged.
 --@include open_shard
 --@include read
 --@include increment

@@ -1,10 +1,10 @@
--- renew: extend the leases that have not ended.
+-- renew: extend active leases.
 -- FLAGS allow-oom
 -- KEYS[1] prefix         routing key of the shard
--- ARGV[1] visibility_ms  integer  how long each lease lasts from now on
--- ARGV[2] count          integer  leases, 1..400
+-- ARGV[1] visibility_ms  integer  new lease duration, measured from now
+-- ARGV[2] count          integer  number of leases, 1..400
 -- then per lease: group, token
--- Reply {word, …}: "ok" | "stale", one per lease
+-- Reply {"ok" | "stale", …}, one per lease
 -- Invariants: lock and score change together; a paused group's score stays +inf.
 --@include open_shard
 --@include format_int
@@ -13,15 +13,15 @@
 --@include try_read
 local shard = open_shard(KEYS[1], { "prio", "paused",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, words = shard.prefix, {}
+local prefix, results = shard.prefix, {}
 local deadline = format_int(shard.now_ms + tonumber(ARGV[1]))
 for number = 1, tonumber(ARGV[2]) do
   local group, token = ARGV[number * 2 + 1], ARGV[number * 2 + 2]
-  words[number] = try_read("GET", prefix .. ":lock:" .. group) == token and "ok" or "stale"
+  results[number] = try_read("GET", prefix .. ":lock:" .. group) == token and "ok" or "stale"
 end
-for number = 1, #words do
+for number = 1, #results do
   local group = ARGV[number * 2 + 1]
-  if words[number] == "ok" then
+  if results[number] == "ok" then
     redis.call("PEXPIRE", prefix .. ":lock:" .. group, ARGV[1])
     redis.call("PEXPIRE", prefix .. ":batch:" .. group, get_batch_ttl_ms(tonumber(ARGV[1])), "GT")
     if shard.size.paused == 0 or redis.call("HEXISTS", prefix .. ":paused", group) == 0 then
@@ -29,4 +29,4 @@ for number = 1, #words do
     end
   end
 end
-return words
+return results
