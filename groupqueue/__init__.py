@@ -1,4 +1,4 @@
-"""Message groups for Django on Redis or Valkey: the public names, loaded when first used."""
+"""Ordered message groups for Django, backed by Redis or Valkey."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 
-# Where each name lives. Nothing is imported before it is asked for, Django least of all, so
-# that this package can be imported anywhere, in a settings module too.
-_HOMES = {
+# The module that defines each public name. Names are imported lazily so that importing this
+# package doesn't load Django, which makes it safe to use in a settings module.
+_EXPORTS = {
     "Action": "groupqueue.core.operations.audit_log",
     "Agenda": "groupqueue.core.inspection.details",
     "AsyncRedisTransport": "groupqueue.transport.async_redis",
@@ -141,9 +141,9 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     if name == "exceptions":
         return importlib.import_module("groupqueue.exceptions")
-    if name not in _HOMES:
+    if name not in _EXPORTS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(importlib.import_module(_HOMES[name]), name)
+    value = getattr(importlib.import_module(_EXPORTS[name]), name)
     globals()[name] = value
     return value
 

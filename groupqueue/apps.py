@@ -1,4 +1,4 @@
-"""What does groupqueue load when Django starts? Its checks, and the handlers of all apps."""
+"""App configuration: registers the system checks and discovers handlers."""
 
 from __future__ import annotations
 
@@ -7,14 +7,12 @@ from django.utils.translation import gettext_lazy as _
 
 
 class GroupQueueConfig(AppConfig):
-    """The app `groupqueue`."""
-
     name = "groupqueue"
     label = "groupqueue"
     verbose_name = _("Group queues")
 
     def ready(self) -> None:
-        # Importing publishing gives the handlers their `publish`.
+        # Importing `publishing` enables Handler.publish().
         from groupqueue import (  # noqa: PLC0415
             checks,  # noqa: F401
             conf,
@@ -23,8 +21,8 @@ class GroupQueueConfig(AppConfig):
             runner_hooks,
         )
 
-        runner_hooks.attend()
+        runner_hooks.install()
         if conf.task_backends():
-            from groupqueue.tasks import running  # noqa: F401, PLC0415 - its handlers
+            from groupqueue.tasks import running  # noqa: F401, PLC0415 - registers handlers
 
         handlers.autodiscover()

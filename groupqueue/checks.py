@@ -1,6 +1,6 @@
-"""Which mistakes in a project's setup do Django's system checks find?
+"""System checks for settings, handlers and servers.
 
-Only `check_servers` talks to a server, and it runs only with `check --deploy`.
+Only `check_servers` connects to Redis, and it only runs with `check --deploy`.
 """
 
 from __future__ import annotations
@@ -21,39 +21,39 @@ from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUna
 from groupqueue.transport import embedded
 
 TAG = "groupqueue"
-SHORTEST_VISIBILITY_SECONDS = 5
+MIN_VISIBILITY_SECONDS = 5
 
 Messages = list[checks.CheckMessage]
 
 
 @checks.register(TAG)
 def check_settings(**_kwargs: Any) -> Messages:
-    """E001: a setting is wrong. W001: leases are so short that a busy worker may lose them."""
-    runner_hooks.attend()
-    faults = conf.get_errors()
-    if faults:
-        return [checks.Error(text, hint=hint, id=f"{TAG}.E001") for text, hint in faults]
+    """Check for invalid settings (E001) and very short leases (W001)."""
+    runner_hooks.install()
+    errors = conf.get_errors()
+    if errors:
+        return [checks.Error(text, hint=hint, id=f"{TAG}.E001") for text, hint in errors]
     return [
         checks.Warning(
             f"GROUPQUEUE[{config.name!r}]['VISIBILITY_TIMEOUT'] is"
             f" {config.visibility_timeout:g} seconds",
             hint=(
-                "A worker that stalls for longer, for a slow disk or a busy interpreter, loses its"
-                f" groups to others: take {SHORTEST_VISIBILITY_SECONDS} seconds or more."
+                "A worker that stalls for longer (on a slow disk, for example) loses its leases."
+                f" Use at least {MIN_VISIBILITY_SECONDS} seconds."
             ),
             id=f"{TAG}.W001",
         )
-        for config in _configs()
-        if config.visibility_timeout < SHORTEST_VISIBILITY_SECONDS
+        for config in _get_configs()
+        if config.visibility_timeout < MIN_VISIBILITY_SECONDS
     ]
 
 
 @checks.register(TAG)
 def check_connections(**_kwargs: Any) -> Messages:
-    """E002 to E007: a CONNECTION cannot be used. W002: an embedded server's path is relative."""
+    """Check for an unusable CONNECTION (E002 to E007) or a relative embedded path (W002)."""
     messages: Messages = []
-    for config in _configs():
-        # A callable has no check: only calling it would show whether it works.
+    for config in _get_configs():
+        # A callable can't be checked without calling it.
         check = _CONNECTION_CHECKS.get(conf.connection_kind(config.connection))
         if check is not None:
             path = f"GROUPQUEUE[{config.name!r}]['CONNECTION']"
@@ -63,15 +63,15 @@ def check_connections(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG)
 def check_handlers(**_kwargs: Any) -> Messages:
-    """W006: a handler would publish to a queue that does not exist.
+    """Check for handlers that publish to an unknown queue (W006).
 
-    Two handlers of one topic need no check: the second is refused when it is declared.
+    Duplicate handlers for a topic are already rejected by the decorator.
     """
-    queues = [config.name for config in _configs()]
+    queues = [config.name for config in _get_configs()]
     return [
         checks.Warning(
-            f"{handler!r} publishes to queue {handler.queue!r}, which GROUPQUEUE does not have",
-            hint=f"The queues are {', '.join(queues)}.",
+            f"{handler!r} publishes to queue {handler.queue!r}, which is not defined in GROUPQUEUE",
+            hint=f"Available queues: {', '.join(queues)}.",
             id=f"{TAG}.W006",
         )
         for handler in handlers.registered().values()
@@ -81,15 +81,17 @@ def check_handlers(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG)
 def check_tasks(**_kwargs: Any) -> Messages:
-    """E008: a backend for Django's tasks has a wrong option, or a queue that does not exist."""
+    """Check task backends for invalid options and unknown queues (E008)."""
     if conf.get_errors():
         return []
-    return [checks.Error(text, hint=hint, id=f"{TAG}.E008") for text, hint in conf.task_faults()]
+    return [
+        checks.Error(text, hint=hint, id=f"{TAG}.E008") for text, hint in conf.get_task_errors()
+    ]
 
 
 @checks.register(TAG)
 def check_outbox_schema(**_kwargs: Any) -> Messages:
-    """E009: django-tenants puts the outbox in tenant schemas, which workers do not read."""
+    """Check that django-tenants doesn't put the outbox in tenant schemas (E009)."""
     if not conf.has_outbox_per_tenant():
         return []
     return [
@@ -106,10 +108,10 @@ def check_outbox_schema(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG)
 def check_payload_types(**_kwargs: Any) -> Messages:
-    """W007: a handler's annotation names a type for its payloads that cannot be used."""
+    """Check for payload annotations that cannot be used for validation (W007)."""
     return [
         checks.Warning(
-            f"{handler!r} gets plain payloads, unchecked: {handler.payload_type.fault}",
+            f"{handler!r} receives unvalidated payloads: {handler.payload_type.fault}",
             hint=handler.payload_type.hint,
             id=f"{TAG}.W007",
         )
@@ -120,93 +122,94 @@ def check_payload_types(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG)
 def check_periodic_payloads(**_kwargs: Any) -> Messages:
-    """W009: a handler's type of payloads does not take those of its own schedule."""
+    """Check that the payload type of a periodic handler accepts tick payloads (W009)."""
     return [
         checks.Warning(
-            f"{handler!r} would refuse its own periodic messages: {misfit}",
-            hint='Their payload is such as {"tick": "2027-03-01T03:00:00+01:00"}: take a type that'
-            " has a field tick, or give them a topic of their own.",
+            f"{handler!r} would reject its own periodic messages: {error}",
+            hint='Periodic payloads look like {"tick": "2027-03-01T03:00:00+01:00"}. Use a type'
+            " with a tick field, or move the schedule to a separate topic.",
             id=f"{TAG}.W009",
         )
         for handler in handlers.registered().values()
-        if handler.schedule and (misfit := _misfit(handler))
+        if handler.schedule and (error := _get_tick_payload_error(handler))
     ]
 
 
 @checks.register(TAG)
 def check_outage_errors(**_kwargs: Any) -> Messages:
-    """W008: OUTAGE_ERRORS has no effect, since MAX_ATTEMPTS holds for trouble outside too."""
+    """Check for OUTAGE_ERRORS being overridden by an explicit MAX_ATTEMPTS (W008)."""
     return [
         checks.Warning(
-            f"GROUPQUEUE[{config.name!r}]['OUTAGE_ERRORS'] has no effect beside 'MAX_ATTEMPTS'",
-            hint="Set OUTAGE_PATIENCE too: for so many seconds messages outlast trouble outside.",
+            f"GROUPQUEUE[{config.name!r}]['OUTAGE_ERRORS'] has no effect because 'MAX_ATTEMPTS'"
+            " is set",
+            hint="Set OUTAGE_PATIENCE to the number of seconds to keep retrying transient errors.",
             id=f"{TAG}.W008",
         )
-        for config in _configs()
+        for config in _get_configs()
         if config.policy.outage_errors and config.policy.outage_seconds is None
     ]
 
 
 @checks.register(TAG, deploy=True)
 def check_embedded(**_kwargs: Any) -> Messages:
-    """W003: a queue uses the embedded server in production."""
+    """Check for use of the embedded server in production (W003)."""
     return [
         checks.Warning(
             f"queue {config.name!r} uses the embedded server with DEBUG off",
             hint=(
-                "It is for trying out, development and tests: it ends with the last process that"
-                " uses it, and has no replica. Set CONNECTION to a server for production."
+                "The embedded server is meant for development and tests: it stops when its last"
+                " client process exits and has no replica. Point CONNECTION at a production server."
             ),
             id=f"{TAG}.W003",
         )
-        for config in _configs()
+        for config in _get_configs()
         if conf.connection_kind(config.connection) == "embedded" and not conf.is_debug()
     ]
 
 
 @checks.register(TAG, deploy=True)
 def check_shared_cache(**_kwargs: Any) -> Messages:
-    """W005: the queue lives in the database of the project's default cache."""
+    """Check for a queue that shares a Redis database with the default cache (W005)."""
     return [
         checks.Warning(
-            f"queue {config.name!r} shares its Redis database with the cache 'default'",
+            f"queue {config.name!r} shares its Redis database with the 'default' cache",
             hint=(
-                "cache.clear() empties the whole database, messages included. Give the queue a"
-                " database of its own, or silence this if nothing ever clears the cache."
+                "cache.clear() flushes the whole database, including messages. Use a separate"
+                " database for the queue, or silence this check if the cache is never cleared."
             ),
             id=f"{TAG}.W005",
         )
-        for config in _configs()
+        for config in _get_configs()
         if _shares_default_cache(config)
     ]
 
 
 @checks.register(TAG, deploy=True)
 def check_servers(**_kwargs: Any) -> Messages:
-    """W004: a server does not answer. E101 to E104, W101 to W103: it could lose messages."""
-    # Imported here, as no other check needs it.
+    """Check that servers are reachable (W004) and safely configured (E101-E104, W101-W103)."""
+    # Imported lazily because no other check needs it.
     from groupqueue.transport.diagnostics import preflight  # noqa: PLC0415
 
     messages: Messages = []
-    for config in _configs():
+    for config in _get_configs():
         try:
             findings = preflight.check_queue(config.name)
         except GroupQueueError as error:
-            hint = "Start the server, or correct CONNECTION; then run this check again."
+            hint = "Start the server or fix CONNECTION, then run this check again."
             text = f"the server of queue {config.name!r} could not be checked: {error}"
             messages.append(checks.Warning(text, hint=hint, id=f"{TAG}.W004"))
             continue
         for finding in findings:
-            kind = checks.Error if finding.level == "error" else checks.Warning
+            message_class = checks.Error if finding.level == "error" else checks.Warning
             text = f"queue {config.name!r}: {finding.text}"
-            identifier = _SERVER_IDS.get(finding.id, finding.id)
-            messages.append(kind(text, hint=finding.hint, id=f"{TAG}.{identifier}"))
+            check_id = _SERVER_CHECK_IDS.get(finding.id, finding.id)
+            messages.append(message_class(text, hint=finding.hint, id=f"{TAG}.{check_id}"))
     return messages
 
 
 # Helpers -----------------------------------------------------------------------------
 
-_SERVER_IDS = {
+_SERVER_CHECK_IDS = {
     "old-server": "E101",
     "eviction": "E102",
     "replica": "E103",
@@ -218,8 +221,8 @@ _SERVER_IDS = {
 }
 
 
-def _configs() -> Iterator[conf.QueueConfig]:
-    """Return the queues' configurations; none when the setting is wrong, which is E001."""
+def _get_configs() -> Iterator[conf.QueueConfig]:
+    """Yield each queue's configuration, or nothing if the setting is invalid (see E001)."""
     try:
         names = conf.configured_queues()
     except ConfigurationError:
@@ -228,8 +231,8 @@ def _configs() -> Iterator[conf.QueueConfig]:
         yield conf.get_config(name)
 
 
-def _misfit(handler: handlers.Handler[Any]) -> str:
-    """Return why a handler's type does not take the payload of a tick; empty if it does."""
+def _get_tick_payload_error(handler: handlers.Handler[Any]) -> str:
+    """Return the validation error for a tick payload, or an empty string if it is valid."""
     try:
         if handler.read_payload:
             handler.read_payload(tick_payload(datetime.datetime.now(datetime.UTC)))
@@ -253,13 +256,13 @@ def _check_alias(path: str, alias: str) -> Iterator[checks.CheckMessage]:
     backends = conf.cache_backends()
     if alias not in backends:
         yield checks.Error(
-            f"{path} is {alias!r}, which is not a cache of the setting CACHES",
-            hint=f"Use one of {', '.join(backends)} if it is django-redis, or a redis:// URL.",
+            f"{path} is {alias!r}, which is not defined in CACHES",
+            hint=f"Use a redis:// URL or a django-redis cache alias. Found: {', '.join(backends)}.",
             id=f"{TAG}.E002",
         )
     elif importlib.util.find_spec("django_redis") is None:
         yield checks.Error(
-            f"{path} is the cache {alias!r}, which takes django-redis",
+            f"{path} is the cache alias {alias!r}, which requires django-redis",
             hint="pip install 'groupqueue[django-redis]', or use a redis:// URL.",
             id=f"{TAG}.E003",
         )
@@ -273,11 +276,12 @@ def _check_alias(path: str, alias: str) -> Iterator[checks.CheckMessage]:
 
 def _is_django_redis(backend: str) -> bool:
     try:
-        found = import_string(backend)
+        backend_class = import_string(backend)
     except ImportError:
         return False
     return any(
-        base.__module__.startswith("django_redis.") for base in getattr(found, "__mro__", ())
+        base.__module__.startswith("django_redis.")
+        for base in getattr(backend_class, "__mro__", ())
     )
 
 
@@ -294,8 +298,8 @@ def _check_embedded(path: str, url: str) -> Iterator[checks.CheckMessage]:
         return
     if not directory.is_absolute():
         yield checks.Warning(
-            f"{path} is {url!r}, which depends on the directory a process is started in",
-            hint='Name it in full, such as f"embedded://{BASE_DIR}/.groupqueue".',
+            f"{path} is {url!r}, which is relative to the working directory",
+            hint='Use an absolute path, such as f"embedded://{BASE_DIR}/.groupqueue".',
             id=f"{TAG}.W002",
         )
 
@@ -306,7 +310,7 @@ def _check_dotted_path(path: str, dotted: str) -> Iterator[checks.CheckMessage]:
     except ImportError as error:
         yield checks.Error(
             f"{path} is {dotted!r}, which cannot be imported: {error}",
-            hint="Name a function that returns a redis.Redis client, or use a redis:// URL.",
+            hint="Use the path of a function that returns a redis.Redis client, or a redis:// URL.",
             id=f"{TAG}.E006",
         )
 
@@ -314,17 +318,17 @@ def _check_dotted_path(path: str, dotted: str) -> Iterator[checks.CheckMessage]:
 def _check_url(path: str, url: str) -> Iterator[checks.CheckMessage]:
     from groupqueue.transport import connections  # noqa: PLC0415 - loads the driver
 
-    form = "redis://user:password@host:port/database"
+    url_format = "redis://user:password@host:port/database"
     if url.partition(":")[0].endswith("+cluster"):
-        form = "redis+cluster://user:password@host:port,host:port"
+        url_format = "redis+cluster://user:password@host:port,host:port"
     try:
         connections.check_url(url, path)
     except ConfigurationError as error:
         yield checks.Error(
             str(error),
             hint=(
-                f"Write {form}; in a password, write characters"
-                " such as / # ? @ as urllib.parse.quote(password, safe='') does."
+                f"Use the format {url_format}. Escape characters such as / # ? @ in the"
+                " password with urllib.parse.quote(password, safe='')."
             ),
             id=f"{TAG}.E007",
         )

@@ -1,7 +1,4 @@
-"""Which errors does groupqueue raise?
-
-An error's docstring is its default message. Errors with data name the value that was wrong.
-"""
+"""Exceptions raised by groupqueue, and those that handlers raise to control retries."""
 
 from __future__ import annotations
 
@@ -14,9 +11,10 @@ if TYPE_CHECKING:
 
 
 class GroupQueueError(Exception):
-    """groupqueue could not do what was asked."""
+    """A groupqueue operation failed."""
 
     def __init__(self, *args: object) -> None:
+        # The docstring is the default message.
         super().__init__(*(args or (type(self).__doc__,)))
 
 
@@ -24,30 +22,31 @@ class GroupQueueError(Exception):
 
 
 class ConfigurationError(GroupQueueError):
-    """A setting is wrong; the message names its path, e.g. GROUPQUEUE['default']['RATE']."""
+    """A setting is missing or invalid."""
 
 
 class UnknownQueue(ConfigurationError):
-    """The queue is not in the setting GROUPQUEUE."""
+    """The queue is not defined in the GROUPQUEUE setting."""
 
 
 class WrongShards(ConfigurationError):
-    """The queue has another number of shards than the setting SHARDS says; nothing was done."""
+    """The SHARDS setting doesn't match the queue's shard count; nothing was changed."""
 
     shard = 0
+    """The number of the shard that rejected the call."""
     stored = ""
-    """The layout of the shard that has refused the call."""
+    """The shard layout stored on that shard."""
 
 
 class HandlerError(ConfigurationError):
-    """A handler is declared wrongly, or two handlers claim one topic."""
+    """A handler declaration is invalid, or a topic has two handlers."""
 
 
 class UnknownTask(GroupQueueError):
-    """This process cannot import the task, or it is none."""
+    """The task's path cannot be imported or doesn't refer to a task."""
 
 
-# What a caller hands in ----------------------------------------------------------
+# Publishing and arguments --------------------------------------------------------
 
 
 class InvalidMessage(GroupQueueError, ValueError):
@@ -59,53 +58,84 @@ class PayloadTooLarge(InvalidMessage):
 
 
 class PartlyPublished(GroupQueueError):
-    """Some of the messages were stored before an error, which is this one's cause.
+    """Publishing failed after some of the messages were stored.
 
-    `published_ids` has the ids of the messages that were certainly stored: the first ones of the
-    call, in order. After some errors, such as a lost reply, up to 500 of the next ones may be
-    stored as well. Publish the others again, with dedup keys if none may come twice.
+    The original error is available as `__cause__`. After errors such as a lost reply, up to 500
+    more messages may have been stored. Publish the remaining messages again, with dedup keys if
+    duplicates are not acceptable.
 
-    With several shards, later messages may be certain, too: `stored` has the ids of all that are,
-    by their numbers in the call.
+    Args:
+        published_ids: Ids of the leading messages that are known to be stored.
+        total: Number of messages in the call.
+        error: The error that interrupted publishing.
+
+    Attributes:
+        published_ids: Ids of the leading messages that are known to be stored, in order.
+        stored: Ids of all messages known to be stored, keyed by their index in the call. With
+            several shards, this can include messages that are not in `published_ids`.
     """
 
     def __init__(self, published_ids: Sequence[str], total: int, error: GroupQueueError) -> None:
         super().__init__(
-            f"the first {len(published_ids)} of {total} messages were stored, then: {error}"
+            f"the first {len(published_ids)} of {total} messages were stored before an error:"
+            f" {error}"
         )
         self.published_ids = list(published_ids)
         self.stored = dict(enumerate(published_ids))
 
     @classmethod
     def of(cls, stored: Mapping[int, str], total: int, error: GroupQueueError) -> PartlyPublished:
-        """Make the error from the ids of the stored messages, by their numbers."""
-        first = next(number for number in range(total + 1) if number not in stored)
-        partly = cls([stored[number] for number in range(first)], total, error)
-        if len(stored) > first:
-            partly.stored = dict(stored)
-            partly.args = (f"{len(stored)} of {total} messages were stored, then: {error}",)
-        return partly
+        """Build the exception for stored messages that need not be consecutive.
+
+        Args:
+            stored: Ids of the stored messages, keyed by their index in the call.
+            total: Number of messages in the call.
+            error: The error that interrupted publishing.
+
+        Returns:
+            The new exception.
+        """
+        first_missing = next(index for index in range(total + 1) if index not in stored)
+        instance = cls([stored[index] for index in range(first_missing)], total, error)
+        if len(stored) > first_missing:
+            instance.stored = dict(stored)
+            instance.args = (
+                f"{len(stored)} of {total} messages were stored before an error: {error}",
+            )
+        return instance
 
 
 class DedupConflict(InvalidMessage):
-    """The dedup key was used for other content within its window; nothing was stored."""
+    """The dedup key was used for different content within its window; nothing was stored.
+
+    Attributes:
+        dedup_key: The conflicting key.
+        first_id: Id of the message that first used the key.
+    """
 
     def __init__(self, dedup_key: str, first_id: str) -> None:
         super().__init__(
-            f"the dedup key {dedup_key!r} stands for message {first_id}, whose content or group "
-            "is another; nothing was stored. With dedup_by='key' it would be a duplicate"
+            f"dedup key {dedup_key!r} was already used by message {first_id} with different content"
+            " or a different group; nothing was stored. Pass dedup_by='key' to treat this message"
+            " as a duplicate"
         )
         self.dedup_key = dedup_key
         self.first_id = first_id
 
 
 class GroupFull(GroupQueueError):
-    """The group has MAX_GROUP_DEPTH messages waiting; nothing of the call was stored."""
+    """Publishing would exceed the group's MAX_GROUP_DEPTH; nothing was stored.
+
+    Attributes:
+        group: Name of the group.
+        depth: Number of messages waiting in the group.
+        limit: The value of MAX_GROUP_DEPTH.
+    """
 
     def __init__(self, group: str, depth: int, limit: int) -> None:
         super().__init__(
-            f"group {group!r} has {depth} messages waiting and may have {limit} "
-            "(MAX_GROUP_DEPTH); nothing of the call was stored"
+            f"group {group!r} has {depth} messages waiting and the limit is {limit} "
+            "(MAX_GROUP_DEPTH); nothing was stored"
         )
         self.group = group
         self.depth = depth
@@ -113,27 +143,33 @@ class GroupFull(GroupQueueError):
 
 
 class InvalidArgument(GroupQueueError, ValueError):
-    """An argument is out of range; nothing was changed."""
+    """An argument is invalid or out of range; nothing was changed."""
 
 
 class CorruptMessage(GroupQueueError):
-    """The stored bytes are not a message; it is exhausted at once, unhandled."""
+    """A stored message cannot be decoded; it is exhausted without calling its handler."""
 
 
-# What the server answers ---------------------------------------------------------
+# Server errors -------------------------------------------------------------------
 
 
 class StaleLease(GroupQueueError):
-    """The lease is no longer the caller's; its result was dropped."""
+    """The caller no longer holds the lease, so its result was discarded.
+
+    Attributes:
+        lease: The lease that was lost.
+        word: The reply code: "stale" if the lease expired or was taken over, or "moved" if the
+            message is no longer the head of its group.
+    """
 
     def __init__(self, lease: Lease, word: str = "stale") -> None:
         reason = {
-            "stale": "another worker has leased the group, or the lease ran out",
+            "stale": "another worker has leased the group, or the lease expired",
             "moved": "the message is no longer the head of its group",
         }[word]
         super().__init__(
             f"the lease on group {lease.group!r} (token {lease.token}) is no longer valid: "
-            f"{reason}; this result was dropped and the message will be delivered again"
+            f"{reason}; this result was discarded and the message will be delivered again"
             " unless another worker has finished it"
         )
         self.lease = lease
@@ -141,26 +177,36 @@ class StaleLease(GroupQueueError):
 
 
 class OutcomeUnknown(StaleLease):
-    """The lease has ended, perhaps by this very call."""
+    """The reply to a settlement was lost, and the retry found that the lease had ended.
+
+    Either the first call succeeded or the lease expired.
+
+    Args:
+        lease: The lease that was being settled.
+    """
 
     def __init__(self, lease: Lease) -> None:
         GroupQueueError.__init__(
             self,
             f"the reply to settling group {lease.group!r} (token {lease.token}) was lost, and the "
-            "repeated call found the lease gone: either the first call ended it, or it ran out",
+            "retry found no lease: either the first call succeeded or the lease expired",
         )
         self.lease = lease
         self.word = "unknown"
 
 
 class ServerUnavailable(GroupQueueError):
-    """Redis cannot be reached or is not ready; try again when it is back."""
+    """Redis cannot be reached or is not ready; try again later."""
 
 
 class NotConfirmed(GroupQueueError):
-    """The messages are stored, but on fewer replicas than CONFIRM asks: a failover may lose them.
+    """The messages were stored, but on fewer replicas than CONFIRM requires.
 
-    `ids` has their ids, as publishing would have returned them.
+    A failover may lose them.
+
+    Attributes:
+        reason: Why replication could not be confirmed.
+        ids: The message ids that the call would have returned.
     """
 
     def __init__(self, reason: str, ids: Sequence[str] = ()) -> None:
@@ -169,73 +215,99 @@ class NotConfirmed(GroupQueueError):
         self.ids = list(ids)
 
     def __str__(self) -> str:
-        return f"CONFIRM is not met: {self.reason}; the messages are stored, and may be lost"
+        return f"CONFIRM is not met: {self.reason}; the messages are stored but may be lost"
 
 
 class ServerUnsupported(GroupQueueError):
-    """The server is too old or set up in a way that could lose messages."""
+    """The server is too old, or its configuration could lose messages."""
 
 
 class ServerOutOfMemory(GroupQueueError):
-    """Redis has reached maxmemory and refuses new messages; nothing was stored."""
+    """Redis has reached maxmemory and rejects new messages; nothing was stored."""
 
 
 class ServerRefused(GroupQueueError):
-    """The server refused the command: check its ACL rules and its log."""
+    """The server rejected the command; check its ACL rules and its log."""
 
 
 class WrongKeyType(GroupQueueError):
-    """A key of the queue holds a value of another type; nothing was written."""
+    """One of the queue's keys has an unexpected Redis type; nothing was written."""
 
 
-LONGEST_DELAY_SECONDS = 10**9
+MAX_DELAY_SECONDS = 10**9
 
 
-def _is_delay(value: object) -> bool:
-    return isinstance(value, int | float) and 0 <= value <= LONGEST_DELAY_SECONDS
+def _is_valid_delay(value: object) -> bool:
+    return isinstance(value, int | float) and 0 <= value <= MAX_DELAY_SECONDS
 
 
-# What a handler raises to decide what happens to its message ------------------------
+# Raised by handlers --------------------------------------------------------------
 
 
 class Retry(GroupQueueError):
-    """Deliver the message again after a delay, at the head of its group as before."""
+    """Raise in a handler to fail the attempt and retry the message after a delay.
+
+    The message stays at the head of its group.
+
+    Args:
+        delay: Seconds or a timedelta. Defaults to the configured backoff.
+        reason: Explanation shown to operators.
+
+    Attributes:
+        delay_seconds: The delay in seconds, or None to use the backoff.
+
+    Raises:
+        InvalidArgument: If the delay is negative or more than a billion seconds.
+    """
 
     def __init__(
         self, delay: float | datetime.timedelta | None = None, reason: str = "asked for"
     ) -> None:
-        """Take the delay in seconds, or None for the queue's backoff; operators see the reason."""
         if isinstance(delay, datetime.timedelta):
             delay = delay.total_seconds()
-        if delay is not None and not _is_delay(delay):
+        if delay is not None and not _is_valid_delay(delay):
             raise InvalidArgument(
-                f"Retry(delay={delay!r}): the delay is 0 to {LONGEST_DELAY_SECONDS} seconds"
+                f"Retry delay must be from 0 to {MAX_DELAY_SECONDS} seconds, got {delay!r}"
             )
         super().__init__(reason)
         self.delay_seconds = delay
 
 
 class Snooze(GroupQueueError):
-    """Deliver the message again later; the delivery does not count as an attempt."""
+    """Raise in a handler to postpone the message without using up an attempt.
+
+    Args:
+        until: Seconds from now, a timedelta or an aware datetime.
+
+    Attributes:
+        delay_seconds: The delay in seconds.
+
+    Raises:
+        InvalidArgument: If the datetime is naive, or the delay is negative or more than a billion
+            seconds.
+    """
 
     def __init__(self, until: float | datetime.timedelta | datetime.datetime) -> None:
-        """Take seconds from now, a timedelta, or an aware datetime."""
         if isinstance(until, datetime.datetime):
             if until.tzinfo is None:
-                raise InvalidArgument(f"Snooze(until={until!r}): the time must be aware")
+                raise InvalidArgument(f"Snooze requires an aware datetime, got {until!r}")
             until = max(0.0, (until - datetime.datetime.now(tz=datetime.UTC)).total_seconds())
         if isinstance(until, datetime.timedelta):
             until = until.total_seconds()
-        if not _is_delay(until):
+        if not _is_valid_delay(until):
             raise InvalidArgument(
-                f"Snooze(until={until!r}): it is 0 to {LONGEST_DELAY_SECONDS} seconds from now"
+                f"Snooze delay must be from 0 to {MAX_DELAY_SECONDS} seconds, got {until!r}"
             )
         super().__init__(f"snoozed for {until:g} seconds")
         self.delay_seconds = until
 
 
 class Reject(GroupQueueError):
-    """Stop trying: the message counts as exhausted at once."""
+    """Raise in a handler to skip the remaining attempts and apply ON_EXHAUSTED immediately.
+
+    Attributes:
+        reason: Short code recorded with the halted group or dead letter.
+    """
 
     def __init__(self, reason: str = "rejected") -> None:
         self.reason = str(reason)

@@ -15,23 +15,24 @@ CallOutcome = Literal["handled", "retried", "snoozed", "exhausted"]
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Call:
-    """One call of a handler. What follows `deliveries` is known once the handler has ended."""
+    """A handler call, as seen by middleware. The result fields are set when the handler exits."""
 
     handler: Handler[Any]
+    """The handler being called."""
     deliveries: Sequence[Delivery]
-    """What the handler gets: one delivery, or those of a batch."""
+    """The deliveries passed to the handler. Only a batch has more than one."""
     outcome: CallOutcome | None = None
-    """How the call ended; None while the handler runs, and when it was broken off."""
+    """How the call ended, or None if the handler is still running or was interrupted."""
     done: int = 0
-    """How many of the deliveries are finished: with success all, else those acknowledged."""
+    """The number of completed deliveries: all of them on success, else the acknowledged ones."""
     error: BaseException | None = None
-    """What the handler or a required middleware raised; Retry, Reject and Snooze as well."""
+    """The exception from the handler or required middleware, including Retry, Reject and Snooze."""
     retry_seconds: float | None = None
-    """The wait before the message comes again, if it was retried or snoozed."""
+    """The delay before the next delivery, if the message was retried or snoozed."""
     reason: str = ""
-    """Why the message is exhausted, a word such as "max_attempts"."""
+    """The reason code of an exhausted message, such as "max_attempts"."""
 
     @property
     def delivery(self) -> Delivery:
-        """The one that the outcome is about: of a batch, the first that is not finished."""
+        """The delivery that the outcome applies to. In a batch, the first unfinished one."""
         return self.deliveries[min(self.done, len(self.deliveries) - 1)]

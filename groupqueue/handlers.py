@@ -1,4 +1,4 @@
-"""Which function handles a topic."""
+"""The `@handler` decorator and the registry of handlers by topic."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ from groupqueue.exceptions import (
 
 log = logging.getLogger("groupqueue")
 
-MOST_WARNINGS = 100
+MAX_WARNED_TOPICS = 100
 
 once_database: ContextVar[str] = ContextVar("groupqueue_once_database", default="")
-"""The database in whose transaction a handler with `once` runs; it keeps what that publishes."""
+"""Database alias of the running `once` handler. Messages it publishes use that outbox."""
 
 R_co = TypeVar("R_co", covariant=True)
 R = TypeVar("R")
@@ -52,9 +52,10 @@ ErrorPolicy = OnExhausted | Literal["retry"] | Mapping[str, Any]
 
 
 class Handler(Generic[R_co]):
-    """A function and the topic it handles. A test can call it like the function itself.
+    """A function registered for a topic. Create one with the `handler` decorator.
 
-    It takes a Delivery, or with `batch` a list of them.
+    Calling the handler calls the function, which is useful in tests. It takes a `Delivery`, or a
+    list of them if `batch` is set.
     """
 
     def __init__(
@@ -72,18 +73,21 @@ class Handler(Generic[R_co]):
     ) -> None:
         functools.update_wrapper(self, function)
         self.topic = topic
+        """The topic that it handles."""
         self.function = function
+        """The decorated function."""
         self.queue = queue
-        """The queue to which its own `publish` sends by default."""
+        """The default queue for `publish`."""
         self.batch = batch
-        """How many messages of one group a call takes at most; None for one, not in a list."""
+        """The maximum batch size, or None if the function takes a single delivery."""
         self.is_async = _is_async(function)
+        """Whether the function is a coroutine function."""
         self.timeout_seconds = timeout_seconds
-        """How long a call may take; None for the queue's HANDLER_TIMEOUT."""
+        """The time limit for a call, or None to use the queue's HANDLER_TIMEOUT."""
         self.schedule = schedule
-        """When its topic gets a message by itself, if ever."""
+        """The periodic schedule, if any."""
         self.once = once
-        """The database on which a message has its effect once; empty for none."""
+        """The database alias used for exactly-once handling, or an empty string."""
         self._policy_changes = dict(policy_changes)
         self._error_policies = dict(error_policies)
         if self.is_async:
@@ -92,7 +96,7 @@ class Handler(Generic[R_co]):
     def __call__(self, delivery: Delivery | list[Delivery]) -> R_co:
         result = self.function(delivery)
         if result is not None and not self.is_async and inspect.iscoroutine(result):
-            # A decorator has hidden that the function is async. None of its code has run, so the
+            # A sync decorator wraps an async function. The function body hasn't run, so the
             # message must not count as handled.
             result.close()
             raise HandlerError(
@@ -107,55 +111,83 @@ class Handler(Generic[R_co]):
     @property
     def where(self) -> str:
         """The dotted path of the function."""
-        return _where(self.function)
+        return _dotted_path(self.function)
 
     @functools.cached_property
     def payload_type(self) -> PayloadType:
-        """Which type the function's annotations give its payloads; found out when first asked."""
+        """The payload type from the function's annotations, resolved on first access."""
         return get_payload_type(self.function)
 
     @functools.cached_property
     def read_payload(self) -> PayloadConverter | None:
-        """What makes payloads that type; None when the function takes them as they are decoded."""
+        """The function that converts a payload to `payload_type`, or None if it is untyped."""
         return self.payload_type.read
 
     def policy_for(self, policy: RetryPolicy) -> RetryPolicy:
-        """Return a queue's retry policy, changed by this handler's own options."""
+        """Apply this handler's options to a retry policy.
+
+        Args:
+            policy: The queue's retry policy.
+
+        Returns:
+            The effective policy for this handler.
+        """
         return replace(policy, **self._policy_changes) if self._policy_changes else policy
 
     def policy_after(self, error: BaseException, policy: RetryPolicy) -> RetryPolicy:
-        """Return the policy for a message whose handler raised this error.
+        """Apply this handler's options, including `on_error`, to a retry policy.
 
-        If `on_error` names several of the error's classes, the most specific one decides. Retry and
-        Reject are not looked up: they say themselves what happens to the message.
+        The most specific matching class in `on_error` wins. `on_error` doesn't apply to `Retry`
+        and `Reject`, which specify their own outcome.
+
+        Args:
+            error: The exception that the handler raised.
+            policy: The queue's retry policy.
+
+        Returns:
+            The effective policy for this error.
         """
         policy = self.policy_for(policy)
         if not self._error_policies or isinstance(error, Retry | Reject):
             return policy
-        for kind in type(error).__mro__:
-            if kind in self._error_policies:
-                return replace(policy, **self._error_policies[kind])
+        for error_class in type(error).__mro__:
+            if error_class in self._error_policies:
+                return replace(policy, **self._error_policies[error_class])
         return policy
 
     def timeout_for(self, config: conf.QueueConfig) -> float | None:
-        """Return the seconds that a call may take for a message of this queue."""
+        """Get this handler's time limit on a queue.
+
+        Args:
+            config: The queue's configuration.
+
+        Returns:
+            The limit in seconds, or None if there is none.
+        """
         return config.handler_timeout if self.timeout_seconds is None else self.timeout_seconds
 
     @copy_method_signature(Publication)
     def publish(self, payload: Any, **options: Any) -> str:
-        """Publish a message of this topic; return its id. Options as for `publish`."""
-        publish, _ = _known_publishing()
+        """Publish a message to this handler's topic.
+
+        Takes the same options and raises the same exceptions as `groupqueue.publish`, except that
+        `queue` defaults to the handler's queue.
+
+        Returns:
+            The message id.
+        """
+        publish, _ = _get_publish_functions()
         return publish(self.topic, payload, **{"queue": self.queue} | options)
 
     @copy_method_signature(Publication)
     async def apublish(self, payload: Any, **options: Any) -> str:
-        """Publish a message of this topic; return its id. Options as for `apublish`."""
-        _, apublish = _known_publishing()
+        """Async version of `publish`."""
+        _, apublish = _get_publish_functions()
         return await apublish(self.topic, payload, **{"queue": self.queue} | options)
 
 
 class PolicyOptions(TypedDict, total=False):
-    """What a handler may declare differently from its queue's settings."""
+    """The keyword arguments shared by the overloads of `handler`."""
 
     queue: str
     max_attempts: int | None
@@ -206,33 +238,49 @@ def handler(
     overlap: Overlap | None = None,
     once: bool | str = False,
 ) -> Callable[[Callable[[Any], R]], Handler[R]]:
-    """Declare a function, sync or async, to be the handler of a topic.
+    """Register a sync or async function as the handler of a topic.
 
-    It takes one Delivery. What it returns is ignored, and an error that it raises is a failed
-    attempt. It handles the topic's messages of all queues; `queue` is where its own `publish`
-    sends. The other options replace the queue's MAX_ATTEMPTS, MAX_CRASHES, BACKOFF, MAX_BLOCK,
-    ON_EXHAUSTED and HANDLER_TIMEOUT.
+    The function receives a `Delivery`. Its return value is ignored, and raising an exception
+    fails the attempt. Annotate the argument as `Delivery[OrderPaid]` to validate payloads and
+    convert them to that type.
 
-    Where it is annotated with Delivery[OrderPaid], its payloads are checked and made that type.
+    Example::
 
-    `on_error` sets other rules for classes of errors. "retry" keeps the handler's own rules. A word
-    of `on_exhausted` gives the message up at once. A mapping changes `max_attempts`, `backoff`,
-    `max_block` or `on_exhausted`:
-    `on_error={ValueError: "dead_letter", OSError: {"max_attempts": 20}}`.
+        @handler("orders.paid", on_error={ValueError: "dead_letter"})
+        def order_paid(delivery):
+            ship_order(delivery.payload["id"])
 
-    With `batch`, 1 to 1,000, it takes a list of up to so many deliveries, which follow one
-    another in one group. When it returns, all of them are finished; Delivery.acknowledge finishes
-    some. A message that was tried before is delivered alone.
+    Args:
+        topic: The topic to handle, on any queue.
+        queue: The queue used by `Handler.publish` and for periodic messages.
+        batch: Pass a list of up to this many (1 to 1,000) consecutive deliveries from one group.
+            Returning acknowledges them all; use `Delivery.acknowledge` to record partial progress.
+            A retried message is delivered in a batch of one.
+        max_attempts: Overrides the queue's MAX_ATTEMPTS.
+        max_crashes: Overrides the queue's MAX_CRASHES.
+        backoff: Overrides the queue's BACKOFF.
+        max_block: Overrides the queue's MAX_BLOCK.
+        on_exhausted: Overrides the queue's ON_EXHAUSTED.
+        on_error: Maps exception classes to policies. "retry" uses the handler's normal policy. An
+            `on_exhausted` value applies that action without retrying. A dict overrides
+            `max_attempts`, `backoff`, `max_block` or `on_exhausted`.
+        timeout: Overrides the queue's HANDLER_TIMEOUT.
+        cron: Publish a message to the topic on a cron schedule, such as `"0 3 * * *"`.
+        every: Publish a message to the topic at a fixed interval, such as `"15m"`.
+        timezone: Time zone for `cron`. Defaults to TIME_ZONE.
+        group: Group for periodic messages. Defaults to one named after the topic.
+        missed: By default, ticks missed while no worker was running produce one catch-up message.
+            Pass "skip" to drop them.
+        overlap: By default, a periodic message queues up behind an unfinished one. Pass "skip" to
+            drop it instead.
+        once: Run the handler in a transaction that also records the message, so that a redelivery
+            has no further effect on that database. True for the default database, or an alias.
 
-    With `cron="0 3 * * *"` or `every="15m"` workers publish a message of the topic at each such
-    time, in `group`, else in a group called after the topic. `timezone` is that of `cron`, else
-    TIME_ZONE. For times at which no worker ran there is one message, or with `missed="skip"` none;
-    a message whose predecessor is not done queues up, or with `overlap="skip"` is left out.
+    Returns:
+        A decorator that registers the function and returns a `Handler`.
 
-    With `once` it runs in a transaction of the database 'default', or of the one named, which also
-    notes the message: delivered again, it has no second effect there.
-
-    Raises HandlerError when it cannot be a handler, or when the topic has another.
+    Raises:
+        HandlerError: If an option or the function is invalid, or the topic already has a handler.
     """
     try:
         validate_topic(topic)
@@ -241,21 +289,21 @@ def handler(
             f'@handler needs a topic, as in @handler("orders.paid"): {error}'
         ) from error
     if not isinstance(queue, str):
-        raise HandlerError(f"@handler({topic!r}, queue=…) must be a queue's name, not {queue!r}")
+        raise HandlerError(f"@handler({topic!r}, queue=…) must be a queue name, got {queue!r}")
     if batch is not None and (type(batch) is not int or not 1 <= batch <= MAX_BATCH):
         raise HandlerError(
-            f"@handler({topic!r}, batch=…) must be an integer from 1 to {MAX_BATCH}, not {batch!r}"
+            f"@handler({topic!r}, batch=…) must be an integer from 1 to {MAX_BATCH}, got {batch!r}"
         )
-    given = {
+    options = {
         "max_attempts": max_attempts,
         "max_crashes": max_crashes,
         "backoff": backoff,
         "max_block": max_block,
         "on_exhausted": on_exhausted,
     }
-    changes = _policy_changes(topic, "", given)
-    error_policies = _error_policies(topic, on_error or {})
-    timeout_seconds = _checked_option(topic, "timeout", "HANDLER_TIMEOUT", timeout)
+    overrides = _parse_policy_overrides(topic, "", options)
+    error_policies = _parse_error_policies(topic, on_error or {})
+    timeout_seconds = _validate_option(topic, "timeout", "HANDLER_TIMEOUT", timeout)
     if cron is not None and timezone is None:
         timezone = get_default_timezone_name()
     try:
@@ -271,36 +319,36 @@ def handler(
     except ConfigurationError as error:
         raise HandlerError(str(error)) from error
 
-    database = _checked_database(topic, once)
+    database = _validate_once(topic, once)
 
     def register(function: Callable[[Any], R]) -> Handler[R]:
-        # @handler("a") above @handler("b"): one function for two topics.
+        # Stacked decorators register one function for several topics.
         function = function.function if isinstance(function, Handler) else function
-        _refuse_unfit(topic, function)
-        declared = Handler(
+        _validate_function(topic, function)
+        instance = Handler(
             topic,
             function,
             queue=queue,
             batch=batch,
-            policy_changes=changes,
+            policy_changes=overrides,
             error_policies=error_policies,
             timeout_seconds=timeout_seconds,
             schedule=schedule,
             once=database,
         )
-        _register(declared, call_sites(sys._getframe(1)))
-        return declared
+        _register(instance, call_sites(sys._getframe(1)))
+        return instance
 
     return register
 
 
 def largest_batch() -> int:
     """Return the largest `batch` of all handlers."""
-    return max((declared.batch or 1 for declared in _handlers.values()), default=1)
+    return max((instance.batch or 1 for instance in _handlers.values()), default=1)
 
 
 def exhausts_on_first_crash(config: conf.QueueConfig) -> bool:
-    """Say whether a queue or a handler gives a message up after a single crash.
+    """Return whether the queue or any handler exhausts a message after a single crash.
 
     The crash may have been caused by another message that was in flight in the same process.
     """
@@ -309,68 +357,68 @@ def exhausts_on_first_crash(config: conf.QueueConfig) -> bool:
 
 
 def get_handler(topic: str) -> Handler[Any] | None:
-    """Return the handler of a topic, or None when this process knows none."""
+    """Return the handler registered for a topic, or None."""
     return _handlers.get(topic)
 
 
 def registered() -> Mapping[str, Handler[Any]]:
-    """Return all handlers by topic; handlers declared later are added to it."""
+    """Return a live, read-only view of all handlers, keyed by topic."""
     return MappingProxyType(_handlers)
 
 
 def autodiscover() -> None:
-    """Import the module `handlers` of every installed app that has one."""
-    global _is_complete  # noqa: PLW0603 - set once, when Django has loaded the apps
+    """Import the `handlers` module of each installed app."""
+    global _autodiscovered  # noqa: PLW0603 - set once, when Django has loaded the apps
     autodiscover_modules("handlers")
-    _is_complete = True
+    _autodiscovered = True
 
 
 def warn_if_unhandled(topic: str) -> None:
-    """Warn, once, of a topic that none of the project's handlers has: it may be mistyped.
+    """Log a warning, once per topic, if the topic has no handler and may be a typo.
 
-    A process without any handler of its own only publishes, for workers of another project.
+    A project without any handlers is assumed to publish for another project's workers.
     """
-    if topic in _handlers or not _is_complete or topic in _warned_topics:
+    if topic in _handlers or not _autodiscovered or topic in _warned_topics:
         return
-    if all(_where(declared).startswith("groupqueue.") for declared in _handlers.values()):
-        return  # they run tasks
-    if len(_warned_topics) < MOST_WARNINGS:
+    if all(_dotted_path(instance).startswith("groupqueue.") for instance in _handlers.values()):
+        return  # The built-in task handlers don't count.
+    if len(_warned_topics) < MAX_WARNED_TOPICS:
         _warned_topics.add(topic)
         log.warning(
-            "a message is published for topic %r, which no handler of this project has",
+            "Publishing to topic %r, which has no handler in this project",
             topic,
             extra={"action": "unknown_topic_published", "topic": topic},
         )
 
 
-def set_publishing(publish: Publish, apublish: APublish) -> None:
-    """Set the functions with which handlers publish.
+def set_publish_functions(publish: Publish, apublish: APublish) -> None:
+    """Set the functions behind `Handler.publish` and `Handler.apublish`.
 
-    groupqueue.publishing calls this, since it imports this module and not the other way round.
+    `groupqueue.publishing` injects them to avoid a circular import.
     """
-    global _publishing  # noqa: PLW0603 - set once, when groupqueue.publishing is imported
-    _publishing = publish, apublish
+    global _publish_functions  # noqa: PLW0603 - set once, when groupqueue.publishing is imported
+    _publish_functions = publish, apublish
 
 
 def send_published_signals(
-    queue: str, envelopes: Sequence[Envelope], left_out: Collection[int]
+    queue: str, envelopes: Sequence[Envelope], skipped: Collection[int]
 ) -> None:
-    """Send the signal message_published for messages that a queue has taken."""
-    for sender, arguments in published_signal_arguments(queue, envelopes, left_out):
+    """Send `message_published` for each stored message."""
+    for sender, arguments in published_signal_arguments(queue, envelopes, skipped):
         signals.send(signals.message_published, sender, **arguments)
 
 
 def published_signal_arguments(
-    queue: str, envelopes: Sequence[Envelope], left_out: Collection[int]
+    queue: str, envelopes: Sequence[Envelope], skipped: Collection[int]
 ) -> Iterator[tuple[Handler[Any] | None, dict[str, str]]]:
-    """Return sender and arguments of message_published for each message that was stored.
+    """Yield the sender and arguments of `message_published` for each stored message.
 
-    Returns nothing when the signal has no receivers.
+    Yields nothing if the signal has no receivers.
     """
     if not signals.message_published.receivers:
         return
-    for number, envelope in enumerate(envelopes):
-        if number not in left_out:
+    for index, envelope in enumerate(envelopes):
+        if index not in skipped:
             arguments = {
                 "message_id": envelope.id,
                 "group": envelope.group,
@@ -384,127 +432,130 @@ def published_signal_arguments(
 
 _handlers: dict[str, Handler[Any]] = {}
 _declared_at: dict[str, Sequence[CallSite]] = {}
-_is_complete = False
+_autodiscovered = False
 _warned_topics: set[str] = set()
-_publishing: tuple[Publish, APublish] | None = None
+_publish_functions: tuple[Publish, APublish] | None = None
 
 
-def _checked_database(topic: str, once: object) -> str:
-    """Return the database on which messages have their effect once; empty for none."""
+def _validate_once(topic: str, once: object) -> str:
+    """Return the database alias for `once`, or an empty string if it is disabled."""
     if once is False:
         return ""
     if not conf.has_outbox():
-        raise HandlerError(f"@handler({topic!r}, once=…) needs an app: {conf.OUTBOX_ADVICE}")
+        raise HandlerError(
+            f"@handler({topic!r}, once=…) requires the outbox app: {conf.OUTBOX_HINT}"
+        )
     if once is True:
         return DEFAULT_DB_ALIAS
     if isinstance(once, str) and once in connections:
         return once
-    known = " or ".join(map(repr, connections))
+    aliases = " or ".join(map(repr, connections))
     raise HandlerError(
-        f"@handler({topic!r}, once=…) must be True, or a database of DATABASES, {known},"
-        f" not {once!r}"
+        f"@handler({topic!r}, once=…) must be True or a database alias ({aliases}), got {once!r}"
     )
 
 
-def _register(declared: Handler[Any], sites: Sequence[CallSite]) -> None:
-    """Add a handler. It may replace only itself, as when its module is reloaded."""
-    present = _handlers.get(declared.topic)
-    if present is not None and present.function is not declared.function:
-        first, second = present.where, declared.where
+def _register(instance: Handler[Any], sites: Sequence[CallSite]) -> None:
+    """Register a handler. Only the same function may register again, as on a module reload."""
+    existing = _handlers.get(instance.topic)
+    if existing is not None and existing.function is not instance.function:
+        first, second = existing.where, instance.where
         # All functions that a decorator wraps without functools.wraps have the same local name.
         if (
             first == second
             and "<" in first
-            and wrapped_callables(present.function) != wrapped_callables(declared.function)
+            and wrapped_callables(existing.function) != wrapped_callables(instance.function)
         ):
-            for before, now in zip(_declared_at[declared.topic], sites, strict=True):
-                if before.differs_from(now):
-                    first, second = f"{first} at {before}", f"{second} at {now}"
+            for old_site, new_site in zip(_declared_at[instance.topic], sites, strict=True):
+                if old_site.differs_from(new_site):
+                    first, second = f"{first} at {old_site}", f"{second} at {new_site}"
                     break
         if first != second:
             raise HandlerError(
-                f"topic {declared.topic!r} has two handlers, {first} and {second}:"
-                " give one of them another topic"
+                f"topic {instance.topic!r} has two handlers, {first} and {second}:"
+                " use a different topic for one of them"
             )
-    _handlers[declared.topic] = declared
-    _declared_at[declared.topic] = sites
+    _handlers[instance.topic] = instance
+    _declared_at[instance.topic] = sites
 
 
-def _known_publishing() -> tuple[Publish, APublish]:
-    if _publishing is None:
+def _get_publish_functions() -> tuple[Publish, APublish]:
+    if _publish_functions is None:
         raise HandlerError(
-            "a handler can publish once Django is set up with 'groupqueue' in INSTALLED_APPS"
+            "Handler.publish() requires Django to be set up with 'groupqueue' in INSTALLED_APPS"
         )
-    return _publishing
+    return _publish_functions
 
 
-def _policy_changes(topic: str, path: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of a RetryPolicy that options change; None changes nothing.
+def _parse_policy_overrides(topic: str, path: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert handler options to RetryPolicy fields, ignoring those that are None.
 
-    `path` is how errors name the mapping that has the options; empty for those of `handler`.
+    `path` is prepended to option names in error messages.
     """
-    changes = {
-        name: _checked_option(topic, f"{path}{name}", name.upper(), value)
-        for name, value in given.items()
+    overrides = {
+        name: _validate_option(topic, f"{path}{name}", name.upper(), value)
+        for name, value in options.items()
         if value is not None
     }
-    changes |= changes.pop("backoff", {})
-    if "max_block" in changes:
-        changes["max_block_seconds"] = changes["outage_seconds"] = changes.pop("max_block")
-    if "max_attempts" in changes:
-        changes["outage_seconds"] = None  # said for these errors, so it holds for trouble outside
-    return changes
+    overrides |= overrides.pop("backoff", {})
+    if "max_block" in overrides:
+        overrides["max_block_seconds"] = overrides["outage_seconds"] = overrides.pop("max_block")
+    if "max_attempts" in overrides:
+        overrides["outage_seconds"] = None  # An explicit limit also applies to transient errors.
+    return overrides
 
 
-def _error_policies(
+def _parse_error_policies(
     topic: str, on_error: Mapping[type[BaseException], ErrorPolicy]
 ) -> dict[type[BaseException], dict[str, Any]]:
     if not isinstance(on_error, Mapping):
-        raise HandlerError(f"@handler({topic!r}, on_error=…) must be a mapping, not {on_error!r}")
+        raise HandlerError(f"@handler({topic!r}, on_error=…) must be a mapping, got {on_error!r}")
     policies: dict[type[BaseException], dict[str, Any]] = {}
-    for kind, policy in on_error.items():
-        if not (isinstance(kind, type) and issubclass(kind, BaseException)):
-            raise HandlerError(f"@handler({topic!r}, on_error=…): {kind!r} is no class of errors")
-        path = f"on_error[{kind.__name__}]"
+    for error_class, policy in on_error.items():
+        if not (isinstance(error_class, type) and issubclass(error_class, BaseException)):
+            raise HandlerError(
+                f"@handler({topic!r}, on_error=…): {error_class!r} is not an exception class"
+            )
+        path = f"on_error[{error_class.__name__}]"
         if policy == "retry":
-            policies[kind] = {}
+            policies[error_class] = {}
         elif isinstance(policy, str):
-            on_exhausted = _checked_option(topic, path, "ON_EXHAUSTED", policy)
-            policies[kind] = _GIVEN_UP_AT_ONCE | {"on_exhausted": on_exhausted}
+            on_exhausted = _validate_option(topic, path, "ON_EXHAUSTED", policy)
+            policies[error_class] = _NO_RETRIES | {"on_exhausted": on_exhausted}
         elif isinstance(policy, Mapping) and policy.keys() <= _ERROR_OPTIONS:
-            policies[kind] = _policy_changes(topic, f"{path} ", policy)
+            policies[error_class] = _parse_policy_overrides(topic, f"{path} ", policy)
         else:
             raise HandlerError(
-                f"@handler({topic!r}, {path}) must be 'retry', one of on_exhausted's words, or a"
-                f" mapping of {', '.join(sorted(_ERROR_OPTIONS))}, not {policy!r}"
+                f"@handler({topic!r}, {path}) must be 'retry', an on_exhausted value or a"
+                f" mapping of {', '.join(sorted(_ERROR_OPTIONS))}, got {policy!r}"
             )
     return policies
 
 
-_GIVEN_UP_AT_ONCE = {"max_attempts": 1, "outage_seconds": None}
+_NO_RETRIES = {"max_attempts": 1, "outage_seconds": None}
 _ERROR_OPTIONS = frozenset({"max_attempts", "backoff", "max_block", "on_exhausted"})
 
 
-def _checked_option(topic: str, name: str, key: str, value: object) -> Any:
+def _validate_option(topic: str, name: str, key: str, value: object) -> Any:
     try:
-        return conf.checked(key, f"@handler({topic!r}, {name}=…)", value)
+        return conf.validate_option(key, f"@handler({topic!r}, {name}=…)", value)
     except ConfigurationError as error:
         raise HandlerError(str(error)) from error
 
 
-def _refuse_unfit(topic: str, function: object) -> None:
-    """Raise HandlerError for an object that could not handle a message."""
-    where = f"the handler of {topic!r}, {_where(function)},"
+def _validate_function(topic: str, function: object) -> None:
+    """Raise HandlerError if the object cannot be used as a handler."""
+    label = f"the handler of {topic!r}, {_dotted_path(function)},"
     if not callable(function) or isinstance(function, type):
-        raise HandlerError(f"{where} must be a function that takes a delivery")
+        raise HandlerError(f"{label} must be a function that takes a delivery")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise HandlerError(f"{where} contains yield, so calling it would run nothing")
+        raise HandlerError(f"{label} must not be a generator: its body would never run")
     try:
-        # The signature of the decorated function itself: a decorator may pass other arguments to
-        # the function that it wraps.
+        # Check the outermost signature: a decorator may pass extra arguments to the function
+        # that it wraps.
         inspect.signature(function, follow_wrapped=False).bind(object())
     except TypeError as error:
-        raise HandlerError(f"{where} must take one argument, the delivery: {error}") from error
+        raise HandlerError(f"{label} must take one argument, the delivery: {error}") from error
     except ValueError:
         return  # Some builtins have no signature to check.
 
@@ -515,7 +566,7 @@ def _is_async(function: Callable[..., Any]) -> bool:
     )
 
 
-def _where(function: object) -> str:
+def _dotted_path(function: object) -> str:
     """Return the dotted path of a function, or the repr of an object without one."""
     module = getattr(function, "__module__", None)
     name = getattr(function, "__qualname__", None)

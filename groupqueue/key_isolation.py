@@ -1,8 +1,8 @@
-"""Which run of a test suite does this process belong to, if any?
+"""Give each test run its own Redis key prefix.
 
-A run has a name, such as `test-1798124916-5f3a9c01`. It stands in the environment, so that what
-tests start belongs to the run as well. The pytest plugin, which every project loads, needs this
-file: it imports nothing of Django, and no other file of groupqueue.
+A run has a name such as `test-1798124916-5f3a9c01`, stored in the environment so that subprocesses
+inherit it. The pytest plugin imports this module in every project, so it must not import Django
+or any other part of groupqueue.
 """
 
 from __future__ import annotations
@@ -19,129 +19,130 @@ if sys.platform != "win32":
     import fcntl
 
 VARIABLE = "GROUPQUEUE_TEST_RUN"
-"""The environment variable with the run's name. Empty, it says that tests are not kept apart."""
+"""The environment variable that holds the run's name. An empty value disables isolation."""
 
-# No run lasts longer.
-LONGEST_SECONDS = 24 * 3600.0
+# Older runs are assumed to have finished.
+MAX_RUN_SECONDS = 24 * 3600.0
 
-_NAME = re.compile(r"test-(\d+)-[0-9a-f]{8}(?=-|$)")
-# Django's own programs, and those that IDEs put in their place.
+_RUN_NAME = re.compile(r"test-(\d+)-[0-9a-f]{8}(?=-|$)")
+# Django's entry points, including the wrappers that IDEs use.
 _DJANGO_COMMAND = re.compile(r"manage\.py$|django-admin(\.exe)?$|django[\\/]__main__\.py$")
 
-_name: str | None = None
-_part = ""
-_first_pid = 0
-_places: set[str] = set()
+_run_name: str | None = None
+_worker_id = ""
+_main_pid = 0
+_servers: set[str] = set()
 
 
 def current() -> str:
-    """Return the name under which this process keeps its messages apart; empty without tests.
+    """Return the name of the current test run, or an empty string outside tests.
 
-    It is the run's name, and in parallel processes of the run that name and their own.
+    In a parallel test worker, the name ends with the worker's id.
     """
-    if _known_name() is None and is_django_test_run():
+    if _get_run_name() is None and is_django_test_run():
         begin()
-    return _known_name() or ""
+    return _get_run_name() or ""
 
 
-def begin(part: str = "") -> None:
-    """Begin a run, unless this process belongs to one; `part` names a parallel process of it."""
-    global _first_pid, _name, _part  # noqa: PLW0603 - facts of the process
-    name = _known_name()
+def begin(worker_id: str = "") -> None:
+    """Start a run, or join the inherited one as the parallel worker `worker_id`."""
+    global _main_pid, _run_name, _worker_id  # noqa: PLW0603 - per-process state
+    name = _get_run_name()
     if name is None:
-        _name = os.environ[VARIABLE] = f"test-{int(time.time())}-{os.urandom(4).hex()}"
-        _first_pid = os.getpid()
-    elif name and part != _part:
-        _part = part
-        _name = os.environ[VARIABLE] = f"{name}-{part}"
+        _run_name = os.environ[VARIABLE] = f"test-{int(time.time())}-{os.urandom(4).hex()}"
+        _main_pid = os.getpid()
+    elif name and worker_id != _worker_id:
+        _worker_id = worker_id
+        _run_name = os.environ[VARIABLE] = f"{name}-{worker_id}"
 
 
 def needs_cleanup() -> bool:
-    """Say whether the run began in this process, which outlives its others, and used a server; or
-    whether this is a parallel process of it that did."""
-    return bool(_places if is_parallel() else _first_pid == os.getpid() and recorded_servers())
+    """Return whether this process must delete test keys when it exits.
+
+    Parallel workers clean up after themselves. The main process exits last and cleans up the rest.
+    """
+    return bool(_servers if is_parallel() else _main_pid == os.getpid() and recorded_servers())
 
 
 def is_parallel() -> bool:
-    """Say whether this is one of a run's parallel processes."""
-    return bool(_part)
+    """Return whether this process is a parallel test worker."""
+    return bool(_worker_id)
 
 
 def is_django_test_run() -> bool:
-    """Say whether Django's environment for tests is set up, or `manage.py test` about to do it."""
+    """Return whether this is `manage.py test`, or Django's test environment is set up."""
     program, command = [*sys.argv, "", ""][:2]
     if command == "test" and _DJANGO_COMMAND.search(program):
         return True
-    # What Django keeps from setting the environment up until it ends.
+    # `saved_data` exists between setup_test_environment() and teardown_test_environment().
     state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
     return hasattr(state, "saved_data")
 
 
 def is_finished_run(name: str) -> bool:
-    """Say whether what has this name is left of a run: of this one, which ends, or of another.
+    """Return whether a name belongs to the current run, which is ending, or to a finished one.
 
-    A run that was killed is known by its notes, which its processes no longer hold; on another
-    machine by its age.
+    A killed run is detected by its unlocked run file or, on another machine, by its age.
     """
-    found = _NAME.match(name)
-    if not found:
+    match = _RUN_NAME.match(name)
+    if not match:
         return False
-    if f"{name}-".startswith(f"{current()}-") or time.time() - int(found[1]) > LONGEST_SECONDS:
+    if f"{name}-".startswith(f"{current()}-") or time.time() - int(match[1]) > MAX_RUN_SECONDS:
         return True
-    with contextlib.suppress(OSError), _notes(name).open() as notes:
-        return _lock(notes.fileno(), alone=True)
+    with contextlib.suppress(OSError), _get_run_file(name).open() as run_file:
+        return _lock(run_file.fileno(), exclusive=True)
     return False
 
 
-def record_server(place: str) -> None:
-    """Note for all processes of the run that one of them may have used a server."""
-    if place not in _places:
-        _places.add(place)
+def record_server(server: str) -> None:
+    """Record in the run file that a server may hold keys from this run."""
+    if server not in _servers:
+        _servers.add(server)
         with contextlib.suppress(OSError):
-            notes = os.open(_notes(), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-            os.write(notes, f"{place}\n".encode())
-            # They stay open, and so locked, until this process ends.
-            _lock(notes, alone=False)
+            fd = os.open(_get_run_file(), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+            os.write(fd, f"{server}\n".encode())
+            # The file stays open, and therefore locked, until this process exits.
+            _lock(fd, exclusive=False)
 
 
 def recorded_servers() -> set[str]:
-    """Return the places that processes of the run have noted."""
+    """Return the servers recorded by any process of the run."""
     with contextlib.suppress(OSError):
-        return set(_notes().read_text().splitlines())
+        return set(_get_run_file().read_text().splitlines())
     return set()
 
 
 def clear_recorded_servers() -> None:
-    """Forget what was noted."""
-    _places.clear()
+    """Clear the recorded servers and delete the run file."""
+    _servers.clear()
     with contextlib.suppress(OSError):
-        _notes().unlink()
+        _get_run_file().unlink()
 
 
 # Helpers ---------------------------------------------------------------------------------
 
 
-def _known_name() -> str | None:
-    """Return what the environment says, or has said: a test may empty it for a moment.
+def _get_run_name() -> str | None:
+    """Return the run's name from the environment, or the cached one if a test has unset it.
 
-    A value that is no run's name, such as "1", says nothing: only an empty one gives the site's
-    messages to tests.
+    Malformed values such as "1" are ignored, so that only an explicitly empty value exposes the
+    site's messages to tests.
     """
-    global _name  # noqa: PLW0603 - a fact of the process
-    found = os.environ.get(VARIABLE, _name)
-    _name = found if not found or _NAME.match(found) else None
-    return _name
+    global _run_name  # noqa: PLW0603 - per-process state
+    value = os.environ.get(VARIABLE, _run_name)
+    _run_name = value if not value or _RUN_NAME.match(value) else None
+    return _run_name
 
 
-def _lock(notes: int, *, alone: bool) -> bool:
-    """Lock a run's notes; `alone`, raise OSError if others hold them. False on Windows."""
+def _lock(fd: int, *, exclusive: bool) -> bool:
+    """Lock a run file, or return False on Windows. A contended exclusive lock raises OSError."""
     if sys.platform == "win32":
         return False
-    fcntl.flock(notes, fcntl.LOCK_EX | fcntl.LOCK_NB if alone else fcntl.LOCK_SH)
+    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB if exclusive else fcntl.LOCK_SH)
     return True
 
 
-def _notes(name: str = "") -> Path:
-    """Return the file in which the processes of a run, or of this one, note places."""
-    found = _NAME.match(name or _known_name() or "")
-    return Path(tempfile.gettempdir()) / f"groupqueue-{found[0] if found else 'no-run'}"
+def _get_run_file(name: str = "") -> Path:
+    """Return the file that lists the servers used by a run (by default, the current run)."""
+    match = _RUN_NAME.match(name or _get_run_name() or "")
+    return Path(tempfile.gettempdir()) / f"groupqueue-{match[0] if match else 'no-run'}"

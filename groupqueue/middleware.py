@@ -1,22 +1,26 @@
-"""What else happens around each call of a handler, and whenever a message is published?
+"""Middleware that wraps handler calls and adds headers to published messages.
 
-The key MIDDLEWARE of a queue lists objects with one or both of these methods:
+A queue's MIDDLEWARE setting lists objects with one or both of these methods::
 
     @contextlib.contextmanager
     def handling(self, call: Call) -> Iterator[None]: ...
+
     def publishing(self, message: Outgoing, queue: str) -> Mapping[str, str] | None: ...
 
-`handling` surrounds a call of a handler, sync or async; after its `yield` the call tells how it
-ended. `publishing` returns headers to add to a message. The first in the list is the outermost:
-it is entered first, left last, and its headers win.
+`handling` wraps each call of a sync or async handler. After the `yield`, `call` holds the outcome.
+`publishing` returns headers to add to a message. The first middleware in the list is the
+outermost: it is entered first and exited last, and its headers take precedence.
 
-Optional attributes:
+Middleware may also define these attributes:
 
-    required: An error in `handling` fails the attempt, and an error in `publishing`
-        fails the publish. By default errors are logged and ignored.
-    uses_database: For async handlers and `apublish`, call both methods in the thread that runs
-        the coroutine's queries instead of on the event loop.
-    partition_headers: Names of headers whose values a batch must not mix.
+`required`
+    If true, an error in `handling` fails the attempt, and an error in `publishing` fails the
+    publish. By default, errors are logged and ignored.
+`uses_database`
+    If true, async handlers and `apublish` call both methods in the thread that runs the
+    coroutine's queries instead of on the event loop.
+`partition_headers`
+    Names of headers that must have the same value for all messages in a batch.
 """
 
 from __future__ import annotations
@@ -43,8 +47,8 @@ T = TypeVar("T")
 
 
 def installed(config: QueueConfig) -> Sequence[Any]:
-    """Return the middleware of a queue, the outermost first."""
-    automatic = integrations.automatic()
+    """Return a queue's middleware, outermost first."""
+    automatic = integrations.get_automatic_middleware()
     return (automatic, *config.middleware) if automatic else config.middleware
 
 
@@ -118,19 +122,21 @@ def around(middleware: Sequence[Any], call: Call) -> Iterator[None]:
         raise stack.exit_error
 
 
-async def aprepare(prepare: Callable[[QueueConfig, Any], T], config: QueueConfig, what: Any) -> T:
-    """Call `prepare(config, what)`, in the caller's database thread if a `publishing` needs it."""
+async def aprepare(
+    prepare: Callable[[QueueConfig, Any], T], config: QueueConfig, messages: Any
+) -> T:
+    """Call `prepare`, in the caller's database thread if any `publishing` hook needs it."""
     for instance in config.middleware:
         if getattr(instance, "uses_database", False) and getattr(instance, "publishing", None):
-            return await sync_to_async(prepare)(config, what)
-    return prepare(config, what)
+            return await sync_to_async(prepare)(config, messages)
+    return prepare(config, messages)
 
 
 def with_headers(middleware: Sequence[Any], message: Outgoing, queue: str) -> Outgoing:
-    """Return a message with the headers that middleware adds to its own."""
-    for each in reversed(middleware):
-        if publishing := getattr(each, "publishing", None):
-            with _error_policy(each):
+    """Return the message with the headers from each middleware added."""
+    for instance in reversed(middleware):
+        if publishing := getattr(instance, "publishing", None):
+            with _error_policy(instance):
                 added = publishing(message, queue) or {}
                 if not all(isinstance(part, str) for header in added.items() for part in header):
                     raise TypeError("the headers that a middleware adds must be a dict of str")
@@ -140,7 +146,7 @@ def with_headers(middleware: Sequence[Any], message: Outgoing, queue: str) -> Ou
 
 
 class _Layer:
-    """One middleware's `handling` of one call."""
+    """The `handling` context of a single middleware for a single call."""
 
     def __init__(self, middleware: Any, call: Call) -> None:
         self._middleware = middleware
@@ -185,13 +191,13 @@ def _error_policy(middleware: object) -> Iterator[None]:
         yield
     except KeyboardInterrupt:
         raise
-    except BaseException as error:  # SystemExit, say, must not look as if the handler had raised it
+    except BaseException as error:  # Even SystemExit must not be attributed to the handler.
         if getattr(middleware, "required", False):
             raise
-        # The traceback alone may not name it, such as where its method returns no context.
+        # The traceback may not mention the middleware, e.g. if `handling` returns None.
         name = type(middleware).__qualname__
         log.error(
-            "middleware %s raised an error, which is ignored; set required = True on it to"
+            "Ignoring an error in middleware %s; set required = True on it to"
             " fail the attempt or publish instead",
             name,
             exc_info=error,

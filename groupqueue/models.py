@@ -1,4 +1,4 @@
-"""Why is there a model without a table? The admin's sidebar and permissions need one."""
+"""An unmanaged model that provides the admin sidebar entry and the permissions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django.utils.translation import gettext_lazy as _
 
 
 class NoRowsManager(models.Manager["GroupQueue"]):
-    """Finds nothing, without a query: the database has no such table."""
+    """Return empty querysets without querying, because the model has no table."""
 
     def get_queryset(self) -> models.QuerySet[GroupQueue]:
         return super().get_queryset().none()
@@ -28,10 +28,10 @@ class GroupQueue(models.Model):
         base_manager_name = "objects"
         default_permissions = ("view",)
         permissions = (
-            ("manage_groupqueue", _("Can do everything with queues but see payloads")),
-            ("see_payloads", _("Can see payloads and headers of messages")),
-            ("act_on_groups", _("Can act on one group at a time")),
-            ("act_in_bulk", _("Can act on many groups, stop queues and throw messages away")),
+            ("manage_groupqueue", _("Can manage queues, except for viewing payloads")),
+            ("see_payloads", _("Can view message payloads and headers")),
+            ("act_on_groups", _("Can manage individual groups")),
+            ("act_in_bulk", _("Can run bulk actions, stop queues and delete messages")),
         )
         verbose_name = _("group queue")
         verbose_name_plural = _("group queues")

@@ -1,4 +1,4 @@
-"""What may monitoring read of the queues on the web side, and who may read it?"""
+"""HTTP endpoints for monitoring: JSON statistics and Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from django.views.decorators.http import require_safe
 from groupqueue import conf
 from groupqueue.core import serializers
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.management.subcommands.stats import stats as stats_of
+from groupqueue.management.subcommands.stats import stats as get_stats
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.queues import Queue, get_queue
 
@@ -38,50 +38,51 @@ log = logging.getLogger("groupqueue")
 _outbox_queries: dict[str, _OutboxQuery] = {}
 
 
-def guarded(view: View) -> View:
-    """Let a view be read with the token, or by users who may look at queues."""
+def monitoring_view(view: View) -> View:
+    """Require the monitoring token or the permission to view queues."""
 
     @functools.wraps(view)
-    def guard(request: HttpRequest) -> HttpResponse:
-        if _has_token(request) or _may_look(request):
+    def wrapper(request: HttpRequest) -> HttpResponse:
+        if _has_token(request) or _has_permission(request):
             return view(request)
         return HttpResponse(
-            "this takes a bearer token, or the permission to view group queues\n",
+            "A bearer token or the permission to view group queues is required.\n",
             status=HTTPStatus.UNAUTHORIZED,
             headers={"WWW-Authenticate": "Bearer"},
             content_type="text/plain",
         )
 
-    # With the token it needs neither a login nor a database.
-    return require_safe(never_cache(login_not_required(transaction.non_atomic_requests(guard))))
+    # Token authentication must work without a login or a database connection.
+    return require_safe(never_cache(login_not_required(transaction.non_atomic_requests(wrapper))))
 
 
-@guarded
+@monitoring_view
 def stats(_: HttpRequest) -> HttpResponse:
-    """Answer for each queue with what `group_queues stats --json` says, and its last hour."""
-    found = _read_each(_document)
+    """Return each queue's `group_queues stats --json` output and its trend for the last hour."""
+    results = _read_all_queues(_serialize_queue)
     return JsonResponse(
         {
             "queues": [
-                {"queue": name} | ({"error": str(told)} if isinstance(told, Exception) else told)
-                for name, told in found.items()
+                {"queue": name}
+                | ({"error": str(result)} if isinstance(result, Exception) else result)
+                for name, result in results.items()
             ]
         }
     )
 
 
-@guarded
+@monitoring_view
 def metrics(_: HttpRequest) -> HttpResponse:
-    """Answer with the metrics of all queues."""
+    """Return Prometheus metrics for all queues."""
     try:
-        from groupqueue.integrations import prometheus  # noqa: PLC0415 - an extra
+        from groupqueue.integrations import prometheus  # noqa: PLC0415 - optional dependency
     except ImportError:
-        text = "metrics need prometheus-client: pip install 'groupqueue[prometheus]'\n"
+        text = "Metrics require prometheus-client: pip install 'groupqueue[prometheus]'\n"
         return HttpResponse(text, status=HTTPStatus.NOT_IMPLEMENTED, content_type="text/plain")
     queries = {
         name: _query_outbox(name) for name in conf.configured_queues() if get_outbox_databases(name)
     }
-    readings = _read_each(prometheus.read)
+    readings = _read_all_queues(prometheus.read)
     outboxes = {name: query.result() for name, query in queries.items()}
     text = prometheus.queue_metrics(readings, outboxes)
     return HttpResponse(text, content_type=prometheus.CONTENT_TYPE)
@@ -122,35 +123,35 @@ def _query_outbox(queue: str) -> _OutboxQuery:
     return query
 
 
-def _document(queue: Queue) -> dict[str, Any]:
+def _serialize_queue(queue: Queue) -> dict[str, Any]:
     view = queue.partial()
     trend = serializers.trend_document(view.trend())
-    answer = stats_of(view, {})
+    result = get_stats(view, {})
     # Monitors that only look for "error" must still notice an unavailable shard.
-    return answer.document | {"trend": trend} | ({"error": answer.error} if view.skipped else {})
+    return result.document | {"trend": trend} | ({"error": result.error} if view.skipped else {})
 
 
-def _read_each(read: Callable[[Queue], T]) -> dict[str, T | GroupQueueError]:
-    """Read all queues at once: a server that does not answer takes some seconds."""
+def _read_all_queues(read: Callable[[Queue], T]) -> dict[str, T | GroupQueueError]:
+    """Read all queues concurrently, because each unreachable server takes seconds to time out."""
 
-    def attempt(name: str) -> T | GroupQueueError:
+    def try_read(name: str) -> T | GroupQueueError:
         try:
             return read(get_queue(name, patient=False))
         except GroupQueueError as error:
             return error
 
     names = conf.configured_queues()
-    with ThreadPoolExecutor(len(names)) as threads:
-        return dict(zip(names, threads.map(attempt, names), strict=True))
+    with ThreadPoolExecutor(len(names)) as pool:
+        return dict(zip(names, pool.map(try_read, names), strict=True))
 
 
 def _has_token(request: HttpRequest) -> bool:
-    scheme, _, given = request.headers.get("Authorization", "").partition(" ")
+    scheme, _, credentials = request.headers.get("Authorization", "").partition(" ")
     token = conf.monitoring_token()
-    is_right = secrets.compare_digest(given.strip().encode(), token.encode())
-    return bool(token) and scheme.lower() == "bearer" and is_right
+    matches = secrets.compare_digest(credentials.strip().encode(), token.encode())
+    return bool(token) and scheme.lower() == "bearer" and matches
 
 
-def _may_look(request: HttpRequest) -> bool:
+def _has_permission(request: HttpRequest) -> bool:
     user = getattr(request, "user", None)
     return user is not None and any(map(user.has_perm, PERMISSIONS))

@@ -1,4 +1,4 @@
-"""What does a tick of a handler's schedule publish, and when does it tick next?"""
+"""Publish the messages of periodic handlers and report the status of their schedules."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ HALTED_HINT = (
     "Resume the group or skip its first message. To keep a schedule running after a failed run,"
     ' declare its handler with on_exhausted="dead_letter".'
 )
-ON_TIME_SECONDS = 60
-"""A tick is missed when it is later: replacing the workers may take as long."""
+MISSED_TICK_GRACE_SECONDS = 60
+"""A tick counts as missed after this delay, which allows time to restart the workers."""
 
 
 def scheduled_handlers(queue: str) -> list[ScheduledHandler]:
-    """Return the handlers with a schedule whose messages go to a queue."""
+    """Return a queue's periodic handlers with their schedules."""
     return [
         (handler, handler.schedule)
         for handler in list(registered().values())
@@ -47,37 +47,41 @@ def scheduled_handlers(queue: str) -> list[ScheduledHandler]:
 
 
 def upcoming(queue: Queue) -> list[Upcoming]:
-    """Return all schedules of a queue, the next one to tick first."""
+    """Return the status of a queue's schedules, ordered by next run."""
     layout = queue.shards.layout
     by_route = defaultdict(list)
     for handler, schedule in scheduled_handlers(queue.name):
         route = layout.shard_of(schedule.group), layout.shard_of(schedule.group, has_left=True)
         by_route[route].append((handler, schedule))
-    found = [
+    statuses = [
         status
         for scheduled in by_route.values()
         for chunk in calls.chunked(scheduled, calls.MAX_GROUPS_LISTED_PER_CALL)
         for status in _read_statuses(queue, chunk)
     ]
-    last = datetime.datetime.max.replace(tzinfo=datetime.UTC)
-    return sorted(found, key=lambda each: (each.next_at or last, each.topic))
+    never = datetime.datetime.max.replace(tzinfo=datetime.UTC)
+    return sorted(statuses, key=lambda status: (status.next_at or never, status.topic))
 
 
 def run_now(queue: Queue, topic: str) -> Envelope:
-    """Publish a message of a schedule at once; its ticks stay as they are.
+    """Publish a periodic message immediately, without affecting its schedule.
 
-    Raises InvalidArgument when the topic has no schedule in this queue, and GroupFull.
+    Raises:
+        InvalidArgument: If the topic has no schedule on this queue.
+        GroupFull: If the schedule's group is full.
     """
-    found = {
+    by_topic = {
         handler.topic: (handler, schedule) for handler, schedule in scheduled_handlers(queue.name)
     }
-    if topic not in found:
-        known = ", ".join(found) or "none"
-        raise InvalidArgument(f"topic {topic!r} has no schedule here; those with one: {known}")
-    handler, schedule = found[topic]
+    if topic not in by_topic:
+        topics = ", ".join(by_topic) or "none"
+        raise InvalidArgument(
+            f"topic {topic!r} has no schedule on this queue; scheduled topics: {topics}"
+        )
+    handler, schedule = by_topic[topic]
     envelope = build_tick_envelope(handler, schedule, datetime.datetime.now(datetime.UTC))
-    ticked = queue.run(tick_flow(handler, schedule, envelope, tick_ms=None))
-    if ticked.word == "full":
+    result = queue.run(tick_flow(handler, schedule, envelope, tick_ms=None))
+    if result.word == "full":
         limit = get_config(queue.name).max_group_depth or 0
         raise GroupFull(schedule.group, limit, limit)
     send_published_signals(queue.name, [envelope], ())
@@ -87,7 +91,7 @@ def run_now(queue: Queue, topic: str) -> Envelope:
 def build_tick_envelope(
     handler: Handler[Any], schedule: Schedule, tick: datetime.datetime
 ) -> Envelope:
-    """Return a tick's message; its payload says when it was due, in the schedule's time zone."""
+    """Build a tick's message. The payload holds the due time in the schedule's time zone."""
     config = get_config(handler.queue)
     payload = tick_payload(tick.astimezone(schedule.times.zone))
     message = Outgoing(handler.topic, payload, group=schedule.group)
@@ -108,7 +112,7 @@ def tick_flow(
     tick_ms: int | None,
     since_ms: int = 0,
 ) -> Flow[TickResult]:
-    """Publish a tick's message in its group's shard, once; see `core.calls.tick`."""
+    """Publish a tick's message to its group's shard, at most once. See `core.calls.tick`."""
     config = get_config(handler.queue)
     tick = partial(
         calls.tick,
@@ -116,7 +120,7 @@ def tick_flow(
         envelope=envelope,
         tick_ms=tick_ms,
         since_ms=since_ms,
-        late_ms=ON_TIME_SECONDS * 1000 if schedule.missed == "skip" else None,
+        late_ms=MISSED_TICK_GRACE_SECONDS * 1000 if schedule.missed == "skip" else None,
         overlap=schedule.overlap,
         arrival=config.arrival,
         max_group_depth=config.max_group_depth or 0,
@@ -137,7 +141,7 @@ def status_flow(shards: Shards, scheduled: Sequence[ScheduledHandler]) -> Flow[l
                 _unknown_status(handler, schedule, from_epoch_ms(now_ms)),
                 last_at=from_epoch_ms(tick.tick_ms) if tick.tick_ms else None,
                 became=tick.became,
-                state=_state(group, tick),
+                state=_get_state(group, tick),
                 backlog=group.depth + group.started,
             )
             for (handler, schedule), tick, group in zip(local, last.ticks, groups, strict=True)
@@ -190,8 +194,8 @@ def _unknown_status(handler: Handler[Any], schedule: Schedule, now: datetime.dat
     )
 
 
-def _state(group: GroupView, tick: calls.LastTick) -> ScheduleState:
+def _get_state(group: GroupView, tick: calls.LastTick) -> ScheduleState:
     if group.held_since:
         return "halted" if group.state == "halted" else "paused"
-    # A wide group continues past a halted message, but overlap="skip" waits for that message.
+    # A concurrent group continues past a halted message, but overlap="skip" waits for it.
     return "halted" if group.halted and tick.became == "running" else "active"

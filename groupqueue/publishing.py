@@ -1,4 +1,4 @@
-"""How are messages published? Checked and encoded at once, sent at once or after the commit."""
+"""Validate, encode and publish messages, either immediately or after the transaction commits."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.middleware import aprepare, installed, with_headers
 
-if TYPE_CHECKING:  # They load the driver, see groupqueue.transport.
+if TYPE_CHECKING:  # These import redis-py, which is loaded lazily.
     from groupqueue.transport.async_redis import AsyncRedisTransport
     from groupqueue.transport.redis import RedisTransport
 
@@ -47,45 +47,69 @@ MAX_BYTES_PER_CALL = 4 * 1024 * 1024
 
 @copy_signature(Publication)
 def publish(topic: str, payload: Any, **options: Any) -> str:
-    """Publish one message and return its id.
+    """Publish a message.
 
-    Messages of one group are handled in the order of their publishing, one at a time;
-    `group=None` gives the message a group of its own. `priority`, 0 to 4, counts when
-    the group is empty: a group keeps its tier until it has drained.
+    The message is validated and encoded immediately. Inside `atomic()`, it is sent after the
+    commit, and discarded if the transaction or savepoint is rolled back. In that case, errors from
+    Redis are raised at the end of the atomic block.
 
-    With `delay` (seconds or a timedelta) or `eta` the message joins its group when it is due. With
-    `hold` it joins the group now, and the group waits for it until it is due.
+    Example::
 
-    Of messages with the same `dedup_key` within `dedup_window` (else DEDUP_WINDOW) only the first
-    is stored, and its id is returned. If their content differs, DedupConflict is raised, unless
-    `dedup_by="key"` (else DEDUP_BY) lets the key alone decide. A message that has not been
-    delivered after `expires_in` is dropped.
+        publish("orders.paid", {"id": 17}, group="order-17")
 
-    `width=n`, 2 to 1,000, makes the group a wide one until it has drained: up to n of its
-    messages are in flight at once, started in order. One that is retried or halted does not
-    delay the others. The latest publish with a width decides; 1 makes no group wide.
+    Args:
+        topic: Selects the handler. 1 to 200 characters.
+        payload: Any value that the queue's codec can encode.
+        group: Messages in a group are handled one at a time, in publish order. 1 to 512 bytes, or
+            None to put the message in a group of its own.
+        priority: 0 to 4, where 4 is the most urgent. Defaults to DEFAULT_PRIORITY. Only applies if
+            the group is empty, because a group keeps its tier until it has drained.
+        headers: Metadata with string keys, available as `Delivery.headers`.
+        delay: Seconds or a timedelta to wait before the message joins its group.
+        eta: The time at which the message joins its group. Cannot be combined with `delay`.
+        hold: With `delay` or `eta`, add the message to its group now, so that it blocks later
+            messages until it is due.
+        dedup_key: Only the first message with this key is stored within the dedup window.
+        dedup_window: Seconds or a timedelta. Defaults to DEDUP_WINDOW.
+        dedup_by: "content" rejects a repeated key with different content; "key" treats it as a
+            duplicate. Defaults to DEDUP_BY.
+        expires_in: Seconds or a timedelta after which an undelivered message is dropped.
+        width: Allow up to this many (1 to 1,000) of the group's messages to run concurrently until
+            the group has drained. They start in order, and one that is retried or halted doesn't
+            block the others. The most recent value applies; 1 leaves an ordinary group unchanged.
+        queue: Name of a queue in the GROUPQUEUE setting.
+        on_commit: Pass False to send immediately, even inside `atomic()`.
+        using: Alias of the database whose commit to wait for. Defaults to the database of the
+            running `once` handler, or else "default".
 
-    The payload is encoded before this returns. Inside `atomic()` of the database
-    `using` the message is sent after the commit, and never when the block or its
-    savepoint is rolled back; `on_commit=False` sends it at once.
+    Returns:
+        The message id. For a duplicate that is sent immediately, the id of the original message.
 
-    Raises InvalidMessage, PayloadTooLarge or UnknownQueue before anything is stored,
-    and ServerUnavailable or another server's error when sending fails: here, or from
-    the end of the atomic block.
+    Raises:
+        InvalidMessage: If an argument is invalid or the payload cannot be encoded.
+        PayloadTooLarge: If the encoded message exceeds MAX_PAYLOAD_BYTES.
+        UnknownQueue: If the queue is not configured.
+        DedupConflict: If `dedup_key` was already used for different content.
+        GroupFull: If the group has reached MAX_GROUP_DEPTH.
+        NotConfirmed: If the message reached fewer replicas than CONFIRM requires.
+        ServerUnavailable: If Redis cannot be reached.
+        ServerOutOfMemory: If Redis has reached its memory limit.
     """
     message = Publication(topic, payload, **options)
     queue, on_commit, using = message.queue, message.on_commit, message.using
-    envelopes = [_prepared(get_config(queue), message)]
-    return _ids(envelopes, _dispatch(queue, envelopes, on_commit=on_commit, using=using))[0]
+    envelopes = [_prepare(get_config(queue), message)]
+    return _get_ids(envelopes, _dispatch(queue, envelopes, on_commit=on_commit, using=using))[0]
 
 
 @copy_signature(Publication)
 async def apublish(topic: str, payload: Any, **options: Any) -> str:
-    """Publish one message and return its id; the async twin of `publish`."""
+    """Async version of `publish`."""
     message = Publication(topic, payload, **options)
     queue, on_commit, using = message.queue, message.on_commit, message.using
-    envelopes = [await aprepare(_prepared, get_config(queue), message)]
-    return _ids(envelopes, await _adispatch(queue, envelopes, on_commit=on_commit, using=using))[0]
+    envelopes = [await aprepare(_prepare, get_config(queue), message)]
+    return _get_ids(
+        envelopes, await _adispatch(queue, envelopes, on_commit=on_commit, using=using)
+    )[0]
 
 
 def publish_many(
@@ -95,14 +119,26 @@ def publish_many(
     on_commit: bool = True,
     using: str | None = None,
 ) -> list[str]:
-    """Publish messages in order and return their ids; see `publish`.
+    """Publish several messages in order.
 
-    When one of them is invalid, none is stored. They are sent by up to 500 messages or
-    4 MiB at a time, each time all or none of a shard. Raises PartlyPublished when it is not the
-    first of these that fails.
+    Messages are sent in chunks of up to 500 messages or 4 MiB. Each chunk is atomic per shard.
+
+    Args:
+        messages: The messages to publish.
+        queue: Name of a queue in the GROUPQUEUE setting.
+        on_commit: Pass False to send immediately, even inside `atomic()`.
+        using: Alias of the database whose commit to wait for.
+
+    Returns:
+        The message ids, in the same order as `messages`.
+
+    Raises:
+        InvalidMessage: If any message is invalid. Nothing is stored.
+        PartlyPublished: If sending fails after some messages were stored.
+        GroupQueueError: Any other error that `publish` raises.
     """
-    envelopes = _all_prepared(get_config(queue), messages)
-    return _ids(envelopes, _dispatch(queue, envelopes, on_commit=on_commit, using=using))
+    envelopes = _prepare_all(get_config(queue), messages)
+    return _get_ids(envelopes, _dispatch(queue, envelopes, on_commit=on_commit, using=using))
 
 
 async def apublish_many(
@@ -112,48 +148,50 @@ async def apublish_many(
     on_commit: bool = True,
     using: str | None = None,
 ) -> list[str]:
-    """Publish messages in order and return their ids; the async twin of `publish_many`."""
-    envelopes = await aprepare(_all_prepared, get_config(queue), messages)
-    return _ids(envelopes, await _adispatch(queue, envelopes, on_commit=on_commit, using=using))
+    """Async version of `publish_many`."""
+    envelopes = await aprepare(_prepare_all, get_config(queue), messages)
+    return _get_ids(envelopes, await _adispatch(queue, envelopes, on_commit=on_commit, using=using))
 
 
 def publish_and_count_duplicates(messages: Iterable[Outgoing], *, queue: str) -> int:
-    """Publish as `publish_many` does; return how many messages were left out as duplicates."""
-    envelopes = _all_prepared(get_config(queue), messages)
-    stored = _ids(envelopes, _dispatch(queue, envelopes, on_commit=True, using=None))
-    return sum(own.id != first for own, first in zip(envelopes, stored, strict=True))
+    """Like `publish_many`, but return the number of messages skipped as duplicates."""
+    envelopes = _prepare_all(get_config(queue), messages)
+    stored = _get_ids(envelopes, _dispatch(queue, envelopes, on_commit=True, using=None))
+    return sum(
+        envelope.id != stored_id for envelope, stored_id in zip(envelopes, stored, strict=True)
+    )
 
 
 def validate_message(message: Outgoing, *, queue: str = "default") -> None:
-    """Raise InvalidMessage for a message that `publish_many` would refuse, and send nothing."""
-    _prepared(get_config(queue), message)
+    """Raise InvalidMessage if `publish_many` would reject the message. Nothing is sent."""
+    _prepare(get_config(queue), message)
 
 
 def run(queue: str, flow: Flow[T]) -> T | None:
-    """Perform calls about published messages; None where `capture_published` has them."""
+    """Run a flow on the publishing transport. Returns None inside `capture_published`."""
     return run_flow(flow, get_transport(queue).perform, time.sleep)
 
 
-def after_sending(tell: Callable[[], object]) -> None:
-    """Call a function once what was published has been sent: after the commit inside `atomic()`."""
-    transaction = _transaction(handlers.once_database.get() or None)
+def after_sending(callback: Callable[[], object]) -> None:
+    """Run a callback once pending messages are sent: immediately, or after the commit."""
+    transaction = _get_atomic_connection(handlers.once_database.get() or None)
     if transaction is None:
-        tell()
+        callback()
     else:
-        transaction.on_commit(_AfterSending(tell).tell)
+        transaction.on_commit(_AfterSendHook(callback).run)
 
 
-# Checking and encoding -----------------------------------------------------------------
+# Validation and encoding ---------------------------------------------------------------
 
 
-def _prepared(config: QueueConfig, message: Outgoing) -> Envelope:
+def _prepare(config: QueueConfig, message: Outgoing) -> Envelope:
     topic, group = validate_topic(message.topic), message.group
     handlers.warn_if_unhandled(topic)
     tier = (
         config.default_priority if message.priority is None else priority_to_tier(message.priority)
     )
     if message.headers is not None:
-        _check_headers(topic, message.headers)
+        _validate_headers(topic, message.headers)
     if group is not None:
         validate_group(group)
     if middleware := installed(config):
@@ -161,27 +199,27 @@ def _prepared(config: QueueConfig, message: Outgoing) -> Envelope:
     body = config.codec.encode(topic, message.payload, message.headers)
     if len(body) > config.max_payload_bytes:
         raise PayloadTooLarge(
-            f"the message for topic {topic!r} has {len(body)} bytes when encoded; the limit is"
-            f" {config.max_payload_bytes}, GROUPQUEUE[{config.name!r}]['MAX_PAYLOAD_BYTES']"
+            f"the encoded message for topic {topic!r} is {len(body)} bytes; the limit is"
+            f" {config.max_payload_bytes} (GROUPQUEUE[{config.name!r}]['MAX_PAYLOAD_BYTES'])"
         )
-    given = message.options
-    options = _options(config, message, body) if given else None
-    identifier = new_id()
+    raw_options = message.options
+    options = _build_options(config, message, body) if raw_options else None
+    message_id = new_id()
     if group is None and message.dedup_key is not None:
-        identifier = colocate_id(
-            identifier, message.dedup_key
-        )  # It has to meet the key's first use.
+        # Messages with the same dedup key must go to the same shard.
+        message_id = colocate_id(message_id, message.dedup_key)
     elif group is not None and config.shards.setting > 1:
-        identifier = colocate_id(identifier, group)  # So the id alone finds it at the first try.
-    in_group = identifier if group is None else group
-    return Envelope(identifier, in_group, tier, body, options, topic, given)
+        # Lets a lookup by id try the right shard first.
+        message_id = colocate_id(message_id, group)
+    group_name = message_id if group is None else group
+    return Envelope(message_id, group_name, tier, body, options, topic, raw_options)
 
 
-def _options(config: QueueConfig, message: Outgoing, body: bytes) -> EnvelopeOptions:
+def _build_options(config: QueueConfig, message: Outgoing, body: bytes) -> EnvelopeOptions:
     content = body
     if message.dedup_key is not None and message.headers:
-        # Headers may differ when a message is published again, such as trace ids. Only another
-        # topic or payload is a conflict.
+        # Headers such as trace ids can change when a message is republished, so they are
+        # excluded from conflict detection.
         content = config.codec.encode(message.topic, message.payload, None)
     return build_envelope_options(
         message,
@@ -192,27 +230,27 @@ def _options(config: QueueConfig, message: Outgoing, body: bytes) -> EnvelopeOpt
     )
 
 
-def _ids(envelopes: Sequence[Envelope], duplicates: Duplicates) -> list[str]:
-    return [duplicates.get(number, envelope.id) for number, envelope in enumerate(envelopes)]
+def _get_ids(envelopes: Sequence[Envelope], duplicates: Duplicates) -> list[str]:
+    return [duplicates.get(index, envelope.id) for index, envelope in enumerate(envelopes)]
 
 
-def _all_prepared(config: QueueConfig, messages: Iterable[Outgoing]) -> list[Envelope]:
+def _prepare_all(config: QueueConfig, messages: Iterable[Outgoing]) -> list[Envelope]:
     envelopes = []
     for index, message in enumerate(messages):
         if not isinstance(message, Outgoing):
             raise InvalidMessage(
-                f"message {index} of publish_many must be an Outgoing, not {type(message).__name__}"
+                f"message {index} of publish_many must be an Outgoing, got {type(message).__name__}"
             )
         try:
-            envelopes.append(_prepared(config, message))
+            envelopes.append(_prepare(config, message))
         except InvalidMessage as error:
-            kind = PayloadTooLarge if isinstance(error, PayloadTooLarge) else InvalidMessage
-            raise kind(f"message {index} of publish_many: {error}") from error
+            error_class = PayloadTooLarge if isinstance(error, PayloadTooLarge) else InvalidMessage
+            raise error_class(f"message {index} of publish_many: {error}") from error
     return envelopes
 
 
-def _check_headers(topic: str, headers: object) -> None:
-    # JSON would turn other keys into text, and might make the same text of two keys.
+def _validate_headers(topic: str, headers: object) -> None:
+    # JSON converts other keys to strings, which could make two keys collide.
     if not isinstance(headers, Mapping) or not all(isinstance(name, str) for name in headers):
         raise InvalidMessage(
             f"the headers of the message for topic {topic!r} must be a mapping with str keys"
@@ -225,69 +263,71 @@ def _check_headers(topic: str, headers: object) -> None:
 def _dispatch(
     queue: str, envelopes: Sequence[Envelope], *, on_commit: bool, using: str | None
 ) -> Duplicates:
-    # In a handler with `once` the transaction is that of its own database.
+    # Inside a `once` handler, default to the handler's database.
     using = handlers.once_database.get() or None if using is None else using
-    keeper = _keeper(queue, using) if _waits(on_commit) else ""
-    transaction = _transaction(keeper or using) if _waits(on_commit) else None
-    if keeper:
-        _write(keeper, queue, envelopes)
+    outbox_db = _get_outbox_db(queue, using) if _validate_on_commit(on_commit) else ""
+    transaction = (
+        _get_atomic_connection(outbox_db or using) if _validate_on_commit(on_commit) else None
+    )
+    if outbox_db:
+        _write_to_outbox(outbox_db, queue, envelopes)
     if transaction is None:
-        return _ship(queue, envelopes, keeper)
-    _send_after_commit(transaction, queue, envelopes, keeper)
+        return _send_now(queue, envelopes, outbox_db)
+    _send_after_commit(transaction, queue, envelopes, outbox_db)
     return {}
 
 
-def _keeper(queue: str, using: str | None) -> str:
-    """Return the database that keeps messages until the queue has them; empty for none."""
-    databases, handling_in = get_config(queue).outbox, handlers.once_database.get()
-    # Captured messages are not sent, and so not kept.
-    if not (databases or handling_in) or not hasattr(get_transport(queue), "prefix"):
+def _get_outbox_db(queue: str, using: str | None) -> str:
+    """Return the alias of the outbox database, or an empty string to publish directly."""
+    databases, once_db = get_config(queue).outbox, handlers.once_database.get()
+    # Captured messages bypass the outbox.
+    if not (databases or once_db) or not hasattr(get_transport(queue), "prefix"):
         return ""
     name = DEFAULT_DB_ALIAS if using is None else using
-    if handling_in and name == handling_in:
+    if once_db and name == once_db:
         return name
     if not databases or name not in connections:
         return ""
     if name not in databases:
         raise InvalidMessage(
-            f"GROUPQUEUE[{queue!r}]['OUTBOX'] does not name the database {name!r}, in whose"
-            " transaction the message is published"
+            f"cannot publish using database {name!r}: it is not listed in"
+            f" GROUPQUEUE[{queue!r}]['OUTBOX']"
         )
     return name
 
 
-def _write(keeper: str, queue: str, envelopes: Sequence[Envelope]) -> None:
-    from groupqueue.outbox import queries  # noqa: PLC0415 - its model is there only with its app
+def _write_to_outbox(outbox_db: str, queue: str, envelopes: Sequence[Envelope]) -> None:
+    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
 
     try:
-        queries.write(keeper, queue, envelopes)
+        queries.write(outbox_db, queue, envelopes)
     except SynchronousOnlyOperation as error:
         raise SynchronousOnlyOperation(
-            "the outbox writes to the database, which async code has to await:"
+            "cannot write to the outbox synchronously from an async context:"
             " use apublish(), apublish_many() or a task's aenqueue()"
         ) from error
 
 
-def _ship(queue: str, envelopes: Sequence[Envelope], keeper: str) -> Duplicates:
-    """Send messages that no transaction keeps back any more."""
-    if not keeper:
+def _send_now(queue: str, envelopes: Sequence[Envelope], outbox_db: str) -> Duplicates:
+    """Send messages that are not, or no longer, waiting for a commit."""
+    if not outbox_db:
         return _send(queue, envelopes)
-    from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - as above
+    from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - needs the outbox app
 
-    # What was kept is sent, even if messages are captured by now.
-    return Sender(queue, keeper, transport.connections.get_transport(queue)).send_own(envelopes)
+    # Outbox rows use the real transport, even if a capture has started since they were written.
+    return Sender(queue, outbox_db, transport.connections.get_transport(queue)).send_own(envelopes)
 
 
 async def _adispatch(
     queue: str, envelopes: Sequence[Envelope], *, on_commit: bool, using: str | None
 ) -> Duplicates:
-    # Sync code that runs this coroutine by async_to_sync waits in its thread. There is
-    # the transaction, if any, and a connection that outlives this event loop.
+    # Under async_to_sync(), publish from the calling thread: it owns the transaction, if any,
+    # and its Redis connection outlives this event loop.
     if getattr(AsyncToSync.executors, "current", None) is not None:
         return await sync_to_async(_dispatch)(queue, envelopes, on_commit=on_commit, using=using)
     if get_config(queue).outbox or handlers.once_database.get():
         return await sync_to_async(_dispatch)(queue, envelopes, on_commit=on_commit, using=using)
-    transaction = _transaction(using) if _waits(on_commit) else None
+    transaction = _get_atomic_connection(using) if _validate_on_commit(on_commit) else None
     if transaction is None:
         return await _asend(queue, envelopes)
     _send_after_commit(transaction, queue, envelopes, "")
@@ -295,113 +335,119 @@ async def _adispatch(
 
 
 def get_transport(queue: str) -> RedisTransport:
-    """Return where a queue's messages go; tests put something else in its place."""
+    """Return the transport to publish with. `capture_published` patches this function."""
     return transport.connections.get_transport(queue)
 
 
 def get_async_transport(queue: str) -> AsyncRedisTransport:
-    """See `get_transport`."""
+    """Like `get_transport`, but return the async transport."""
     return transport.connections.get_async_transport(queue)
 
 
 def _send(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
-    via, config = get_transport(queue), get_config(queue)
+    queue_transport, config = get_transport(queue), get_config(queue)
     if len(envelopes) == 1 and config.shards.layout.is_single and not config.confirm:
-        try:  # Most calls are such, and a flow would make them a tenth slower.
-            left_out = via.publish_envelopes(envelopes)
+        try:  # Fast path for the common case. A flow is about 10% slower.
+            duplicates = queue_transport.publish_envelopes(envelopes)
         except WrongShards:
             pass
         else:
-            handlers.send_published_signals(queue, envelopes, left_out)
-            return left_out
-    sending = _Sending(queue, envelopes)
+            handlers.send_published_signals(queue, envelopes, duplicates)
+            return duplicates
+    operation = _SendOperation(queue, envelopes)
 
     def perform_step(step: Batch | ScriptCall[Any]) -> Any:
         if isinstance(step, ScriptCall):
-            return via.perform(step)
+            return queue_transport.perform(step)
         try:
-            left_out = via.publish_envelopes(step.envelopes, prefix=step.prefix, route=step.route)
+            duplicates = queue_transport.publish_envelopes(
+                step.envelopes, prefix=step.prefix, route=step.route
+            )
         except NotConfirmed as error:
-            left_out = sending.note_unconfirmed(step.envelopes, error)
-        sending.stored.append((step.envelopes, left_out))
-        return handlers.send_published_signals(queue, step.envelopes, left_out)
+            duplicates = operation.defer_unconfirmed(step.envelopes, error)
+        operation.stored.append((step.envelopes, duplicates))
+        return handlers.send_published_signals(queue, step.envelopes, duplicates)
 
-    flow = sending.flow(is_captured=not hasattr(via, "prefix"))
+    flow = operation.flow(is_captured=not hasattr(queue_transport, "prefix"))
     with shared_replica_wait():
         return run_flow(flow, perform_step, time.sleep)
 
 
 async def _asend(queue: str, envelopes: Sequence[Envelope]) -> Duplicates:
-    sending, via = _Sending(queue, envelopes), get_async_transport(queue)
+    operation, queue_transport = _SendOperation(queue, envelopes), get_async_transport(queue)
 
     async def perform_step(step: Batch | ScriptCall[Any]) -> Any:
         if isinstance(step, ScriptCall):
-            return await via.perform(step)
+            return await queue_transport.perform(step)
         try:
-            left_out = await via.publish_envelopes(
+            duplicates = await queue_transport.publish_envelopes(
                 step.envelopes, prefix=step.prefix, route=step.route
             )
         except NotConfirmed as error:
-            left_out = sending.note_unconfirmed(step.envelopes, error)
-        sending.stored.append((step.envelopes, left_out))
+            duplicates = operation.defer_unconfirmed(step.envelopes, error)
+        operation.stored.append((step.envelopes, duplicates))
         for sender, arguments in handlers.published_signal_arguments(
-            queue, step.envelopes, left_out
+            queue, step.envelopes, duplicates
         ):
             await signals.asend(signals.message_published, sender, **arguments)
         return None
 
-    flow = sending.flow(is_captured=not hasattr(via, "prefix"))
+    flow = operation.flow(is_captured=not hasattr(queue_transport, "prefix"))
     with shared_replica_wait():
         return await arun_flow(flow, perform_step, asyncio.sleep)
 
 
-class _Sending:
-    """Messages on their way to their shards."""
+class _SendOperation:
+    """Tracks the progress of sending messages to their shards."""
 
     def __init__(self, queue: str, envelopes: Sequence[Envelope]) -> None:
         self._queue = queue
         self._envelopes = envelopes
         self.stored: list[tuple[Sequence[Envelope], Duplicates]] = []
-        """What each call has stored, and which of its messages were duplicates."""
+        """The messages stored by each call, with the duplicates among them."""
         self._unconfirmed: NotConfirmed | None = None
 
-    def note_unconfirmed(self, batch: Sequence[Envelope], error: NotConfirmed) -> Duplicates:
-        """Keep the error until the other messages are stored too; return the duplicates."""
+    def defer_unconfirmed(self, batch: Sequence[Envelope], error: NotConfirmed) -> Duplicates:
+        """Defer the error until all messages are stored, and return the batch's duplicates."""
         self._unconfirmed = error
         return {
-            number: first for number, first in enumerate(error.ids) if first != batch[number].id
+            index: stored_id
+            for index, stored_id in enumerate(error.ids)
+            if stored_id != batch[index].id
         }
 
     def flow(self, *, is_captured: bool) -> Flow[Duplicates]:
-        """Have all of them stored; those that a test captures keep their order over all groups."""
+        """Store all messages. Captured messages aren't sharded, to keep their overall order."""
         shards = Shards(self._queue) if is_captured else get_config(self._queue).shards
         try:
             for chunk in _chunks(self._envelopes):
                 yield from shards.spread(chunk)
         except GroupQueueError as error:
             if self.stored:
-                partly = PartlyPublished.of(self._ids(), len(self._envelopes), error)
+                partial_error = PartlyPublished.of(
+                    self._get_stored_ids(), len(self._envelopes), error
+                )
                 if self._unconfirmed is not None:
-                    partly.add_note(f"before that: {self._unconfirmed}")
-                raise partly from error
+                    partial_error.add_note(f"Earlier error: {self._unconfirmed}")
+                raise partial_error from error
             raise
         if self._unconfirmed is not None:
-            raise NotConfirmed(self._unconfirmed.reason, list(self._ids().values()))
-        return self.stored[0][1] if len(self.stored) == 1 else self._ids()
+            raise NotConfirmed(self._unconfirmed.reason, list(self._get_stored_ids().values()))
+        return self.stored[0][1] if len(self.stored) == 1 else self._get_stored_ids()
 
-    def _ids(self) -> dict[int, str]:
-        """Return the ids under which messages are stored, by their numbers."""
+    def _get_stored_ids(self) -> dict[int, str]:
+        """Return the ids of the stored messages, keyed by their index in the call."""
         ids = {
-            envelope.id: left_out.get(number, envelope.id)
-            for batch, left_out in self.stored
-            for number, envelope in enumerate(batch)
+            envelope.id: duplicates.get(index, envelope.id)
+            for batch, duplicates in self.stored
+            for index, envelope in enumerate(batch)
         }
-        numbered = enumerate(self._envelopes)
-        return {number: ids[envelope.id] for number, envelope in numbered if envelope.id in ids}
+        indexed = enumerate(self._envelopes)
+        return {index: ids[envelope.id] for index, envelope in indexed if envelope.id in ids}
 
 
 def _chunks(envelopes: Sequence[Envelope]) -> Iterator[Sequence[Envelope]]:
-    """Cut messages into pieces that one call takes; a very large message is sent alone."""
+    """Split messages into chunks that fit in one call. An oversized message is sent alone."""
     start = size = 0
     for index, envelope in enumerate(envelopes):
         length = len(envelope.body)
@@ -420,22 +466,29 @@ def _chunks(envelopes: Sequence[Envelope]) -> Iterator[Sequence[Envelope]]:
 class _CommitHook:
     """Sends the messages of one `publish` after the commit.
 
-    Hooks that follow one another in the same savepoint form a run. Django calls all hooks of a run
-    or, after a rollback, none of them. So the first one sends the messages of the whole run
-    together, and the others have nothing left to send.
+    Consecutive hooks in the same savepoint form a chain. Django calls either all of them or, after
+    a rollback, none. The first hook therefore sends the whole chain's messages in one batch.
 
-    A single hook for the whole run would not do: TestCase.captureOnCommitCallbacks() sees only
-    hooks that were added inside its block, and the run may have begun before.
+    Each publish still needs its own hook: TestCase.captureOnCommitCallbacks() only sees hooks
+    added inside its block, and the chain may have started earlier.
     """
 
-    __slots__ = ("_commit", "_envelopes", "_keeper", "_number", "_queue", "_run", "confirmations")
+    __slots__ = (
+        "_chain",
+        "_commit",
+        "_envelopes",
+        "_index",
+        "_outbox_db",
+        "_queue",
+        "confirmations",
+    )
 
     def __init__(
         self,
         queue: str,
         envelopes: Sequence[Envelope],
-        keeper: str,
-        former: _CommitHook | None,
+        outbox_db: str,
+        predecessor: _CommitHook | None,
         *,
         commit: object,
         confirmations: _Confirmations,
@@ -443,25 +496,25 @@ class _CommitHook:
         self.confirmations = confirmations
         self._commit = commit  # The commit time is tracked while this reference exists.
         self._queue = queue
-        self._keeper = keeper
+        self._outbox_db = outbox_db
         self._envelopes = envelopes
-        self._run: list[_CommitHook] = [] if former is None else former._run
-        self._number = len(self._run)
-        self._run.append(self)
+        self._chain: list[_CommitHook] = [] if predecessor is None else predecessor._chain
+        self._index = len(self._chain)
+        self._chain.append(self)
 
     def send(self) -> None:
-        """Send the messages of this hook and of the later ones in its run, if not sent yet."""
-        hooks = self._run[self._number :]
-        del self._run[self._number :]
+        """Send the unsent messages of this hook and the rest of its chain."""
+        hooks = self._chain[self._index :]
+        del self._chain[self._index :]
         by_queue: dict[tuple[str, str], list[Envelope]] = {}
         for hook in hooks:
-            by_queue.setdefault((hook._queue, hook._keeper), []).extend(hook._envelopes)
+            by_queue.setdefault((hook._queue, hook._outbox_db), []).extend(hook._envelopes)
         errors = []
-        # There is only one commit. An error of one queue must not lose the messages of another.
-        for (queue, keeper), envelopes in by_queue.items():
+        # The hooks won't run again, so an error on one queue must not skip the other queues.
+        for (queue, outbox_db), envelopes in by_queue.items():
             try:
                 with shared_replica_wait(self.confirmations.lagging_nodes):
-                    _ship(queue, envelopes, keeper)
+                    _send_now(queue, envelopes, outbox_db)
             except GroupQueueError as error:
                 if isinstance(error, NotConfirmed) and self.confirmations.pending_checks:
                     self.confirmations.errors.append(error)
@@ -469,15 +522,15 @@ class _CommitHook:
                     errors.append(error)
         if errors:
             for other in (*errors[1:], *self.confirmations.errors):
-                errors[0].add_note(f"also: {other}")
+                errors[0].add_note(f"Additional error: {other}")
             raise errors[0]
 
 
 class _Confirmations:
     """The CONFIRM state that all hooks of a transaction share.
 
-    NotConfirmed says that the messages are stored, so it is raised only after the last of them:
-    Django skips the hooks that follow an error.
+    NotConfirmed guarantees that the messages are stored, and Django skips the remaining hooks
+    after an error. It is therefore only raised once all messages have been sent.
     """
 
     def __init__(self) -> None:
@@ -489,7 +542,7 @@ class _Confirmations:
         """Add a hook that no savepoint rollback removes. The last one raises the error."""
         self.pending_checks += 1
         hooks = cast(list[Any], transaction.run_on_commit)
-        hooks.append((set(), _AfterSending(self._check).tell, False))
+        hooks.append((set(), _AfterSendHook(self._check).run, False))
 
     def _check(self) -> None:
         self.pending_checks -= 1
@@ -498,38 +551,36 @@ class _Confirmations:
             raise NotConfirmed(self.errors[0].reason, ids)
 
 
-class _AfterSending:
-    """Does something once, after messages were sent; the run of their hooks goes on behind it."""
+class _AfterSendHook:
+    """A commit hook that runs a callback once, without breaking the chain of `_CommitHook`s."""
 
-    __slots__ = ("_tell",)
+    __slots__ = ("_callback",)
 
-    def __init__(self, tell: Callable[[], object]) -> None:
-        self._tell: Callable[[], object] | None = tell
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self._callback: Callable[[], object] | None = callback
 
-    def tell(self) -> None:
-        tell, self._tell = self._tell, None
-        if tell is not None:
-            tell()
+    def run(self) -> None:
+        callback, self._callback = self._callback, None
+        if callback is not None:
+            callback()
 
 
-def _waits(on_commit: object) -> bool:
-    if isinstance(on_commit, str):  # "false", from a file of settings, would wait
-        raise InvalidMessage(f"on_commit must be True or False, not {on_commit!r}")
+def _validate_on_commit(on_commit: object) -> bool:
+    if isinstance(on_commit, str):  # A "false" read from a config file would be truthy.
+        raise InvalidMessage(f"on_commit must be True or False, got {on_commit!r}")
     return bool(on_commit)
 
 
-def _transaction(using: str | None) -> BaseDatabaseWrapper | None:
-    """Return the connection with an atomic block open, or None when there is no such block.
+def _get_atomic_connection(using: str | None) -> BaseDatabaseWrapper | None:
+    """Return the database connection if it is in an atomic block, otherwise None.
 
-    Raises TransactionManagementError in manual transaction management, as on_commit does.
+    Like on_commit(), raise TransactionManagementError under manual transaction management.
     """
     try:
         connection = connections[DEFAULT_DB_ALIAS if using is None else using]
     except (ConnectionDoesNotExist, TypeError):
-        known = " or ".join(map(repr, connections))
-        raise InvalidMessage(
-            f"using must be a database of DATABASES, {known}, not {using!r}"
-        ) from None
+        aliases = " or ".join(map(repr, connections))
+        raise InvalidMessage(f"using must be a database alias ({aliases}), got {using!r}") from None
     if connection.in_atomic_block:
         return connection
     # get_autocommit() would open a connection, which the caller may not need.
@@ -539,44 +590,47 @@ def _transaction(using: str | None) -> BaseDatabaseWrapper | None:
         is_autocommit = connection.autocommit
     if not is_autocommit:
         raise TransactionManagementError(
-            "with autocommit off a message cannot wait for the commit:"
+            "cannot publish on commit when autocommit is off:"
             " publish inside atomic(), or with on_commit=False"
         )
     return None
 
 
 def _send_after_commit(
-    transaction: BaseDatabaseWrapper, queue: str, envelopes: Sequence[Envelope], keeper: str
+    transaction: BaseDatabaseWrapper, queue: str, envelopes: Sequence[Envelope], outbox_db: str
 ) -> None:
     if not envelopes:
         return
-    get_transport(queue)  # So that a wrong CONNECTION raises its error before the commit.
-    former = None
+    get_transport(queue)  # Fail before the commit if CONNECTION is invalid.
+    predecessor = None
     for savepoints, hook, *_ in reversed(transaction.run_on_commit):
         owner = getattr(hook, "__self__", None)
-        if isinstance(owner, _AfterSending):
+        if isinstance(owner, _AfterSendHook):
             continue
-        # None stands for an atomic block without a savepoint, which is rolled back with the outer
-        # block.
+        # None marks an atomic block without a savepoint, which rolls back with the outer block.
         if set(savepoints) - {None} == set(transaction.savepoint_ids) - {None}:
-            former = owner if isinstance(owner, _CommitHook) else None
+            predecessor = owner if isinstance(owner, _CommitHook) else None
         break
     commit = None
-    if keeper and any(envelope.options for envelope in envelopes):
+    if outbox_db and any(envelope.options for envelope in envelopes):
         from groupqueue.outbox import commit_times  # noqa: PLC0415 - needs the outbox app
 
         commit = commit_times.track(transaction, envelopes)
     owners = (getattr(entry[1], "__self__", None) for entry in reversed(transaction.run_on_commit))
-    previous = former or next((owner for owner in owners if isinstance(owner, _CommitHook)), None)
+    previous = predecessor or next(
+        (owner for owner in owners if isinstance(owner, _CommitHook)), None
+    )
     confirmations = previous.confirmations if previous else _Confirmations()
     sender = _CommitHook(
-        queue, envelopes, keeper, former, commit=commit, confirmations=confirmations
+        queue, envelopes, outbox_db, predecessor, commit=commit, confirmations=confirmations
     )
     transaction.on_commit(sender.send)
-    may_be_unconfirmed = confirmations.pending_checks or (not keeper and get_config(queue).confirm)
+    may_be_unconfirmed = confirmations.pending_checks or (
+        not outbox_db and get_config(queue).confirm
+    )
     # A TestCase runs only the hooks that it captures, so the last check might never run.
     if may_be_unconfirmed and not getattr(transaction.atomic_blocks[0], "_from_testcase", False):
         confirmations.add_check(transaction)
 
 
-handlers.set_publishing(publish, apublish)
+handlers.set_publish_functions(publish, apublish)

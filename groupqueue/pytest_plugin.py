@@ -1,8 +1,7 @@
-"""Which fixtures does a project's pytest suite get when groupqueue is installed?
+"""A pytest plugin that provides fixtures and isolates the Redis keys of each test run.
 
-pytest loads this file in every project of the environment. So it imports next to nothing of
-groupqueue before a fixture is used. Without a fixture, it keeps tests away from messages that are
-not theirs.
+pytest loads it for every project in the environment, so most imports are deferred until a fixture
+is used.
 """
 
 from __future__ import annotations
@@ -22,14 +21,13 @@ if TYPE_CHECKING:
 
 
 def pytest_addoption() -> None:
-    """Keep the messages of tests apart from the first moment on: this hook is called before all
-    others, and before pytest-django sets Django up."""
+    """Enable key isolation. This is the earliest hook, before pytest-django sets up Django."""
     key_isolation.begin(os.environ.get("PYTEST_XDIST_WORKER", ""))
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_unconfigure() -> None:
-    """Delete what tests have left in Redis, if they have used it at all."""
+    """Delete any keys that the tests left in Redis."""
     if key_isolation.needs_cleanup():
         from groupqueue.transport import cleanup  # noqa: PLC0415 - see above
 
@@ -38,7 +36,7 @@ def pytest_unconfigure() -> None:
 
 @pytest.fixture
 def published_messages() -> Iterator[PublishedMessages]:
-    """The messages that the test publishes, captured instead of sent; see groupqueue.testing."""
+    """Capture published messages instead of sending them. See `capture_published`."""
     from groupqueue.testing import capture_published  # noqa: PLC0415 - see above
 
     with capture_published() as published:
@@ -47,7 +45,7 @@ def published_messages() -> Iterator[PublishedMessages]:
 
 @pytest.fixture
 def groupqueue_server(settings: Any) -> FakeRedis:
-    """A client of an empty Redis in memory, which all queues use in place of their CONNECTION."""
+    """Point all queues at an empty in-memory Redis, and return a client for it."""
     from groupqueue.testing import fake_redis, reset_fake_redis  # noqa: PLC0415 - see above
 
     reset_fake_redis()

@@ -1,4 +1,4 @@
-"""How can a queue be looked at and operated from Python?"""
+"""The Python API for inspecting and managing a queue."""
 
 from __future__ import annotations
 
@@ -47,268 +47,427 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MAX_PAGE_SIZE = calls.MAX_GROUPS_LISTED_PER_CALL
-IMPATIENT_SECONDS = 2.0
+FAIL_FAST_TIMEOUT_SECONDS = 2.0
 
 
 def get_queue(name: str = "default", *, patient: bool = True) -> Queue:
-    """Return the queue of that name; raises UnknownQueue when it is not configured.
+    """Get a queue by name. This doesn't connect to Redis.
 
-    With `patient=False` its methods give up within two seconds when Redis does not
-    answer. A web page needs that: its user is waiting.
+    Args:
+        name: Name of a queue in the GROUPQUEUE setting.
+        patient: Pass False to make calls fail within two seconds if Redis doesn't respond, for
+            example in a view.
+
+    Returns:
+        The queue.
+
+    Raises:
+        UnknownQueue: If the queue is not configured.
     """
     return Queue(conf.get_config(name).name, patient=patient)
 
 
 class Queue:
-    """One queue of the setting GROUPQUEUE; `get_queue` makes it, at next to no cost.
+    """Inspect and manage a queue. Use `get_queue`, which validates the name, to get an instance.
 
-    Every method raises ServerUnavailable when Redis does not answer. Each has an async
-    twin with the prefix `a`. Round trips and calls are counted per shard.
+    Each method that calls Redis has an async version prefixed with `a`. In addition to the
+    exceptions listed, these methods raise `ServerUnavailable` if Redis cannot be reached, and
+    `InvalidMessage` for an invalid group name. Round-trip counts are per shard.
+
+    Args:
+        name: Name of the queue.
+        patient: See `get_queue`.
     """
 
     def __init__(self, name: str, *, patient: bool = True) -> None:
-        """Use `get_queue`, which checks the name."""
         self.name = name
         self._patient = patient
         self._skipped: SkippedShards | None = None
 
     def partial(self) -> PartialQueue:
-        """Return a view of the queue whose reads skip unavailable shards instead of failing."""
+        """Create a view of the queue whose reads skip unavailable shards instead of failing.
+
+        Returns:
+            The view. Check its `skipped` attribute after reading.
+        """
         return PartialQueue(self.name, patient=self._patient)
 
     @property
     def prefix(self) -> str:
-        """What the names of the keys of its shard 0 begin with."""
+        """The Redis key prefix of shard 0."""
         return conf.get_config(self.name).prefix
 
     @property
     def shards(self) -> Shards:
-        """Its shards, which make flows for `run`."""
+        """The shard router, which builds flows for `run`."""
         return conf.get_config(self.name).shards
 
     def __repr__(self) -> str:
         return f"Queue({self.name!r})"
 
     def snapshot(self, *, limit: int = 20) -> Snapshot:
-        """Return tiers, workers and some groups of each state (`limit` per list, up to 200).
+        """Get an overview of the queue.
 
-        It takes one round trip, whose cost does not grow with the number of groups, and one more
-        for each 20,000 groups that are paused or halted, beyond 2,000. `held` lists all of these.
+        This takes one round trip, whose cost doesn't depend on the number of groups, plus one for
+        every 20,000 paused or halted groups beyond the first 2,000. Use `held` to list them all.
+
+        Args:
+            limit: Maximum number of groups in each list, up to 200.
+
+        Returns:
+            The tiers, the workers and a sample of the groups in each state.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
         """
-        return self.run(self._flows.snapshot(limit))
+        return self.run(self._operations.snapshot(limit))
 
     async def asnapshot(self, *, limit: int = 20) -> Snapshot:
-        """See `snapshot`."""
-        return await self.arun(self._flows.snapshot(limit))
+        """Async version of `snapshot`."""
+        return await self.arun(self._operations.snapshot(limit))
 
     def held(self, *, cursor: str = "", limit: int = 100) -> HeldGroups:
-        """Return a page of the groups that are paused or halted, in no order.
+        """List paused and halted groups, in no particular order.
 
-        A page has about `limit` groups (1 to 200), perhaps none. Its cursor gives the next page,
-        until it is empty. A group that is held from the first page to the last is on at least one.
+        A group that stays paused or halted throughout the iteration appears at least once.
+
+        Args:
+            cursor: The cursor of the previous page, or an empty string for the first page.
+            limit: Approximate page size, 1 to 200.
+
+        Returns:
+            A page of groups, which may be empty. The last page has an empty cursor.
+
+        Raises:
+            InvalidArgument: If `cursor` or `limit` is invalid.
         """
-        return self.run(read_held(self.shards, cursor, _checked_limit(limit), self._skipped))
+        return self.run(read_held(self.shards, cursor, _validate_page_size(limit), self._skipped))
 
     async def aheld(self, *, cursor: str = "", limit: int = 100) -> HeldGroups:
-        """See `held`."""
-        return await self.arun(read_held(self.shards, cursor, _checked_limit(limit), self._skipped))
+        """Async version of `held`."""
+        return await self.arun(
+            read_held(self.shards, cursor, _validate_page_size(limit), self._skipped)
+        )
 
     def groups(
         self, *, order: Order = "waiting", cursor: str = "", limit: int = 50
     ) -> RankedGroups:
-        """Return a page of groups (`limit` of them, 1 to 200) in an order.
+        """List groups in sorted order.
 
-        That is "messages" (most first), "waiting" (those that are due, the longest wait first) or
-        "held" (paused or halted, the longest first). The cursor of a page gives the next one.
+        Args:
+            order: "messages" (largest backlog first), "waiting" (due groups, longest wait first)
+                or "held" (paused and halted groups, oldest first).
+            cursor: The cursor of the previous page, or an empty string for the first page.
+            limit: Page size, 1 to 200.
+
+        Returns:
+            A page of groups and the cursor for the next page.
+
+        Raises:
+            InvalidArgument: If `order`, `cursor` or `limit` is invalid.
         """
         return self.run(
-            rank_groups(self.shards, order, cursor, _checked_limit(limit), self._skipped)
+            rank_groups(self.shards, order, cursor, _validate_page_size(limit), self._skipped)
         )
 
     async def agroups(
         self, *, order: Order = "waiting", cursor: str = "", limit: int = 50
     ) -> RankedGroups:
-        """See `groups`."""
+        """Async version of `groups`."""
         return await self.arun(
-            rank_groups(self.shards, order, cursor, _checked_limit(limit), self._skipped)
+            rank_groups(self.shards, order, cursor, _validate_page_size(limit), self._skipped)
         )
 
     def trend(self, *, minutes: int = 60) -> Trend:
-        """Return what happened in the last minutes, up to two days, and when the queue is drained.
+        """Get the queue's recent activity.
 
-        Workers tell every few seconds what they have handled. It takes a round trip for each two
-        hours.
+        Workers report their counts every few seconds. Reading takes one round trip for every two
+        hours of history.
+
+        Args:
+            minutes: Length of the history, up to two days.
+
+        Returns:
+            Statistics by minute and by topic, and the estimated time to drain.
+
+        Raises:
+            InvalidArgument: If `minutes` is out of range.
         """
         return self.run(read_trend(self.shards, minutes, self._skipped))
 
     async def atrend(self, *, minutes: int = 60) -> Trend:
-        """See `trend`."""
+        """Async version of `trend`."""
         return await self.arun(read_trend(self.shards, minutes, self._skipped))
 
     def pause(self, group: str, why: str = "") -> bool:
-        """Pause a group until it is resumed; False when it is paused or halted already.
+        """Pause a group until it is resumed.
 
-        A running delivery may finish. A group without messages can be paused as well:
-        messages published to it wait.
+        A running delivery is allowed to finish. An empty group can be paused too, in which case
+        new messages wait.
+
+        Args:
+            group: Name of the group.
+            why: Reason shown to operators.
+
+        Returns:
+            False if the group was already paused or halted, otherwise True.
         """
-        return self.run(self._flows.on_group_shard(calls.pause, group, why))
+        return self.run(self._operations.on_group_shard(calls.pause, group, why))
 
     async def apause(self, group: str, why: str = "") -> bool:
-        """See `pause`."""
-        return await self.arun(self._flows.on_group_shard(calls.pause, group, why))
+        """Async version of `pause`."""
+        return await self.arun(self._operations.on_group_shard(calls.pause, group, why))
 
     def resume(self, group: str) -> bool:
-        """Let a paused or halted group go on; False when it is neither.
+        """Resume a paused or halted group.
 
-        The head of a halted group is tried again, with a new set of attempts.
+        The head of a halted group is retried with its attempt count reset.
+
+        Args:
+            group: Name of the group.
+
+        Returns:
+            False if the group was neither paused nor halted, otherwise True.
         """
-        return self.run(self._flows.on_group_shard(calls.resume, group))
+        return self.run(self._operations.on_group_shard(calls.resume, group))
 
     async def aresume(self, group: str) -> bool:
-        """See `resume`."""
-        return await self.arun(self._flows.on_group_shard(calls.resume, group))
+        """Async version of `resume`."""
+        return await self.arun(self._operations.on_group_shard(calls.resume, group))
 
     def retry(self, group: str) -> bool:
-        """Let a group's head be tried now instead of after its wait; a halted one gets a new set of
-        attempts. False when it does not wait for another attempt, or is paused.
+        """Retry a group's head now, skipping its backoff.
+
+        If the group is halted, the message's attempt count is reset.
+
+        Args:
+            group: Name of the group.
+
+        Returns:
+            False if the group is paused or has nothing to retry, otherwise True.
         """
-        return self.run(self._flows.on_group_shard(retry_group, group))
+        return self.run(self._operations.on_group_shard(retry_group, group))
 
     async def aretry(self, group: str) -> bool:
-        """See `retry`."""
-        return await self.arun(self._flows.on_group_shard(retry_group, group))
+        """Async version of `retry`."""
+        return await self.arun(self._operations.on_group_shard(retry_group, group))
 
     def errors(self) -> ErrorOverview:
-        """Count the groups whose heads have failed, by topic and kind of error."""
-        return self.run(self._flows.errors())
+        """Summarise the errors of groups whose head has failed.
+
+        Returns:
+            The number of groups for each topic and error type.
+        """
+        return self.run(self._operations.errors())
 
     async def aerrors(self) -> ErrorOverview:
-        """See `errors`."""
-        return await self.arun(self._flows.errors())
+        """Async version of `errors`."""
+        return await self.arun(self._operations.errors())
 
     def find(self, text: str, *, limit: int = 20, most_calls: int = 8) -> SearchResult:
-        """Look for groups by a part of their names, letter case aside, and for messages by id.
+        """Search for groups by name and for messages by id.
 
-        The beginning of an id will do, if it has 8 digits. It makes `most_calls`; with 8, some of
-        more than 100,000 groups, and of messages behind others, are not looked at.
+        Args:
+            text: Part of a group name (case-insensitive), or at least the first 8 characters of a
+                message id.
+            limit: Maximum number of results, 1 to 200.
+            most_calls: Maximum number of Redis calls. The default covers about 100,000 groups and
+                may miss messages that are not at the head of their group.
+
+        Returns:
+            The matching groups and messages.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
         """
         return self.run(
             find_in_queue(
-                self.shards, validate_group(text), _checked_limit(limit), most_calls, self._skipped
+                self.shards,
+                validate_group(text),
+                _validate_page_size(limit),
+                most_calls,
+                self._skipped,
             )
         )
 
     async def afind(self, text: str, *, limit: int = 20, most_calls: int = 8) -> SearchResult:
-        """See `find`."""
+        """Async version of `find`."""
         return await self.arun(
             find_in_queue(
-                self.shards, validate_group(text), _checked_limit(limit), most_calls, self._skipped
+                self.shards,
+                validate_group(text),
+                _validate_page_size(limit),
+                most_calls,
+                self._skipped,
             )
         )
 
     def find_alike(self, group: str) -> tuple[str, ...]:
-        """Return up to five names of groups that a mistyped one may mean, the likeliest first."""
+        """Suggest existing groups for a misspelled name.
+
+        Args:
+            group: The name to match.
+
+        Returns:
+            Up to five group names, best match first.
+        """
         return self.run(find_similar_groups(self.shards, validate_group(group), self._skipped))
 
     async def afind_alike(self, group: str) -> tuple[str, ...]:
-        """See `find_similar_groups`."""
+        """Async version of `find_similar_groups`."""
         return await self.arun(
             find_similar_groups(self.shards, validate_group(group), self._skipped)
         )
 
     def halted(self, wanted: HaltFilter = ALL_HALTED) -> list[GroupView]:
-        """Return all halted groups that a filter selects, in no order."""
-        return self.run(self._flows.halted(wanted))
+        """List halted groups.
+
+        Args:
+            wanted: Selects the groups. Defaults to all halted groups.
+
+        Returns:
+            All matching groups, in no particular order.
+        """
+        return self.run(self._operations.halted(wanted))
 
     async def ahalted(self, wanted: HaltFilter = ALL_HALTED) -> list[GroupView]:
-        """See `halted`."""
-        return await self.arun(self._flows.halted(wanted))
+        """Async version of `halted`."""
+        return await self.arun(self._operations.halted(wanted))
 
     def resume_halted(self, groups: Sequence[GroupView], *, per_second: float | None = None) -> int:
-        """Let halted groups go on, as `halted` returned them; return how many did.
+        """Resume several halted groups.
 
-        Those that an operator has resumed meanwhile, or that are halted for a later failure, are
-        left alone. `per_second` is how many go on a second, at most; None for no limit.
+        Groups that were resumed or halted again since they were listed are skipped.
+
+        Args:
+            groups: Groups returned by `halted`.
+            per_second: Maximum number of groups to resume per second, or None for no limit.
+
+        Returns:
+            The number of groups resumed.
+
+        Raises:
+            InvalidArgument: If `per_second` is out of range.
         """
         return self.run(resume_halted(self.shards, groups, calls.validate_per_second(per_second)))
 
     async def aresume_halted(
         self, groups: Sequence[GroupView], *, per_second: float | None = None
     ) -> int:
-        """See `resume_halted`."""
+        """Async version of `resume_halted`."""
         return await self.arun(
             resume_halted(self.shards, groups, calls.validate_per_second(per_second))
         )
 
     def stop(self, why: str = "") -> bool:
-        """Pause the whole queue; False when it is stopped already.
+        """Stop delivering messages from the whole queue.
 
-        Running deliveries may finish, and publishing goes on. Each group keeps its state.
+        Running deliveries are allowed to finish. Publishing and group states are not affected.
+
+        Args:
+            why: Reason shown to operators.
+
+        Returns:
+            False if the queue was already stopped, otherwise True.
         """
-        return self.run(self._flows.stop(why))
+        return self.run(self._operations.stop(why))
 
     async def astop(self, why: str = "") -> bool:
-        """See `stop`."""
-        return await self.arun(self._flows.stop(why))
+        """Async version of `stop`."""
+        return await self.arun(self._operations.stop(why))
 
     def start(self) -> bool:
-        """Let a stopped queue go on; False when it was not stopped."""
-        return self.run(self._flows.start())
+        """Restart a stopped queue.
+
+        Returns:
+            False if the queue was not stopped, otherwise True.
+        """
+        return self.run(self._operations.start())
 
     async def astart(self) -> bool:
-        """See `start`."""
-        return await self.arun(self._flows.start())
+        """Async version of `start`."""
+        return await self.arun(self._operations.start())
 
     def set_rate(self, rate: str | None, group: str | None = None) -> str:
-        """Set how often messages of a group, or of the whole queue, may be delivered.
+        """Override the rate limit of a group or the whole queue, starting with the next claim.
 
-        `rate` is such as "10/m" (see `parse_rate`). "none" sets no limit, and None lets the setting
-        RATE decide again. It applies from the next claim on. Returns the former rate; empty when
-        the setting decided.
+        Args:
+            rate: A rate such as "10/m", "none" for no limit, or None to restore the RATE setting.
+            group: Name of the group, or None for the whole queue.
+
+        Returns:
+            The previous override, or an empty string if there was none.
+
+        Raises:
+            InvalidArgument: If the rate cannot be parsed.
         """
-        return self.run(self._flows.set_rate(rate, group))
+        return self.run(self._operations.set_rate(rate, group))
 
     async def aset_rate(self, rate: str | None, group: str | None = None) -> str:
-        """See `set_rate`."""
-        return await self.arun(self._flows.set_rate(rate, group))
+        """Async version of `set_rate`."""
+        return await self.arun(self._operations.set_rate(rate, group))
 
     def skip(self, group: str, message_id: str) -> str:
-        """Set the head of a group aside as a dead letter, if it is that message.
+        """Move a group's first message to the dead letters so that the group can continue.
 
-        Returns "ok", "leased" (a worker has it) or "moved" (it is not the head).
+        Args:
+            group: Name of the group.
+            message_id: Id of the expected first message. Guards against skipping the wrong one.
+
+        Returns:
+            "ok", "leased" if a worker holds the message, or "moved" if it is not the first.
         """
-        return self.run(self._flows.on_group_shard(calls.skip, group, message_id))
+        return self.run(self._operations.on_group_shard(calls.skip, group, message_id))
 
     async def askip(self, group: str, message_id: str) -> str:
-        """See `skip`."""
-        return await self.arun(self._flows.on_group_shard(calls.skip, group, message_id))
+        """Async version of `skip`."""
+        return await self.arun(self._operations.on_group_shard(calls.skip, group, message_id))
 
     def scheduled(self, *, start: int = 0, limit: int = 20) -> Agenda:
-        """Return messages that are not due yet, soonest first, and how many there are.
+        """List scheduled messages that are not due yet, soonest first.
 
-        It returns `limit` of them (1 to 200), from number `start` on; 0 is the first.
+        Args:
+            start: Offset of the first message to return.
+            limit: Page size, 1 to 200.
+
+        Returns:
+            A page of messages and the total count.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
         """
         return self.run(
-            read_scheduled(self.shards, self._codec, start, _checked_limit(limit), self._skipped)
+            read_scheduled(
+                self.shards, self._codec, start, _validate_page_size(limit), self._skipped
+            )
         )
 
     async def ascheduled(self, *, start: int = 0, limit: int = 20) -> Agenda:
-        """See `scheduled`."""
+        """Async version of `scheduled`."""
         return await self.arun(
-            read_scheduled(self.shards, self._codec, start, _checked_limit(limit), self._skipped)
+            read_scheduled(
+                self.shards, self._codec, start, _validate_page_size(limit), self._skipped
+            )
         )
 
     def cancel(self, message_id: str) -> bool:
-        """Take a scheduled message back; False when it is due, done or unknown.
+        """Cancel a scheduled message.
 
-        A message published with `hold` is in its group already. Raises InvalidArgument when more
-        than 1,000 messages are in front of it there.
+        Args:
+            message_id: Id of the message.
+
+        Returns:
+            False if the message is already due, handled or unknown, otherwise True.
+
+        Raises:
+            InvalidArgument: If the message was published with `hold` and more than 1,000 messages
+                are ahead of it in its group.
         """
-        return self.run(self._flows.cancel(message_id))
+        return self.run(self._operations.cancel(message_id))
 
     async def acancel(self, message_id: str) -> bool:
-        """See `cancel`."""
-        return await self.arun(self._flows.cancel(message_id))
+        """Async version of `cancel`."""
+        return await self.arun(self._operations.cancel(message_id))
 
     def reschedule(
         self,
@@ -317,8 +476,20 @@ class Queue:
         delay: float | datetime.timedelta | None = None,
         eta: datetime.datetime | None = None,
     ) -> bool:
-        """Change when a scheduled message is due; False when it is not scheduled."""
-        return self.run(self._flows.reschedule(message_id, _due(delay, eta)))
+        """Change when a scheduled message is due.
+
+        Args:
+            message_id: Id of the message.
+            delay: Seconds or a timedelta from now.
+            eta: The new due time.
+
+        Returns:
+            False if the message is not scheduled, otherwise True.
+
+        Raises:
+            InvalidMessage: Unless exactly one valid `delay` or `eta` is given.
+        """
+        return self.run(self._operations.reschedule(message_id, _encode_due(delay, eta)))
 
     async def areschedule(
         self,
@@ -327,80 +498,131 @@ class Queue:
         delay: float | datetime.timedelta | None = None,
         eta: datetime.datetime | None = None,
     ) -> bool:
-        """See `reschedule`."""
-        return await self.arun(self._flows.reschedule(message_id, _due(delay, eta)))
+        """Async version of `reschedule`."""
+        return await self.arun(self._operations.reschedule(message_id, _encode_due(delay, eta)))
 
     def set_tier(self, group: str, tier: int) -> bool:
-        """Move a group with its backlog into a tier, 0 to 4; False when it has no messages.
+        """Move a group and its backlog to another priority tier until the group has drained.
 
-        The group keeps the tier until it has drained.
+        Args:
+            group: Name of the group.
+            tier: 0 to 4, where 4 is the most urgent. Other integers are clamped to this range.
+
+        Returns:
+            False if the group has no messages, otherwise True.
+
+        Raises:
+            InvalidMessage: If `tier` is not an integer.
         """
-        return self.run(self._flows.on_group_shard(set_group_tier, group, priority_to_tier(tier)))
+        return self.run(
+            self._operations.on_group_shard(set_group_tier, group, priority_to_tier(tier))
+        )
 
     async def aset_tier(self, group: str, tier: int) -> bool:
-        """See `set_tier`."""
+        """Async version of `set_tier`."""
         return await self.arun(
-            self._flows.on_group_shard(set_group_tier, group, priority_to_tier(tier))
+            self._operations.on_group_shard(set_group_tier, group, priority_to_tier(tier))
         )
 
     def release(self, group: str, token: int | None = None) -> bool:
-        """End the lease of a group; False when it is not leased.
+        """Revoke a group's lease without counting the delivery as an attempt.
 
-        The delivery does not count. With a fencing token, as `explain` shows it, only that lease
-        ends and no later one. The handler goes on in its process, but its result is refused.
+        The handler keeps running, but its result is discarded.
+
+        Args:
+            group: Name of the group.
+            token: A fencing token from `explain`. If given, only that lease is revoked.
+
+        Returns:
+            False if there is no such lease, otherwise True.
         """
-        return self.run(self._flows.on_group_shard(calls.release, group, token))
+        return self.run(self._operations.on_group_shard(calls.release, group, token))
 
     async def arelease(self, group: str, token: int | None = None) -> bool:
-        """See `release`."""
-        return await self.arun(self._flows.on_group_shard(calls.release, group, token))
+        """Async version of `release`."""
+        return await self.arun(self._operations.on_group_shard(calls.release, group, token))
 
     def purge(self, group: str) -> int:
-        """Throw the messages of a group away, leased ones included; return how many."""
-        return self.run(self._flows.on_group_shard(purge_group, group))
+        """Delete all of a group's messages, including leased ones.
+
+        Args:
+            group: Name of the group.
+
+        Returns:
+            The number of messages deleted.
+        """
+        return self.run(self._operations.on_group_shard(purge_group, group))
 
     async def apurge(self, group: str) -> int:
-        """See `purge`."""
-        return await self.arun(self._flows.on_group_shard(purge_group, group))
+        """Async version of `purge`."""
+        return await self.arun(self._operations.on_group_shard(purge_group, group))
 
     def explain(self, group: str) -> Explanation:
-        """Return a group's state and the reason for it; as fast with many groups as with few."""
-        return self.run(self._flows.explain(group))
+        """Explain why a group is or isn't running. The cost is independent of the queue's size.
+
+        Args:
+            group: Name of the group.
+
+        Returns:
+            The group's state and the reason for it.
+        """
+        return self.run(self._operations.explain(group))
 
     async def aexplain(self, group: str) -> Explanation:
-        """See `explain`."""
-        return await self.arun(self._flows.explain(group))
+        """Async version of `explain`."""
+        return await self.arun(self._operations.explain(group))
 
     def peek(self, group: str, *, start: int = 0, limit: int = 20) -> Peeked:
-        """Return `limit` messages of a group (1 to 200) from number `start` on; 0 is the head.
+        """Read a group's messages without claiming them.
 
-        The messages stay as they are.
+        Args:
+            group: Name of the group.
+            start: Offset of the first message to return. The head is 0.
+            limit: Page size, 1 to 200.
+
+        Returns:
+            A page of messages.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
         """
-        return self.run(self._flows.peek(group, start, _checked_limit(limit)))
+        return self.run(self._operations.peek(group, start, _validate_page_size(limit)))
 
     async def apeek(self, group: str, *, start: int = 0, limit: int = 20) -> Peeked:
-        """See `peek`."""
-        return await self.arun(self._flows.peek(group, start, _checked_limit(limit)))
+        """Async version of `peek`."""
+        return await self.arun(self._operations.peek(group, start, _validate_page_size(limit)))
 
     def follow(self, group: str, message_id: str) -> MessageStatus:
-        """Return what has become of a message, such as one whose group was resumed.
+        """Look up the status of a message, for example after resuming its group.
 
-        One that is in no group any more is `dead` if it is among the newest 500 dead letters, else
-        `handled`.
+        Args:
+            group: Name of the group.
+            message_id: Id of the message.
+
+        Returns:
+            The status. A message that has left its group is reported as "dead" if it is among the
+            500 newest dead letters, and as "handled" otherwise.
         """
         return self.follow_many([(group, message_id)])[0]
 
     async def afollow(self, group: str, message_id: str) -> MessageStatus:
-        """See `follow`."""
+        """Async version of `follow`."""
         return (await self.afollow_many([(group, message_id)]))[0]
 
     def follow_many(self, messages: Sequence[tuple[str, str]]) -> tuple[MessageStatus, ...]:
-        """Return what has become of messages, given by group and id; see `follow`."""
-        return tuple(self.run(self._flows.follow_many(messages)))
+        """Look up the status of several messages. See `follow`.
+
+        Args:
+            messages: `(group, message_id)` pairs.
+
+        Returns:
+            The statuses, in the same order.
+        """
+        return tuple(self.run(self._operations.follow_many(messages)))
 
     async def afollow_many(self, messages: Sequence[tuple[str, str]]) -> tuple[MessageStatus, ...]:
-        """See `follow_many`."""
-        return tuple(await self.arun(self._flows.follow_many(messages)))
+        """Async version of `follow_many`."""
+        return tuple(await self.arun(self._operations.follow_many(messages)))
 
     def dead_letters(
         self,
@@ -409,11 +631,20 @@ class Queue:
         limit: int = 100,
         among: int | None = None,
     ) -> Letters:
-        """Return the newest dead letters that a filter selects, and how many there are in all.
+        """List dead letters, newest first.
 
-        With `among` it looks at about so many of the newest and no more, a hundred per round trip.
+        Args:
+            wanted: Selects the dead letters. Defaults to all.
+            limit: Maximum number to return.
+            among: Stop after scanning about this many dead letters. Each round trip scans 100.
+
+        Returns:
+            The matching dead letters and the total number of dead letters.
+
+        Raises:
+            InvalidArgument: If the filter or `limit` is invalid.
         """
-        return self.run(self._flows.dead_letters(wanted, _checked_long_limit(limit), among))
+        return self.run(self._operations.dead_letters(wanted, _validate_limit(limit), among))
 
     async def adead_letters(
         self,
@@ -422,139 +653,227 @@ class Queue:
         limit: int = 100,
         among: int | None = None,
     ) -> Letters:
-        """See `dead_letters`."""
-        return await self.arun(self._flows.dead_letters(wanted, _checked_long_limit(limit), among))
+        """Async version of `dead_letters`."""
+        return await self.arun(self._operations.dead_letters(wanted, _validate_limit(limit), among))
 
     def newest_entries(self) -> str:
-        """Return what `LetterFilter(upto=…)` takes to leave out all that dies from now on."""
+        """Get a cutoff that excludes future dead letters.
+
+        Returns:
+            A value for `LetterFilter(upto=…)`.
+        """
         return self.run(newest_entries(self.shards))
 
     async def anewest_entries(self) -> str:
-        """See `newest_entries`."""
+        """Async version of `newest_entries`."""
         return await self.arun(newest_entries(self.shards))
 
     def redrive(self, wanted: LetterFilter = ALL_DEAD_LETTERS, *, to_tail: bool = False) -> int:
-        """Put dead letters back in front of their groups, in their old order; return how many.
+        """Move dead letters back to the front of their groups, in their original order.
 
-        They come behind a message in flight, and have all their attempts again. With `to_tail` they
-        come behind all waiting messages.
+        They are placed behind any message in flight, with their attempt counts reset. Messages
+        that are dead-lettered during the redrive are not included.
 
-        The dead letters of one group go back in one step. More than 100 take several steps: the
-        group is paused meanwhile, and stays paused if the redrive is cut short. Messages that are
-        dead-lettered meanwhile stay dead letters.
+        Up to 100 dead letters per group are moved atomically. For more than that, the group is
+        paused during the redrive, and stays paused if the redrive is interrupted.
+
+        Args:
+            wanted: Selects the dead letters. Defaults to all.
+            to_tail: Append them after the waiting messages instead.
+
+        Returns:
+            The number of messages redriven.
+
+        Raises:
+            InvalidArgument: If the filter is invalid.
         """
-        return self.run(self._flows.redrive(wanted, to_tail=to_tail))
+        return self.run(self._operations.redrive(wanted, to_tail=to_tail))
 
     async def aredrive(
         self, wanted: LetterFilter = ALL_DEAD_LETTERS, *, to_tail: bool = False
     ) -> int:
-        """See `redrive`."""
-        return await self.arun(self._flows.redrive(wanted, to_tail=to_tail))
+        """Async version of `redrive`."""
+        return await self.arun(self._operations.redrive(wanted, to_tail=to_tail))
 
     def drop(self, wanted: LetterFilter) -> int:
-        """Throw dead letters away for good; return how many."""
-        return self.run(self._flows.drop(wanted))
+        """Permanently delete dead letters.
+
+        Args:
+            wanted: Selects the dead letters.
+
+        Returns:
+            The number of dead letters deleted.
+
+        Raises:
+            InvalidArgument: If the filter is invalid.
+        """
+        return self.run(self._operations.drop(wanted))
 
     async def adrop(self, wanted: LetterFilter) -> int:
-        """See `drop`."""
-        return await self.arun(self._flows.drop(wanted))
+        """Async version of `drop`."""
+        return await self.arun(self._operations.drop(wanted))
 
     def note(self, action: Action) -> None:
-        """Write into the log of the queue what an operator has done; no other method does."""
-        self.perform(record_action(self.prefix, action))  # with any SHARDS, as after a change of it
+        """Add an entry to the audit log. The other methods don't do this automatically.
+
+        Args:
+            action: The operator action to record.
+        """
+        # Bypass the router so that this works with an outdated SHARDS, e.g. after resharding.
+        self.perform(record_action(self.prefix, action))
 
     async def anote(self, action: Action) -> None:
-        """See `note`."""
+        """Async version of `note`."""
         await self.aperform(record_action(self.prefix, action))
 
     def actions(self, *, group: str = "", limit: int = 50) -> tuple[Action, ...]:
-        """Return what operators have done, newest first: in all, or to one group."""
-        return self.run(self._flows.on_first_shard(read_actions, group, _checked_long_limit(limit)))
+        """Read the audit log.
+
+        Args:
+            group: Only include actions on this group.
+            limit: Maximum number of entries.
+
+        Returns:
+            The operator actions, newest first.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
+        """
+        return self.run(
+            self._operations.on_first_shard(read_actions, group, _validate_limit(limit))
+        )
 
     async def aactions(self, *, group: str = "", limit: int = 50) -> tuple[Action, ...]:
-        """See `actions`."""
+        """Async version of `actions`."""
         return await self.arun(
-            self._flows.on_first_shard(read_actions, group, _checked_long_limit(limit))
+            self._operations.on_first_shard(read_actions, group, _validate_limit(limit))
         )
 
     def submit(self, job: BulkJob) -> str:
-        """Leave a job to the workers, and return its id.
+        """Submit a bulk job for the workers to run in the background.
 
-        It takes only what is halted or set aside by now.
+        Args:
+            job: The job. It only covers the halted groups or dead letters that exist now.
+
+        Returns:
+            The job id.
+
+        Raises:
+            InvalidArgument: If the filter is invalid, or there are already 100 unfinished jobs.
         """
-        return self.run(self._flows.submit(job))
+        return self.run(self._operations.submit(job))
 
     async def asubmit(self, job: BulkJob) -> str:
-        """See `submit`."""
-        return await self.arun(self._flows.submit(job))
+        """Async version of `submit`."""
+        return await self.arun(self._operations.submit(job))
 
     def jobs(self) -> tuple[JobView, ...]:
-        """Return the last hundred jobs, oldest first."""
-        return self.run(self._flows.on_first_shard(read_jobs)).jobs
+        """List bulk jobs.
+
+        Returns:
+            The 100 most recent jobs, oldest first.
+        """
+        return self.run(self._operations.on_first_shard(read_jobs)).jobs
 
     async def ajobs(self) -> tuple[JobView, ...]:
-        """See `jobs`."""
-        return (await self.arun(self._flows.on_first_shard(read_jobs))).jobs
+        """Async version of `jobs`."""
+        return (await self.arun(self._operations.on_first_shard(read_jobs))).jobs
 
     def stop_job(self, job_id: str) -> bool:
-        """End a job; what it has done stays done. False when it had ended by itself."""
-        return self.run(self._flows.on_first_shard(calls.stop_job, job_id))
+        """Stop a bulk job. Completed work is not undone.
+
+        Args:
+            job_id: The id returned by `submit`.
+
+        Returns:
+            False if the job had already finished, otherwise True.
+        """
+        return self.run(self._operations.on_first_shard(calls.stop_job, job_id))
 
     async def astop_job(self, job_id: str) -> bool:
-        """See `stop_job`."""
-        return await self.arun(self._flows.on_first_shard(calls.stop_job, job_id))
+        """Async version of `stop_job`."""
+        return await self.arun(self._operations.on_first_shard(calls.stop_job, job_id))
 
     def audit(self, *, limit: int = 1000) -> Audit:
-        """Return what is wrong with the queue's data; changes nothing.
+        """Check the integrity of the queue's data without changing it.
 
-        It checks everything in small steps, each at one moment, so that workers and publishers may
-        go on. It lists `limit` faults, errors first, and ends once it has found so many errors.
+        The check runs in small atomic steps, so workers and publishers can keep running.
+
+        Args:
+            limit: Maximum number of faults to report. The check stops after this many errors.
+
+        Returns:
+            A report of the faults, errors first.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
         """
-        return self.run(self._flows.audit(_checked_long_limit(limit)))
+        return self.run(self._operations.audit(_validate_limit(limit)))
 
     async def aaudit(self, *, limit: int = 1000) -> Audit:
-        """See `audit`."""
-        return await self.arun(self._flows.audit(_checked_long_limit(limit)))
+        """Async version of `audit`."""
+        return await self.arun(self._operations.audit(_validate_limit(limit)))
 
     def repair(self, *, limit: int = 1000) -> Audit:
-        """Mend all faults of the queue's data that can be mended; return the first `limit`.
+        """Fix all repairable faults in the queue's data, without deleting or reordering messages.
 
-        No message is thrown away, and groups keep their order.
+        Args:
+            limit: Maximum number of faults to report. It doesn't limit the repairs.
+
+        Returns:
+            A report of the faults.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
         """
-        return self.run(self._flows.repair(_checked_long_limit(limit)))
+        return self.run(self._operations.repair(_validate_limit(limit)))
 
     async def arepair(self, *, limit: int = 1000) -> Audit:
-        """See `repair`."""
-        return await self.arun(self._flows.repair(_checked_long_limit(limit)))
+        """Async version of `repair`."""
+        return await self.arun(self._operations.repair(_validate_limit(limit)))
 
     def run(self, flow: Flow[T]) -> T:
-        """Perform a flow, such as one that `shards` has made."""
-        with self._connected() as connected:
-            return calls.run_flow(flow, connected.perform, time.sleep)
+        """Run a low-level flow: a generator of Redis calls.
+
+        Args:
+            flow: The flow, usually built with `shards`.
+
+        Returns:
+            The flow's return value.
+        """
+        with self._open_transport() as queue_transport:
+            return calls.run_flow(flow, queue_transport.perform, time.sleep)
 
     async def arun(self, flow: Flow[T]) -> T:
-        """See `run`."""
+        """Async version of `run`."""
         return await calls.arun_flow(flow, self.aperform, asyncio.sleep)
 
     def perform(self, call: calls.ScriptCall[T]) -> T:
-        """Perform a call that `core.calls` describes and that no other method makes."""
-        with self._connected() as connected:
-            return connected.perform(call)
+        """Perform a single low-level Redis call.
+
+        Args:
+            call: A call built with `groupqueue.core.calls`.
+
+        Returns:
+            The decoded reply.
+        """
+        with self._open_transport() as queue_transport:
+            return queue_transport.perform(call)
 
     async def aperform(self, call: calls.ScriptCall[T]) -> T:
-        """See `perform`."""
-        of_loop = transport.connections.get_async_transport(self.name)
+        """Async version of `perform`."""
+        queue_transport = transport.connections.get_async_transport(self.name)
         if self._patient:
-            return await of_loop.perform(call)
-        return await of_loop.perform_within(call, IMPATIENT_SECONDS)
+            return await queue_transport.perform(call)
+        return await queue_transport.perform_within(call, FAIL_FAST_TIMEOUT_SECONDS)
 
-    def _connected(self) -> AbstractContextManager[RedisTransport]:
+    def _open_transport(self) -> AbstractContextManager[RedisTransport]:
         if self._patient:
             return nullcontext(transport.connections.get_transport(self.name))
         return closing(transport.connections.new_transport(self.name, patient=False))
 
     @property
-    def _flows(self) -> Operations:
+    def _operations(self) -> Operations:
         return Operations(self.shards, self._codec, patient=self._patient, skipped=self._skipped)
 
     @property
@@ -566,11 +885,10 @@ class PartialQueue(Queue):
     """A view of a queue for a single page or report, which skips unavailable shards.
 
     Totals and lists cover the shards that respond, so check `skipped` after reading. A node that
-    has failed is not tried again. Changes never skip a shard.
+    has failed is not tried again. Writes never skip a shard. Create one with `Queue.partial`.
     """
 
     def __init__(self, name: str, *, patient: bool = True) -> None:
-        """Use `Queue.partial`."""
         from groupqueue.transport.shard_placement import FailedNodes  # noqa: PLC0415 - loads the driver
 
         super().__init__(name, patient=patient)
@@ -584,22 +902,22 @@ class PartialQueue(Queue):
         return self
 
     def run(self, flow: Flow[T]) -> T:
-        """Perform a flow, waiting at most once for each unavailable node."""
+        """Like `Queue.run`, but wait at most once for each unavailable node."""
         if self.shards.layout.in_use == 1:
             return super().run(flow)
-        with self._connected() as connected:
-            perform = functools.partial(self._failed_nodes.perform, connected)
+        with self._open_transport() as queue_transport:
+            perform = functools.partial(self._failed_nodes.perform, queue_transport)
             return calls.run_flow(flow, perform, time.sleep)
 
 
-def _checked_long_limit(limit: int) -> int:
-    """Return the limit of a list that takes several calls, so that it may be long."""
+def _validate_limit(limit: int) -> int:
+    """Validate the limit of a listing that may span several calls."""
     return calls.validate_limit(limit, 10**9)
 
 
-def _checked_limit(limit: int) -> int:
+def _validate_page_size(limit: int) -> int:
     return calls.validate_limit(limit, MAX_PAGE_SIZE)
 
 
-def _due(delay: float | datetime.timedelta | None, eta: datetime.datetime | None) -> str:
+def _encode_due(delay: float | datetime.timedelta | None, eta: datetime.datetime | None) -> str:
     return encode_due_time(delay, eta, aware_only=conf.is_aware())

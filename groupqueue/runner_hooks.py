@@ -1,7 +1,7 @@
-"""What happens at the beginning and the end of a run of Django's own test runner?
+"""Hook key isolation and cleanup into Django's test runner.
 
-It sends no signals. `manage.py test` is known by its name as soon as the apps are ready. Another
-program that runs tests is known by the system checks, which come just before the first test.
+The runner sends no signals. `manage.py test` is detected from the command line when the apps are
+ready. Other entry points are detected during the system checks, just before the first test.
 """
 
 from __future__ import annotations
@@ -13,35 +13,35 @@ from typing import Any
 from groupqueue import conf, key_isolation
 
 
-def attend() -> None:
-    """Keep the run's messages apart, in parallel processes too, and have them deleted at its end.
+def install() -> None:
+    """Isolate the keys of this test run and its parallel workers, and delete them at exit.
 
-    Nothing happens when no tests run, and from the second call on.
+    Does nothing outside tests or if already installed.
     """
     if not key_isolation.is_django_test_run() or not key_isolation.current():
         return
     runner: Any = importlib.import_module("django.test.runner")
     if runner.ParallelTestSuite.init_worker is not runner._init_worker:
         return
-    runner.ParallelTestSuite.init_worker = begin_parallel_process
-    atexit.register(_clear_leftovers)
-    # The project may have published before, as it was imported, when this was no test yet.
+    runner.ParallelTestSuite.init_worker = init_worker
+    atexit.register(_delete_test_keys)
+    # The project may have published at import time and cached the non-test prefix.
     conf.reset()
 
 
-def begin_parallel_process(*arguments: Any) -> None:
-    """Begin a process of `manage.py test --parallel`: as Django does, and with its own messages."""
-    from multiprocessing.util import Finalize  # noqa: PLC0415 - no site needs it
+def init_worker(*args: Any) -> None:
+    """Initialise a `manage.py test --parallel` worker and give it its own key prefix."""
+    from multiprocessing.util import Finalize  # noqa: PLC0415 - only needed in tests
 
     runner: Any = importlib.import_module("django.test.runner")
-    runner._init_worker(*arguments)
+    runner._init_worker(*args)
     key_isolation.begin(str(runner._worker_id))
     conf.reset()
-    # Such a process ends without atexit.
-    Finalize(None, _clear_leftovers, exitpriority=1)
+    # multiprocessing workers don't run atexit hooks.
+    Finalize(None, _delete_test_keys, exitpriority=1)
 
 
-def _clear_leftovers() -> None:
+def _delete_test_keys() -> None:
     if key_isolation.needs_cleanup():
         from groupqueue.transport import cleanup  # noqa: PLC0415 - loads the driver
 

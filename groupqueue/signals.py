@@ -1,22 +1,21 @@
-"""Which signals does groupqueue send, and how are receivers called?
+"""Signals sent during the lifecycle of messages and workers.
 
-The sender of every `message_…`, `group_…` and `lease_…` signal is the Handler of
-the message's topic, so that a receiver can be connected for one handler alone:
+The sender of message, group and lease signals is the `Handler` of the message's topic, so a
+receiver can subscribe to a single handler::
 
     @receiver(message_failed, sender=order_paid)
-    def tell_finance(sender, delivery, error, **kwargs): ...
+    def notify_finance(sender, delivery, error, **kwargs): ...
 
-The sender is None when this process has no handler of the topic, as in a project that
-only publishes. Receivers connected without a sender are called all the same. The
-sender of the `worker_…` signals is the class that runs the worker.
+The sender is None if the topic has no handler in this process, as in a project that only
+publishes. Receivers connected without a sender are still called. The sender of worker signals is
+the worker class.
 
-An error in a receiver is logged under "groupqueue". It affects neither the message nor the
-other receivers.
+An exception in a receiver is logged to the "groupqueue" logger. It affects neither the message nor
+the other receivers.
 
-Most receivers run in the thread where the event happens, which waits for them: they must be
-quick. Some threads must not wait. For them the thread "groupqueue-signals" calls the receivers:
-when a lease is lost while a handler runs, when a handler runs out of time, and when a worker
-process ends, which waits for a second.
+Most receivers run in the thread that sends the signal and block it, so keep them fast. They run in
+the "groupqueue-signals" thread instead when a running handler loses its lease or times out, and
+during worker shutdown, which waits up to a second for them.
 """
 
 from __future__ import annotations
@@ -34,64 +33,116 @@ from groupqueue.core.calls import RemovedMessage
 log = logging.getLogger("groupqueue")
 
 message_published = Signal()
-"""A message is stored. Arguments: `message_id`, `group`, `topic`, `queue`, all str.
+"""Sent after a message is stored. Inside a transaction, that is after the commit.
 
-Inside a transaction it is sent after the commit. It is not sent for messages that were
-refused."""
+It is not sent for rejected messages.
+
+Args:
+    message_id (str): Id of the message.
+    group (str): Name of the group.
+    topic (str): Topic of the message.
+    queue (str): Name of the queue.
+"""
 
 message_started = Signal()
-"""A handler is about to be called. Arguments: `delivery`."""
+"""Sent before a handler is called.
+
+Args:
+    delivery (Delivery): The delivery to be handled.
+"""
 
 message_succeeded = Signal()
-"""A handler returned, or had acknowledged the message of a batch before it raised an error.
-Arguments: `delivery`, `duration_seconds` (of the call)."""
+"""Sent after a handler returns, and for batch messages acknowledged before an exception.
+
+Args:
+    delivery (Delivery): The delivery that was handled.
+    duration_seconds (float): Duration of the handler call.
+"""
 
 message_failed = Signal()
-"""A handler raised an error or ran out of time. Arguments: `delivery`, `error` (the
-exception), `duration_seconds`, `retry_seconds` (the wait before the next attempt, or
-None when the message is exhausted)."""
+"""Sent when a handler raises an exception or times out.
+
+Args:
+    delivery (Delivery): The delivery that failed.
+    error (BaseException): The exception.
+    duration_seconds (float): Duration of the handler call.
+    retry_seconds (float | None): Delay before the next attempt; None if the message is exhausted.
+"""
 
 message_expired = Signal()
-"""A message was too old to be delivered and was dropped. Arguments: `message_id`, `group`,
-`queue`, all str; the sender is None."""
+"""Sent when an expired message is dropped. The sender is None.
+
+Args:
+    message_id (str): Id of the message.
+    group (str): Name of the group.
+    queue (str): Name of the queue.
+"""
 
 message_dead = Signal()
-"""A message was set aside as a dead letter. Arguments: `delivery` (None when the stored
-bytes cannot be decoded, and for messages set aside with the head of their group), `message_id`,
-`group`, `queue`, `reason` (a word such as "max_attempts", "poison", "group" or the one given
-to Reject), `error` (text, perhaps empty) and `exception` (what was raised, with its traceback;
-None when no code has raised anything, as for "poison" and "group")."""
+"""Sent when a message is moved to the dead letters.
+
+Args:
+    delivery (Delivery | None): The delivery. None if the message cannot be decoded, or was
+        dead-lettered along with the head of its group.
+    message_id (str): Id of the message.
+    group (str): Name of the group.
+    queue (str): Name of the queue.
+    reason (str): A code such as "max_attempts", "poison" or "group", or the reason passed to
+        `Reject`.
+    error (str): Description of the error. May be empty.
+    exception (BaseException | None): The exception, with its traceback. None if nothing was
+        raised, as for "poison" and "group".
+"""
 
 group_halted = Signal()
-"""A group is halted until an operator resumes it. Arguments: as for message_dead."""
+"""Sent when an exhausted message halts its group. Has the same arguments as `message_dead`."""
 
 lease_lost = Signal()
-"""A worker has lost the lease of a message that it handles, or has handled and not settled yet.
-Arguments: `delivery`."""
+"""Sent when a worker loses the lease on a message that is running or not yet settled.
+
+Args:
+    delivery (Delivery): The affected delivery.
+"""
 
 worker_started = Signal()
-"""A worker process is about to make its first claim. Arguments: `worker_id`, `queues` (names)."""
+"""Sent before a worker process makes its first claim.
+
+Args:
+    worker_id (str): Id of the worker process.
+    queues (Sequence[str]): Names of its queues.
+"""
 
 worker_stopping = Signal()
-"""A worker process takes no new messages. Arguments: `worker_id`, `queues`, `reason` (a word)."""
+"""Sent when a worker process stops claiming messages.
+
+Args:
+    worker_id (str): Id of the worker process.
+    queues (Sequence[str]): Names of its queues.
+    reason (str): Short code for the cause of the shutdown.
+"""
 
 worker_stopped = Signal()
-"""A worker process has handed back all its leases. Arguments: `worker_id`, `queues`."""
+"""Sent after a worker process has released all its leases.
+
+Args:
+    worker_id (str): Id of the worker process.
+    queues (Sequence[str]): Names of its queues.
+"""
 
 
 def send(signal: Signal, sender: object, **arguments: Any) -> None:
-    """Call the receivers; returns at once when there are none. Never raises an Exception."""
+    """Send a signal, logging exceptions from receivers instead of raising them."""
     if not signal.receivers:
         return
     forks.check()
     try:
         _log_errors(signal.send_robust(sender, **arguments))
-    except Exception as error:  # Such as for an async receiver, called within an event loop.
+    except Exception as error:  # For example, an async receiver called inside an event loop.
         _log_error(None, error)
 
 
 def send_expired(queue: str, expired: Iterable[RemovedMessage]) -> None:
-    """Send message_expired for the messages that a turn has dropped."""
+    """Send `message_expired` for each message that a fetch dropped."""
     for message in expired:
         send(message_expired, None, message_id=message.id, group=message.group, queue=queue)
 
@@ -107,13 +158,13 @@ def send_dead_lettered(queue: str, dead_lettered: Iterable[RemovedMessage]) -> N
             group=message.group,
             queue=queue,
             reason="group",
-            error="it waited behind a message that was given up",
+            error="an earlier message in the group was exhausted",
             exception=None,
         )
 
 
 async def asend(signal: Signal, sender: object, **arguments: Any) -> None:
-    """Call the receivers from a coroutine; Django runs sync ones in a thread."""
+    """Async version of `send`. Django runs sync receivers in a thread."""
     if not signal.receivers:
         return
     forks.check()
@@ -132,7 +183,7 @@ def _log_errors(responses: Iterable[tuple[Any, Any]]) -> None:
 def _log_error(receiver: object, error: Exception) -> None:
     name = getattr(receiver, "__qualname__", None) or repr(receiver)
     log.error(
-        "a receiver of a signal raised an error",
+        "Signal receiver raised an exception",
         exc_info=error,
         extra={"action": "signal_receiver_failed", "receiver": name},
     )
@@ -140,7 +191,7 @@ def _log_error(receiver: object, error: Exception) -> None:
 
 @forks.after_fork
 def _unlock_after_fork() -> None:
-    """Replace the signals' locks: one that another thread had at the fork would stay locked."""
+    """Replace the signals' locks, which another thread may have held at the time of the fork."""
     for signal in globals().values():
         if isinstance(signal, Signal):
             signal.lock = threading.Lock()

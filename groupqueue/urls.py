@@ -1,4 +1,4 @@
-"""At which addresses does the web side tell monitoring of its queues?"""
+"""URL patterns for the monitoring endpoints."""
 
 from __future__ import annotations
 

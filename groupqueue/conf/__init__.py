@@ -1,7 +1,7 @@
-"""How is each queue configured? The setting GROUPQUEUE, checked once and frozen.
+"""Load, validate and cache the GROUPQUEUE setting.
 
-This module alone reads Django's settings, and never connects to anything. The keys of a queue and
-their values are in conf/schema.py.
+This is the only module that reads Django's settings, and it never opens a connection. The
+available options are defined in `conf.schema`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Arrival = Literal["fair", "front"]
 ResetCallback = Callable[[], object]
 ConnectionKind = Literal["callable", "embedded", "url", "alias", "dotted path"]
 PENDING_RESULT_RETENTION_SECONDS = 30 * 24 * 3600.0
-"""The result of a task that neither runs nor ends is kept for so long."""
+"""How long the result of an unfinished task is kept after its last update."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,10 +37,10 @@ class QueueConfig:
     """The configuration of one queue."""
 
     name: str
-    # Left out of the repr: a URL may contain a password.
+    # Excluded from the repr because a URL may contain a password.
     connection: Connection = field(repr=False)
     prefix: str
-    """What the names of its first shard's keys begin with, such as `gq:{default:0}`."""
+    """The key prefix of shard 0, such as `gq:{default:0}`."""
     shards: Shards = field(repr=False, compare=False)
     visibility_timeout: float
     default_priority: int
@@ -62,26 +62,26 @@ class QueueConfig:
     middleware: tuple[Any, ...] = ()
     show_payloads: bool | Callable[[str, Any], Any] = True
     outbox: tuple[str, ...] = ()
-    """The databases that keep what is published in their transactions until the queue has it."""
+    """Aliases of the databases that have an outbox for this queue."""
     inbox_retention: float = 86400
 
 
 class TaskOptions(NamedTuple):
-    """The OPTIONS of a backend for Django's tasks."""
+    """The OPTIONS of a task backend."""
 
     on_commit: bool
     result_retention: float
 
-    def kept_ms(self, waits_seconds: float = 0.0, *, is_over: bool) -> int:
-        """Return how long a result is kept from now on, given how long its task waits at least."""
+    def get_retention_ms(self, delay_seconds: float = 0.0, *, is_finished: bool) -> int:
+        """Return the TTL of a result, extended by the task's delay if it is unfinished."""
         seconds = self.result_retention
-        if not is_over:
-            seconds = max(seconds, PENDING_RESULT_RETENTION_SECONDS) + max(waits_seconds, 0.0)
+        if not is_finished:
+            seconds = max(seconds, PENDING_RESULT_RETENTION_SECONDS) + max(delay_seconds, 0.0)
         return round(seconds * 1000)
 
 
 class SettingProblem(NamedTuple):
-    """One thing that is wrong with the setting, and how to put it right."""
+    """A problem with a setting, and a hint on how to fix it."""
 
     text: str
     hint: str
@@ -90,54 +90,56 @@ class SettingProblem(NamedTuple):
 def get_config(queue: str = "default") -> QueueConfig:
     """Return the configuration of a queue.
 
-    Raises UnknownQueue when the setting does not name it, and ConfigurationError when anything in
-    GROUPQUEUE is wrong, even in another queue.
+    Raises:
+        UnknownQueue: If the queue is not configured.
+        ConfigurationError: If any queue in GROUPQUEUE is invalid.
     """
     try:
         return _configs[queue]
     except (KeyError, TypeError):
         # The setting has not been read yet, or it has no such queue.
-        configs = _loaded()
-    if queue in list(configs):  # In a list: a dict raises TypeError for a name such as [].
+        configs = _load()
+    if queue in list(configs):  # A dict lookup would raise TypeError for an unhashable name.
         return configs[queue]
     names = ", ".join(repr(name) for name in configs)
-    raise UnknownQueue(f"{queue!r} is not a queue of the setting GROUPQUEUE, which has {names}")
+    raise UnknownQueue(f"queue {queue!r} is not defined in GROUPQUEUE; available queues: {names}")
 
 
 def configured_queues() -> tuple[str, ...]:
     """Return the names of all queues, in the setting's order."""
-    return tuple(_loaded())
+    return tuple(_load())
 
 
 def get_errors() -> list[SettingProblem]:
-    """Return everything that is wrong with the setting; an empty list when it is right."""
-    return _read()[1]
+    """Return all validation errors in the GROUPQUEUE setting."""
+    return _parse_setting()[1]
 
 
 def reset() -> None:
-    """Read the setting anew when it is needed next."""
+    """Clear the cached configuration so that it is reloaded on next use."""
     _configs.clear()
     for callback in _reset_callbacks:
         callback()
 
 
 def on_reset(callback: ResetCallback) -> ResetCallback:
-    """Call a function whenever the setting changes, as it does in tests; a decorator."""
+    """Register a function to call when the setting changes, as in tests. Usable as a decorator."""
     if callback not in _reset_callbacks:
         _reset_callbacks.append(callback)
     return callback
 
 
-def checked(key: str, path: str, value: object) -> Any:
-    """Check a value by the rules of a queue's key; return it ready for use.
+def validate_option(key: str, path: str, value: object) -> Any:
+    """Validate an override of the queue option `key`, and return the cleaned value.
 
-    For options elsewhere, such as a handler's. Raises ConfigurationError naming path and value.
+    Raises:
+        ConfigurationError: If the value is invalid. The message refers to it as `path`.
     """
     return KEYS[key].check(path, value)
 
 
 def connection_kind(connection: Connection) -> ConnectionKind:
-    """Say what a CONNECTION is; a name without a dot is a cache alias."""
+    """Classify a CONNECTION value. A name without a dot is a cache alias."""
     if not isinstance(connection, str):
         return "callable"
     if "://" in connection:
@@ -146,70 +148,73 @@ def connection_kind(connection: Connection) -> ConnectionKind:
 
 
 def cache_backends() -> dict[str, str]:
-    """Return the dotted path of each cache's backend, by the cache's alias."""
+    """Map each cache alias to the dotted path of its backend."""
     caches: Mapping[str, Mapping[str, Any]] = settings.CACHES
     return {alias: str(cache.get("BACKEND", "")) for alias, cache in caches.items()}
 
 
 def cache_locations(alias: str) -> list[tuple[str, Mapping[str, Any]]]:
-    """Return each LOCATION of a cache with the cache's OPTIONS; none if there is no such cache."""
+    """Return a cache's (URL, OPTIONS) pairs, or an empty list for an unknown alias."""
     cache: Mapping[str, Any] = settings.CACHES.get(alias, {})
     location = cache.get("LOCATION") or ()
-    # For Django's own backend and for django-redis one str may list several URLs.
+    # Both Django's backend and django-redis accept several URLs in one string.
     urls = re.split("[;,]", location) if isinstance(location, str) else location
     return [(str(url), cache.get("OPTIONS") or {}) for url in urls]
 
 
 def monitoring_token() -> str:
-    """Return what monitoring has to show on the web side; empty if no token opens it."""
+    """Return the bearer token for the monitoring endpoints, or an empty string if unset."""
     token: object = getattr(settings, "GROUPQUEUE_MONITORING_TOKEN", None) or ""
     if not isinstance(token, str):
         raise ConfigurationError(
-            f"GROUPQUEUE_MONITORING_TOKEN must be a str, not {type(token).__name__}"
+            f"GROUPQUEUE_MONITORING_TOKEN must be a str, got {type(token).__name__}"
         )
     return token
 
 
 def task_backends() -> dict[str, Mapping[str, Any]]:
-    """Return the backends of the setting TASKS that are ours."""
+    """Return the entries in TASKS that use a groupqueue backend."""
     return {
-        alias: given
-        for alias, given in _backends().items()
-        if str(given.get("BACKEND", "")).startswith("groupqueue.tasks.")
+        alias: options
+        for alias, options in _get_tasks_setting().items()
+        if str(options.get("BACKEND", "")).startswith("groupqueue.tasks.")
     }
 
 
 def task_options(alias: str) -> TaskOptions:
-    """Return the OPTIONS of a backend for tasks; raises ConfigurationError when one is wrong."""
-    path, given = f"TASKS[{alias!r}]['OPTIONS']", _backends().get(alias, {}).get("OPTIONS", {})
-    if not isinstance(given, Mapping):
-        raise validators.invalid_value(path, "a dict", given)
-    checked_values = {
-        name.lower(): key.check(f"{path}[{name!r}]", given.get(name, key.default))
+    """Return a task backend's OPTIONS, or raise ConfigurationError if they are invalid."""
+    path, options = (
+        f"TASKS[{alias!r}]['OPTIONS']",
+        _get_tasks_setting().get(alias, {}).get("OPTIONS", {}),
+    )
+    if not isinstance(options, Mapping):
+        raise validators.invalid_value(path, "a dict", options)
+    cleaned = {
+        name.lower(): key.check(f"{path}[{name!r}]", options.get(name, key.default))
         for name, key in TASK_KEYS.items()
     }
-    return TaskOptions(**checked_values)
+    return TaskOptions(**cleaned)
 
 
-def task_faults() -> Iterator[SettingProblem]:
-    """Return everything that is wrong with our backends of the setting TASKS."""
-    meanings = "; ".join(f"{name} is {key.meaning}" for name, key in TASK_KEYS.items())
+def get_task_errors() -> Iterator[SettingProblem]:
+    """Yield all validation errors for the groupqueue backends in TASKS."""
+    descriptions = "; ".join(f"{name}: {key.description}" for name, key in TASK_KEYS.items())
     queues = configured_queues()
-    for alias, given in task_backends().items():
+    for alias, options in task_backends().items():
         try:
             task_options(alias)
             validators.reject_unknown_keys(
-                f"TASKS[{alias!r}]['OPTIONS']", given.get("OPTIONS", ()), TASK_KEYS
+                f"TASKS[{alias!r}]['OPTIONS']", options.get("OPTIONS", ()), TASK_KEYS
             )
         except ConfigurationError as error:
-            yield SettingProblem(str(error), f"{meanings}.")
-        for queue in given.get("QUEUES", ["default"]):
+            yield SettingProblem(str(error), f"{descriptions}.")
+        for queue in options.get("QUEUES", ["default"]):
             if queue not in queues:
-                text = f"TASKS[{alias!r}]['QUEUES'] has {queue!r}, which GROUPQUEUE does not have"
-                yield SettingProblem(text, f"The queues are {', '.join(queues)}.")
+                text = f"TASKS[{alias!r}]['QUEUES'] contains {queue!r}, which is not in GROUPQUEUE"
+                yield SettingProblem(text, f"Available queues: {', '.join(queues)}.")
 
 
-def _backends() -> Mapping[str, Mapping[str, Any]]:
+def _get_tasks_setting() -> Mapping[str, Mapping[str, Any]]:
     setting: object = getattr(settings, "TASKS", None)
     return setting if isinstance(setting, Mapping) else {}
 
@@ -225,157 +230,161 @@ def has_outbox_per_tenant() -> bool:
 
 
 def has_outbox() -> bool:
-    """Say whether the project has the app whose tables keep messages."""
+    """Return whether the outbox app is installed."""
     return any(str(app).startswith("groupqueue.outbox") for app in settings.INSTALLED_APPS)
 
 
 def is_aware() -> bool:
-    """Say whether the project uses aware datetimes, which USE_TZ decides."""
+    """Return whether USE_TZ is enabled."""
     return bool(settings.USE_TZ)
 
 
 def is_debug() -> bool:
-    """Say whether the project runs with DEBUG."""
+    """Return whether DEBUG is enabled."""
     return bool(settings.DEBUG)
 
 
-# Reading ------------------------------------------------------------------------------
+# Parsing ------------------------------------------------------------------------------
 
-OUTBOX_ADVICE = "add 'groupqueue.outbox' to INSTALLED_APPS, and run migrate"
+OUTBOX_HINT = "add 'groupqueue.outbox' to INSTALLED_APPS and run migrate"
 _EXAMPLE = 'GROUPQUEUE = {"default": {"CONNECTION": "default"}}'
 _configs: dict[str, QueueConfig] = {}
 _reset_callbacks: list[ResetCallback] = []
 
 
-def _loaded() -> dict[str, QueueConfig]:
+def _load() -> dict[str, QueueConfig]:
     if not _configs:
-        configs, found = _read()
-        if found:
-            raise ConfigurationError(found[0].text)
+        configs, errors = _parse_setting()
+        if errors:
+            raise ConfigurationError(errors[0].text)
         _configs.update(configs)
     return _configs
 
 
-def _read() -> tuple[dict[str, QueueConfig], list[SettingProblem]]:
+def _parse_setting() -> tuple[dict[str, QueueConfig], list[SettingProblem]]:
     setting: object = getattr(settings, "GROUPQUEUE", None)
     if setting is None:
-        text = f"the setting GROUPQUEUE is missing; add {_EXAMPLE}"
-        return {}, [SettingProblem(text, "CONNECTION is " + KEYS["CONNECTION"].meaning)]
+        text = f"the GROUPQUEUE setting is missing; add {_EXAMPLE}"
+        return {}, [SettingProblem(text, "CONNECTION: " + KEYS["CONNECTION"].description)]
     if not isinstance(setting, Mapping) or not setting:
-        text = f"GROUPQUEUE must be a dict of queues, not {type(setting).__name__}"
+        text = f"GROUPQUEUE must be a dict of queues, got {type(setting).__name__}"
         if setting == {}:
             text = "GROUPQUEUE must have at least one queue"
         return {}, [SettingProblem(text, f"For example {_EXAMPLE}")]
     if setting.keys() <= KEYS.keys():
-        text = "GROUPQUEUE must be a dict of queues, each with its own dict of keys"
-        return {}, [SettingProblem(text, f"Put the keys under a queue's name, as in {_EXAMPLE}")]
-    configs, found = {}, []
-    for name, given in setting.items():
-        config, wrong = _read_queue(name, given)
-        found += wrong
+        text = "GROUPQUEUE must be a dict of queues, each with its own dict of options"
+        return {}, [SettingProblem(text, f"Nest the options under a queue name, as in {_EXAMPLE}")]
+    configs, errors = {}, []
+    for name, options in setting.items():
+        config, queue_errors = _parse_queue(name, options)
+        errors += queue_errors
         if config is not None:
             configs[config.name] = config
-    return configs, found
+    return configs, errors
 
 
-def _read_queue(name: object, given: object) -> tuple[QueueConfig | None, list[SettingProblem]]:
+def _parse_queue(name: object, options: object) -> tuple[QueueConfig | None, list[SettingProblem]]:
     path = f"GROUPQUEUE[{name!r}]"
     if not isinstance(name, str):
         return None, [
-            SettingProblem(f"{path}: a queue's name is a str, not {name!r}", "Rename the queue.")
+            SettingProblem(f"{path}: queue name must be a str, got {name!r}", "Rename the queue.")
         ]
-    if not isinstance(given, Mapping):
-        # Of the value only its type: it may be a URL with a password.
-        text = f"{path} must be a dict of keys such as CONNECTION, not {type(given).__name__}"
+    if not isinstance(options, Mapping):
+        # Only show the type: the value may be a URL with a password.
+        text = f"{path} must be a dict of options such as CONNECTION, got {type(options).__name__}"
         return None, [SettingProblem(text, f"For example {_EXAMPLE}")]
-    found: list[SettingProblem] = []
+    errors: list[SettingProblem] = []
     try:
         shard_prefix(name)
     except ConfigurationError as error:
-        found.append(SettingProblem(f"{path}: {error}", "Rename the queue."))
-    for key in given:
+        errors.append(SettingProblem(f"{path}: {error}", "Rename the queue."))
+    for key in options:
         try:
             validators.reject_unknown_keys(path, [key], KEYS)
         except ConfigurationError as error:
-            found.append(SettingProblem(str(error), f"The keys are {', '.join(KEYS)}."))
-    checked_values: dict[str, Any] = {}
-    for key, row in KEYS.items():
-        value = given.get(key, row.default)
+            errors.append(SettingProblem(str(error), f"Valid keys: {', '.join(KEYS)}."))
+    cleaned: dict[str, Any] = {}
+    for key, spec in KEYS.items():
+        value = options.get(key, spec.default)
         try:
             if value is REQUIRED:
-                raise ConfigurationError(f"{path} needs the key {key!r}")
-            checked_values[key] = row.check(f"{path}[{key!r}]", value)
+                raise ConfigurationError(f"{path} is missing the required key {key!r}")
+            cleaned[key] = spec.check(f"{path}[{key!r}]", value)
         except ConfigurationError as error:
-            found.append(SettingProblem(str(error), f"{key} is {row.meaning}."))
-    if not found:
-        found += _contradictions(path, checked_values)
-    return (None if found else _config(name, checked_values, given.keys())), found
+            errors.append(SettingProblem(str(error), f"{key}: {spec.description}."))
+    if not errors:
+        errors += _find_conflicts(path, cleaned)
+    return (None if errors else _build_config(name, cleaned, options.keys())), errors
 
 
-def _contradictions(path: str, given: Mapping[str, Any]) -> Iterable[SettingProblem]:
-    """Find keys whose values are right by themselves, but contradict each other."""
-    if (given["HIGH_RATIO"] is None) != (given["PRIORITY_THRESHOLD"] is None):
-        text = f"{path} needs both 'HIGH_RATIO' and 'PRIORITY_THRESHOLD', or neither"
-        yield SettingProblem(text, f"HIGH_RATIO is {KEYS['HIGH_RATIO'].meaning}.")
-    if given["OUTBOX"] and not has_outbox():
-        yield SettingProblem(f"{path}['OUTBOX'] needs an app: {OUTBOX_ADVICE}", f"{OUTBOX_ADVICE}.")
+def _find_conflicts(path: str, options: Mapping[str, Any]) -> Iterable[SettingProblem]:
+    """Yield errors for options that are valid individually but not in combination."""
+    if (options["HIGH_RATIO"] is None) != (options["PRIORITY_THRESHOLD"] is None):
+        text = f"{path} must set both 'HIGH_RATIO' and 'PRIORITY_THRESHOLD', or neither"
+        yield SettingProblem(text, f"HIGH_RATIO: {KEYS['HIGH_RATIO'].description}.")
+    if options["OUTBOX"] and not has_outbox():
+        yield SettingProblem(
+            f"{path}['OUTBOX'] requires the outbox app: {OUTBOX_HINT}", f"{OUTBOX_HINT}."
+        )
 
 
-def _config(name: str, given: Mapping[str, Any], said: Collection[str]) -> QueueConfig:
-    """Make a configuration of checked values; `said` are the keys that the setting has."""
-    outage_seconds = given["OUTAGE_PATIENCE"]
-    if outage_seconds is None and "MAX_ATTEMPTS" not in said:
-        outage_seconds = given["MAX_BLOCK"] or OUTAGE_SECONDS
+def _build_config(
+    name: str, options: Mapping[str, Any], explicit_keys: Collection[str]
+) -> QueueConfig:
+    """Build a configuration from validated options. `explicit_keys` are those the user set."""
+    outage_seconds = options["OUTAGE_PATIENCE"]
+    if outage_seconds is None and "MAX_ATTEMPTS" not in explicit_keys:
+        outage_seconds = options["MAX_BLOCK"] or OUTAGE_SECONDS
     return QueueConfig(
         name=name,
-        connection=given["CONNECTION"],
-        prefix=shard_prefix(name, prefix=_key_prefix(given)),
-        shards=Shards(name, given["SHARDS"], prefix=_key_prefix(given)),
-        visibility_timeout=given["VISIBILITY_TIMEOUT"],
-        default_priority=given["DEFAULT_PRIORITY"],
-        priority_share=given["PRIORITY_SHARE"],
-        high_ratio=given["HIGH_RATIO"],
-        priority_threshold=given["PRIORITY_THRESHOLD"],
+        connection=options["CONNECTION"],
+        prefix=shard_prefix(name, prefix=_key_prefix(options)),
+        shards=Shards(name, options["SHARDS"], prefix=_key_prefix(options)),
+        visibility_timeout=options["VISIBILITY_TIMEOUT"],
+        default_priority=options["DEFAULT_PRIORITY"],
+        priority_share=options["PRIORITY_SHARE"],
+        high_ratio=options["HIGH_RATIO"],
+        priority_threshold=options["PRIORITY_THRESHOLD"],
         policy=RetryPolicy(
-            max_attempts=given["MAX_ATTEMPTS"],
-            max_crashes=given["MAX_CRASHES"],
-            max_block_seconds=given["MAX_BLOCK"],
+            max_attempts=options["MAX_ATTEMPTS"],
+            max_crashes=options["MAX_CRASHES"],
+            max_block_seconds=options["MAX_BLOCK"],
             outage_seconds=outage_seconds,
-            outage_errors=given["OUTAGE_ERRORS"],
-            on_exhausted=given["ON_EXHAUSTED"],
-            **given["BACKOFF"],
+            outage_errors=options["OUTAGE_ERRORS"],
+            on_exhausted=options["ON_EXHAUSTED"],
+            **options["BACKOFF"],
         ),
-        arrival=given["ARRIVAL"],
-        max_group_depth=given["MAX_GROUP_DEPTH"],
-        rates=given["RATE"],
-        dead_retention=given["DEAD_RETENTION"],
-        dedup_window=given["DEDUP_WINDOW"],
-        dedup_by=given["DEDUP_BY"],
-        max_payload_bytes=given["MAX_PAYLOAD_BYTES"],
-        codec=given["CODEC"],
-        handler_timeout=given["HANDLER_TIMEOUT"],
-        failover_patience=given["FAILOVER_PATIENCE"],
-        confirm=given["CONFIRM"],
-        middleware=given["MIDDLEWARE"],
-        show_payloads=given["SHOW_PAYLOADS"],
-        outbox=given["OUTBOX"],
-        inbox_retention=given["INBOX_RETENTION"],
+        arrival=options["ARRIVAL"],
+        max_group_depth=options["MAX_GROUP_DEPTH"],
+        rates=options["RATE"],
+        dead_retention=options["DEAD_RETENTION"],
+        dedup_window=options["DEDUP_WINDOW"],
+        dedup_by=options["DEDUP_BY"],
+        max_payload_bytes=options["MAX_PAYLOAD_BYTES"],
+        codec=options["CODEC"],
+        handler_timeout=options["HANDLER_TIMEOUT"],
+        failover_patience=options["FAILOVER_PATIENCE"],
+        confirm=options["CONFIRM"],
+        middleware=options["MIDDLEWARE"],
+        show_payloads=options["SHOW_PAYLOADS"],
+        outbox=options["OUTBOX"],
+        inbox_retention=options["INBOX_RETENTION"],
     )
 
 
-def _key_prefix(given: Mapping[str, Any]) -> str:
-    """Return what keys begin with: in tests a name that no site and no other run uses."""
+def _key_prefix(options: Mapping[str, Any]) -> str:
+    """Return the key prefix. Each test run gets a unique one."""
     run = key_isolation.current()
     if not run:
-        return str(given["PREFIX"])
-    # It begins as the site's does, so that the same ACL rule permits it.
-    return given["TEST"] or f"{given['PREFIX']}:{run}"
+        return str(options["PREFIX"])
+    # Extend the site's prefix so that the same ACL rule applies.
+    return options["TEST"] or f"{options['PREFIX']}:{run}"
 
 
-def _reset(*, setting: str, **_kwargs: object) -> None:
-    # CACHES as well: a CONNECTION may be a cache alias.
+def _on_setting_changed(*, setting: str, **_kwargs: object) -> None:
+    # CONNECTION may refer to a cache alias.
     if setting in ("GROUPQUEUE", "CACHES"):
         reset()
 
 
-setting_changed.connect(_reset, dispatch_uid="groupqueue.conf")
+setting_changed.connect(_on_setting_changed, dispatch_uid="groupqueue.conf")

@@ -1,6 +1,6 @@
-"""Which other packages does groupqueue work with, and which of them without a setting?
+"""Integrations with third-party packages. Sentry's is enabled automatically.
 
-Each module here needs the package of its name, and is imported only where that is used.
+Each module requires the package it is named after, and is only imported on demand.
 """
 
 from __future__ import annotations
@@ -19,36 +19,38 @@ if TYPE_CHECKING:
 log = logging.getLogger("groupqueue")
 
 
-def automatic() -> SentryMiddleware | None:
-    """Return the middleware for Sentry where its SDK is initialised."""
+def get_automatic_middleware() -> SentryMiddleware | None:
+    """Return the Sentry middleware if the SDK is initialised, otherwise None."""
     sdk = sys.modules.get("sentry_sdk")
     if sdk is None:
         return None
     # Missing before version 2, and while the package is being imported.
     is_initialized = getattr(sdk, "is_initialized", None)
-    return _sentry() if is_initialized is not None and is_initialized() else None
+    return _load_sentry_middleware() if is_initialized is not None and is_initialized() else None
 
 
 @functools.cache
-def _sentry() -> SentryMiddleware | None:
+def _load_sentry_middleware() -> SentryMiddleware | None:
     try:
         from groupqueue.integrations.sentry import SentryMiddleware  # noqa: PLC0415 - see above
     except Exception:
-        log.exception("Sentry is not told of messages", extra={"action": "integration_failed"})
+        log.exception(
+            "Could not load the Sentry integration", extra={"action": "integration_failed"}
+        )
         return None
     return SentryMiddleware()
 
 
-def _tell_of_uncalled(
-    delivery: Delivery | None, exception: BaseException | None, reason: str, **facts: Any
+def _report_exhausted_without_call(
+    delivery: Delivery | None, exception: BaseException | None, reason: str, **kwargs: Any
 ) -> None:
-    """Tell Sentry of messages that are given up without a call of their handler."""
+    """Report to Sentry a message that was exhausted without its handler being called."""
     was_called = delivery is not None and exception is not None
-    # One event tells of a group that is set aside, not one for each of its messages.
-    if was_called or reason == "group" or not (sentry := automatic()):
+    # Send one event for a dead-lettered group rather than one per message.
+    if was_called or reason == "group" or not (sentry := get_automatic_middleware()):
         return
-    sentry.note_uncalled(delivery=delivery, exception=exception, reason=reason, **facts)
+    sentry.note_uncalled(delivery=delivery, exception=exception, reason=reason, **kwargs)
 
 
-signals.group_halted.connect(_tell_of_uncalled)
-signals.message_dead.connect(_tell_of_uncalled)
+signals.group_halted.connect(_report_exhausted_without_call)
+signals.message_dead.connect(_report_exhausted_without_call)

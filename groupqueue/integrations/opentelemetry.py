@@ -1,7 +1,7 @@
-"""How do traces of OpenTelemetry lead from publishers to handlers?
+"""Propagate OpenTelemetry traces from publishers to handlers.
 
-Spans follow the conventions for messaging: one for the creation of each message, whose context
-travels in the message's headers, and one for each call of a handler.
+Spans follow the semantic conventions for messaging: a "create" span for each message, whose context
+is passed in the message headers, and a "process" span for each handler call.
 """
 
 from __future__ import annotations
@@ -24,14 +24,26 @@ Attributes = dict[str, str | int]
 
 
 class OpenTelemetryMiddleware:
-    """Makes spans with the given provider of tracers, else with the global one."""
+    """Create spans for published messages and handler calls.
+
+    Args:
+        tracer_provider: Defaults to the global tracer provider.
+    """
 
     def __init__(self, tracer_provider: TracerProvider | None = None) -> None:
         self._tracer = trace.get_tracer("groupqueue", __version__, tracer_provider)
 
     def publishing(self, message: Outgoing, queue: str) -> Mapping[str, str]:
-        """Make a span for the creation of a message; return its context as headers."""
-        attributes = _attributes("create", message.topic, queue)
+        """Record a "create" span.
+
+        Args:
+            message: The message being published.
+            queue: Name of the queue.
+
+        Returns:
+            Headers that carry the span's context.
+        """
+        attributes = _operation_attributes("create", message.topic, queue)
         if message.group is not None:
             attributes["groupqueue.message.group"] = message.group
         headers: dict[str, str] = {}
@@ -43,38 +55,41 @@ class OpenTelemetryMiddleware:
 
     @contextlib.contextmanager
     def handling(self, call: Call) -> Iterator[None]:
-        """Make a span for a call, linked to the creation of each of its messages.
+        """Wrap a handler call in a "process" span, linked to each message's "create" span.
 
-        With one message it is a child of the creation as well; a batch has a trace of its own.
+        A single message continues the publisher's trace. A batch starts a new trace.
+
+        Args:
+            call: The handler call.
         """
         first = call.deliveries[0]
-        attributes = _attributes("process", first.topic, first.queue)
+        attributes = _operation_attributes("process", first.topic, first.queue)
         attributes["groupqueue.message.group"] = first.group
         if call.handler.batch is None:
-            attributes |= _attributes_of(first)
+            attributes |= _message_attributes(first)
         else:
             attributes["messaging.batch.message_count"] = len(call.deliveries)
-        origins = [_origin(delivery) for delivery in call.deliveries]
+        origins = [_extract_context(delivery) for delivery in call.deliveries]
         parent = origins[0] if len(origins) == 1 else context.Context()
-        token = context.attach(parent)  # so that a handler finds the publisher's baggage, too
+        token = context.attach(parent)  # Also exposes the publisher's baggage to the handler.
         try:
             with self._tracer.start_as_current_span(
                 f"process {first.topic}",
                 kind=SpanKind.CONSUMER,
                 attributes=attributes,
                 links=[
-                    Link(span_context, _attributes_of(delivery))
+                    Link(span_context, _message_attributes(delivery))
                     for delivery, origin in zip(call.deliveries, origins, strict=True)
                     if (span_context := trace.get_current_span(origin).get_span_context()).is_valid
                 ],
             ) as span:
                 yield
-                _note_end(span, call)
+                _record_outcome(span, call)
         finally:
             context.detach(token)
 
 
-def _note_end(span: trace.Span, call: Call) -> None:
+def _record_outcome(span: trace.Span, call: Call) -> None:
     if call.outcome is not None:
         span.set_attribute("groupqueue.outcome", call.outcome)
     if call.error is None or call.outcome == "snoozed":
@@ -85,9 +100,9 @@ def _note_end(span: trace.Span, call: Call) -> None:
         span.set_status(Status(StatusCode.ERROR, call.reason or None))
 
 
-def _attributes(operation: str, topic: str, queue: str) -> Attributes:
+def _operation_attributes(operation: str, topic: str, queue: str) -> Attributes:
     return {
-        "messaging.system": "groupqueue",  # what most programs that show traces still read
+        "messaging.system": "groupqueue",  # Most tracing backends still use the older name.
         "messaging.system.name": "groupqueue",
         "messaging.operation.name": operation,
         "messaging.operation.type": operation,
@@ -96,14 +111,14 @@ def _attributes(operation: str, topic: str, queue: str) -> Attributes:
     }
 
 
-def _attributes_of(delivery: Delivery) -> Attributes:
+def _message_attributes(delivery: Delivery) -> Attributes:
     return {
         "messaging.message.id": delivery.id,
         "groupqueue.message.attempt": delivery.attempt,
     }
 
 
-def _origin(delivery: Delivery) -> context.Context:
-    """Return the context in which a message was published, as far as its headers tell."""
+def _extract_context(delivery: Delivery) -> context.Context:
+    """Extract the publisher's context from the message headers."""
     headers = {name: value for name, value in delivery.headers.items() if isinstance(value, str)}
     return propagate.extract(headers, context.Context())

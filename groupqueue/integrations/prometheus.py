@@ -1,4 +1,4 @@
-"""What does Prometheus read? Labels are queues, shards, tiers and topics, never names of groups."""
+"""Prometheus metrics, labelled by queue, shard, tier and topic, but never by group."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ M = TypeVar("M", GaugeMetricFamily, CounterMetricFamily, HistogramMetricFamily)
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 RECENT_MINUTES = 5
-# Each is told from the start, so that its first rise is seen.
+# Always exported, even at zero, so that Prometheus sees the first increase.
 COUNTERS = {
     "published": "Messages published",
     "acked": "Messages handled",
-    "retried": "Attempts that failed and are repeated",
+    "retried": "Failed attempts that were retried",
     "halted": "Messages that halted their groups",
     "dead": "Messages that became dead letters",
     "expired": "Messages that expired before they were handled",
@@ -42,19 +42,19 @@ COUNTERS = {
 TIERS = {
     "messages": "Messages in the groups of a tier",
     "groups": "Groups with messages",
-    "due": "Groups that wait for a worker",
-    "leased": "Groups that workers are at",
-    "longest_wait_seconds": "How long a due group has waited",
+    "due": "Groups waiting for a worker",
+    "leased": "Groups leased by a worker",
+    "longest_wait_seconds": "Longest time a due group has been waiting",
 }
 SHARDS = {
     "messages": "Messages in the groups of a shard",
     "groups": "Groups with messages in a shard",
-    "longest_wait_seconds": "How long a due group of a shard has waited",
+    "longest_wait_seconds": "Longest time a due group in the shard has been waiting",
 }
 
 
 class Reading(NamedTuple):
-    """What there is to tell of a queue."""
+    """The data behind a queue's metrics."""
 
     snapshot: Snapshot
     scheduled: int
@@ -62,7 +62,7 @@ class Reading(NamedTuple):
 
 
 def read(queue: Queue) -> Reading:
-    """Ask for all that the metrics of a queue need."""
+    """Read the data for a queue's metrics."""
     view = queue.partial()
     trend, scheduled = view.trend(minutes=RECENT_MINUTES), view.scheduled(limit=1).total
     # The snapshot comes last, so that it lists every shard that any of the reads skipped.
@@ -73,7 +73,7 @@ def queue_metrics(
     readings: Mapping[str, Reading | GroupQueueError],
     outboxes: Mapping[str, Backlog] | None = None,
 ) -> str:
-    """Return the metrics of queues by name; an error stands for one that cannot be read."""
+    """Render queue metrics. A queue whose reading is an error is reported as down."""
     metrics = _Metrics()
     for queue, reading in readings.items():
         is_up = isinstance(reading, Reading) and not reading.snapshot.unavailable_shards
@@ -90,61 +90,59 @@ def queue_metrics(
 
 
 def worker_metrics(health: Health) -> str:
-    """Return the metrics of one worker, as its supervisor knows them."""
+    """Render a worker's metrics from its supervisor's health data."""
     metrics = _Metrics()
-    text = "1 while all processes of the worker claim messages or wait for them"
+    text = "1 while all worker processes are ready to claim messages"
     metrics.gauge("worker_ready", text, not health.readiness_errors())
-    for (queue, topic), figures in list(health.metrics.items()):
+    for (queue, topic), counts in list(health.metrics.items()):
         labels = {"queue": queue, "topic": topic}
         text = "Messages that this worker has handled"
-        metrics.counter("worker_handled_messages", text, figures["handled"], **labels)
-        text = "Calls of handlers that failed"
-        metrics.counter("worker_failed_attempts", text, figures["failed"], **labels)
-        text = "How long handlers took for a message, right to about an eighth"
+        metrics.counter("worker_handled_messages", text, counts["handled"], **labels)
+        text = "Failed handler calls"
+        metrics.counter("worker_failed_attempts", text, counts["failed"], **labels)
+        text = "Handler duration per message, accurate to about 12%"
         family = metrics.family(HistogramMetricFamily, "worker_handling_seconds", text, labels)
-        family.add_metric(
-            list(labels.values()), cumulative_buckets(figures), total_seconds(figures)
-        )
+        family.add_metric(list(labels.values()), cumulative_buckets(counts), total_seconds(counts))
     longest: dict[tuple[str, str], float] = {}
     for queue, topic, seconds in health.longest_running():
         longest[queue, topic] = max(seconds, longest.get((queue, topic), 0.0))
     for (queue, topic), seconds in longest.items():
-        text = "How long the handler that runs longest has been at its message"
+        text = "Elapsed time of the longest-running handler"
         metrics.gauge("worker_longest_running_seconds", text, seconds, queue=queue, topic=topic)
     return metrics.text
 
 
 def _add_queue(metrics: _Metrics, queue: str, reading: Reading) -> None:
-    taken, trend = reading.snapshot, reading.trend
-    for tier in taken.tiers:
+    snapshot, trend = reading.snapshot, reading.trend
+    for tier in snapshot.tiers:
         for name, text in TIERS.items():
             value = getattr(tier, name)
             metrics.gauge(f"tier_{name}", text, value, queue=queue, tier=str(tier.tier))
-    drained = trend.drained_in_seconds
+    drain_seconds = trend.drained_in_seconds
     for name, text, value in (
-        ("halted_groups", "Groups that wait for an operator", taken.halted),
-        ("dead_letters", "Messages that were set aside", taken.dead_letters),
+        ("halted_groups", "Halted groups waiting for an operator", snapshot.halted),
+        ("dead_letters", "Dead letters currently stored", snapshot.dead_letters),
         ("scheduled_messages", "Messages that are not due yet", reading.scheduled),
         (
             "unhandled_groups",
-            "Groups whose next message no worker has a handler for",
-            sum(topic.groups for topic in taken.unhandled),
+            "Groups whose next message has no handler in any worker",
+            sum(topic.groups for topic in snapshot.unhandled),
         ),
-        ("stopped", "1 while an operator has stopped the queue", bool(taken.stopped_since)),
+        ("stopped", "1 while an operator has stopped the queue", bool(snapshot.stopped_since)),
         (
             "drained_in_seconds",
-            "When the queue is empty if it goes on as in the last two minutes",
-            math.inf if drained is None else drained,
+            "Estimated time to drain, based on the last two minutes",
+            math.inf if drain_seconds is None else drain_seconds,
         ),
     ):
         metrics.gauge(name, text, value, queue=queue)
-    if taken.has_worker_registry:
-        text = "Worker processes that were heard of lately"
-        metrics.gauge("workers", text, taken.workers_alive, queue=queue)
+    if snapshot.has_worker_registry:
+        text = "Worker processes with a recent heartbeat"
+        metrics.gauge("workers", text, snapshot.workers_alive, queue=queue)
     # Prometheus would interpret a partial sum as a counter reset. A gap is harmless.
-    if not taken.unavailable_shards:
+    if not snapshot.unavailable_shards:
         for name, text in COUNTERS.items():
-            metrics.counter(name, text, taken.counters.get(name, 0), queue=queue)
+            metrics.counter(name, text, snapshot.counters.get(name, 0), queue=queue)
 
 
 def _add_shards(metrics: _Metrics, queue: str, snapshot: Snapshot) -> None:
@@ -178,33 +176,31 @@ def _add_topics(metrics: _Metrics, queue: str, reading: Reading) -> None:
     minutes = (reading.snapshot.taken_at - reading.trend.minutes[0].at).total_seconds() / 60
     for work in reading.trend.topics:
         for name, text, value in (
-            ("handled_per_minute", "Messages handled lately", work.handled / minutes),
-            ("failed_per_minute", "Attempts that failed lately", work.failed / minutes),
-            ("median_seconds", "How long handlers took lately, median", work.median_seconds),
-            ("p95_seconds", "How long they took, 95th percentile", work.p95_seconds),
+            ("handled_per_minute", "Recent rate of handled messages", work.handled / minutes),
+            ("failed_per_minute", "Recent rate of failed attempts", work.failed / minutes),
+            ("median_seconds", "Recent handler duration, median", work.median_seconds),
+            ("p95_seconds", "Recent handler duration, 95th percentile", work.p95_seconds),
         ):
             topic = work.topic or "(others)"
             metrics.gauge(f"topic_{name}", text, value, queue=queue, topic=topic)
 
 
 class _Metrics(Collector):
-    """The metrics of one answer."""
+    """Collects the metrics for a single scrape."""
 
     def __init__(self) -> None:
         self._families: dict[str, Metric] = {}
 
     def gauge(self, name: str, text: str, value: float, **labels: str) -> None:
-        """Add a value that rises and falls."""
         self.family(GaugeMetricFamily, name, text, labels).add_metric([*labels.values()], value)
 
     def counter(self, name: str, text: str, value: float, **labels: str) -> None:
-        """Add a value that only rises."""
         self.family(CounterMetricFamily, name, text, labels).add_metric([*labels.values()], value)
 
-    def family(self, kind: type[M], name: str, text: str, labels: Iterable[str]) -> M:
-        """Return the metrics of a name, which differ in their labels."""
+    def family(self, family_class: type[M], name: str, text: str, labels: Iterable[str]) -> M:
+        """Get or create a metric family."""
         if name not in self._families:
-            self._families[name] = kind(f"groupqueue_{name}", text, labels=[*labels])
+            self._families[name] = family_class(f"groupqueue_{name}", text, labels=[*labels])
         return cast("M", self._families[name])
 
     def collect(self) -> Iterable[Metric]:
@@ -212,5 +208,5 @@ class _Metrics(Collector):
 
     @property
     def text(self) -> str:
-        """All of them as Prometheus reads them."""
+        """The metrics in Prometheus's text format."""
         return generate_latest(self).decode()

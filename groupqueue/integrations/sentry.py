@@ -1,6 +1,6 @@
-"""What does Sentry learn of messages? Each that is given up, and the way of its trace.
+"""Report exhausted messages to Sentry and propagate its traces.
 
-Used by itself where the SDK is initialised; see `groupqueue.integrations`.
+Enabled automatically when the Sentry SDK is initialised.
 """
 
 from __future__ import annotations
@@ -19,35 +19,47 @@ if TYPE_CHECKING:
 
 
 class SentryMiddleware:
-    """Gives each call of a handler a scope and a span, and sends an event for what is given up."""
+    """Run each handler call in its own scope and span, and report exhausted messages."""
 
     def __init__(self) -> None:
-        add_global_event_processor(_without_records_of_the_same)
+        add_global_event_processor(_drop_duplicate_log_events)
 
     def publishing(self, message: Outgoing, queue: str) -> Mapping[str, str]:  # noqa: ARG002
-        """Return the publisher's trace as headers."""
+        """Propagate the publisher's trace.
+
+        Args:
+            message: The message being published.
+            queue: Name of the queue.
+
+        Returns:
+            The trace headers.
+        """
         headers = dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers())
-        others = (message.headers or {}).get("baggage")
-        if isinstance(others, str):
-            # OpenTelemetry's, say; Sentry's own are those of a message whose headers were reused.
-            kept = [item for item in others.split(",") if not item.strip().startswith("sentry-")]
+        baggage = (message.headers or {}).get("baggage")
+        if isinstance(baggage, str):
+            # Keep third-party baggage. Sentry items are stale ones from reused headers.
+            kept = [item for item in baggage.split(",") if not item.strip().startswith("sentry-")]
             headers["baggage"] = ",".join(filter(None, [*kept, headers.get("baggage")]))
         return headers
 
     @contextlib.contextmanager
     def handling(self, call: Call) -> Iterator[None]:
-        """Surround a call with a scope of its own, which continues the publisher's trace."""
+        """Wrap a handler call in an isolation scope that continues the publisher's trace.
+
+        Args:
+            call: The handler call.
+        """
         first = call.deliveries[0]
         with sentry_sdk.isolation_scope() as scope:
             scope.clear_breadcrumbs()
-            _describe(scope, first)
-            span = _span(first)
+            _tag_delivery(scope, first)
+            span = _start_span(first)
             span.__enter__()
             yield
             error = call.error if call.outcome in ("retried", "exhausted") else None
-            # With a lost lease another worker has the message, and its result counts.
+            # If the lease was lost, another worker determines the message's outcome.
             if call.outcome == "exhausted" and not call.delivery.lease_lost:
-                _describe(scope, call.delivery)
+                _tag_delivery(scope, call.delivery)
                 sentry_sdk.capture_exception(error)
             span.__exit__(None if error is None else type(error), error, None)
 
@@ -63,22 +75,24 @@ class SentryMiddleware:
         exception: BaseException | None,
         **_: Any,
     ) -> None:
-        """Send an event for a message that was given up without a call of its handler."""
+        """Report a message that was exhausted without its handler being called.
+
+        Takes the arguments of the `message_dead` signal.
+        """
         with sentry_sdk.isolation_scope() as scope:
             scope.clear_breadcrumbs()
             if delivery is not None:
-                _describe(scope, delivery)
+                _tag_delivery(scope, delivery)
             else:
-                _set_facts(scope, {"message_id": message_id, "group": group, "queue": queue})
+                _set_tags(scope, {"message_id": message_id, "group": group, "queue": queue})
             if exception is not None:
                 sentry_sdk.capture_exception(exception)
             else:
-                sentry_sdk.capture_message(f"message given up, {reason}: {error}", level="error")
+                sentry_sdk.capture_message(f"Message exhausted ({reason}): {error}", level="error")
 
 
-def _describe(scope: sentry_sdk.Scope, delivery: Delivery) -> None:
-    """Say on all events of a scope to which message they belong."""
-    _set_facts(
+def _tag_delivery(scope: sentry_sdk.Scope, delivery: Delivery) -> None:
+    _set_tags(
         scope,
         {
             "message_id": delivery.id,
@@ -90,15 +104,15 @@ def _describe(scope: sentry_sdk.Scope, delivery: Delivery) -> None:
     )
 
 
-def _set_facts(scope: sentry_sdk.Scope, facts: dict[str, str | int]) -> None:
-    scope.set_context("groupqueue", facts)
-    for name, value in facts.items():
+def _set_tags(scope: sentry_sdk.Scope, tags: dict[str, str | int]) -> None:
+    scope.set_context("groupqueue", tags)
+    for name, value in tags.items():
         scope.set_tag(f"groupqueue.{name}", value)
 
 
-def _span(delivery: Delivery) -> Any:
-    """Return the span of a call, in the publisher's trace."""
-    sdk: Any = sentry_sdk  # of which version is known only when this runs
+def _start_span(delivery: Delivery) -> Any:
+    """Start a span for a handler call in the publisher's trace."""
+    sdk: Any = sentry_sdk  # The API depends on the installed version.
     headers = {name: value for name, value in delivery.headers.items() if isinstance(value, str)}
     operation, origin = "queue.process", "auto.queue.groupqueue"
     attributes = {
@@ -122,9 +136,8 @@ def _span(delivery: Delivery) -> Any:
     return sdk.start_span(name=delivery.topic, attributes=attributes, parent_span=None)
 
 
-def _without_records_of_the_same(event: Any, hint: Any) -> Any:
-    """Drop what Sentry's logging integration makes of the records that tell of given-up messages:
-    each has an event of its own."""
+def _drop_duplicate_log_events(event: Any, hint: Any) -> Any:
+    """Drop log events about exhausted messages, which this middleware already reports."""
     record: Any = (hint or {}).get("log_record")
-    is_told = getattr(record, "action", "") in ("group_halted", "message_dead")
-    return None if is_told and record.name == "groupqueue.worker" else event
+    is_reported = getattr(record, "action", "") in ("group_halted", "message_dead")
+    return None if is_reported and record.name == "groupqueue.worker" else event

@@ -1,4 +1,4 @@
-"""How do log records of structlog say to which message they belong?"""
+"""Add the current message's details to structlog records."""
 
 from __future__ import annotations
 
@@ -13,14 +13,18 @@ if TYPE_CHECKING:
 
 
 class StructlogMiddleware:
-    """Binds the fields of the message that is handled, for the time of the call.
+    """Bind the message's id, group, topic, queue and attempt while its handler runs.
 
-    Of a batch they are those of its first message, and `messages` says how many there are.
+    For a batch, these describe the first message, and `messages` holds the batch size.
     """
 
     @contextlib.contextmanager
     def handling(self, call: Call) -> Iterator[None]:
-        """Bind the fields by the names that groupqueue's own log records have."""
+        """Bind the fields, using the same names as groupqueue's own log records.
+
+        Args:
+            call: The handler call.
+        """
         delivery = call.deliveries[0]
         fields = {
             "message_id": delivery.id,

@@ -1,6 +1,7 @@
-"""Django's Tasks framework on groupqueue: the names that a project uses, loaded when first used.
+"""Backends for Django's Tasks framework, with support for groups.
 
-Celery, for one, imports the module `tasks` of every app, also where there is no such framework.
+Names are imported lazily because tools such as Celery import every app's `tasks` module, even if
+the Tasks framework isn't installed.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from groupqueue.tasks.decorators import GroupTask as GroupTask
     from groupqueue.tasks.decorators import task as task
 
-_HOMES = {
+_EXPORTS = {
     "DummyBackend": "groupqueue.tasks.backends",
     "GroupQueueBackend": "groupqueue.tasks.backends",
     "GroupTask": "groupqueue.tasks.decorators",
@@ -27,9 +28,9 @@ __all__ = ["DummyBackend", "GroupQueueBackend", "GroupTask", "ImmediateBackend",
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _EXPORTS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_HOMES[name]), name)
+    return getattr(importlib.import_module(_EXPORTS[name]), name)
 
 
 def __dir__() -> list[str]:

@@ -1,4 +1,4 @@
-"""Which backends are there for the setting TASKS?"""
+"""Backends for the TASKS setting."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox import backlog
 from groupqueue.tasks import (
     compat,
-    running,  # noqa: F401 - its handlers
+    running,  # noqa: F401 - registers handlers
 )
 from groupqueue.tasks.compat import (
     BaseTaskBackend,
@@ -30,32 +30,39 @@ from groupqueue.tasks.compat import (
     normalize_json,
     task_enqueued,
 )
-from groupqueue.tasks.decorators import GroupTask, check_group, in_group
-from groupqueue.tasks.results import enqueued_at, payload_of, result_from, topic_of
+from groupqueue.tasks.decorators import GroupTask, resolve_group, validate_task_group
+from groupqueue.tasks.results import build_result, enqueued_at, get_topic, serialize_task
 
 log = logging.getLogger("groupqueue")
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# From which priority on a task is in tier 1, 2, 3 and 4.
-TIERS_FROM = (-50, 0, 1, 51)
+# The lowest task priority in tiers 1, 2, 3 and 4.
+TIER_THRESHOLDS = (-50, 0, 1, 51)
 MAX_SEARCHES = 3
 
 
-class _KnowsGroups(BaseTaskBackend):
-    """What all of these backends share: tasks may have a group."""
+class _BaseGroupBackend(BaseTaskBackend):
+    """Base class for backends that support task groups."""
 
     task_class = GroupTask
 
     def validate_task(self, task: Task[..., Any]) -> None:
-        """Raise InvalidTask for a task that cannot run here."""
+        """Check that this backend can run a task.
+
+        Args:
+            task: The task to validate.
+
+        Raises:
+            InvalidTask: If the task or its group is invalid.
+        """
         super().validate_task(task)
-        check_group(task)
+        validate_task_group(task)
 
 
-class GroupQueueBackend(_KnowsGroups):
-    """Publishes tasks to the queues of GROUPQUEUE, where run_group_workers runs them."""
+class GroupQueueBackend(_BaseGroupBackend):
+    """Publish tasks to a queue, to be run by `run_group_workers`."""
 
     supports_defer = True
     supports_async_task = True
@@ -65,18 +72,31 @@ class GroupQueueBackend(_KnowsGroups):
     def enqueue(
         self, task: Task[P, R], args: list[Any], kwargs: dict[str, Any]
     ) -> TaskResult[P, R]:
-        """Publish a task, after the commit inside `atomic()`; raises what `publish` does."""
+        """Publish a task. Inside `atomic()`, it is sent after the commit unless ON_COMMIT is off.
+
+        Args:
+            task: The task to enqueue.
+            args: Positional arguments for the task function.
+            kwargs: Keyword arguments for the task function.
+
+        Returns:
+            A result with the status READY.
+
+        Raises:
+            InvalidTask: If the task or its group is invalid.
+            GroupQueueError: Any error that `groupqueue.publish` raises.
+        """
         self.validate_task(task)
         on_commit = conf.task_options(self.alias).on_commit
-        plain: Any = normalize_json([args, kwargs])
-        args, kwargs = plain
-        task, group = in_group(task, args, kwargs)
-        payload = payload_of(task, args, kwargs)
+        normalized: Any = normalize_json([args, kwargs])
+        args, kwargs = normalized
+        task, group = resolve_group(task, args, kwargs)
+        payload = serialize_task(task, args, kwargs)
         message_id = publishing.publish(
-            topic_of(task),
+            get_topic(task),
             payload,
             group=group,
-            priority=bisect_right(TIERS_FROM, task.priority),
+            priority=bisect_right(TIER_THRESHOLDS, task.priority),
             eta=task.run_after,
             queue=task.queue_name,
             on_commit=on_commit,
@@ -95,18 +115,18 @@ class GroupQueueBackend(_KnowsGroups):
             errors=[],
             worker_ids=[],
         )
-        tell = partial(self._tell_enqueued, result, group, payload)
+        callback = partial(self._on_enqueued, result, group, payload)
         if on_commit:
-            publishing.after_sending(tell)
+            publishing.after_sending(callback)
         else:
-            tell()
+            callback()
         return result
 
-    def _tell_enqueued(
+    def _on_enqueued(
         self, result: TaskResult[..., Any], group: str | None, payload: Mapping[str, Any]
     ) -> None:
-        """Note where a published task is, and tell the framework's receivers."""
-        # Without a group its message is found by its id, but not once it was cancelled.
+        """Record the task's group for result lookups and send `task_enqueued`."""
+        # An ungrouped task can be found by its id, unless it was deferred and then cancelled.
         if group is not None or result.task.run_after:
             self._record(result, group or result.id, payload)
         object.__setattr__(result, "enqueued_at", enqueued_at(result.id))
@@ -114,9 +134,9 @@ class GroupQueueBackend(_KnowsGroups):
 
     def _record(self, result: TaskResult[..., Any], group: str, payload: Mapping[str, Any]) -> None:
         task, config = result.task, conf.get_config(result.task.queue_name)
-        waits = (task.run_after - timezone.now()).total_seconds() if task.run_after else 0.0
-        body = config.codec.encode(topic_of(task), payload, None)
-        kept_ms = conf.task_options(self.alias).kept_ms(waits, is_over=False)
+        delay_seconds = (task.run_after - timezone.now()).total_seconds() if task.run_after else 0.0
+        body = config.codec.encode(get_topic(task), payload, None)
+        kept_ms = conf.task_options(self.alias).get_retention_ms(delay_seconds, is_finished=False)
 
         def record(prefix: str) -> calls.ScriptCall[TaskRecord]:
             call = calls.record_published(prefix, result.id, group, body, kept_ms=kept_ms)
@@ -126,16 +146,28 @@ class GroupQueueBackend(_KnowsGroups):
         try:
             publishing.run(config.name, config.shards.of_group(group, record, adds=True))
         except GroupQueueError as error:
-            # The task is in the queue: an error here would have it enqueued twice.
+            # The task is already queued. Raising could make the caller enqueue it twice.
             log.warning(
-                "the result of task %s is unknown until it runs: %s",
+                "The result of task %s is unavailable until it runs: %s",
                 result.id,
                 error,
                 extra={"action": "result_not_recorded", "message_id": result.id},
             )
 
     def get_result(self, result_id: str) -> TaskResult[..., Any]:
-        """Return what has become of a task; raises TaskResultDoesNotExist."""
+        """Look up the result of a task.
+
+        Args:
+            result_id: The id of the result returned by `enqueue`.
+
+        Returns:
+            The result with the task's current status.
+
+        Raises:
+            TaskResultDoesNotExist: If the id is unknown or the result has expired.
+            UnknownTask: If the task cannot be imported.
+            ServerUnavailable: If Redis cannot be reached.
+        """
         for queue in sorted(self.queues) or conf.configured_queues():
             record = _read_record(queue, result_id)
             if record is not None and record.state == "FAILED" and record.is_missing:
@@ -144,28 +176,46 @@ class GroupQueueBackend(_KnowsGroups):
                 else:  # It may have finished during the search.
                     record = _read_record(queue, result_id)
             if record is not None:
-                return result_from(result_id, record, conf.get_config(queue).codec)
+                return build_result(result_id, record, conf.get_config(queue).codec)
         raise TaskResultDoesNotExist(result_id)
 
 
-class ImmediateBackend(_KnowsGroups, compat.ImmediateBackend):
-    """Django's own ImmediateBackend, for tasks with groups: runs a task when it is enqueued."""
+class ImmediateBackend(_BaseGroupBackend, compat.ImmediateBackend):
+    """Django's `ImmediateBackend`, extended to accept tasks with a group."""
 
     def enqueue(
         self, task: Task[P, R], args: list[Any], kwargs: dict[str, Any]
     ) -> TaskResult[P, R]:
-        """Run a task at once."""
-        return super().enqueue(in_group(task, args, kwargs)[0], args, kwargs)
+        """Run a task immediately.
+
+        Args:
+            task: The task to enqueue.
+            args: Positional arguments for the task function.
+            kwargs: Keyword arguments for the task function.
+
+        Returns:
+            The finished result.
+        """
+        return super().enqueue(resolve_group(task, args, kwargs)[0], args, kwargs)
 
 
-class DummyBackend(_KnowsGroups, compat.DummyBackend):
-    """Django's own DummyBackend, for tasks with groups: only notes what is enqueued."""
+class DummyBackend(_BaseGroupBackend, compat.DummyBackend):
+    """Django's `DummyBackend`, extended to accept tasks with a group."""
 
     def enqueue(
         self, task: Task[P, R], args: list[Any], kwargs: dict[str, Any]
     ) -> TaskResult[P, R]:
-        """Note a task in `results`; there, its `group` is the one it would be in."""
-        return super().enqueue(in_group(task, args, kwargs)[0], args, kwargs)
+        """Record a task in `results` without running it.
+
+        Args:
+            task: The task to enqueue.
+            args: Positional arguments for the task function.
+            kwargs: Keyword arguments for the task function.
+
+        Returns:
+            A result whose `task.group` is the resolved group name.
+        """
+        return super().enqueue(resolve_group(task, args, kwargs)[0], args, kwargs)
 
 
 def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
@@ -183,5 +233,7 @@ def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
 
 
 def _read_record(queue: str, message_id: str) -> TaskRecord | None:
-    ask = partial(calls.result, message_id=message_id)
-    return publishing.run(queue, conf.get_config(queue).shards.of_message(message_id, ask, bool))
+    make_call = partial(calls.result, message_id=message_id)
+    return publishing.run(
+        queue, conf.get_config(queue).shards.of_message(message_id, make_call, bool)
+    )

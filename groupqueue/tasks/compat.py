@@ -1,7 +1,4 @@
-"""Where does the Tasks framework come from: Django from 6.0 on, before that django-tasks?
-
-The two have the same classes under other names of modules.
-"""
+"""Import the Tasks framework from Django 6.0+, or from the django-tasks backport."""
 
 from __future__ import annotations
 
@@ -41,12 +38,12 @@ else:
         from django_tasks.utils import normalize_json
     else:
         raise ImportError(
-            "groupqueue.tasks needs Django's Tasks framework: Django 6.0, or before that"
+            "groupqueue.tasks requires Django's Tasks framework. Upgrade to Django 6.0 or run"
             " pip install 'groupqueue[django-tasks]'"
         )
 
     class GenericTask:
-        """Stands for Task where a type checker wants its parameters, which Django's has not."""
+        """Makes `Task[P, R]` usable as a base class. Django's Task isn't generic at runtime."""
 
         def __class_getitem__(cls, _: Any) -> type[Task]:
             return Task

@@ -1,4 +1,4 @@
-"""How does a task say in which group it is?"""
+"""The `@task` decorator, which adds groups to Django tasks."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ Group = str | Callable[..., str | None]
 
 
 class GroupName(str):
-    """The very name of a group, in which braces mean nothing."""
+    """A literal group name, as opposed to a format string."""
 
     rule: Group | None = None
-    """The template or function that made it, and makes another of other arguments."""
+    """The template or function that produced the name. It is reapplied on the next enqueue."""
 
     def __getstate__(self) -> dict[str, Group | None]:
         return {"rule": None if callable(self.rule) else self.rule}  # A lambda cannot be pickled.
@@ -30,11 +30,10 @@ class GroupName(str):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupTask(GenericTask[P, R], Generic[P, R]):
-    """A task that may have a group: those of one group run one at a time, in order."""
+    """A task with an optional group. Tasks in the same group run one at a time, in order."""
 
     group: Group | None = None
-    """A template such as "order:{order_id}", filled in with the task's arguments, or a function
-    that takes them and returns the group. None for a group of its own each time."""
+    """A format string or function that derives the group from the task's arguments. See `task`."""
 
     def using(
         self,
@@ -45,7 +44,21 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
         run_after: datetime | None = None,
         backend: str | None = None,
     ) -> GroupTask[P, R]:
-        """Return the task with other settings; here a group is its very name, or a function."""
+        """Create a copy of the task with different options.
+
+        Args:
+            group: A literal group name (not a format string), or a function that returns one.
+            priority: Task priority, -100 to 100.
+            queue_name: Name of a queue in the GROUPQUEUE setting.
+            run_after: The earliest time to run the task.
+            backend: Alias of a backend in the TASKS setting.
+
+        Returns:
+            The new task. Omitted options keep their values.
+
+        Raises:
+            InvalidTask: If an option is invalid.
+        """
         # super() without arguments fails in a dataclass with slots.
         changed: Any = Task.using(
             self,
@@ -54,7 +67,7 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
             run_after=run_after,
             backend=backend,
         )
-        return changed if group is None else replace(changed, group=named(group))
+        return changed if group is None else replace(changed, group=as_group_name(group))
 
 
 @overload
@@ -76,52 +89,75 @@ def task(
 def task(
     function: Callable[..., Any] | None = None, /, *, group: Group | None = None, **options: Any
 ) -> Any:
-    """Declare a task as Django's decorator does, and its group.
+    """Define a task like Django's `@task`, with an optional group.
 
-    From Django 6.1 on, Django's own `@task` takes `group` as well.
+    In Django 6.1 and later, Django's own decorator also accepts `group`.
+
+    Example::
+
+        @task(group="order:{order_id}")
+        def ship_order(order_id): ...
+
+    Args:
+        function: The task function, when the decorator is used without parentheses.
+        group: A format string that is filled in with the task's arguments, or a function that
+            takes them and returns the group name. By default, each run gets its own group.
+        priority: Task priority, -100 to 100.
+        queue_name: Name of a queue in the GROUPQUEUE setting.
+        backend: Alias of a backend in the TASKS setting.
+        takes_context: Pass a `TaskContext` as the function's first argument.
+        **options: Passed on to Django's decorator.
+
+    Returns:
+        A `GroupTask`, or a decorator that creates one.
+
+    Raises:
+        InvalidTask: If an option is invalid, or the backend doesn't support groups.
     """
 
-    def declare(function: Callable[..., Any]) -> Any:
-        declared: Any = compat.task(**options)(function)
+    def decorator(function: Callable[..., Any]) -> Any:
+        instance: Any = compat.task(**options)(function)
         if group is None:
-            return declared
-        if not isinstance(declared, GroupTask):
+            return instance
+        if not isinstance(instance, GroupTask):
             raise InvalidTask(
-                f"the backend {declared.backend!r} knows no groups: for tests there are"
-                " groupqueue.tasks.ImmediateBackend and groupqueue.tasks.DummyBackend"
+                f"backend {instance.backend!r} does not support groups; in tests, use"
+                " groupqueue.tasks.ImmediateBackend or groupqueue.tasks.DummyBackend"
             )
-        return replace(declared, group=group)
+        return replace(instance, group=group)
 
-    return declare if function is None else declare(function)
+    return decorator if function is None else decorator(function)
 
 
-def check_group(task: Task[..., Any]) -> None:
-    """Raise InvalidTask for a group that no arguments could make a name."""
+def validate_task_group(task: Task[..., Any]) -> None:
+    """Raise InvalidTask if the task's group can never resolve to a name."""
     group = getattr(task, "group", None)
     if group is None or callable(group):
         return
     if not isinstance(group, str) or not group:
-        raise InvalidTask(f"a task's group must be a str or a function, not {group!r}")
+        raise InvalidTask(f"a task's group must be a non-empty str or a function, got {group!r}")
     if isinstance(group, GroupName):
         return
     parameters = inspect.signature(task.func).parameters
-    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+    has_var_kwargs = any(
+        parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()
+    )
     try:
         names = [name for _, name, _, _ in string.Formatter().parse(group) if name is not None]
     except ValueError as error:
-        raise InvalidTask(f"the group {group!r} is no template: {error}") from error
+        raise InvalidTask(f"group {group!r} is not a valid format string: {error}") from error
     for name in names:
-        first = re.split(r"[.\[]", name)[0]
-        if not first.isidentifier() or not (takes_any or first in parameters):
+        root = re.split(r"[.\[]", name)[0]
+        if not root.isidentifier() or not (has_var_kwargs or root in parameters):
             raise InvalidTask(
-                f"the group {group!r} names {first!r}, which is no parameter of {task.module_path}"
+                f"group {group!r} uses {root!r}, which is not a parameter of {task.module_path}"
             )
 
 
-def in_group(
+def resolve_group(
     task: Task[P, R], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[Task[P, R], str | None]:
-    """Return a task as it is enqueued with arguments, and the name of its group, if it has one."""
+    """Resolve the group from the arguments, and return the updated task and the group name."""
     rule = getattr(task, "group", None)
     if isinstance(rule, GroupName):
         if rule.rule is None:
@@ -136,21 +172,21 @@ def in_group(
         bound = inspect.signature(task.func).bind(*context, *args, **kwargs)
         bound.apply_defaults()
         group = rule.format(**(bound.kwargs | bound.arguments))
-    return altered(task, group=rule if group is None else named(group, rule)), group
+    return copy_task(task, group=rule if group is None else as_group_name(group, rule)), group
 
 
-def altered(task: Task[P, R], **changes: Any) -> Task[P, R]:
-    """Return a copy with other fields, which today's settings need not allow any more."""
+def copy_task(task: Task[P, R], **changes: Any) -> Task[P, R]:
+    """Copy a task without validating it, since settings may have changed after it was enqueued."""
     copy = object.__new__(type(task))
-    for each in fields(task):
-        object.__setattr__(copy, each.name, changes.get(each.name, getattr(task, each.name)))
+    for field in fields(task):
+        object.__setattr__(copy, field.name, changes.get(field.name, getattr(task, field.name)))
     return copy
 
 
-def named(group: Group, rule: Group | None = None) -> Group:
-    """Mark a text as a name, which is no template; a function stays as it is."""
+def as_group_name(group: Group, rule: Group | None = None) -> Group:
+    """Mark a string as a literal group name. Functions are returned unchanged."""
     if not isinstance(group, str):
         return group
-    name = GroupName(str.__str__(group))  # of an enum, the value
+    name = GroupName(str.__str__(group))  # For an enum member, this gives its value.
     name.rule = rule
     return name

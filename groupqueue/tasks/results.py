@@ -1,4 +1,4 @@
-"""How does a task become a message, and what is recorded of it a result?"""
+"""Serialise tasks as messages, and build task results from stored records."""
 
 from __future__ import annotations
 
@@ -28,24 +28,24 @@ from groupqueue.tasks.compat import (
     TaskResultDoesNotExist,
     TaskResultStatus,
 )
-from groupqueue.tasks.decorators import GroupName, altered, named
+from groupqueue.tasks.decorators import GroupName, as_group_name, copy_task
 
 TOPIC, ASYNC_TOPIC = "django.tasks", "django.tasks.async"
-# The end of a traceback tells where it happened.
-MOST_CHARACTERS = 10_000
-_THROWN_AWAY = "its message was set aside or thrown away before the task had ended"
+# Longer tracebacks keep their end, which shows where the error was raised.
+MAX_TRACEBACK_LENGTH = 10_000
+_MESSAGE_REMOVED = "the message was dead-lettered or deleted before the task finished"
 
 
-def topic_of(task: Task[..., Any]) -> str:
+def get_topic(task: Task[..., Any]) -> str:
     """Return the topic under which a task is published."""
     return ASYNC_TOPIC if iscoroutinefunction(task.func) else TOPIC
 
 
-def payload_of(
+def serialize_task(
     task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return what is published of a task and its arguments, which are JSON already."""
-    using = {each.name: getattr(task, each.name) for each in fields(task)}
+    """Build a task's payload. The arguments must already be normalised to JSON types."""
+    using = {field.name: getattr(task, field.name) for field in fields(task)}
     del using["func"], using["takes_context"]
     if task.run_after is not None:
         using["run_after"] = task.run_after.isoformat()
@@ -56,73 +56,74 @@ def payload_of(
     elif isinstance(group, GroupName):
         using["group"] = str(group)
         if group.rule is None:
-            payload["keeps_group"] = True  # Earlier releases take all of `using` for fields.
+            # Not stored in `using`, because earlier releases treat all its keys as task fields.
+            payload["keeps_group"] = True
     return payload | {"using": using}
 
 
-def _is_of_project(module: str) -> bool:
-    """Say whether a message may have a module imported: anybody might have written it.
+def _is_import_allowed(module: str) -> bool:
+    """Return whether a module named in a message, which is untrusted input, may be imported.
 
-    The modules beside the settings are the project's own, though rarely those of an app.
+    The settings package is allowed because it belongs to the project but is rarely an app.
     """
     if module in sys.modules:
         return True
-    beside_settings = os.environ.get("DJANGO_SETTINGS_MODULE", "").partition(".")[0]
-    names = {beside_settings, *(config.name for config in apps.get_app_configs())} - {""}
+    settings_package = os.environ.get("DJANGO_SETTINGS_MODULE", "").partition(".")[0]
+    names = {settings_package, *(config.name for config in apps.get_app_configs())} - {""}
     return any(f"{module}.".startswith(f"{name}.") for name in names)
 
 
-def task_from(payload: Mapping[str, Any]) -> Task[..., Any]:
-    """Return the task that was published; raises UnknownTask unless this process has it."""
+def deserialize_task(payload: Mapping[str, Any]) -> Task[..., Any]:
+    """Load the task that a payload refers to, or raise UnknownTask."""
     path = payload["task"]
-    if not _is_of_project(path.rpartition(".")[0]):
-        raise UnknownTask(
-            f"{path!r} is in no installed app, nor in the package that has the settings"
-        )
+    if not _is_import_allowed(path.rpartition(".")[0]):
+        raise UnknownTask(f"{path!r} is not in an installed app or in the settings package")
     try:
-        declared = import_string(path)
+        task = import_string(path)
     except ImportError as error:
         raise UnknownTask(f"the task {path!r} cannot be imported: {error}") from error
-    if not isinstance(declared, Task):
-        raise UnknownTask(f"{path!r} is no task, but {type(declared).__name__}")
+    if not isinstance(task, Task):
+        raise UnknownTask(f"{path!r} is not a task, got {type(task).__name__}")
     using = {name: value for name, value in payload["using"].items() if value is not None}
     if "run_after" in using:
         using["run_after"] = datetime.datetime.fromisoformat(using["run_after"])
     if "group" in using:
-        rule = None if payload.get("keeps_group") else getattr(declared, "group", None)
-        using["group"] = named(using["group"], rule)
-    return altered(declared, **using)
+        rule = None if payload.get("keeps_group") else getattr(task, "group", None)
+        using["group"] = as_group_name(using["group"], rule)
+    return copy_task(task, **using)
 
 
-def result_from(message_id: str, record: TaskRecord, codec: Codec) -> TaskResult[..., Any]:
-    """Return what is recorded of a task as the framework has it.
+def build_result(message_id: str, record: TaskRecord, codec: Codec) -> TaskResult[..., Any]:
+    """Convert a stored record to a TaskResult.
 
-    Raises UnknownTask, and TaskResultDoesNotExist for a message that is no task.
+    Raises:
+        UnknownTask: If the task cannot be imported.
+        TaskResultDoesNotExist: If the message is not a task.
     """
     content = codec.decode(record.body)
     if content.topic not in (TOPIC, ASYNC_TOPIC):
-        raise TaskResultDoesNotExist(message_id)  # it is another message
+        raise TaskResultDoesNotExist(message_id)
     payload = content.payload
-    task = task_from(payload)
+    task = deserialize_task(payload)
     runs = record.events_with_state("RUNNING")
     latest = record.entries[-1] if record.entries else None
-    is_over = latest is not None and record.state in ("FAILED", "SUCCESSFUL")
+    is_finished = latest is not None and record.state in ("FAILED", "SUCCESSFUL")
     errors = [
         TaskError(**codec.decode(entry.detail).payload)
         for entry in record.entries
         if entry.state in ("READY", "FAILED") and entry.detail
     ]
     if record.state == "FAILED" and (latest is None or latest.state != "FAILED"):
-        text = record.error or _THROWN_AWAY
-        errors.append(TaskError(exception_class_path=_path(GroupQueueError), traceback=text))
+        text = record.error or _MESSAGE_REMOVED
+        errors.append(TaskError(exception_class_path=_class_path(GroupQueueError), traceback=text))
     result: TaskResult[..., Any] = TaskResult(
         task=task,
         id=message_id,
         status=TaskResultStatus[record.state],
         enqueued_at=enqueued_at(message_id),
-        started_at=_moment(runs[0].at_ms) if runs else None,
-        last_attempted_at=_moment(runs[-1].at_ms) if runs else None,
-        finished_at=_moment(latest.at_ms) if latest and is_over else None,
+        started_at=_to_django_datetime(runs[0].at_ms) if runs else None,
+        last_attempted_at=_to_django_datetime(runs[-1].at_ms) if runs else None,
+        finished_at=_to_django_datetime(latest.at_ms) if latest and is_finished else None,
         args=payload["args"],
         kwargs=payload["kwargs"],
         backend=task.backend,
@@ -136,24 +137,24 @@ def result_from(message_id: str, record: TaskRecord, codec: Codec) -> TaskResult
 
 def enqueued_at(message_id: str) -> datetime.datetime:
     """Return when a task was enqueued."""
-    return _moment(get_timestamp_ms(message_id))
+    return _to_django_datetime(get_timestamp_ms(message_id))
 
 
-def described(error: BaseException) -> dict[str, str]:
+def serialize_error(error: BaseException) -> dict[str, str]:
     """Return the fields of the TaskError for an error."""
     if isinstance(error, Reject) and error.__cause__:
         error = error.__cause__
-    text = "".join(traceback.format_exception(error))[-MOST_CHARACTERS:]
-    # Half of a surrogate pair, as in the name of a file, cannot be written.
+    text = "".join(traceback.format_exception(error))[-MAX_TRACEBACK_LENGTH:]
+    # Lone surrogates, which can occur in file names, cannot be encoded.
     text = text.encode(errors="replace").decode()
-    return {"exception_class_path": _path(type(error)), "traceback": text}
+    return {"exception_class_path": _class_path(type(error)), "traceback": text}
 
 
-def _path(kind: type[BaseException]) -> str:
-    return f"{kind.__module__}.{kind.__qualname__}"
+def _class_path(error_class: type[BaseException]) -> str:
+    return f"{error_class.__module__}.{error_class.__qualname__}"
 
 
-def _moment(at_ms: int) -> datetime.datetime:
-    """Return a moment as Django has them: naive unless USE_TZ is set."""
-    found = from_epoch_ms(at_ms)
-    return found if conf.is_aware() else timezone.make_naive(found)
+def _to_django_datetime(at_ms: int) -> datetime.datetime:
+    """Convert a timestamp to a datetime, which is naive unless USE_TZ is enabled."""
+    value = from_epoch_ms(at_ms)
+    return value if conf.is_aware() else timezone.make_naive(value)

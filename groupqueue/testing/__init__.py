@@ -1,4 +1,4 @@
-"""Helpers for the tests of projects with groupqueue: they need no worker, and no Redis server."""
+"""Helpers for testing publishers and handlers without a worker or a Redis server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How does a test check what was published? It captures the messages instead of sending them."""
+"""Capture published messages in tests instead of sending them."""
 
 from __future__ import annotations
 
@@ -19,16 +19,20 @@ from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_async_transport, get_transport
 from groupqueue.transport.redis import RedisTransport
 
-MOST_CHARACTERS_SHOWN = 300
+MAX_DESCRIPTION_LENGTH = 300
 
 
 @dataclass(slots=True)
 class PublishedMessage(Outgoing):
-    """One message that was published, as a handler would get it, with its options.
+    """A captured message, with the options it was published with.
 
-    The queue's codec has encoded and decoded the payload: with JSON a tuple becomes a list, and a
-    date a text. It is not made the type that a handler's annotation names.
-    `delay` and `expires_in` are seconds; `eta` is aware and exact to the millisecond.
+    The payload has made a round trip through the queue's codec, so with JSON a tuple becomes a
+    list and a date becomes a string. It is not converted to the handler's payload type. Durations
+    are in seconds, and `eta` is an aware datetime with millisecond precision.
+
+    Attributes:
+        id: The message id.
+        queue: Name of the queue.
     """
 
     id: str = field(kw_only=True)
@@ -36,17 +40,18 @@ class PublishedMessage(Outgoing):
 
     def __str__(self) -> str:
         details: dict[str, Any] = {"group": self.group, "payload": self.payload}
-        usual = {"queue": "default", "priority": 0, "headers": {}}
-        details |= {name: value for name in usual if (value := getattr(self, name)) != usual[name]}
+        defaults = {"queue": "default", "priority": 0, "headers": {}}
+        details |= {
+            name: value for name in defaults if (value := getattr(self, name)) != defaults[name]
+        }
         details |= self.options
-        return _described(self.topic, details)
+        return _describe(self.topic, details)
 
 
 class PublishedMessages(Sequence[PublishedMessage]):
-    """The messages that `capture_published` has captured, in the order in which they were sent."""
+    """The sequence of messages captured by `capture_published`, in the order they were sent."""
 
     def __init__(self, queue: str | None = None) -> None:
-        """Use `capture_published`."""
         self.queue = queue
         """The queue whose messages are captured; None for all queues."""
         self._messages: list[PublishedMessage] = []
@@ -65,53 +70,86 @@ class PublishedMessages(Sequence[PublishedMessage]):
         return f"<PublishedMessages {self._messages!r}>"
 
     def topics(self) -> list[str]:
-        """Return the messages' topics, in order."""
+        """List the topics of the captured messages.
+
+        Returns:
+            One topic per message, in order.
+        """
         return [message.topic for message in self]
 
     def matching(self, topic: str | None = None, **criteria: Any) -> list[PublishedMessage]:
-        """Return the messages of a topic, or of any, whose fields equal everything given.
+        """Filter the captured messages.
 
-        Payloads, headers and lengths of time may be given as they were when publishing.
-        Raises TypeError for what is no field.
+        Args:
+            topic: The topic to match, or None for any.
+            **criteria: Expected values of `PublishedMessage` fields. Payloads, headers and
+                durations can be given in the form that was passed to `publish`.
+
+        Returns:
+            The messages that match all criteria.
+
+        Raises:
+            TypeError: If a keyword is not a field name.
         """
-        known = [option.name for option in fields(PublishedMessage)]
+        field_names = [option.name for option in fields(PublishedMessage)]
         for name in criteria:
-            if name not in known:
-                raise TypeError(f"a published message has no {name!r}, only {', '.join(known)}")
+            if name not in field_names:
+                raise TypeError(
+                    f"PublishedMessage has no field {name!r}; choices are {', '.join(field_names)}"
+                )
         return [
             message
             for message in self
             if topic in (None, message.topic)
-            and all(_has(message, name, value) for name, value in criteria.items())
+            and all(_field_matches(message, name, value) for name, value in criteria.items())
         ]
 
     def assert_published(
         self, topic: str, *, count: int | None = None, **criteria: Any
     ) -> list[PublishedMessage]:
-        """Return the messages that match; raise AssertionError when there is none.
+        """Assert that a matching message was published.
 
-        With `count`, raise it unless exactly so many match.
+        Args:
+            topic: The expected topic.
+            count: The exact number of matches to expect. By default, at least one.
+            **criteria: Expected field values, as for `matching`.
+
+        Returns:
+            The matching messages.
+
+        Raises:
+            AssertionError: If the number of matches is not as expected.
+            TypeError: If a keyword is not a field name.
         """
-        found = self.matching(topic, **criteria)
-        if len(found) == count or (count is None and found):
-            return found
+        matches = self.matching(topic, **criteria)
+        if len(matches) == count or (count is None and matches):
+            return matches
         times = {None: "", 1: " once"}.get(count, f" {count} times")
         raise AssertionError(
-            f"expected {_described(topic, criteria)} to be published{times},"
-            f" found {len(found) or 'none'}. {self._account()}"
+            f"expected {_describe(topic, criteria)} to be published{times},"
+            f" found {len(matches) or 'none'}. {self._summarize()}"
         )
 
     def assert_nothing_published(self) -> None:
-        """Raise AssertionError when there is any message."""
+        """Assert that no message was published.
+
+        Raises:
+            AssertionError: If any message was captured.
+        """
         if self:
-            raise AssertionError(f"expected nothing to be published. {self._account()}")
+            raise AssertionError(f"expected nothing to be published. {self._summarize()}")
 
     def clear(self) -> None:
-        """Forget the messages so far."""
+        """Discard the messages captured so far."""
         self._messages.clear()
 
     def add(self, queue: str, envelopes: Sequence[Envelope]) -> None:
-        """Add messages that would have been sent to a queue."""
+        """Record messages. Called by `capture_published`.
+
+        Args:
+            queue: Name of the queue they were published to.
+            envelopes: The encoded messages.
+        """
         codec = get_config(queue).codec
         for envelope in envelopes:
             content = codec.decode(envelope.body)
@@ -124,17 +162,21 @@ class PublishedMessages(Sequence[PublishedMessage]):
                     group=None if envelope.group == envelope.id else envelope.group,
                     priority=envelope.tier,
                     headers=content.headers,
-                    **{name: _as_kept(name, value) for name, value in envelope.given.items()},
+                    **{
+                        name: _normalize_option(name, value)
+                        for name, value in envelope.given.items()
+                    },
                 )
             )
 
-    def _account(self) -> str:
+    def _summarize(self) -> str:
         if self:
             lines = [f"\n  {number}. {message}" for number, message in enumerate(self, 1)]
             return f"Published, in this order:{''.join(lines)}"
         if transactions.has_unsent():
             return (
-                "Nothing was published, but a transaction is open in which publish() was called:"
+                "Nothing was published, but publish() was called in a transaction that is still"
+                " open:"
                 " messages are sent after the commit, and a TestCase never commits. Wrap the"
                 " code under test in captureOnCommitCallbacks(execute=True), inside"
                 " capture_published()."
@@ -144,11 +186,25 @@ class PublishedMessages(Sequence[PublishedMessage]):
 
 @contextlib.contextmanager
 def capture_published(queue: str | None = None) -> Iterator[PublishedMessages]:
-    """Capture messages instead of sending them; a context manager that gives the growing list.
+    """Capture messages instead of sending them, for the duration of a `with` block.
 
-    Everything else is as usual: messages are checked, those published inside `atomic()`
-    wait for the commit, and the signal message_published is sent. With `queue` only that queue's
-    messages are captured, and those of other queues are sent. Raises UnknownQueue.
+    Messages are still validated, wait for the commit inside `atomic()`, and trigger the
+    `message_published` signal.
+
+    Example::
+
+        with capture_published() as published:
+            pay(order)
+        published.assert_published("orders.paid", group="order-17")
+
+    Args:
+        queue: Only capture this queue, and send other messages as usual. Defaults to all queues.
+
+    Yields:
+        A sequence that grows as messages are published.
+
+    Raises:
+        UnknownQueue: If the queue is not configured.
     """
     if queue is not None:
         get_config(queue)
@@ -161,31 +217,31 @@ def capture_published(queue: str | None = None) -> Iterator[PublishedMessages]:
         ):
             yield published
     finally:
-        # Not list.remove(), which would find any capture with equal messages.
+        # Compare by identity: list.remove() could match another capture with equal messages.
         _captures[:] = [capture for capture in _captures if capture is not published]
 
 
 # Helpers ---------------------------------------------------------------------------------
 
 _captures: list[PublishedMessages] = []
-"""The captures of all open `capture_published` blocks. Nested ones all get a message."""
+"""The active captures. When they are nested, each one receives the message."""
 
 
-def _has(message: PublishedMessage, name: str, value: Any) -> bool:
-    kept = getattr(message, name)
-    if kept == _as_kept(name, value):
+def _field_matches(message: PublishedMessage, name: str, value: Any) -> bool:
+    actual = getattr(message, name)
+    if actual == _normalize_option(name, value):
         return True
     if name not in ("payload", "headers"):
         return False
     codec = get_config(message.queue).codec
     try:
-        return bool(kept == codec.decode(codec.encode(message.topic, value, None)).payload)
-    except Exception:  # It is nothing that can be published, such as mock.ANY.
+        return bool(actual == codec.decode(codec.encode(message.topic, value, None)).payload)
+    except Exception:  # The value cannot be encoded, e.g. mock.ANY.
         return False
 
 
-def _as_kept(name: str, value: Any) -> Any:
-    """Return an option's value as a PublishedMessage has it."""
+def _normalize_option(name: str, value: Any) -> Any:
+    """Convert an option to the form used by PublishedMessage."""
     if name in ("delay", "dedup_window", "expires_in") and value is not None:
         seconds = value.total_seconds() if isinstance(value, datetime.timedelta) else value
         return round(seconds * 1000) / 1000
@@ -194,26 +250,26 @@ def _as_kept(name: str, value: Any) -> Any:
     return value
 
 
-class _Capture:
+class _CaptureTransport:
     """Replaces a queue's transport while its messages are captured."""
 
     def __init__(self, queue: str) -> None:
         self._queue = queue
 
     def publish_envelopes(self, envelopes: Sequence[Envelope], **_shard: object) -> Duplicates:
-        for capture in _captures_of(self._queue):
+        for capture in _get_captures(self._queue):
             capture.add(self._queue, envelopes)
         return {}
 
     def perform(self, call: ScriptCall[Any]) -> None:
-        """Leave out what else the server would be told, or asked, of the messages."""
+        """Ignore other calls, such as those that record task results."""
 
 
-class _AsyncCapture:
+class _AsyncCaptureTransport:
     """Replaces a queue's async transport while its messages are captured."""
 
     def __init__(self, queue: str) -> None:
-        self._capture = _Capture(queue)
+        self._capture = _CaptureTransport(queue)
 
     async def publish_envelopes(
         self, envelopes: Sequence[Envelope], **_shard: object
@@ -221,21 +277,21 @@ class _AsyncCapture:
         return self._capture.publish_envelopes(envelopes)
 
 
-def _get_transport(queue: str) -> RedisTransport | _Capture:
-    return _Capture(queue) if _captures_of(queue) else get_transport(queue)
+def _get_transport(queue: str) -> RedisTransport | _CaptureTransport:
+    return _CaptureTransport(queue) if _get_captures(queue) else get_transport(queue)
 
 
-def _get_async_transport(queue: str) -> AsyncRedisTransport | _AsyncCapture:
-    return _AsyncCapture(queue) if _captures_of(queue) else get_async_transport(queue)
+def _get_async_transport(queue: str) -> AsyncRedisTransport | _AsyncCaptureTransport:
+    return _AsyncCaptureTransport(queue) if _get_captures(queue) else get_async_transport(queue)
 
 
-def _captures_of(queue: str) -> list[PublishedMessages]:
+def _get_captures(queue: str) -> list[PublishedMessages]:
     return [capture for capture in _captures if capture.queue in (None, queue)]
 
 
-def _described(topic: str, details: Mapping[str, Any]) -> str:
+def _describe(topic: str, details: Mapping[str, Any]) -> str:
     """Describe a message, such as `'orders.paid' with group 'order-17'`; shortened if too long."""
     text = ", ".join(f"{name} {value!r}" for name, value in details.items())
-    if len(text) > MOST_CHARACTERS_SHOWN:
-        text = f"{text[:MOST_CHARACTERS_SHOWN]}…"
+    if len(text) > MAX_DESCRIPTION_LENGTH:
+        text = f"{text[:MAX_DESCRIPTION_LENGTH]}…"
     return f"{topic!r} with {text}" if text else repr(topic)

@@ -1,4 +1,4 @@
-"""What can tests use in place of a server? A Redis in memory, for the setting CONNECTION."""
+"""An in-memory Redis to use as the CONNECTION in tests."""
 
 from __future__ import annotations
 
@@ -13,18 +13,26 @@ if TYPE_CHECKING:
 
 
 def fake_redis() -> FakeRedis:
-    """Return a client of this process's Redis in memory, as `CONNECTION` may name it.
+    """Connect to this process's in-memory Redis. Use this function as a queue's CONNECTION.
 
-    Raises ConfigurationError when fakeredis or lupa, which runs the scripts, is missing.
+    Returns:
+        A fakeredis client.
+
+    Raises:
+        ConfigurationError: If fakeredis or lupa (its Lua runtime) is not installed.
     """
     server = _fake_server()
-    from fakeredis import FakeRedis  # noqa: PLC0415 - an extra
+    from fakeredis import FakeRedis  # noqa: PLC0415 - optional dependency
 
     return FakeRedis(server=server, host="in-memory")
 
 
 def reset_fake_redis() -> None:
-    """Empty the Redis in memory."""
+    """Delete all data from the in-memory Redis.
+
+    Raises:
+        ConfigurationError: If fakeredis or lupa is not installed.
+    """
     fake_redis().flushall()
 
 
@@ -36,6 +44,6 @@ def _fake_server() -> FakeServer:
             f"groupqueue.testing.fake_redis needs {' and '.join(missing)}:"
             " pip install 'groupqueue[testing]'"
         )
-    from fakeredis import FakeServer  # noqa: PLC0415 - an extra
+    from fakeredis import FakeServer  # noqa: PLC0415 - optional dependency
 
     return FakeServer()

@@ -1,4 +1,4 @@
-"""How does a test handle the messages of a queue? With the worker's code, in the test's thread."""
+"""Run a queue's handlers in the test's thread, using the worker's code."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from groupqueue.exceptions import (
 from groupqueue.handlers import largest_batch
 from groupqueue.queues import get_queue
 from groupqueue.testing import transactions
-from groupqueue.testing.clock import Waits
+from groupqueue.testing.clock import ShardTimers
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch.shard_client import report_settlement
 from groupqueue.worker.execution.contexts import fresh_context
@@ -40,26 +40,32 @@ from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
 WORKER_ID = "run_until_empty"
-# Long, as no thread renews the lease, and a developer may be debugging the handler.
+# Generous, because nothing renews the lease and the handler may be paused in a debugger.
 LEASE_SECONDS = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """One delivery that did not end with the message handled."""
+    """An unsuccessful delivery during `run_until_empty`.
+
+    Attributes:
+        message_id: Id of the message.
+        group: Name of the group.
+        topic: Topic of the message, or an empty string if it cannot be decoded.
+        attempt: The attempt number, starting at 1.
+        error: The handler's exception, or the reason why no handler was called.
+        outcome: How the message was settled. "release" means that it was snoozed or has no
+            handler, and "lost" that its lease ended before it was settled.
+        parked_seconds: How long the group waits after "retry" or "release", otherwise None.
+    """
 
     message_id: str
     group: str
     topic: str
-    """Empty when the stored bytes are no message."""
     attempt: int
     error: BaseException
-    """The handler's error, or the reason why no handler was called."""
     outcome: Literal["retry", "halt", "dead", "dead_group", "release", "lost"]
-    """What happened to the message: "release" when this process has no handler for its topic,
-    "lost" when its lease had ended before it was settled."""
     parked_seconds: float | None
-    """How long its group waits after "retry" and "release"; None after the other outcomes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,24 +73,28 @@ class Ran:
     """The result of `run_until_empty`."""
 
     processed: int
-    """How many messages were handled with success."""
+    """The number of messages handled successfully."""
     failures: tuple[Failure, ...]
-    """All other deliveries, in order."""
+    """The unsuccessful deliveries, in order."""
 
     @property
     def failed(self) -> int:
-        """How many deliveries did not end with the message handled."""
+        """The number of unsuccessful deliveries."""
         return len(self.failures)
 
 
 class NotEmpty(AssertionError):
-    """`run_until_empty` has reached its limit; `ran` has what it did until then."""
+    """`run_until_empty` reached its limit before the queue was empty.
+
+    Attributes:
+        ran: The result up to that point.
+    """
 
     def __init__(self, queue: str, ran: Ran) -> None:
         super().__init__(
             f"queue {queue!r} is not empty after {ran.processed} messages were processed and"
-            f" {ran.failed} deliveries failed: look for handlers that publish without end, or"
-            " raise `limit`"
+            f" {ran.failed} deliveries failed: check for handlers that publish in a loop, or"
+            " increase `limit`"
         )
         self.ran = ran
 
@@ -97,28 +107,37 @@ def run_until_empty(
     advance_parked: bool = False,
     raise_errors: bool = True,
 ) -> Ran:
-    """Handle the messages of a queue in this thread until none is due.
+    """Handle a queue's messages in the current thread until none is due.
 
-    Messages are handled one by one, or in lists where the handler declares `batch`. Messages that
-    handlers publish are handled as well. Messages that must wait are not: in a parked group,
-    scheduled or published with `hold`, or delayed by a rate. With `advance_parked` their time
-    passes at once.
+    This includes messages that the handlers publish. Batch handlers receive batches as usual.
+    Unlike a worker, it doesn't close database connections or enforce HANDLER_TIMEOUT.
 
-    An error of a handler is raised here, after its message was settled as a worker would settle
-    it. Retry, Reject and Snooze are not raised: handlers end a delivery with them on purpose. With
-    `raise_errors=False` the run goes on, and its result has all failures.
+    Because a `TestCase` never commits, messages published by the test are sent as if it had
+    committed, and the handlers' commit hooks are run. Pending outbox rows are sent too.
 
-    The transaction of a TestCase never commits. So the messages that the test has published are
-    sent as if it had committed, and the commit hooks of handlers are run. What waits in an outbox
-    is sent too. Database connections are not closed, and HANDLER_TIMEOUT is not enforced. Raises
-    NotEmpty when `limit` deliveries are not enough.
+    Args:
+        queue: Name of the queue.
+        limit: Maximum number of deliveries.
+        advance_parked: Fast-forward through retry delays, `delay`, `eta` and rate limits. By
+            default, messages that are not due stay in the queue.
+        raise_errors: Re-raise a handler's exception after its message is settled. `Retry`,
+            `Reject` and `Snooze` are never re-raised. Pass False to continue and collect all
+            failures in the result.
+
+    Returns:
+        The number of handled messages, and the failures.
+
+    Raises:
+        NotEmpty: If messages are still due after `limit` deliveries.
+        HandlerError: If a topic has no handler and `raise_errors` is true.
+        UnknownQueue: If the queue is not configured.
     """
-    run = _Run(queue, limit, raise_errors=raise_errors)
-    with run.listening():
-        transactions.send_unsent()
-        while run.deliver_next() or (advance_parked and run.deliver_later()):
+    worker = _InlineWorker(queue, limit, raise_errors=raise_errors)
+    with worker.capture_errors():
+        transactions.send_pending()
+        while worker.deliver_next() or (advance_parked and worker.advance_and_deliver()):
             continue
-    return run.result()
+    return worker.result()
 
 
 async def arun_until_empty(
@@ -128,7 +147,7 @@ async def arun_until_empty(
     advance_parked: bool = False,
     raise_errors: bool = True,
 ) -> Ran:
-    """Handle the messages of a queue until none is due; the async twin of `run_until_empty`."""
+    """Async version of `run_until_empty`."""
     return await sync_to_async(run_until_empty)(
         queue, limit=limit, advance_parked=advance_parked, raise_errors=raise_errors
     )
@@ -137,8 +156,8 @@ async def arun_until_empty(
 # Helpers ---------------------------------------------------------------------------------
 
 
-class _Run:
-    """One `run_until_empty`: a worker of one queue, without its threads and its waiting."""
+class _InlineWorker:
+    """A single-threaded worker for one queue that never waits."""
 
     def __init__(self, queue: str, limit: int, *, raise_errors: bool) -> None:
         self._config = get_config(queue)
@@ -146,36 +165,35 @@ class _Run:
         self._shares = ClaimShares(WorkerOptions(queues=(queue,)), self._config)
         get_queue(queue).run(self._config.shards.learn())
         self._prefixes = deque(self._config.shards.prefixes)
-        """The shards in the order of their next turns; the last one has the lease at hand."""
+        """The shards in round-robin order. The current lease belongs to the last one."""
         self._limit = limit
         self._raise_errors = raise_errors
         self._processed = 0
         self._failures: list[Failure] = []
-        # Groups whose head was handed back: it has no handler here, or was snoozed.
+        # Groups whose head was released because it has no handler or was snoozed.
         self._unhandled: set[bytes] = set()
         self._error: BaseException | None = None
 
     def result(self) -> Ran:
-        """Return what was done so far."""
         return Ran(processed=self._processed, failures=tuple(self._failures))
 
     @contextlib.contextmanager
-    def listening(self) -> Iterator[None]:
-        """Receive message_failed, which has the errors of handlers."""
+    def capture_errors(self) -> Iterator[None]:
+        """Capture handler exceptions through the `message_failed` signal."""
 
-        def note(error: BaseException, **_: object) -> None:
+        def on_failure(error: BaseException, **_: object) -> None:
             self._error = error
 
-        signals.message_failed.connect(note)
+        signals.message_failed.connect(on_failure)
         try:
             yield
         finally:
-            signals.message_failed.disconnect(note)
+            signals.message_failed.disconnect(on_failure)
 
     def deliver_next(self) -> bool:
-        """Claim, handle and settle the messages of one handler call; False when none is due."""
+        """Claim, handle and settle a message or batch. Return False if nothing is due."""
         lease = self._claim()
-        while lease is None and transactions.send_waiting(self._config.name):
+        while lease is None and transactions.flush_outbox(self._config.name):
             lease = self._claim()
         if lease is None:
             return False
@@ -183,55 +201,54 @@ class _Run:
         in_flight = InFlight(self._config, lease, now + LEASE_SECONDS, now)
         self._error = None
         try:
-            if self._left() <= 0:
+            if self._remaining_deliveries() <= 0:
                 raise NotEmpty(self._config.name, self.result())
             if prepare(in_flight):
-                # As in a worker, what a handler sets in its context is gone afterwards.
+                # As in a worker, context variables set by the handler don't leak.
                 fresh_context().run(_handle, in_flight)
         except BaseException:
-            self._settled(Settlement.release(lease))
+            self._settle(Settlement.release(lease))
             raise
-        self._conclude(in_flight)
+        self._finish(in_flight)
         return True
 
-    def deliver_later(self) -> bool:
-        """Let time pass until a message is due, and handle it; False when none becomes due."""
-        # A message that becomes due may join a paused group, and then none can be handled. So go
-        # on only while fewer and fewer messages and groups wait for their time.
-        fewest = math.inf
-        while 0 < (waiting := self._let_time_pass()) < fewest:
+    def advance_and_deliver(self) -> bool:
+        """Advance time until a message is due and handle it. Return False if there is none."""
+        # A message that becomes due may join a paused group and remain undeliverable. To
+        # guarantee termination, only continue while the number of timers decreases.
+        previous_count = math.inf
+        while 0 < (waiting := self._advance_clock()) < previous_count:
             if self.deliver_next():
                 return True
-            fewest = waiting
+            previous_count = waiting
         # A message may have become due meanwhile.
         return self.deliver_next()
 
-    def _let_time_pass(self) -> int:
-        """Make all waits shorter by the shortest one; return how many there were."""
+    def _advance_clock(self) -> int:
+        """Advance to the earliest timer, and return the number of timers that were pending."""
         shards = [
-            Waits(self._transport.client_of(prefix), prefix, but=self._unhandled)
+            ShardTimers(self._transport.client_of(prefix), prefix, exclude=self._unhandled)
             for prefix in self._prefixes
         ]
-        waits_ms = [wait_ms for shard in shards for wait_ms in shard.left_ms]
+        waits_ms = [wait_ms for shard in shards for wait_ms in shard.remaining_ms]
         for shard in shards:
-            shard.shorten(min(waits_ms, default=0))
+            shard.advance(min(waits_ms, default=0))
         return len(waits_ms)
 
-    def _left(self) -> int:
-        """Return how many more deliveries the limit allows."""
+    def _remaining_deliveries(self) -> int:
         return self._limit - self._processed - len(self._failures)
 
     def _claim(self) -> Lease | None:
         for _ in range(len(self._prefixes)):
             self._prefixes.rotate(-1)
-            if lease := self._claim_in(self._prefixes[-1]):
+            if lease := self._claim_from_shard(self._prefixes[-1]):
                 return lease
         return None
 
-    def _claim_in(self, prefix: str) -> Lease | None:
+    def _claim_from_shard(self, prefix: str) -> Lease | None:
         preference = self._shares.preference(1)
         while True:
-            turn = calls.turn(
+            fetch = calls.turn(
                 prefix,
                 WORKER_ID,
                 [],
@@ -239,31 +256,31 @@ class _Run:
                 visibility_ms=round(LEASE_SECONDS * 1000),
                 preference=preference,
                 rates=self._config.rates,
-                batch=max(1, min(largest_batch(), self._left())),
+                batch=max(1, min(largest_batch(), self._remaining_deliveries())),
             )
-            turned = self._transport.perform(turn)
-            signals.send_expired(self._config.name, turned.expired)
-            signals.send_dead_lettered(self._config.name, turned.dead_lettered)
-            # A turn may drop or dead-letter only so many messages. The next one goes on.
-            if turned.leases or turned.wait_ms != 0:
+            reply = self._transport.perform(fetch)
+            signals.send_expired(self._config.name, reply.expired)
+            signals.send_dead_lettered(self._config.name, reply.dead_lettered)
+            # A fetch expires or dead-letters a limited number of messages, so repeat if needed.
+            if reply.leases or reply.wait_ms != 0:
                 break
-        self._shares.charge(preference, len(turned.leases))
-        return turned.leases[0] if turned.leases else None
+        self._shares.charge(preference, len(reply.leases))
+        return reply.leases[0] if reply.leases else None
 
-    def _settled(self, settlement: Settlement) -> Settled:
-        turn = calls.turn(self._prefixes[-1], WORKER_ID, [settlement], 0, visibility_ms=1)
-        return self._transport.perform(turn).settled[0]
+    def _settle(self, settlement: Settlement) -> Settled:
+        fetch = calls.turn(self._prefixes[-1], WORKER_ID, [settlement], 0, visibility_ms=1)
+        return self._transport.perform(fetch).settled[0]
 
-    def _conclude(self, in_flight: InFlight) -> None:
-        """Settle the messages of a handler call and count them; raise the handler's error."""
+    def _finish(self, in_flight: InFlight) -> None:
+        """Settle a handler call, record its outcome and re-raise its error if requested."""
         settlement = cast(Settlement, in_flight.settlement)
-        settled = self._settled(settlement)
+        settled = self._settle(settlement)
         report_settlement(in_flight, settled)
         if settled.word == "ok":
             self._processed += settlement.done
             if settlement.outcome == "ack":
                 return
-        failure = _failure(in_flight, settlement, settled, self._error)
+        failure = _build_failure(in_flight, settlement, settled, self._error)
         self._failures.append(failure)
         if failure.outcome == "release":
             self._unhandled.add(in_flight.lease.key)
@@ -275,10 +292,10 @@ class _Run:
             raise failure.error
 
 
-def _failure(
+def _build_failure(
     in_flight: InFlight, settlement: Settlement, settled: Settled, error: BaseException | None
 ) -> Failure:
-    # With a lost lease the result of its first message is dropped as well.
+    # If the lease was lost, the whole batch is discarded, so report its first message.
     delivery = (
         in_flight.deliveries[0]
         if in_flight.deliveries and settled.word != "ok"
@@ -293,11 +310,11 @@ def _failure(
     elif error is None and outcome == "release":
         error = HandlerError(
             f"no handler for topic {topic!r}: declare it with @handler in the handlers.py of an"
-            " installed app; capture_published() keeps messages for other projects away"
+            " installed app, or use capture_published() for messages that another project handles"
         )
     elif error is None:
-        kind = CorruptMessage if settlement.value == "corrupt" else GroupQueueError
-        error = kind(settlement.error)
+        error_class = CorruptMessage if settlement.value == "corrupt" else GroupQueueError
+        error = error_class(settlement.error)
     is_parked = settled.word == "ok" and outcome in ("retry", "release")
     return Failure(
         message_id=in_flight.lease.id if delivery is None else delivery.id,
@@ -316,7 +333,7 @@ def _handle(in_flight: InFlight) -> None:
         return
     with (
         get_middleware_stack(in_flight) or contextlib.nullcontext() as error,
-        transactions.hooks_run(),
+        transactions.run_commit_hooks(),
     ):
         call(in_flight, error)
 
@@ -325,7 +342,7 @@ async def _handle_async(in_flight: InFlight) -> None:
     # Enter middleware from the event loop, as a worker does. Otherwise tests would pass with a
     # middleware that lacks `uses_database` and prepares the wrong connection in production.
     async with get_middleware_stack(in_flight) or contextlib.nullcontext() as error:
-        hooks = transactions.hooks_run()
+        hooks = transactions.run_commit_hooks()
         await sync_to_async(hooks.__enter__)()
         await call_async(in_flight, error)
         await sync_to_async(hooks.__exit__)(None, None, None)

@@ -1,4 +1,4 @@
-"""How do messages get out of a TestCase, whose transaction never commits?"""
+"""Simulate commits inside a TestCase, whose transaction is always rolled back."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ log = logging.getLogger("groupqueue")
 
 
 def has_unsent() -> bool:
-    """Say whether something was published in an open transaction, to be sent at its commit."""
+    """Return whether any published message is waiting for a commit."""
     return any(_publishing_hooks(connection) for connection in _connections())
 
 
-def send_unsent() -> None:
-    """Send what was published outside any transaction but TestCase's own."""
+def send_pending() -> None:
+    """Send the messages that are only waiting for the TestCase's own transaction."""
     for connection in _connections():
         if _only_testcase_is_open(connection):
             for hook in _publishing_hooks(connection):
@@ -32,11 +32,11 @@ def send_unsent() -> None:
                 hook()
 
 
-def send_waiting(queue: str) -> int:
-    """Send the rows of a queue's outbox that a worker would see; return how many."""
+def flush_outbox(queue: str) -> int:
+    """Send the outbox rows that a worker would see, and return their count."""
     sent = 0
     for using in get_outbox_databases(queue):
-        from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - its app has tables
+        from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - needs the outbox app
 
         if _only_testcase_is_open(connections[using]) and _is_allowed(connections[using]):
             sent += Sender(queue, using, get_transport(queue)).send_all(math.inf)
@@ -44,15 +44,15 @@ def send_waiting(queue: str) -> int:
 
 
 @contextlib.contextmanager
-def hooks_run() -> Iterator[None]:
-    """Run the commit hooks of the block at its end, as TestCase's transaction never does."""
-    before = [
+def run_commit_hooks() -> Iterator[None]:
+    """On exit, run the commit hooks that were registered inside the block."""
+    hook_counts = [
         (connection, len(connection.run_on_commit))
         for connection in _connections()
         if _only_testcase_is_open(connection)
     ]
     yield
-    for connection, count in before:
+    for connection, count in hook_counts:
         hooks = cast(list[Any], connection.run_on_commit)
         while len(hooks) > count:
             _, hook, is_robust = hooks.pop(count)
@@ -61,7 +61,7 @@ def hooks_run() -> Iterator[None]:
             except Exception:
                 if not is_robust:
                     raise
-                log.exception("a commit hook failed", extra={"action": "commit_hook_failed"})
+                log.exception("Commit hook failed", extra={"action": "commit_hook_failed"})
 
 
 def _connections() -> list[BaseDatabaseWrapper]:
@@ -69,10 +69,10 @@ def _connections() -> list[BaseDatabaseWrapper]:
 
 
 def _is_allowed(connection: BaseDatabaseWrapper) -> bool:
-    """Say whether the test may use a database; if not, it has left no rows there."""
+    """Return whether the test may access a database. If not, it cannot have written any rows."""
     try:
         connection.cursor().close()
-    except (AssertionError, RuntimeError):  # how SimpleTestCase and pytest-django refuse
+    except (AssertionError, RuntimeError):  # Raised by SimpleTestCase and pytest-django.
         return False
     return True
 
