@@ -72,7 +72,7 @@ local function find_original(message)
   local stored = overlaps and earlier.id .. earlier.digest or read("GET", prefix .. ":dedup:" .. message.dedup_key)
     -- Stored before sharding.
     or message.unscoped_key and read("GET", prefix .. ":dedup:" .. message.unscoped_key)
-  -- An outbox row's window may have ended before the key's holder was published. An id starts with that time.
+  -- An outbox row's dedup window may have ended before the original was published. Ids start with that time.
   if stored and not overlaps
     and message.window_end <= math.min(shard.now_ms, tonumber(string.sub(stored, 1, 12), 16) or 0) then
     stored = nil

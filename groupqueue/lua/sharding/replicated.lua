@@ -4,7 +4,8 @@
 -- ARGV[1] shards  string  shard numbers to add, separated by spaces
 -- ARGV[2] clear   0 | 1   whether to delete the record instead
 -- Reply {shard, …}: all recorded shards
--- Invariants: the record only grows until it is cleared, so a resumed run still waits for a replica that has disappeared.
+-- Invariants: shards are only added until the record is cleared, so a resumed run still waits for a replica
+-- that has disappeared.
 --@include open_shard
 local added, should_clear = ARGV[1], ARGV[2] == "1"
 local meta = open_shard(KEYS[1], { "meta" }).prefix .. ":meta"

@@ -532,7 +532,7 @@ def test_every_kind_that_is_mendable_is_tried():
 
 def test_every_key_of_the_table_is_known_with_its_type_and_no_other():
     code = lua_files.read_code("@classify_key")
-    own, per = code.split("KEY_TYPES_PER")[:2]
+    own, per = code.split("KEY_FAMILIES")[:2]
     known = {
         name or quoted: kind
         for name, quoted, kind in re.findall(r'(?:(\w+)|\["([\w:]+)"\]) = "(\w+)"', own)
