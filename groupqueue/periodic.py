@@ -33,7 +33,7 @@ HALTED_HINT = (
     "Resume the group or skip its first message. To keep a schedule running after a failed run,"
     ' declare its handler with on_exhausted="dead_letter".'
 )
-MISSED_TICK_GRACE_SECONDS = 60
+ON_TIME_SECONDS = 60
 """A tick counts as missed after this delay, which allows time to restart the workers."""
 
 
@@ -120,7 +120,7 @@ def tick_flow(
         envelope=envelope,
         tick_ms=tick_ms,
         since_ms=since_ms,
-        late_ms=MISSED_TICK_GRACE_SECONDS * 1000 if schedule.missed == "skip" else None,
+        late_ms=ON_TIME_SECONDS * 1000 if schedule.missed == "skip" else None,
         overlap=schedule.overlap,
         arrival=config.arrival,
         max_group_depth=config.max_group_depth or 0,
