@@ -1,6 +1,6 @@
-"""How do we show that nothing is lost and nothing is out of order?
+"""Fault-injection tests that check that no message is lost or reordered.
 
-The scripts of the product run as they are, but stamped (`proof.script_tracing`): each call leaves a
-record on the server of what it did. `proof.checker` replays those records and holds them
-against what the actors wrote down and what the server has in the end.
+The Lua scripts run unmodified inside a tracing wrapper (`proof.script_tracing`), which records
+every call on the server. `proof.checker` replays that history and compares it with the clients'
+event logs and the server's final state.
 """

@@ -1,4 +1,4 @@
-"""Does a history keep the promises? Each that it breaks is named, with ids and operations."""
+"""Check a recorded history against the invariants I1 to I10."""
 
 from __future__ import annotations
 
@@ -7,50 +7,48 @@ from dataclasses import dataclass
 
 from groupqueue.core.messages import split_slot
 from proof.event_log import Record
-from proof.history import Operation, ShardState, id_of
-from proof.lease_model import InFlight
-from proof.message_states import DONE, SCHEDULED, WAITING, Known
-from proof.operation_checker import Judge
-from proof.violations import Findings, shown
+from proof.history import Operation, ShardState, get_message_id
+from proof.lease_model import TrackedLease
+from proof.message_states import DONE, SCHEDULED, WAITING, TrackedMessage
+from proof.operation_checker import OperationChecker
+from proof.violations import Findings, format_group
 
 CLAIMABLE_WITHIN_US = 1_000_000
-"""Beyond the visibility timeout, after a worker was killed."""
+"""Time allowed beyond the visibility timeout for a killed worker's leases to end."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What the checker has to know of a run beside its records."""
+    """The settings and conditions of the run being checked."""
 
     max_attempts: int | None = None
-    """Failures that exhaust a message; None when each handler says otherwise."""
+    """Number of failures that exhaust a message, or None if it varies by handler."""
     max_crashes: int | None = None
     drained: bool = False
-    """Whether all faults were healed and the queues emptied: what is neither done nor dead
-    then is a finding."""
+    """Whether the queues were drained, so that every message must be done or dead-lettered."""
     tail_lost: bool = False
-    """Whether a server may have lost its last writes: workers know of leases then that it
-    does not."""
+    """Whether a server may have lost its last writes, including leases that workers received."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """What a history comes to."""
+    """The result of checking a history."""
 
     published: int = 0
-    """Messages that an actor began to publish; without records, those that were stored."""
+    """Messages that clients tried to publish, or stored messages if there is no event log."""
     confirmed: int = 0
-    """Of those, the ones whose publish was answered."""
+    """Messages whose publish call succeeded."""
     delivered: int = 0
-    """Messages handed over to a worker for the first time."""
+    """Number of first deliveries."""
     redelivered: int = 0
-    """Hand-overs of messages that were handed over before."""
+    """Number of repeated deliveries."""
     stale_settles: int = 0
-    """Settlements that were refused."""
+    """Number of rejected settlements."""
     lost: int = 0
     out_of_order: int = 0
     double_leases: int = 0
     findings: tuple[str, ...] = ()
-    """A sentence each: the invariant (I1 to I10), shard, group, ids, operation numbers."""
+    """One line per violation, with the invariant, shard, group, ids and operation numbers."""
 
 
 def check(
@@ -61,30 +59,34 @@ def check(
     *,
     audit: Sequence[str] = (),
 ) -> Verdict:
-    """Replay the operations of each shard, by prefix, and hold them against the rest.
+    """Replay each shard's operations and report all violations.
 
-    `final` is what each shard held after its last operation. `audit` is what an audit of the
-    live shards found (I6), a sentence each.
+    Args:
+        operations_by_shard: The recorded script calls, by key prefix.
+        records: The clients' event logs.
+        final: Each shard's state after its last operation, by key prefix.
+        limits: The settings and conditions of the run.
+        audit: Problems found by an audit of the live shards. They are reported as I6.
     """
     shards = [
-        _Shard(prefix, operations, final.get(prefix, ShardState()), limits)
+        _ShardReplay(prefix, operations, final.get(prefix, ShardState()), limits)
         for prefix, operations in operations_by_shard.items()
     ]
-    run = _Run(shards, records, limits)
+    run = _RunChecker(shards, records, limits)
     run.check()
-    told = [text for findings in run.all_findings for text in findings.told()]
-    told += [f"I6 {text}" for text in audit]
+    violations = [text for findings in run.all_findings for text in findings.lines()]
+    violations += [f"I6 {text}" for text in audit]
     names = ("delivered", "redelivered", "stale_settles", "lost", "out_of_order", "double_leases")
     return Verdict(
         published=len(run.published),
         confirmed=len(run.confirmed),
-        findings=tuple(told),
+        findings=tuple(violations),
         **{name: sum(findings.counts[name] for findings in run.all_findings) for name in names},
     )
 
 
-class _Shard:
-    """One shard, replayed and held against what it has in the end."""
+class _ShardReplay:
+    """Replays one shard and compares the result with its final state."""
 
     def __init__(
         self, prefix: str, operations: Iterable[Operation], final: ShardState, limits: Limits
@@ -92,189 +94,206 @@ class _Shard:
         self.prefix = prefix
         self.queue = prefix.partition("{")[2].rpartition(":")[0]
         self.findings = Findings(prefix)
-        self.judge = Judge(self.findings)
+        self.checker = OperationChecker(self.findings)
         for operation in operations:
-            self.judge.follow(operation)
-        self._hold_against(final)
-        self._hold_aside_against(final)
+            self.checker.replay(operation)
+        self._compare_lists(final)
+        self._compare_scheduled_and_dead(final)
         if limits.drained:
             self._check_drained()
 
-    def _hold_against(self, final: ShardState) -> None:
-        """Each message must be in the one place where its operations have put it (I1)."""
-        lists, note = self.judge.places.lists, self.findings.note
+    def _compare_lists(self, final: ShardState) -> None:
+        """Check that each group's list matches the replayed one (I1)."""
+        lists, report = self.checker.states.lists, self.findings.report
         for group in lists.groups.keys() | final.lists.keys():
-            replayed, found = tuple(lists.groups.get(group, ())), final.lists.get(group, ())
-            if replayed == found:
+            replayed, actual = tuple(lists.groups.get(group, ())), final.lists.get(group, ())
+            if replayed == actual:
                 continue
-            missing = [id_of(e) for e in replayed if e not in set(found)]
-            foreign = [id_of(e) for e in found if e not in set(replayed)]
-            for name in missing:
-                note(
+            missing = [get_message_id(e) for e in replayed if e not in set(actual)]
+            unexpected = [get_message_id(e) for e in actual if e not in set(replayed)]
+            for message_id in missing:
+                report(
                     "I1",
-                    f"message {name} of {shown(group)} waits, and is not in its list",
+                    f"message {message_id} of {format_group(group)} is missing from its list",
                     count="lost",
                 )
-            for name in foreign:
-                note(
+            for message_id in unexpected:
+                report(
                     "I1",
-                    f"message {name} is in the list of {shown(group)}, where no operation put it",
+                    f"message {message_id} of {format_group(group)} was never added to its list",
                 )
-            if not missing and not foreign:
-                note(
-                    "I1", f"the messages of {shown(group)} are in another order than they were put"
-                )
+            if not missing and not unexpected:
+                report("I1", f"the messages of {format_group(group)} are in the wrong order")
         for group, token in final.locks.items():
-            held = self.judge.leases.current.get(group)
-            if held is None or held.token != token:
-                note("I4", f"{shown(group)} is leased under token {token}, which no claim gave")
+            lease = self.checker.leases.current.get(group)
+            if lease is None or lease.token != token:
+                report(
+                    "I4",
+                    f"{format_group(group)} is leased under token {token}, which was never granted",
+                )
 
-    def _hold_aside_against(self, final: ShardState) -> None:
-        """The same of messages that are in no list: scheduled ones, and dead ones."""
-        lists, note = self.judge.places.lists, self.findings.note
-        for name in lists.scheduled.keys() - final.scheduled.keys():
-            note("I1", f"message {name} is scheduled, and nothing is noted of it", count="lost")
-        for name in final.scheduled.keys() - lists.scheduled.keys():
-            note("I1", f"message {name} is scheduled, and no operation did that")
+    def _compare_scheduled_and_dead(self, final: ShardState) -> None:
+        """Check that the scheduled messages and dead letters match the replayed ones (I1)."""
+        lists, report = self.checker.states.lists, self.findings.report
+        for message_id in lists.scheduled.keys() - final.scheduled.keys():
+            report("I1", f"message {message_id} is missing from the schedule", count="lost")
+        for message_id in final.scheduled.keys() - lists.scheduled.keys():
+            report("I1", f"message {message_id} is unexpectedly scheduled")
         for entry in lists.dead.keys() - final.dead.keys():
-            name = id_of(lists.dead[entry])
-            note("I1", f"message {name} was set aside, and is not among the dead", count="lost")
+            message_id = get_message_id(lists.dead[entry])
+            report("I1", f"message {message_id} is missing from the dead letters", count="lost")
         for entry in final.dead.keys() - lists.dead.keys():
-            note("I1", f"message {id_of(final.dead[entry])} is dead, and no operation set it aside")
+            report(
+                "I1", f"message {get_message_id(final.dead[entry])} is an unexpected dead letter"
+            )
         for entry in final.dead.keys() & lists.dead.keys():
             if final.dead[entry] != lists.dead[entry]:
-                note("I1", f"dead message {id_of(lists.dead[entry])} is not what was set aside")
-        for name in final.scheduled.keys() & lists.scheduled.keys():
-            if final.scheduled[name] != lists.scheduled[name]:
-                note("I1", f"message {name} is not what was scheduled")
+                report(
+                    "I1", f"message {get_message_id(lists.dead[entry])} changed in the dead letters"
+                )
+        for message_id in final.scheduled.keys() & lists.scheduled.keys():
+            if final.scheduled[message_id] != lists.scheduled[message_id]:
+                report("I1", f"message {message_id} changed while scheduled")
 
     def _check_drained(self) -> None:
-        for known in self.judge.places.messages.values():
-            if known.place in (WAITING, SCHEDULED):
-                text = f"message {known.id} of {shown(known.group)} is {known.place} in the end"
-                self.findings.note("I2", text, known.number)
+        for tracked in self.checker.states.messages.values():
+            if tracked.state in (WAITING, SCHEDULED):
+                text = (
+                    f"message {tracked.id} of {format_group(tracked.group)}"
+                    f" is still {tracked.state}"
+                )
+                self.findings.report("I2", text, tracked.number)
 
 
-class _Run:
-    """All shards together, held against what the actors wrote down."""
+class _RunChecker:
+    """Compares all shards with the clients' event logs."""
 
-    def __init__(self, shards: Sequence[_Shard], records: Sequence[Record], limits: Limits) -> None:
+    def __init__(
+        self, shards: Sequence[_ShardReplay], records: Sequence[Record], limits: Limits
+    ) -> None:
         self.shards, self.records, self.limits = shards, records, limits
         self.findings = Findings("all shards")
         publishes = [record for record in records if record.event == "publish"]
-        self.refused = {r.fields["id"] for r in publishes if r.phase == "fail"}
+        self.rejected = {r.fields["id"] for r in publishes if r.phase == "fail"}
         if publishes:
             self.published = {r.fields["id"] for r in publishes}
             self.confirmed = {r.fields["id"] for r in publishes if r.phase == "ok"}
         else:
-            self.published = {name for shard in shards for name in shard.judge.places.messages}
+            self.published = {
+                message_id for shard in shards for message_id in shard.checker.states.messages
+            }
             self.confirmed = self.published
 
     @property
     def all_findings(self) -> list[Findings]:
-        """The findings of each shard, and those that concern several."""
+        """The per-shard and cross-shard findings."""
         return [*(shard.findings for shard in self.shards), self.findings]
 
     def check(self) -> None:
-        """Find out what is wrong."""
         self._check_shards()
         self._check_publishes()
-        self._check_handles()
+        self._check_handler_calls()
         self._check_done()
         for record in self.records:
             if record.event == "kill" and record.phase != "fail":
                 self._check_kill(record)
 
-    def _known(self, name: str) -> Known | None:
-        found = (shard.judge.places.messages.get(name) for shard in self.shards)
-        return next((known for known in found if known is not None), None)
+    def _find_message(self, message_id: str) -> TrackedMessage | None:
+        candidates = (shard.checker.states.messages.get(message_id) for shard in self.shards)
+        return next((tracked for tracked in candidates if tracked is not None), None)
 
     def _check_shards(self) -> None:
-        """A message is in one shard."""
+        """Check that no message is in more than one shard."""
         seen: dict[str, str] = {}
         for shard in self.shards:
-            for name in shard.judge.places.messages:
-                if name in seen:
-                    self.findings.note(
-                        "I1", f"message {name} is in {seen[name]} and {shard.prefix}"
+            for message_id in shard.checker.states.messages:
+                if message_id in seen:
+                    self.findings.report(
+                        "I1", f"message {message_id} is in {seen[message_id]} and {shard.prefix}"
                     )
-                seen[name] = shard.prefix
+                seen[message_id] = shard.prefix
 
     def _check_publishes(self) -> None:
-        left_out = set().union(*(shard.judge.places.duplicates for shard in self.shards))
-        for name in sorted(self.confirmed - left_out):
-            if self._known(name) is None:
-                text = f"message {name} was confirmed, and no operation stored it"
-                self.findings.note("I1", text, count="lost")
-        for name in sorted(self.refused - self.confirmed):
-            if known := self._known(name):
-                text = f"message {name} of {shown(known.group)} was refused, and was stored"
-                self.findings.note("I8", text, known.number)
+        duplicates = set().union(*(shard.checker.states.duplicates for shard in self.shards))
+        for message_id in sorted(self.confirmed - duplicates):
+            if self._find_message(message_id) is None:
+                text = f"message {message_id} was confirmed but never stored"
+                self.findings.report("I1", text, count="lost")
+        for message_id in sorted(self.rejected - self.confirmed):
+            if tracked := self._find_message(message_id):
+                text = (
+                    f"message {message_id} of {format_group(tracked.group)} was rejected but stored"
+                )
+                self.findings.report("I8", text, tracked.number)
 
-    def _check_handles(self) -> None:
-        """A handler runs under a lease that its worker was given, however old it is by now."""
-        leases: dict[tuple[str, int], list[InFlight]] = {}
+    def _check_handler_calls(self) -> None:
+        """Check that each handler ran under a lease that was granted, even if it had expired."""
+        leases: dict[tuple[str, int], list[TrackedLease]] = {}
         for shard in self.shards:
-            for held in shard.judge.leases.all:
-                leases.setdefault((shard.queue, held.token), []).append(held)
-        handed_over: set[tuple[str, str, int]] = set()
+            for lease in shard.checker.leases.all:
+                leases.setdefault((shard.queue, lease.token), []).append(lease)
+        deliveries: set[tuple[str, str, int]] = set()
         for record in self.records:
             if record.event != "handle" or record.phase != "invoke":
                 continue
-            name, token = record.fields["id"], int(record.fields["token"])
-            hand_over = (str(record.fields.get("queue", "")), name, token)
-            if hand_over in handed_over:
-                text = f"message {name} was handled twice under token {token}"
-                self.findings.note("I7", text)
-            handed_over.add(hand_over)
+            message_id, token = record.fields["id"], int(record.fields["token"])
+            delivery = (str(record.fields.get("queue", "")), message_id, token)
+            if delivery in deliveries:
+                text = f"message {message_id} was handled twice under token {token}"
+                self.findings.report("I7", text)
+            deliveries.add(delivery)
             group = str(record.fields["group"]).encode(errors="surrogateescape")
-            under = [
-                held
-                for held in leases.get((str(record.fields.get("queue", "")), token), [])
-                if split_slot(held.group)[0] == group and name in held.ids
+            matching = [
+                lease
+                for lease in leases.get((str(record.fields.get("queue", "")), token), [])
+                if split_slot(lease.group)[0] == group and message_id in lease.ids
             ]
-            if under:
-                self._check_limits(record, under[0])
+            if matching:
+                self._check_limits(record, matching[0])
             elif not self.limits.tail_lost:
-                text = f"message {name} of {shown(group)} was handled under token {token}"
-                self.findings.note("I4", f"{text}, which no lease of it has")
+                text = (
+                    f"message {message_id} of {format_group(group)} was handled under token {token}"
+                )
+                self.findings.report("I4", f"{text}, which matches none of its leases")
 
     def _check_done(self) -> None:
-        """What is done has been handled; what was not, is as good as lost."""
+        """Check that each acknowledged message was handled. Otherwise it counts as lost."""
         called: dict[str, set[str]] = {"invoke": set(), "ok": set()}
         for record in self.records:
             if record.event == "handle" and record.phase in called:
                 called[record.phase].add(record.fields["id"])
-        for phase, how in (("invoke", "was called with it"), ("ok", "returned")):
+        for phase, action in (("invoke", "was called"), ("ok", "returned")):
             for shard in self.shards if called[phase] else ():
-                for known in shard.judge.places.messages.values():
-                    if known.place == DONE and known.id not in called[phase]:
-                        text = f"message {known.id} of {shown(known.group)} is done"
-                        text += f", and no handler {how}"
-                        shard.findings.note("I1", text, known.number, count="lost")
+                for tracked in shard.checker.states.messages.values():
+                    if tracked.state == DONE and tracked.id not in called[phase]:
+                        text = f"message {tracked.id} of {format_group(tracked.group)} is done"
+                        text += f", but no handler {action}"
+                        shard.findings.report("I1", text, tracked.number, count="lost")
 
-    def _check_limits(self, record: Record, held: InFlight) -> None:
-        most_attempts, most_crashes = self.limits.max_attempts, self.limits.max_crashes
-        name, attempt = record.fields["id"], int(record.fields.get("attempt", 1))
-        of = f"message {name} of {shown(held.group)}"
-        if most_attempts is not None and attempt > most_attempts:
-            self.findings.note("I7", f"{of} was handled in attempt {attempt}", held.number)
-        if most_crashes is not None and name == held.ids[0] and held.crashes >= most_crashes:
-            self.findings.note("I7", f"{of} was handled after {held.crashes} crashes", held.number)
+    def _check_limits(self, record: Record, lease: TrackedLease) -> None:
+        max_attempts, max_crashes = self.limits.max_attempts, self.limits.max_crashes
+        message_id, attempt = record.fields["id"], int(record.fields.get("attempt", 1))
+        subject = f"message {message_id} of {format_group(lease.group)}"
+        if max_attempts is not None and attempt > max_attempts:
+            self.findings.report("I7", f"{subject} was handled in attempt {attempt}", lease.number)
+        if max_crashes is not None and message_id == lease.ids[0] and lease.crashes >= max_crashes:
+            self.findings.report(
+                "I7", f"{subject} was handled after {lease.crashes} crashes", lease.number
+            )
 
     def _check_kill(self, record: Record) -> None:
-        """What a killed worker held is free within its visibility timeout and a second."""
+        """Check that a killed worker's leases end within the visibility timeout plus a second."""
         worker = str(record.fields.get("worker") or "").encode()
-        part = b":%d:" % int(record.fields.get("killed") or 0)
+        pid_fragment = b":%d:" % int(record.fields.get("killed") or 0)
         killed_us = record.wall_ns // 1000
         for shard in self.shards:
-            for held in shard.judge.leases.all:
-                if held.worker != worker and (worker or part not in held.worker):
+            for lease in shard.checker.leases.all:
+                if lease.worker != worker and (worker or pid_fragment not in lease.worker):
                     continue
-                free_us = min(held.deadline_us, held.ended_us)
-                latest_us = killed_us + held.visibility_us + CLAIMABLE_WITHIN_US
-                if held.at_us <= killed_us and free_us > latest_us:
+                free_us = min(lease.deadline_us, lease.ended_us)
+                latest_us = killed_us + lease.visibility_us + CLAIMABLE_WITHIN_US
+                if lease.at_us <= killed_us and free_us > latest_us:
                     late_ms = (free_us - killed_us) / 1000
-                    text = f"{shown(held.group)} was held for {late_ms:.0f} ms"
+                    text = f"{format_group(lease.group)} was held for {late_ms:.0f} ms"
                     text += " after its worker was killed"
-                    shard.findings.note("I10", text, held.number)
+                    shard.findings.report("I10", text, lease.number)

@@ -1,6 +1,6 @@
-"""How many commands may an operation call, given what it was asked for?
+"""Upper bounds on the number of Redis commands that each script may call.
 
-Nothing here grows with the number of groups or of messages that wait: that is the point.
+The bounds depend on the request, never on the number of groups or waiting messages.
 """
 
 from __future__ import annotations
@@ -10,79 +10,87 @@ from typing import Protocol
 from proof import history
 from proof.history import Operation
 
-ENTRY = 45
-"""Opening the shard, and the steps that come once: counters, flags, hints."""
+FIXED_COST = 45
+"""Fixed cost of a call: opening the shard and updating counters, flags and wake-up signals."""
 PER_SETTLEMENT = 30
-"""Of a started message of a wide group, whose place goes to another one."""
+"""The worst case is a message of a concurrent group whose slot passes to the next message."""
 PER_LEASE = 15
 PER_EFFECT = 12
-"""Each message that is dropped, set aside, started or let join is one or more."""
-PER_LOOK = 20
-"""To put a group off that is due, and may not go."""
-LOOKS, TIERS = 10, 5
-STARTED = 1000
-"""Messages of a wide group that one call sees."""
-HOLDERS = 1200
-"""What a page of 400 holders has at most: small hashes come whole."""
+"""Dropping, dead-lettering, starting or promoting a message causes at least one effect."""
+PER_DEFERRAL = 20
+"""Cost of deferring a group that is due but cannot be claimed."""
+CANDIDATES, TIERS = 10, 5
+MAX_STARTED = 1000
+"""Maximum number of a concurrent group's started messages that one call examines."""
+MAX_HOLDERS = 1200
+"""Maximum size of a scan page of 400 lease holders. Redis returns small hashes in full."""
 
 
 class Bound(Protocol):
-    """What a script may call beside its entry and its effects."""
+    """Computes a script's limit, excluding the fixed cost and the cost of its effects."""
 
-    def __call__(self, operation: Operation, /, *, is_special: bool) -> int: ...
+    def __call__(self, operation: Operation, /, *, has_costly_features: bool) -> int: ...
 
 
-def most_commands(operation: Operation, *, is_special: bool) -> int:
-    """Return the bound; a script without one is as free as it likes.
+def get_command_limit(operation: Operation, *, has_costly_features: bool) -> int:
+    """Return the command limit for an operation. Scripts without a bound are unlimited.
 
-    `is_special` tells whether the shard has wide groups, rates or groups that are set aside:
-    then an operation may find groups due that may not go, and sees started messages.
+    `has_costly_features` is true if the shard has concurrent groups, rate limits or dead-lettered
+    groups. An operation may then have to defer due groups and examine started messages.
     """
     bound = _BOUNDS.get(operation.script)
     if bound is None or operation.error:
         return 10**9
-    return ENTRY + PER_EFFECT * len(operation.effects) + bound(operation, is_special=is_special)
+    return (
+        FIXED_COST
+        + PER_EFFECT * len(operation.effects)
+        + bound(operation, has_costly_features=has_costly_features)
+    )
 
 
-def _turn(operation: Operation, *, is_special: bool) -> int:
+def _turn(operation: Operation, *, has_costly_features: bool) -> int:
     want = int(operation.args[3])
     leased = sum(1 + len(lease.rest) for lease in history.leases(operation))
-    looks = LOOKS * TIERS * (want + 1) * PER_LOOK if is_special and want else TIERS * LOOKS
+    deferrals = (
+        CANDIDATES * TIERS * (want + 1) * PER_DEFERRAL
+        if has_costly_features and want
+        else TIERS * CANDIDATES
+    )
     settled = PER_SETTLEMENT * int(operation.args[11])
-    return settled + PER_LEASE * want + 6 * leased + looks
+    return settled + PER_LEASE * want + 6 * leased + deferrals
 
 
-def _claim(_: Operation, *, is_special: bool) -> int:
-    return PER_LEASE + LOOKS * TIERS * (2 * PER_LOOK if is_special else 1)
+def _claim(_: Operation, *, has_costly_features: bool) -> int:
+    return PER_LEASE + CANDIDATES * TIERS * (2 * PER_DEFERRAL if has_costly_features else 1)
 
 
-def _publish(operation: Operation, *, is_special: bool) -> int:  # noqa: ARG001
-    return 3 * len(history.sent(operation))
+def _publish(operation: Operation, *, has_costly_features: bool) -> int:  # noqa: ARG001
+    return 3 * len(history.get_sent_messages(operation))
 
 
-def _publish_with(operation: Operation, *, is_special: bool) -> int:
-    # To widen a group gives its new places away.
-    return (12 + 12 * is_special) * int(operation.args[4])
+def _publish_with(operation: Operation, *, has_costly_features: bool) -> int:
+    # Raising a group's concurrency also fills its new slots.
+    return (12 + 12 * has_costly_features) * int(operation.args[4])
 
 
-def _of_started(each: int) -> Bound:
-    return lambda _, *, is_special: each * (1 + STARTED * is_special)
+def _per_started_message(cost: int) -> Bound:
+    return lambda _, *, has_costly_features: cost * (1 + MAX_STARTED * has_costly_features)
 
 
-def _per(each: int, argument: int) -> Bound:
-    """Return a bound that grows with a number among the arguments."""
-    return lambda operation, *, is_special: each * int(operation.args[argument])  # noqa: ARG005
+def _per_argument(cost: int, argument: int) -> Bound:
+    """Return a bound proportional to the script argument at the given index."""
+    return lambda operation, *, has_costly_features: cost * int(operation.args[argument])  # noqa: ARG005
 
 
-def _at_most(most: int) -> Bound:
-    return lambda _, *, is_special: most  # noqa: ARG005
+def _at_most(limit: int) -> Bound:
+    return lambda _, *, has_costly_features: limit  # noqa: ARG005
 
 
-def _recover(operation: Operation, *, is_special: bool) -> int:  # noqa: ARG001
-    return 2 * HOLDERS + PER_SETTLEMENT * len(operation.effects)
+def _recover(operation: Operation, *, has_costly_features: bool) -> int:  # noqa: ARG001
+    return 2 * MAX_HOLDERS + PER_SETTLEMENT * len(operation.effects)
 
 
-def _purge(operation: Operation, *, is_special: bool) -> int:  # noqa: ARG001
+def _purge(operation: Operation, *, has_costly_features: bool) -> int:  # noqa: ARG001
     return PER_SETTLEMENT * (len(operation.args) + len(operation.effects))
 
 
@@ -94,20 +102,20 @@ _BOUNDS: dict[str, Bound] = {
     "ack": _at_most(PER_SETTLEMENT),
     "nack": _at_most(PER_SETTLEMENT),
     "recount": _at_most(0),
-    "renew": _per(12, 1),
+    "renew": _per_argument(12, 1),
     "recover": _recover,
     "cancel": _at_most(50),
     "reschedule": _at_most(20),
-    "redrive": _per(25, 1),
+    "redrive": _per_argument(25, 1),
     "drop": _at_most(0),
     "trim": _at_most(0),
     "pause": _at_most(0),
-    "resume": _of_started(12),
+    "resume": _per_started_message(12),
     "skip": _at_most(PER_SETTLEMENT),
-    "set_tier": _of_started(12),
-    "release": _of_started(PER_SETTLEMENT),
+    "set_tier": _per_started_message(12),
+    "release": _per_started_message(PER_SETTLEMENT),
     "purge": _purge,
-    "rate": _of_started(10),
+    "rate": _per_started_message(10),
     "stop": _at_most(0),
     "start": _at_most(0),
     "heartbeat": _at_most(0),

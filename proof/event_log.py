@@ -1,18 +1,18 @@
-"""What do actors write down before they act, and how is it read?
+"""Write and read the event logs of publishers, workers and the fault injector.
 
-An actor (a publisher, a worker, what breaks things) has a file of its own, so that only its
-last line can be torn when it is killed. Each line is one JSON object:
+Each process has its own file, so killing it can only truncate the last line. Each line is a JSON
+object:
 
     at_ns    time.monotonic_ns(): comparable between the processes of one machine
     wall_ns  time.time_ns(): comparable with the server's clock on the same machine
-    pid      of the actor
+    pid      the process that wrote the line
     event    "publish": id, group, queue
              "handle": id, group, queue, token, attempt
              "fault": fault, target, ...
              "kill": killed (the pid), worker (its id, when known)
-    phase    "invoke" before the act; "ok", "fail" or "unknown" once its outcome is known.
-             Of a handler "ok" is that it returned, "fail" that it raised.
-    ...      the event's fields, named above, and whatever else helps to read it
+    phase    "invoke" before the action; "ok", "fail" or "unknown" after it.
+             For a handler, "ok" means that it returned and "fail" that it raised.
+    ...      the event's fields listed above, and any debugging details
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from typing import Any, Literal
 
 Phase = Literal["invoke", "ok", "fail", "unknown"]
 
-_OWN = ("at_ns", "wall_ns", "pid", "event", "phase")
+_COMMON_FIELDS = ("at_ns", "wall_ns", "pid", "event", "phase")
 _SUCCESS = b'"phase":"ok"'
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One line of an actor."""
+    """One line of an event log."""
 
     at_ns: int
     wall_ns: int
@@ -44,7 +44,7 @@ class Record:
 
 
 class Recorder:
-    """Appends an actor's lines to its file; safe to share between threads."""
+    """Appends events to a log file. Thread-safe."""
 
     def __init__(self, path: Path | str) -> None:
         self._descriptor = os.open(
@@ -52,7 +52,7 @@ class Recorder:
         )
 
     def write(self, event: str, *, phase: Phase, **fields: Any) -> None:
-        """Append one line, in one write, before the next thing is done."""
+        """Append an event with a single unbuffered write."""
         line = {
             "at_ns": time.monotonic_ns(),
             "wall_ns": time.time_ns(),
@@ -64,39 +64,40 @@ class Recorder:
         os.write(self._descriptor, json.dumps(line, separators=(",", ":")).encode() + b"\n")
 
     def close(self) -> None:
-        """Close the file."""
         os.close(self._descriptor)
 
 
 def read_records(folder: Path | str) -> list[Record]:
-    """Read all `*.jsonl` files of a folder, in the order in which the lines were written.
+    """Read all `*.jsonl` files in a folder and return the records in chronological order.
 
-    The last line of a file may be torn: its actor was killed in the middle of it. Raises
-    ValueError for any other line that is none.
+    A truncated last line, as left by a killed process, is ignored.
+
+    Raises:
+        ValueError: If any other line is invalid.
     """
     records = [record for path in sorted(Path(folder).glob("*.jsonl")) for record in _read(path)]
     return sorted(records, key=lambda record: record.at_ns)
 
 
 def has_succeeded(folder: Path | str, actor: str, since_ns: int) -> bool:
-    """Say whether an actor has written down, since then by the wall, that something went well.
+    """Return whether an actor has logged a success since the given wall-clock time.
 
-    `actor` is how the names of its files begin; files that are still written to can be read.
+    `actor` is the prefix of the log file names. The files may still be open for writing.
     """
     for path in Path(folder).glob(f"{actor}-*.jsonl"):
         with path.open("rb") as lines:
-            said = (line for line in lines if _SUCCESS in line and line.endswith(b"\n"))
-            if any(json.loads(line)["wall_ns"] >= since_ns for line in said):
+            successes = (line for line in lines if _SUCCESS in line and line.endswith(b"\n"))
+            if any(json.loads(line)["wall_ns"] >= since_ns for line in successes):
                 return True
     return False
 
 
 def _read(path: Path) -> Iterator[Record]:
-    *lines, _torn = path.read_bytes().split(b"\n")
+    *lines, _truncated = path.read_bytes().split(b"\n")
     for number, line in enumerate(lines, start=1):
         try:
-            found = json.loads(line)
-            own = {name: found.pop(name) for name in _OWN}
+            fields = json.loads(line)
+            common = {name: fields.pop(name) for name in _COMMON_FIELDS}
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"{path}:{number} is no record: {line[:80]!r}") from error
-        yield Record(**own, fields=found)
+            raise ValueError(f"{path}:{number} is not a valid record: {line[:80]!r}") from error
+        yield Record(**common, fields=fields)

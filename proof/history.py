@@ -1,4 +1,4 @@
-"""What did each call of a shard do, and what does the server have in the end?"""
+"""Read and decode a shard's recorded script calls and its final state."""
 
 from __future__ import annotations
 
@@ -14,115 +14,117 @@ from groupqueue.core.calls import Turned
 from groupqueue.core.messages import ID_LENGTH, Envelope, EnvelopeOptions, Lease
 from proof.script_tracing import history_key
 
-_PAGE = 1000
+_PAGE_SIZE = 1000
 
 
 class Effect(NamedTuple):
-    """One command of a script on a list, a lease, a scheduled message, a dead letter or a width."""
+    """A Redis command that wrote to a list, lock, scheduled message, dead letter or width."""
 
     command: str
     key: bytes
     """Without the shard's prefix and its colon: `q:<group>`, `lock:<group>`, `dead`, ..."""
     reply: Any
     arguments: tuple[bytes, ...]
-    """What follows the key."""
+    """The arguments after the key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One call of a script, as it wrote itself down."""
+    """A recorded script call."""
 
     number: int
-    """1 for the shard's first; the next has the next number."""
+    """Sequence number within the shard, starting at 1."""
     script: str
     at_us: int
     """The server's clock, as the script read it."""
     commands: int
-    """How many commands it called."""
+    """Number of Redis commands called."""
     args: tuple[bytes, ...]
     reply: Any = None
     error: str = ""
-    """What it raised; empty when it did not, and then there is a reply."""
+    """The error message, or an empty string if the script returned a reply."""
     effects: tuple[Effect, ...] = ()
 
     @property
-    def word(self) -> bytes:
-        """The word that an operator's or a publisher's script answers with."""
-        is_word = isinstance(self.reply, list) and self.reply and isinstance(self.reply[0], bytes)
-        return self.reply[0] if is_word else b""
+    def status(self) -> bytes:
+        """The status code in the reply of an operator or publish script."""
+        has_status = (
+            isinstance(self.reply, list) and self.reply and isinstance(self.reply[0], bytes)
+        )
+        return self.reply[0] if has_status else b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardState:
-    """What a shard holds at one moment."""
+    """A snapshot of a shard's data."""
 
     lists: Mapping[bytes, tuple[bytes, ...]] = field(default_factory=dict)
-    """Elements by group; a started message of a wide group is a group of its own."""
+    """List elements by group. Each started message of a concurrent group has its own list."""
     locks: Mapping[bytes, int] = field(default_factory=dict)
     """The tokens of leased groups."""
     scheduled: Mapping[str, bytes] = field(default_factory=dict)
-    """What is noted of messages that have not joined their group yet, by id."""
+    """The stored data of scheduled messages, by id."""
     dead: Mapping[bytes, bytes] = field(default_factory=dict)
-    """Elements by entry of the dead letters, oldest first."""
+    """Dead-lettered elements by stream entry id, oldest first."""
 
 
 class Settlement(NamedTuple):
-    """What a worker said of a lease, and what the server said to it."""
+    """A settlement sent by a worker, with the status code that the server returned."""
 
     outcome: str
     group: bytes
-    """As a key: a started message of a wide group is a group of its own."""
+    """The group's key. Each started message of a concurrent group has its own."""
     token: int
     id: str
     done: int
-    """How many messages of the lease are finished, before the one the outcome is about."""
+    """Number of leased messages completed before the one that the outcome applies to."""
     value: bytes
-    word: str
+    status: str
 
 
-class Sent(NamedTuple):
+class SentMessage(NamedTuple):
     """A message as a publisher sent it."""
 
     number: int
-    """Its place in the call, from 0."""
+    """Zero-based position in the publish call."""
     group: bytes
     id: str
     body: bytes
-    is_later: bool
-    """Whether it was not to join its group before a moment that may have been in the future."""
+    is_scheduled: bool
+    """Whether the message was to join its group at a due time rather than immediately."""
     dedup_key: bytes
     dedup_ms: int
     expires_ms: int | None
-    """After how long it is too old to be delivered; None when it never is."""
+    """Time to live, or None if the message never expires."""
 
 
 # Reading ---------------------------------------------------------------------------------
 
 
 def read(client: redis.Redis, prefix: str) -> list[Operation]:
-    """Read all operations of a shard, in the order in which they were written down."""
-    return [operation(packed) for packed in _pages(client, history_key(prefix))]
+    """Read all operations of a shard in execution order."""
+    return [decode_operation(packed) for packed in _pages(client, history_key(prefix))]
 
 
-def workers_since(client: redis.Redis, prefix: str, at_us: int) -> set[bytes]:
-    """Return which workers have had a turn since that moment of the server's clock."""
-    found, end = set[bytes](), -1
-    while page := client.lrange(history_key(prefix), end - _PAGE + 1, end):
-        operations = [operation(packed) for packed in page]
-        found |= {
-            one.args[0]
-            for one in operations
-            if one.script == "turn" and one.at_us >= at_us and not one.error
+def get_active_workers(client: redis.Redis, prefix: str, at_us: int) -> set[bytes]:
+    """Return the workers that have fetched since the given server time."""
+    workers, end = set[bytes](), -1
+    while page := client.lrange(history_key(prefix), end - _PAGE_SIZE + 1, end):
+        operations = [decode_operation(packed) for packed in page]
+        workers |= {
+            operation.args[0]
+            for operation in operations
+            if operation.script == "turn" and operation.at_us >= at_us and not operation.error
         }
-        if operations[0].at_us < at_us or len(page) < _PAGE:
+        if operations[0].at_us < at_us or len(page) < _PAGE_SIZE:
             break
-        end -= _PAGE
-    return found
+        end -= _PAGE_SIZE
+    return workers
 
 
-def operation(packed: bytes) -> Operation:
-    """Return what a record says."""
-    number, script, at_us, commands, args, has_failed, told, effects = _plain(
+def decode_operation(packed: bytes) -> Operation:
+    """Decode a MessagePack history record."""
+    number, script, at_us, commands, args, has_failed, result, effects = _convert_reply(
         msgpack.unpackb(packed, raw=True, strict_map_key=False)
     )
     return Operation(
@@ -131,16 +133,21 @@ def operation(packed: bytes) -> Operation:
         at_us,
         commands,
         tuple(args),
-        None if has_failed else told,
-        told.decode(errors="replace") if has_failed else "",
-        tuple(Effect(one[0].decode(), one[1], one[2], tuple(one[3:])) for one in effects),
+        None if has_failed else result,
+        result.decode(errors="replace") if has_failed else "",
+        tuple(
+            Effect(effect[0].decode(), effect[1], effect[2], tuple(effect[3:]))
+            for effect in effects
+        ),
     )
 
 
 def read_state(client: redis.Redis, prefix: str) -> ShardState:
-    """Read what a shard holds now; nothing may change it meanwhile."""
-    lists = {group: tuple(client.lrange(key, 0, -1)) for group, key in groups(client, prefix, "q:")}
-    locks = {group: client.get(key) for group, key in groups(client, prefix, "lock:")}
+    """Read a shard's current state. The shard must be idle."""
+    lists = {
+        group: tuple(client.lrange(key, 0, -1)) for group, key in scan_groups(client, prefix, "q:")
+    }
+    locks = {group: client.get(key) for group, key in scan_groups(client, prefix, "lock:")}
     scheduled = client.hgetall(f"{prefix}:scheduled:data")
     dead = client.xrange(f"{prefix}:dead")
     return ShardState(
@@ -153,23 +160,23 @@ def read_state(client: redis.Redis, prefix: str) -> ShardState:
 
 def _pages(client: redis.Redis, key: str) -> Iterator[bytes]:
     start = 0
-    while page := client.lrange(key, start, start + _PAGE - 1):
+    while page := client.lrange(key, start, start + _PAGE_SIZE - 1):
         yield from page
         start += len(page)
 
 
-def groups(client: redis.Redis, prefix: str, kind: str) -> Iterator[tuple[bytes, bytes]]:
-    """Return the groups that have a key of a kind, `q:` or `lock:`, and those keys."""
+def scan_groups(client: redis.Redis, prefix: str, kind: str) -> Iterator[tuple[bytes, bytes]]:
+    """Yield `(group, key)` for each key of the given kind, `q:` or `lock:`."""
     start = f"{prefix}:{kind}".encode()
-    # Nothing in a prefix means anything to a pattern.
+    # Prefixes contain no glob characters, so they need no escaping.
     for key in client.scan_iter(match=start + b"*", count=1000):
         yield key[len(start) :], key
 
 
-def _plain(value: Any) -> Any:
-    """Return a reply as a client gets it: whole numbers, words for states, nothing for false."""
+def _convert_reply(value: Any) -> Any:
+    """Convert a Lua value as Redis does: floats to int, statuses to bytes and false to None."""
     if isinstance(value, list):
-        return [_plain(part) for part in value]
+        return [_convert_reply(part) for part in value]
     if isinstance(value, float):
         return int(value)
     if isinstance(value, dict):
@@ -177,76 +184,81 @@ def _plain(value: Any) -> Any:
     return None if value is False else value
 
 
-# Understanding ---------------------------------------------------------------------------
+# Decoding --------------------------------------------------------------------------------
 
-_decode_turned = calls.turn("", "", [], 0, visibility_ms=1).decode
-_decode_claimed = calls.claim("", "", visibility_ms=1).decode
+_decode_fetch_reply = calls.turn("", "", [], 0, visibility_ms=1).decode
+_decode_claim_reply = calls.claim("", "", visibility_ms=1).decode
 
 
-def turned(of: Operation) -> Turned:
-    """Return what a turn, or another script that settles or claims, did, in the turn's words."""
-    if of.reply is None:
+def decode_fetch(operation: Operation) -> Turned:
+    """Decode the reply of any script that settles or claims as if it came from `turn`."""
+    if operation.reply is None:
         return Turned([], [], -1)
-    if of.script == "turn":
-        return _decode_turned(of.reply)
-    if of.script == "claim":
-        lease = _decode_claimed(of.reply)
-        return Turned([], [lease] if lease else [], of.reply[1])
-    if of.script in ("ack", "nack"):
-        return _decode_turned([of.reply, [], -1])
+    if operation.script == "turn":
+        return _decode_fetch_reply(operation.reply)
+    if operation.script == "claim":
+        lease = _decode_claim_reply(operation.reply)
+        return Turned([], [lease] if lease else [], operation.reply[1])
+    if operation.script in ("ack", "nack"):
+        return _decode_fetch_reply([operation.reply, [], -1])
     return Turned([], [], -1)
 
 
-def leases(of: Operation) -> list[Lease]:
-    """Return the leases that an operation told its worker of."""
-    return turned(of).leases
+def leases(operation: Operation) -> list[Lease]:
+    """Return the leases in an operation's reply."""
+    return decode_fetch(operation).leases
 
 
-def settlements(of: Operation) -> list[Settlement]:
-    """Return the settlements that an operation carried, with the words that it got."""
-    if of.error:
+def settlements(operation: Operation) -> list[Settlement]:
+    """Return an operation's settlements with their status codes."""
+    if operation.error:
         return []
-    words = [settled.word for settled in turned(of).settled]
-    return [Settlement(*row, word) for row, word in zip(_settlement_rows(of), words, strict=True)]
+    statuses = [settled.word for settled in decode_fetch(operation).settled]
+    return [
+        Settlement(*row, status)
+        for row, status in zip(_settlement_rows(operation), statuses, strict=True)
+    ]
 
 
-def _settlement_rows(of: Operation) -> Iterator[tuple[str, bytes, int, str, int, bytes]]:
-    args = of.args
-    if of.script in ("ack", "nack"):
-        is_ack = of.script == "ack"
+def _settlement_rows(operation: Operation) -> Iterator[tuple[str, bytes, int, str, int, bytes]]:
+    args = operation.args
+    if operation.script in ("ack", "nack"):
+        is_ack = operation.script == "ack"
         value = b"" if is_ack else args[3]
         yield "ack" if is_ack else "retry", args[0], int(args[1]), _id(args[2]), int(is_ack), value
-    if of.script == "turn":
+    if operation.script == "turn":
         rest = iter(args[12:])
-        for words, group, token, identifier in zip(rest, rest, rest, rest, strict=True):
-            outcome, *span = words.split()
+        for header, group, token, message_id in zip(rest, rest, rest, rest, strict=True):
+            outcome, *span = header.split()
             done = int(span[0]) if span else int(outcome == b"ack")
             value, *_ = (b"",) if outcome == b"ack" else (next(rest), next(rest), next(rest))
-            yield outcome.decode(), group, int(token), _id(identifier), done, value
+            yield outcome.decode(), group, int(token), _id(message_id), done, value
 
 
-def sent(of: Operation) -> list[Sent]:
-    """Return the messages that an operation was to publish."""
-    args = of.args
-    if of.script == "publish":
+def get_sent_messages(operation: Operation) -> list[SentMessage]:
+    """Return the messages passed to a publish operation."""
+    args = operation.args
+    if operation.script == "publish":
         messages, group = [], b""
-        for number, at in enumerate(range(4, len(args), 3)):
-            group = args[at] or group
+        for number, offset in enumerate(range(4, len(args), 3)):
+            group = args[offset] or group
             messages.append(
-                Sent(number, group, _id(args[at + 1]), args[at + 2], False, b"", 0, None)
+                SentMessage(
+                    number, group, _id(args[offset + 1]), args[offset + 2], False, b"", 0, None
+                )
             )
         return messages
-    if of.script != "publish_with":
+    if operation.script != "publish_with":
         return []
     messages = []
-    for number, at in enumerate(range(5, 5 + int(args[4]) * 7, 7)):
-        group, terms, body, dedup_key, dedup_ms = args[at : at + 5]
-        identifier, _tier, expires_ms, due, hold = terms.split(b" ")
+    for number, offset in enumerate(range(5, 5 + int(args[4]) * 7, 7)):
+        group, header, body, dedup_key, dedup_ms = args[offset : offset + 5]
+        message_id, _tier, expires_ms, due, hold = header.split(b" ")
         messages.append(
-            Sent(
+            SentMessage(
                 number,
                 group,
-                _id(identifier),
+                _id(message_id),
                 body,
                 due != b"" and hold == b"0",
                 dedup_key,
@@ -257,31 +269,33 @@ def sent(of: Operation) -> list[Sent]:
     return messages
 
 
-_SPECIAL = [Envelope("0" * ID_LENGTH, "group", 0, b"", EnvelopeOptions())]
+_ENVELOPES_WITH_OPTIONS = [Envelope("0" * ID_LENGTH, "group", 0, b"", EnvelopeOptions())]
 
 
-def duplicates(of: Operation) -> dict[int, str]:
-    """Return which of the messages of an operation were left out, and their first ids."""
-    if of.script != "publish_with" or of.word not in (b"ok", b"repeated"):
+def duplicates(operation: Operation) -> dict[int, str]:
+    """Map the position of each deduplicated message to the id of the original."""
+    if operation.script != "publish_with" or operation.status not in (b"ok", b"repeated"):
         return {}
-    return calls.publish("", _SPECIAL, publisher="", sequence=1).decode(of.reply)
+    return calls.publish("", _ENVELOPES_WITH_OPTIONS, publisher="", sequence=1).decode(
+        operation.reply
+    )
 
 
 class Scheduled(NamedTuple):
-    """What is noted of a message that joins its group later."""
+    """A stored scheduled message."""
 
     group: bytes
     element: bytes
 
 
-def scheduled(data: bytes) -> Scheduled:
-    """Return what a field of `scheduled:data` says; see lua/README.md."""
+def parse_scheduled(data: bytes) -> Scheduled:
+    """Parse a value of the `scheduled:data` hash. See lua/README.md for the format."""
     length = int(data[6:10])
     return Scheduled(data[10 : 10 + length], data[10 + length :])
 
 
-def id_of(element: bytes) -> str:
-    """Return the id of an element."""
+def get_message_id(element: bytes) -> str:
+    """Return the message id of a list element."""
     return _id(element[:ID_LENGTH])
 
 

@@ -1,9 +1,9 @@
-"""Would the tests notice a small mistake? `make mutants` makes some, one at a time, and asks them.
+"""Run mutation tests and list the surviving mutants.
 
-A mutant is the package with one change, in Lua or in Python: a statement dropped, a comparison
-turned round, or a whole number greater by one. A seed draws the sample; the same code and seed give
-the same one. Each mutant is put into a copy of the checkout, and the tests have to fail there.
-One that no test notices is a missing test, or code that can go, or makes no difference.
+A mutant has one change in a Lua or Python file: a deleted statement, a negated comparison or an
+incremented integer. The same code and seed give the same sample. Each mutant is applied to a copy
+of the checkout, where the tests should fail. A survivor indicates a missing test, unnecessary code
+or an equivalent mutant.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ from lupa.lua51 import LuaError, LuaRuntime
 
 PYTEST = "-m pytest -x -q --no-header -p no:randomly -p no:cacheprovider"
 NOT_COPIED = shutil.ignore_patterns(".*", "__pycache__", "build", "dist", "*.sqlite3")
-# Tests that take so many times as long as without a mutant hang.
-HANGING_TIMES, HANGING_SECONDS = 5, 60
+# The timeout for a mutant is a multiple of the baseline duration plus a margin.
+TIMEOUT_FACTOR, TIMEOUT_MARGIN_SECONDS = 5, 60
 
-FLIPPED = {
+NEGATED = {
     "==": "~=", "~=": "==", "<": ">=", ">=": "<", ">": "<=", "<=": ">",
     "!=": "==", "is": "is not", "is not": "is", "in": "not in", "not in": "in",
 }  # fmt: skip
-PYTHON_SIGNS = {
+PYTHON_OPERATORS = {
     ast.Eq: "==", ast.NotEq: "!=", ast.Lt: "<", ast.GtE: ">=", ast.Gt: ">", ast.LtE: "<=",
     ast.Is: "is", ast.IsNot: "is not", ast.In: "in", ast.NotIn: "not in",
 }  # fmt: skip
-DROPPED = ast.Assign | ast.AugAssign | ast.Delete | ast.Raise
+DELETABLE = ast.Assign | ast.AugAssign | ast.Delete | ast.Raise
 LOGGING = re.compile(r"(log|logger|stdout|stderr)\.|self\.std")
 
 LUA_TEXT = re.compile(r'--[^\n]*|"(?:\\.|[^"\\\n])*"|\'(?:\\.|[^\'\\\n])*\'')
@@ -51,56 +51,62 @@ LUA_STATEMENT = re.compile(
 )
 LUA_COMPARISON = re.compile(r"[=~<>]=|[<>]")
 LUA_NUMBER = re.compile(r"(?<![\w.%])\d+(?![\w.])")
-# One more makes no difference to how long something takes, or to what an error says.
-VAGUE = re.compile(rb"seconds|timeout|interval|_ms\b|_us\b|error\(|error_reply", re.IGNORECASE)
+# Incrementing a duration or a number in an error message has no testable effect.
+UNTESTABLE_NUMBER = re.compile(
+    rb"seconds|timeout|interval|_ms\b|_us\b|error\(|error_reply", re.IGNORECASE
+)
 
 
 class Mutant(NamedTuple):
-    """One change: what stands between two offsets of a file is replaced."""
+    """A replacement for a byte range of a file."""
 
     path: str
     start: int
     end: int
-    now: str
+    replacement: str
 
-    def put_into(self, source: bytes) -> bytes:
-        """Return the file's text with the change."""
-        return source[: self.start] + self.now.encode() + source[self.end :]
+    def apply(self, source: bytes) -> bytes:
+        """Return the mutated source."""
+        return source[: self.start] + self.replacement.encode() + source[self.end :]
 
-    def described(self, source: bytes) -> str:
-        """Return where the change is, the line that it is in, and what it is."""
+    def describe(self, source: bytes) -> str:
+        """Describe the mutant with its location, source line and change."""
         line = source.count(b"\n", 0, self.start) + 1
         text = source.splitlines()[line - 1].decode().strip()
-        is_dropped = self.now in ("", "pass")
+        is_dropped = self.replacement in ("", "pass")
         change = (
-            "dropped" if is_dropped else f"{source[self.start : self.end].decode()} → {self.now}"
+            "dropped"
+            if is_dropped
+            else f"{source[self.start : self.end].decode()} → {self.replacement}"
         )
         return f"{self.path}:{line}  {text[:80]}  [{change}]"
 
 
-# Which changes there are ---------------------------------------------------------------------
+# Generating mutants --------------------------------------------------------------------------
 
 
-def changes(path: str, source: bytes) -> Iterator[Mutant]:
-    """Yield every change of a file, also those after which it is no program any more."""
-    for start, end, now in (_in_lua if path.endswith(".lua") else _in_python)(source):
+def generate_mutants(path: str, source: bytes) -> Iterator[Mutant]:
+    """Yield every mutant of a file, including those that don't compile."""
+    for start, end, replacement in (_mutate_lua if path.endswith(".lua") else _mutate_python)(
+        source
+    ):
         line = source[source.rfind(b"\n", 0, start) + 1 : source.find(b"\n", end)]
-        if not (now.isdigit() and VAGUE.search(line)):
-            yield Mutant(path, start, end, now)
+        if not (replacement.isdigit() and UNTESTABLE_NUMBER.search(line)):
+            yield Mutant(path, start, end, replacement)
 
 
-def _in_lua(source: bytes) -> Iterator[tuple[int, int, str]]:
-    # Strings and comments are left alone. Latin-1 keeps the offsets of bytes.
+def _mutate_lua(source: bytes) -> Iterator[tuple[int, int, str]]:
+    # Mask strings and comments. Decoding as Latin-1 preserves byte offsets.
     code = LUA_TEXT.sub(lambda text: '"' * len(text[0]), source.decode("latin-1"))
-    for found in LUA_STATEMENT.finditer(code):
-        yield found.start(), found.end(), ""
-    for found in LUA_COMPARISON.finditer(code):
-        yield found.start(), found.end(), FLIPPED[found[0]]
-    for found in LUA_NUMBER.finditer(code):
-        yield found.start(), found.end(), str(int(found[0]) + 1)
+    for match in LUA_STATEMENT.finditer(code):
+        yield match.start(), match.end(), ""
+    for match in LUA_COMPARISON.finditer(code):
+        yield match.start(), match.end(), NEGATED[match[0]]
+    for match in LUA_NUMBER.finditer(code):
+        yield match.start(), match.end(), str(int(match[0]) + 1)
 
 
-def _in_python(source: bytes) -> Iterator[tuple[int, int, str]]:
+def _mutate_python(source: bytes) -> Iterator[tuple[int, int, str]]:
     starts = [0]
     for line in source.splitlines(keepends=True):
         starts.append(starts[-1] + len(line))
@@ -109,23 +115,23 @@ def _in_python(source: bytes) -> Iterator[tuple[int, int, str]]:
         last, column = node.end_lineno or node.lineno, node.end_col_offset or 0
         return starts[node.lineno - 1] + node.col_offset, starts[last - 1] + column
 
-    for node in _that_matter(ast.parse(source)):
-        if isinstance(node, DROPPED | ast.Expr):
+    for node in _walk_mutable(ast.parse(source)):
+        if isinstance(node, DELETABLE | ast.Expr):
             yield *span(node), "pass"
         elif isinstance(node, ast.Compare) and len(node.ops) == 1:
-            sign = PYTHON_SIGNS[type(node.ops[0])]
+            operator = PYTHON_OPERATORS[type(node.ops[0])]
             start, end = span(node.left)[1], span(node.comparators[0])[0]
-            offset = source.find(sign.encode(), start, end)
-            yield offset, offset + len(sign), "!=" if sign == "==" else FLIPPED[sign]
+            offset = source.find(operator.encode(), start, end)
+            yield offset, offset + len(operator), "!=" if operator == "==" else NEGATED[operator]
         elif isinstance(node, ast.Constant) and type(node.value) is int:
             yield *span(node), str(node.value + 1)
 
 
-def _that_matter(node: ast.AST, *, in_function: bool = False) -> Iterator[ast.AST]:
-    """Yield the parts of a program in which a change makes a difference.
+def _walk_mutable(node: ast.AST, *, in_function: bool = False) -> Iterator[ast.AST]:
+    """Yield the nodes that are worth mutating.
 
-    That leaves out types, the texts of errors and log lines, docstrings, and, as a statement to
-    drop, what a module or class defines: without it nothing could be imported.
+    Annotations, error messages, log calls and docstrings are skipped. Module-level and class-level
+    statements are never deleted, because that would just break imports.
     """
     for name, part in ast.iter_fields(node):
         for child in part if isinstance(part, list) else [part]:
@@ -133,16 +139,16 @@ def _that_matter(node: ast.AST, *, in_function: bool = False) -> Iterator[ast.AS
             if not isinstance(child, ast.AST) or is_text or name in ("annotation", "returns"):
                 continue
             if isinstance(child, ast.Expr):
-                told = ast.unparse(child)
-                if isinstance(child.value, ast.Constant) or LOGGING.match(told):
+                statement = ast.unparse(child)
+                if isinstance(child.value, ast.Constant) or LOGGING.match(statement):
                     continue
-            if in_function or not isinstance(child, DROPPED | ast.Expr):
+            if in_function or not isinstance(child, DELETABLE | ast.Expr):
                 yield child
             is_function = isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
-            yield from _that_matter(child, in_function=in_function or is_function)
+            yield from _walk_mutable(child, in_function=in_function or is_function)
 
 
-def _is_program(path: str, source: bytes) -> bool:
+def _compiles(path: str, source: bytes) -> bool:
     try:
         if path.endswith(".lua"):
             LuaRuntime(encoding="latin-1").compile(source.decode("latin-1"))
@@ -154,85 +160,87 @@ def _is_program(path: str, source: bytes) -> bool:
 
 
 def sample(root: Path, seed: int, count: int, within: Iterable[str]) -> list[Mutant]:
-    """Draw mutants of the files below some paths, as many from Lua as from Python."""
-    chance, drawn = random.Random(seed), list[Iterator[Mutant]]()  # noqa: S311 - a sample
-    found = sorted({path for name in within for path in [root / name, *(root / name).rglob("*")]})
+    """Sample mutants from the given paths, alternating between Lua and Python."""
+    rng, by_language = random.Random(seed), list[Iterator[Mutant]]()  # noqa: S311
+    paths = sorted({path for name in within for path in [root / name, *(root / name).rglob("*")]})
     for suffix in (".lua", ".py"):
         sources = {
             str(path.relative_to(root)): path.read_bytes()
-            for path in found
+            for path in paths
             if path.suffix == suffix
         }
-        every = [mutant for path, source in sources.items() for mutant in changes(path, source)]
-        chance.shuffle(every)
-        drawn.append(_programs(every, sources))
-    return list(islice(filter(None, chain.from_iterable(zip_longest(*drawn))), count))
+        mutants = [
+            mutant for path, source in sources.items() for mutant in generate_mutants(path, source)
+        ]
+        rng.shuffle(mutants)
+        by_language.append(_filter_compiling(mutants, sources))
+    return list(islice(filter(None, chain.from_iterable(zip_longest(*by_language))), count))
 
 
-def _programs(mutants: Sequence[Mutant], sources: dict[str, bytes]) -> Iterator[Mutant]:
+def _filter_compiling(mutants: Sequence[Mutant], sources: dict[str, bytes]) -> Iterator[Mutant]:
     for mutant in mutants:
-        if _is_program(mutant.path, mutant.put_into(sources[mutant.path])):
+        if _compiles(mutant.path, mutant.apply(sources[mutant.path])):
             yield mutant
 
 
-# What the tests say --------------------------------------------------------------------------
+# Running the tests ---------------------------------------------------------------------------
 
 
-def failure(copy: Path, command: Sequence[str], seconds: float | None = None) -> str:
-    """Run the tests in a copy of the checkout; return which one failed, nothing if none did."""
+def run_tests(copy: Path, command: Sequence[str], seconds: float | None = None) -> str:
+    """Run the tests in a copy of the checkout. Return the first failure, or an empty string."""
     process = subprocess.Popen(
         [sys.executable, *command],
         cwd=copy,
-        # Before the package that is installed.
+        # The copy must take precedence over the installed package.
         env={**os.environ, "PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": str(copy)},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        errors="replace",  # a test's output may hold anything
+        errors="replace",  # Test output may not be valid UTF-8.
         start_new_session=True,
     )
     try:
-        printed, _ = process.communicate(timeout=seconds)
+        output, _ = process.communicate(timeout=seconds)
     except subprocess.TimeoutExpired:
-        return f"no end in {seconds:.0f} s"
+        return f"timed out after {seconds:.0f} s"
     finally:
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGKILL)
             process.communicate()
-    failed = re.search(r"^(?:FAILED|ERROR) (.+?)(?: - .*)?$", printed, re.MULTILINE)
+    failed = re.search(r"^(?:FAILED|ERROR) (.+?)(?: - .*)?$", output, re.MULTILINE)
     if process.returncode == 0:
         return ""
-    return failed[1] if failed else printed.strip().rpartition("\n")[2] or "no word"
+    return failed[1] if failed else output.strip().rpartition("\n")[2] or "no output"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print what became of each mutant; the result is 0 however many survive."""
+    """Print the result for each mutant. Survivors don't affect the exit code."""
     parser = argparse.ArgumentParser(prog="python -m proof.mutate", description=__doc__)
-    parser.add_argument("--count", type=int, default=20, help="how many mutants (20)")
-    parser.add_argument("--seed", type=int, default=1, help="draws the sample (1)")
-    parser.add_argument("--within", nargs="+", default=["groupqueue"], help="files or folders")
-    parser.add_argument("--tests", default="", help="what pytest is given: files, -k, -n, ...")
-    asked = parser.parse_args(arguments)
-    root, command, noticed = Path.cwd(), shlex.split(f"{PYTEST} {asked.tests}"), 0
-    mutants = sample(root, asked.seed, asked.count, asked.within)
+    parser.add_argument("--count", type=int, default=20, help="number of mutants (default: 20)")
+    parser.add_argument("--seed", type=int, default=1, help="random seed (default: 1)")
+    parser.add_argument("--within", nargs="+", default=["groupqueue"], help="paths to mutate")
+    parser.add_argument("--tests", default="", help="arguments to pass to pytest")
+    options = parser.parse_args(arguments)
+    root, command, killed = Path.cwd(), shlex.split(f"{PYTEST} {options.tests}"), 0
+    mutants = sample(root, options.seed, options.count, options.within)
     with tempfile.TemporaryDirectory() as folder:
         copy = shutil.copytree(root, Path(folder) / "copy", ignore=NOT_COPIED)
         started = time.monotonic()
-        if told := failure(copy, command):
-            print(f"The tests fail without any mutant: {told}")
+        if failure := run_tests(copy, command):
+            print(f"The tests fail without any mutant: {failure}")
             return 1
-        seconds = HANGING_SECONDS + HANGING_TIMES * (time.monotonic() - started)
+        seconds = TIMEOUT_MARGIN_SECONDS + TIMEOUT_FACTOR * (time.monotonic() - started)
         for mutant in mutants:
             path = copy / mutant.path
             source = path.read_bytes()
-            path.write_bytes(mutant.put_into(source))
-            told = failure(copy, command, seconds)
+            path.write_bytes(mutant.apply(source))
+            failure = run_tests(copy, command, seconds)
             path.write_bytes(source)
-            noticed += bool(told)
-            result = f"noticed   {mutant.described(source)}  ({told})"
-            print(result if told else f"SURVIVED  {mutant.described(source)}", flush=True)
-    print(f"{noticed} of {len(mutants)} mutants were noticed")
+            killed += bool(failure)
+            result = f"killed    {mutant.describe(source)}  ({failure})"
+            print(result if failure else f"SURVIVED  {mutant.describe(source)}", flush=True)
+    print(f"{killed} of {len(mutants)} mutants were killed")
     return 0
 
 

@@ -1,4 +1,4 @@
-"""May each operation of a shard do what it did, after all those before it?"""
+"""Check each operation of a shard against the state left by the previous ones."""
 
 from __future__ import annotations
 
@@ -6,261 +6,276 @@ from collections.abc import Callable
 
 from groupqueue.core.messages import Lease, split_slot
 from proof import history
-from proof.command_limits import most_commands
+from proof.command_limits import get_command_limit
 from proof.history import Operation, Settlement
-from proof.lease_model import InFlight, Leases, MayEnd
-from proof.message_states import DEAD, DONE, Places, Placing
-from proof.violations import Findings, shown
+from proof.lease_model import LeaseEndRule, Leases, TrackedLease
+from proof.message_states import DEAD, DONE, MessageStates, TransitionChecker
+from proof.violations import Findings, format_group
 
-REMEMBERED_US = 590_000_000
-"""How long the server knows a publisher's last call at least."""
+CALL_RETENTION_US = 590_000_000
+"""Minimum time for which the server remembers a publisher's last call."""
 
-# Scripts of operators, whose last argument names the operation.
-_OPERATIONS = ("pause", "resume", "stop", "start", "skip", "release", "cancel")
-_SET_ASIDE = ("dead", "dead_group")
+# The last argument of these scripts is an idempotency key.
+_OPERATOR_SCRIPTS = ("pause", "resume", "stop", "start", "skip", "release", "cancel")
+_DEAD_LETTER_OUTCOMES = ("dead", "dead_group")
 
 
-class Judge:
-    """Follows the operations of one shard."""
+class OperationChecker:
+    """Replays and checks the operations of one shard."""
 
     def __init__(self, findings: Findings) -> None:
         self.findings = findings
         self.leases = Leases(findings)
-        self.places = Places(findings, self.leases)
+        self.states = MessageStates(findings, self.leases)
         self.holds: dict[bytes, set[str]] = {}
-        """Why groups are not to be leased: `paused`, `halted`; of the empty one `stopped`."""
+        """Why a group must not be leased: `paused` or `halted`. The empty key holds `stopped`."""
         self.calls: dict[bytes, tuple[int, int]] = {}
-        """The number of each publisher's last call, and when it was."""
-        self.given_up: dict[bytes, tuple[int, int]] = {}
-        """Up to which number turns of each worker claim nothing, and since when."""
+        """The sequence number and time of each publisher's last call."""
+        self.abandoned_fetches: dict[bytes, tuple[int, int]] = {}
+        """The number of each worker's last abandoned fetch, and when it was abandoned."""
         self._last_number = 0
-        self._is_special = False
-        """Whether the shard has had wide groups, rates or groups that were set aside."""
+        self._has_costly_features = False
+        """Whether the shard has had concurrent groups, rate limits or dead-lettered groups."""
 
-    def follow(self, operation: Operation) -> None:
-        """Replay an operation, and judge it."""
+    def replay(self, operation: Operation) -> None:
+        """Replay and check the next operation."""
         number, script = operation.number, operation.script
         if number != self._last_number + 1:
-            self.findings.note("I1", f"operation {number} follows {self._last_number}", number)
+            self.findings.report("I1", f"operation {number} follows {self._last_number}", number)
         self._last_number = number
         if operation.error and operation.effects:
-            self.findings.note("I8", f"{script} failed half-way: {operation.error}", number)
-        _Step(self, operation).take()
-        self._is_special = self._is_special or _is_special(operation)
-        most = most_commands(operation, is_special=self._is_special)
-        if operation.commands > most:
-            text = f"{script} called {operation.commands} commands; {most} would be many"
-            self.findings.note("I9", text, number)
+            self.findings.report("I8", f"{script} failed after writing: {operation.error}", number)
+        _Step(self, operation).run()
+        self._has_costly_features = self._has_costly_features or _enables_costly_feature(operation)
+        limit = get_command_limit(operation, has_costly_features=self._has_costly_features)
+        if operation.commands > limit:
+            text = f"{script} called {operation.commands} commands; the limit is {limit}"
+            self.findings.report("I9", text, number)
 
 
 class _Step:
-    """One operation, while it is judged."""
+    """Replays and checks a single operation."""
 
-    def __init__(self, judge: Judge, operation: Operation) -> None:
-        self.judge, self.operation = judge, operation
-        self.leases, self.places = judge.leases, judge.places
+    def __init__(self, checker: OperationChecker, operation: Operation) -> None:
+        self.checker, self.operation = checker, operation
+        self.leases, self.states = checker.leases, checker.states
         self.script, self.args, self.at_us = operation.script, operation.args, operation.at_us
         self.ended: dict[str, str] = {}
-        """Messages that accepted settlements end, and where those go."""
+        """The new state of each message that an accepted settlement removes, by id."""
         self.settled: set[bytes] = set()
         """Groups whose settlements were accepted."""
-        self.refused: set[bytes] = set()
-        """Groups of which a settlement was refused."""
+        self.rejected: set[bytes] = set()
+        """Groups with a rejected settlement."""
 
-    def take(self) -> None:
-        """Judge and replay."""
+    def run(self) -> None:
         is_repeated = self._is_repeated()
         if is_repeated and self.operation.effects:
-            self._note("I8", f"a repeated {self.script} had effects")
+            self._report("I8", f"a repeated {self.script} had effects")
         for settlement in history.settlements(self.operation):
             self._settle(settlement)
         if not self.operation.error:
             self._renew()
             self._recount()
-        self._check_refused()
-        may_end = MayEnd(self.operation, self.settled)
-        self._hand_back(may_end)
-        placing = Placing(self.places, self.operation, self.ended)
+        self._check_rejected()
+        may_end = LeaseEndRule(self.operation, self.settled)
+        self._uncount_released(may_end)
+        transitions = TransitionChecker(self.states, self.operation, self.ended)
         for effect in self.operation.effects:
-            self.places.lists.apply(effect, self.operation.number, placing.changes)
+            self.states.lists.apply(effect, self.operation.number, transitions.changes)
             self.leases.apply(effect, self.operation, may_end)
-        placing.judge()
+        transitions.check()
         self._check_ended()
-        told = history.leases(self.operation)
-        if told:
-            self._check_given_up()
-        for lease in told:
-            self._tell(lease)
-        self._operate()
+        granted = history.leases(self.operation)
+        if granted:
+            self._check_abandoned()
+        for lease in granted:
+            self._check_delivery(lease)
+        self._apply_controls()
 
     # Settling ------------------------------------------------------------------------------
 
     def _settle(self, settlement: Settlement) -> None:
-        if settlement.word != "ok":
-            self.judge.findings.counts["stale_settles"] += 1
-            self.refused.add(settlement.group)
+        if settlement.status != "ok":
+            self.checker.findings.counts["stale_settles"] += 1
+            self.rejected.add(settlement.group)
             return
-        group, is_set_aside = settlement.group, settlement.outcome in _SET_ASIDE
-        done = settlement.done + is_set_aside
-        ids = self.places.lists.ids(group, max(1, done))
+        group, is_dead_lettered = settlement.group, settlement.outcome in _DEAD_LETTER_OUTCOMES
+        done = settlement.done + is_dead_lettered
+        ids = self.states.lists.ids(group, max(1, done))
         self._check_settlement(settlement, ids, done)
         self.settled.add(group)
         self.ended |= dict.fromkeys(ids[:done], DONE)
-        if is_set_aside and ids:
+        if is_dead_lettered and ids:
             self.ended[ids[-1]] = DEAD
         if settlement.outcome == "dead_group":
-            self._doom(group, done)
+            self._expect_dead_letters(group, done)
         if settlement.outcome == "halt":
-            self.judge.holds.setdefault(group, set()).add("halted")
+            self.checker.holds.setdefault(group, set()).add("halted")
         self.leases.count_settlement(settlement)
 
     def _check_settlement(self, settlement: Settlement, ids: list[str], done: int) -> None:
-        """An accepted settlement is by the holder, of its head, and of what it holds."""
+        """Check that an accepted settlement matches the lease's token, head and messages."""
         group = settlement.group
-        named = f"{settlement.outcome} of {shown(group)} under token {settlement.token}"
+        subject = f"{settlement.outcome} of {format_group(group)} under token {settlement.token}"
         held = self.leases.current.get(group)
         if not self._is_valid(held, settlement.token):
-            is_held = held is not None and not held.is_over(self.at_us)
-            whose = f"{held.token} holds it" if held and is_held else "no lease holds it"
-            self._note("I5", f"{named} was accepted, but {whose}")
+            is_held = held is not None and not held.is_expired(self.at_us)
+            holder = f"{held.token} holds it" if held and is_held else "no lease holds it"
+            self._report("I5", f"{subject} was accepted, but {holder}")
         elif group in self.settled:
-            self._note("I5", f"{named} was accepted twice in one call")
+            self._report("I5", f"{subject} was accepted twice in one call")
         if ids[:1] != [settlement.id]:
             head = ids[0] if ids else "nothing"
-            text = f"{named} was accepted for message {settlement.id}, but {head} is the head"
-            self._note("I5", text)
+            text = f"{subject} was accepted for message {settlement.id}, but {head} is the head"
+            self._report("I5", text)
         elif held is not None and not set(ids[:done]) <= set(held.ids):
-            self._note("I1", f"{named} ended messages that were not leased: {ids[:done]}")
+            self._report("I1", f"{subject} ended messages that were not leased: {ids[:done]}")
 
-    def _check_refused(self) -> None:
-        """What is refused changes nothing: only its holder touches a leased group."""
-        is_alone = self.script in ("ack", "nack")
+    def _check_rejected(self) -> None:
+        """Check that rejected settlements had no effect."""
+        is_single_settlement = self.script in ("ack", "nack")
         for effect in self.operation.effects:
             kind, _, group = effect.key.partition(b":")
             is_touched = kind in (b"q", b"lock") and effect.command not in ("RPUSH", "SET")
-            is_others = is_touched and self.leases.holding(group, self.at_us) is not None
-            if group in self.refused - self.settled and (is_alone or is_others):
+            is_leased_by_other = (
+                is_touched and self.leases.get_active(group, self.at_us) is not None
+            )
+            if group in self.rejected - self.settled and (
+                is_single_settlement or is_leased_by_other
+            ):
                 text = f"{effect.command} of {effect.key.decode(errors='backslashreplace')}"
-                self._note("I5", f"a refused settlement of {shown(group)} had an effect: {text}")
+                self._report(
+                    "I5", f"a rejected settlement of {format_group(group)} had an effect: {text}"
+                )
 
     def _check_ended(self) -> None:
-        """An accepted settlement ends its lease, and so does a purge."""
+        """Check that accepted settlements and purges ended their leases."""
         purged = self.args[1:] if self.script == "purge" else ()
         for group in {*self.settled, *purged}:
             held = self.leases.current.get(group)
-            if held and held.number != self.operation.number and held.holds(self.at_us):
-                text = f"the lease of {shown(group)} under token {held.token} goes on"
-                self._note("I4", f"{text} after {self.script}")
+            if held and held.number != self.operation.number and held.is_active(self.at_us):
+                text = (
+                    f"the lease of {format_group(group)} under token {held.token} is still active"
+                )
+                self._report("I4", f"{text} after {self.script}")
 
-    def _doom(self, group: bytes, done: int) -> None:
-        """All that waits behind the head of a group is to follow it."""
-        whole, place = split_slot(group)
-        behind = self.places.lists.ids(whole, len(self.places.lists.groups.get(whole, ())))
-        self.places.doomed[whole] = set(behind if place else behind[done:])
+    def _expect_dead_letters(self, group: bytes, done: int) -> None:
+        """Expect the rest of the group to be dead-lettered along with its head."""
+        parent, slot = split_slot(group)
+        waiting = self.states.lists.ids(parent, len(self.states.lists.groups.get(parent, ())))
+        self.states.pending_dead_letters[parent] = set(waiting if slot else waiting[done:])
 
     def _renew(self) -> None:
         if self.script != "renew":
             return
         extended = {effect.key[5:] for effect in self.operation.effects if effect.reply}
-        words = enumerate(self.operation.reply)
-        accepted = {self.args[2 + place * 2] for place, word in words if word == b"ok"}
-        for place, word in enumerate(self.operation.reply):
-            group, token = self.args[2 + place * 2], int(self.args[3 + place * 2])
-            is_ok, named = word == b"ok", f"a renewal of {shown(group)} under token {token}"
+        statuses = enumerate(self.operation.reply)
+        accepted = {self.args[2 + index * 2] for index, status in statuses if status == b"ok"}
+        for index, status in enumerate(self.operation.reply):
+            group, token = self.args[2 + index * 2], int(self.args[3 + index * 2])
+            is_ok, subject = (
+                status == b"ok",
+                f"a renewal of {format_group(group)} under token {token}",
+            )
             if is_ok and not self._is_valid(self.leases.current.get(group), token):
-                self._note("I5", f"{named} was accepted, which is not that of its lease")
+                self._report("I5", f"{subject} was accepted but does not match the lease")
             if is_ok and group not in extended:
-                self._note("I4", f"{named} was accepted, and changed nothing")
+                self._report("I4", f"{subject} was accepted but had no effect")
             if not is_ok and group in extended - accepted:
-                self._note("I5", f"{named} was refused, and had an effect")
+                self._report("I5", f"{subject} was rejected but had an effect")
 
     def _recount(self) -> None:
-        if self.script != "recount" or self.operation.word != b"ok":
+        if self.script != "recount" or self.operation.status != b"ok":
             return
-        group, token, name, change = self.args
+        group, token, message_id, change = self.args
         is_valid = self._is_valid(self.leases.current.get(group), int(token))
-        if not is_valid or self.places.lists.ids(group, 1) != [name.decode(errors="replace")]:
-            text = f"a recount of {shown(group)} under token {int(token)} was accepted"
-            self._note("I5", f"{text}, which is not that of its lease")
+        if not is_valid or self.states.lists.ids(group, 1) != [message_id.decode(errors="replace")]:
+            text = f"a recount of {format_group(group)} under token {int(token)} was accepted"
+            self._report("I5", f"{text} but does not match the lease")
         count = self.leases.counts[group]
         count.deliveries = max(0, count.deliveries + int(change))
 
-    def _hand_back(self, may_end: MayEnd) -> None:
-        """Leases that are handed back do not count as hand-overs."""
+    def _uncount_released(self, may_end: LeaseEndRule) -> None:
+        """Exclude released leases from the delivery count."""
         if self.script not in ("release", "recover") or self.args[4:] == (b"1",):
-            return  # leases of a dead worker end as if they had run out
+            return  # A crashed worker's leases count as expired, not released.
         for effect in self.operation.effects:
             held = self.leases.current.get(effect.key[5:])
             if effect.command == "DEL" and held is not None and may_end(held):
-                self.leases.counts[held.group].take_back()
+                self.leases.counts[held.group].undo_delivery()
 
-    def _is_valid(self, held: InFlight | None, token: int) -> bool:
-        return held is not None and held.token == token and not held.is_over(self.at_us)
+    def _is_valid(self, held: TrackedLease | None, token: int) -> bool:
+        return held is not None and held.token == token and not held.is_expired(self.at_us)
 
     # Claiming -------------------------------------------------------------------------------
 
-    def _check_given_up(self) -> None:
-        """A turn that its worker does not wait for any more leases nothing."""
-        upto, at_us = self.judge.given_up.get(self.args[0], (0, 0))
+    def _check_abandoned(self) -> None:
+        """Check that a fetch claims nothing after its worker has abandoned it."""
+        upto, at_us = self.checker.abandoned_fetches.get(self.args[0], (0, 0))
         number = int(self.args[1]) if self.script == "turn" else 0
-        if 0 < number <= upto and self.at_us - at_us < REMEMBERED_US:
-            self._note(
-                "I8", f"turn {number} of {self.args[0]!r} leased groups after it was given up"
+        if 0 < number <= upto and self.at_us - at_us < CALL_RETENTION_US:
+            self._report(
+                "I8", f"fetch {number} of {self.args[0]!r} leased groups after it was abandoned"
             )
 
-    def _tell(self, lease: Lease) -> None:
-        """A worker was told of a lease."""
-        places, group = self.places, lease.key
-        held = self.leases.tell(lease, self.operation)
+    def _check_delivery(self, lease: Lease) -> None:
+        """Check a lease that was returned to a worker."""
+        states, group = self.states, lease.key
+        held = self.leases.record_delivery(lease, self.operation)
         if held is None:
             return
-        heads = places.lists.ids(group, len(held.ids))
+        heads = states.lists.ids(group, len(held.ids))
         if heads != held.ids:
-            text = f"{held.ids} were leased of {shown(group)}, which begins with {heads}"
-            self._note("I3", text)
-        first = places.order.first(group)
+            text = f"{held.ids} were leased from {format_group(group)}, which begins with {heads}"
+            self._report("I3", text)
+        first = states.order.first(group)
         if first is not None and first != held.ids[0]:
-            text = f"message {held.ids[0]} of {shown(group)} was leased before {first} had ended"
-            self._note("I3", text, count="out_of_order")
-        for known in filter(None, map(places.messages.get, held.ids)):
-            how = "redelivered" if known.deliveries else "delivered"
-            self.judge.findings.counts[how] += 1
-            known.deliveries += 1
+            text = (
+                f"message {held.ids[0]} of {format_group(group)}"
+                f" was leased before {first} had ended"
+            )
+            self._report("I3", text, count="out_of_order")
+        for tracked in filter(None, map(states.messages.get, held.ids)):
+            counter = "redelivered" if tracked.deliveries else "delivered"
+            self.checker.findings.counts[counter] += 1
+            tracked.deliveries += 1
         for key in {group, split_slot(group)[0], b""}:
-            if why := self.judge.holds.get(key):
-                self._note("I7", f"{shown(group)} was leased while {' and '.join(sorted(why))}")
+            if reasons := self.checker.holds.get(key):
+                self._report(
+                    "I7", f"{format_group(group)} was leased while {' and '.join(sorted(reasons))}"
+                )
 
-    # What operators and repetitions do --------------------------------------------------
+    # Repeated calls and operator actions ------------------------------------------------
 
     def _is_repeated(self) -> bool:
-        """Whether an operation says that it has taken effect before; note when that is wrong."""
+        """Return whether the server treated the call as a repeat, and check that it was right."""
         caller, sequence = b"", 1
         if self.script in ("publish", "publish_with"):
             caller, sequence = self.args[0], int(self.args[1])
-        elif self.script in _OPERATIONS:
+        elif self.script in _OPERATOR_SCRIPTS:
             caller = self.args[-1]
         if not caller or self.operation.error:
             return False
-        last, last_us = self.judge.calls.get(caller, (0, 0))
-        is_known = sequence <= last and self.at_us - last_us < REMEMBERED_US
-        word, named = self.operation.word, f"{self.script} {sequence} under {caller!r}"
-        if is_known and word != b"repeated":
-            self._note("I8", f"{named} had been done, and was answered {word!r}")
-        if word == b"repeated" and sequence > last:
-            self._note("I8", f"{named} was said to be a repetition")
-        if word == b"ok":
-            self.judge.calls[caller] = (sequence, self.at_us)
-        return word == b"repeated"
+        last, last_us = self.checker.calls.get(caller, (0, 0))
+        is_known = sequence <= last and self.at_us - last_us < CALL_RETENTION_US
+        status, subject = self.operation.status, f"{self.script} {sequence} under {caller!r}"
+        if is_known and status != b"repeated":
+            self._report("I8", f"{subject} had already run but returned {status!r}")
+        if status == b"repeated" and sequence > last:
+            self._report("I8", f"{subject} was wrongly treated as a repeat")
+        if status == b"ok":
+            self.checker.calls[caller] = (sequence, self.at_us)
+        return status == b"repeated"
 
-    def _operate(self) -> None:
-        """Note what holds groups, or does no more."""
+    def _apply_controls(self) -> None:
+        """Track pauses, halts, stops, cancellations and abandoned fetches."""
         if self.script == "recover" and self.args[2] != b"0" and not self.operation.error:
-            self.judge.given_up[self.args[0]] = (int(self.args[2]), self.at_us)
+            self.checker.abandoned_fetches[self.args[0]] = (int(self.args[2]), self.at_us)
         if self.script == "purge":
             self._purge(set(self.args[1:]))
-        if self.operation.word != b"ok":
+        if self.operation.status != b"ok":
             return
-        holds = self.judge.holds
+        holds = self.checker.holds
         match self.script:
             case "pause":
                 holds.setdefault(self.args[0], set()).add("paused")
@@ -271,41 +286,43 @@ class _Step:
             case "resume":
                 self._resume(self.args[0])
             case "cancel":
-                self.places.free_key_of(self.args[0].decode(errors="replace"))
+                self.states.release_dedup_key(self.args[0].decode(errors="replace"))
             case "skip":
-                drained = self.places.lists.groups
+                drained = self.states.lists.groups
                 self._end_halts(lambda group: group not in drained or group == self.args[0])
 
-    def _resume(self, whole: bytes) -> None:
-        """A group goes on, and what was started of it; what had been exhausted begins anew."""
-        holds = self.judge.holds
-        for group in [one for one in holds if whole in (one, split_slot(one)[0])]:
+    def _resume(self, parent: bytes) -> None:
+        """Resume a group and its slots, resetting the counts of halted messages."""
+        holds = self.checker.holds
+        for group in [key for key in holds if parent in (key, split_slot(key)[0])]:
             if "halted" in holds.pop(group):
                 self.leases.counts.pop(group, None)
 
     def _purge(self, purged: set[bytes]) -> None:
         self._end_halts(lambda group: bool({group, split_slot(group)[0]} & purged))
         for group in purged:
-            self.places.doomed.pop(group, None)
+            self.states.pending_dead_letters.pop(group, None)
 
-    def _end_halts(self, is_meant: Callable[[bytes], bool]) -> None:
-        """The halted heads of groups are gone; an operator's pause stays."""
-        for group, why in list(self.judge.holds.items()):
-            if "halted" in why and is_meant(group):
-                why.discard("halted")
-                if not why:
-                    del self.judge.holds[group]
+    def _end_halts(self, matches: Callable[[bytes], bool]) -> None:
+        """Clear the halts of matching groups. Pauses are kept."""
+        for group, reasons in list(self.checker.holds.items()):
+            if "halted" in reasons and matches(group):
+                reasons.discard("halted")
+                if not reasons:
+                    del self.checker.holds[group]
 
-    def _note(self, invariant: str, text: str, *, count: str = "") -> None:
-        self.judge.findings.note(invariant, text, self.operation.number, count=count)
+    def _report(self, invariant: str, text: str, *, count: str = "") -> None:
+        self.checker.findings.report(invariant, text, self.operation.number, count=count)
 
 
-def _is_special(operation: Operation) -> bool:
-    """Whether an operation brings something into use that costs others commands."""
+def _enables_costly_feature(operation: Operation) -> bool:
+    """Return whether an operation enables a feature that makes later ones more expensive."""
     if operation.script in ("rate", "redrive"):
         return True
     if operation.script == "turn":
         has_rates = operation.args[9] or operation.args[10]
-        ends = history.settlements(operation)
-        return bool(has_rates) or any(end.outcome == "dead_group" for end in ends)
+        settlements = history.settlements(operation)
+        return bool(has_rates) or any(
+            settlement.outcome == "dead_group" for settlement in settlements
+        )
     return any(effect.key == b"wide" for effect in operation.effects)

@@ -1,4 +1,4 @@
-"""Which messages wait where, as the noted commands have it, and in which order must they end?"""
+"""Rebuild a shard's lists from recorded commands and track the expected message order."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from proof.history import Effect, id_of
-from proof.violations import Findings, shown
+from proof.history import Effect, get_message_id
+from proof.violations import Findings, format_group
 
 
 class Move(NamedTuple):
-    """An element joined or left a list."""
+    """The addition of an element to a list, or its removal."""
 
     id: str
     group: bytes
@@ -23,8 +23,8 @@ class Move(NamedTuple):
     was_head: bool = False
 
 
-class Letter(NamedTuple):
-    """A message that was set aside."""
+class DeadLetter(NamedTuple):
+    """A dead-lettered message."""
 
     entry: bytes
     element: bytes
@@ -34,24 +34,26 @@ class Letter(NamedTuple):
 
 @dataclass(slots=True)
 class Changes:
-    """What one operation did to the messages of a shard."""
+    """The changes that one operation made to a shard's messages."""
 
     moves: list[Move] = field(default_factory=list)
-    """In the order in which they happened."""
-    letters: dict[str, Letter] = field(default_factory=dict)
-    """Of those set aside."""
-    taken_back: dict[bytes, bytes] = field(default_factory=dict)
-    """Elements of letters that are gone, by entry."""
+    """List additions and removals in execution order."""
+    dead_letters: dict[str, DeadLetter] = field(default_factory=dict)
+    """New dead letters by message id."""
+    removed_dead_letters: dict[bytes, bytes] = field(default_factory=dict)
+    """Elements of deleted dead letters by entry id."""
     scheduled: dict[str, bytes] = field(default_factory=dict)
     unscheduled: dict[str, bytes] = field(default_factory=dict)
 
     def join(self, group: bytes, element: bytes) -> None:
-        """Note that an element joined a list."""
-        self.moves.append(Move(id_of(element), group, element, is_join=True))
+        """Record that an element was added to a list."""
+        self.moves.append(Move(get_message_id(element), group, element, is_join=True))
 
     def leave(self, group: bytes, element: bytes, *, was_head: bool) -> None:
-        """Note that an element left a list."""
-        self.moves.append(Move(id_of(element), group, element, is_join=False, was_head=was_head))
+        """Record that an element was removed from a list."""
+        self.moves.append(
+            Move(get_message_id(element), group, element, is_join=False, was_head=was_head)
+        )
 
 
 class Lists:
@@ -61,21 +63,21 @@ class Lists:
         self._findings = findings
         self.groups: dict[bytes, deque[bytes]] = {}
         self.dead: dict[bytes, bytes] = {}
-        """Elements by entry, oldest first."""
+        """Dead-lettered elements by entry id, oldest first."""
         self.scheduled: dict[str, bytes] = {}
-        """What `scheduled:data` holds."""
+        """The contents of the `scheduled:data` hash."""
 
     def ids(self, group: bytes, count: int) -> list[str]:
         """Return the ids of the first messages of a group."""
-        return [id_of(element) for element in islice(self.groups.get(group, ()), count)]
+        return [get_message_id(element) for element in islice(self.groups.get(group, ()), count)]
 
     def apply(self, effect: Effect, number: int, changes: Changes) -> None:
-        """Do what a command did, and note it in the operation's changes."""
+        """Replay a command and record its result in `changes`."""
         kind, _, group = effect.key.partition(b":")
         if kind == b"q":
             self._apply_to_list(group, effect, number, changes)
         elif effect.key == b"dead":
-            self._apply_to_letters(effect, number, changes)
+            self._apply_to_dead_letters(effect, number, changes)
         elif effect.key == b"scheduled:data":
             self._apply_to_scheduled(effect, changes)
 
@@ -91,97 +93,99 @@ class Lists:
         elif command in ("LPOP", "RPOP"):
             count = min(int(arguments[0]) if arguments else 1, len(elements))
             pop = elements.popleft if command == "LPOP" else elements.pop
-            gone = [pop() for _ in range(count)]
-            expected = (gone or None) if arguments else (gone[0] if gone else None)
-            for element in gone:
+            removed = [pop() for _ in range(count)]
+            expected = (removed or None) if arguments else (removed[0] if removed else None)
+            for element in removed:
                 changes.leave(group, element, was_head=command == "LPOP")
         elif command == "LREM":
-            place = elements.index(arguments[1]) if arguments[1] in elements else None
-            expected = 0 if place is None else 1
-            if place is not None:
-                del elements[place]
-                changes.leave(group, arguments[1], was_head=place == 0)
+            index = elements.index(arguments[1]) if arguments[1] in elements else None
+            expected = 0 if index is None else 1
+            if index is not None:
+                del elements[index]
+                changes.leave(group, arguments[1], was_head=index == 0)
         elif command in ("UNLINK", "DEL"):
             for element in elements:
                 changes.leave(group, element, was_head=True)
             elements.clear()
         else:
-            self._findings.note("I1", f"{command} of the list of {shown(group)}", number)
+            self._findings.report(
+                "I1", f"unexpected {command} on the list of {format_group(group)}", number
+            )
         if expected != reply:
-            text = f"{command} of the list of {shown(group)} was answered {_short(reply)}"
-            self._findings.note("I1", f"{text} where {_short(expected)} was to be expected", number)
+            text = f"{command} on the list of {format_group(group)} returned {_truncate(reply)}"
+            self._findings.report("I1", f"{text}, expected {_truncate(expected)}", number)
         if not elements:
             del self.groups[group]
 
-    def _apply_to_letters(self, effect: Effect, number: int, changes: Changes) -> None:
+    def _apply_to_dead_letters(self, effect: Effect, number: int, changes: Changes) -> None:
         if effect.command == "XADD":
             fields = dict(zip(effect.arguments[1::2], effect.arguments[2::2], strict=True))
             element = fields[b"element"]
-            letter = Letter(effect.reply, element, fields[b"group"], fields[b"reason"])
-            self.dead[letter.entry] = element
-            changes.letters[id_of(element)] = letter
+            dead_letter = DeadLetter(effect.reply, element, fields[b"group"], fields[b"reason"])
+            self.dead[dead_letter.entry] = element
+            changes.dead_letters[get_message_id(element)] = dead_letter
             return
         if effect.command == "XDEL":
-            gone = [entry for entry in effect.arguments if entry in self.dead]
-        else:  # trimmed, the oldest first, or thrown away by hand
+            removed = [entry for entry in effect.arguments if entry in self.dead]
+        else:  # The stream was trimmed, oldest first, or deleted.
             count = effect.reply if effect.command == "XTRIM" else len(self.dead)
-            gone = list(islice(self.dead, count))
-        changes.taken_back |= {entry: self.dead.pop(entry) for entry in gone}
-        if effect.command in ("XDEL", "XTRIM") and len(gone) != effect.reply:
-            text = f"{effect.reply} dead letters were taken out where {len(gone)} were to be had"
-            self._findings.note("I1", text, number)
+            removed = list(islice(self.dead, count))
+        changes.removed_dead_letters |= {entry: self.dead.pop(entry) for entry in removed}
+        if effect.command in ("XDEL", "XTRIM") and len(removed) != effect.reply:
+            text = f"{effect.reply} dead letters were deleted, expected {len(removed)}"
+            self._findings.report("I1", text, number)
 
     def _apply_to_scheduled(self, effect: Effect, changes: Changes) -> None:
         if effect.command == "HSET":
             for name, data in zip(effect.arguments[::2], effect.arguments[1::2], strict=True):
                 self.scheduled[name.decode()] = changes.scheduled[name.decode()] = data
             return
-        gone = {name.decode(errors="replace") for name in effect.arguments}
-        for known in (
-            gone & self.scheduled.keys() if effect.command == "HDEL" else {*self.scheduled}
+        removed = {name.decode(errors="replace") for name in effect.arguments}
+        for message_id in (
+            removed & self.scheduled.keys() if effect.command == "HDEL" else {*self.scheduled}
         ):
-            changes.unscheduled[known] = self.scheduled.pop(known)
+            changes.unscheduled[message_id] = self.scheduled.pop(message_id)
 
 
-class Order:
-    """In which order the messages of each group have to end, whatever their lists say."""
+class ExpectedOrder:
+    """The order in which each group's messages must finish, tracked independently of the lists."""
 
     def __init__(self) -> None:
         self._tail = self._front = 0
         self._keys: dict[str, tuple[bytes, int]] = {}
         self._heaps: dict[bytes, list[tuple[int, str]]] = {}
 
-    def put_last(self, group: bytes, name: str) -> None:
-        """A message comes after all that its group has."""
+    def put_last(self, group: bytes, message_id: str) -> None:
+        """Add a message at the tail of its group."""
         self._tail += 1
-        self._put(group, name, self._tail)
+        self._put(group, message_id, self._tail)
 
-    def put_first(self, group: bytes, names: Sequence[str]) -> None:
-        """Messages come before all that their group has, in the order given."""
-        for name in reversed(names):
+    def put_first(self, group: bytes, message_ids: Sequence[str]) -> None:
+        """Add messages at the head of their group, in the given order."""
+        for message_id in reversed(message_ids):
             self._front -= 1
-            self._put(group, name, self._front)
+            self._put(group, message_id, self._front)
 
-    def forget(self, name: str) -> None:
-        """A message has ended, or does not belong to the order of its group any more."""
-        self._keys.pop(name, None)
+    def forget(self, message_id: str) -> None:
+        """Remove a message from its group's expected order."""
+        self._keys.pop(message_id, None)
 
     def first(self, group: bytes) -> str | None:
-        """Return the message that has to end before all others of its group."""
+        """Return the id of the message that must finish next in a group."""
         heap = self._heaps.get(group, [])
         while heap:
-            key, name = heap[0]
-            if self._keys.get(name) == (group, key):
-                return name
+            key, message_id = heap[0]
+            if self._keys.get(message_id) == (group, key):
+                return message_id
             heapq.heappop(heap)
         self._heaps.pop(group, None)
         return None
 
-    def _put(self, group: bytes, name: str, key: int) -> None:
-        self._keys[name] = (group, key)
-        heapq.heappush(self._heaps.setdefault(group, []), (key, name))
+    def _put(self, group: bytes, message_id: str, key: int) -> None:
+        self._keys[message_id] = (group, key)
+        heapq.heappush(self._heaps.setdefault(group, []), (key, message_id))
 
 
-def _short(value: object) -> str:
+def _truncate(value: object) -> str:
     text = repr(value)
     return text if len(text) < 100 else f"{text[:100]}…"

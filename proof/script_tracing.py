@@ -1,7 +1,7 @@
-"""How is a script made to write down what it did?
+"""Wrap the Lua scripts so that they record their calls on the server.
 
-A stamped script is the script itself, run inside `stamp.lua`. Its record is written in the same
-step as all that it did, so that a server which loses its last writes loses both or none.
+A traced script runs inside `trace.lua`, which writes the record atomically with the script's
+effects. A server that loses its last writes therefore loses both or neither.
 """
 
 from __future__ import annotations
@@ -15,53 +15,55 @@ from pathlib import Path
 from groupqueue.transport import scripts
 from groupqueue.transport.scripts import Script
 
-_STAMP = Path(__file__).with_name("stamp.lua")
+_WRAPPER = Path(__file__).with_name("trace.lua")
 load_plain = scripts.load
 
 
 def install() -> None:
-    """Stamp every script that this process sends from now on; calling it again changes nothing.
+    """Trace every script that this process sends from now on. Safe to call repeatedly.
 
-    Scripts that only read are sent as they are. So is what goes to fakeredis.
+    Read-only scripts and scripts sent to fakeredis are not traced.
     """
     scripts.load = load  # type: ignore[assignment]
 
 
 @contextmanager
-def stamped() -> Iterator[None]:
-    """Stamp scripts meanwhile."""
-    before = scripts.load
+def tracing() -> Iterator[None]:
+    """Trace scripts within the block."""
+    previous = scripts.load
     install()
     try:
         yield
     finally:
-        scripts.load = before
+        scripts.load = previous
 
 
 def load(name: str, *, shebang: bool = True) -> Script:
-    """Return a script as `scripts.load` does, stamped."""
+    """Load a script like `scripts.load`, with tracing added."""
     plain = load_plain(name, shebang=shebang)
-    return stamp(plain) if shebang else plain
+    return add_tracing(plain) if shebang else plain
 
 
 @functools.cache
-def stamp(plain: Script) -> Script:
-    """Return a script with the same name and flags that writes down what it does."""
+def add_tracing(plain: Script) -> Script:
+    """Return a traced version of a script with the same name and flags."""
     first, _, body = plain.source.partition("\n")
     if "no-writes" in first:
         return plain
-    source = f"{first}\n" + _filled({"@NAME@": f'"{plain.name}"', "@BODY@": body.rstrip("\n")})
+    source = f"{first}\n" + _render_wrapper(
+        {"@NAME@": f'"{plain.name}"', "@BODY@": body.rstrip("\n")}
+    )
     sha = hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
     return Script(plain.name, source, sha)
 
 
 def history_key(prefix: str) -> str:
-    """Return the key of a shard's records: `gq:{orders:0}` has `history:{orders:0}`."""
+    """Return a shard's history key, such as `history:{orders:0}` for `gq:{orders:0}`."""
     return f"history:{prefix[prefix.index('{') :]}"
 
 
-def _filled(parts: dict[str, str]) -> str:
-    text = scripts._without_comments(_STAMP.read_text("utf-8"))
-    for mark, part in parts.items():
-        text = text.replace(mark, part)
+def _render_wrapper(parts: dict[str, str]) -> str:
+    text = scripts._without_comments(_WRAPPER.read_text("utf-8"))
+    for placeholder, part in parts.items():
+        text = text.replace(placeholder, part)
     return text

@@ -1,4 +1,4 @@
-"""How is what breaks a promise told and counted?"""
+"""Collect, count and format invariant violations."""
 
 from __future__ import annotations
 
@@ -7,36 +7,38 @@ from collections.abc import Iterable
 
 from groupqueue.core.messages import split_slot
 
-MOST_PER_INVARIANT = 50
-"""One fault is followed by many others: the first tell most."""
+MAX_PER_INVARIANT = 50
+"""One bug usually causes many violations, and the first ones are the most useful."""
 
 
 class Findings:
-    """The findings about one shard, or about all of them."""
+    """The violations found in one shard, or across shards."""
 
-    def __init__(self, where: str) -> None:
-        self._where = where
-        self._told: dict[str, list[str]] = {}
+    def __init__(self, scope: str) -> None:
+        self._scope = scope
+        self._by_invariant: dict[str, list[str]] = {}
         self.counts: Counter[str] = Counter()
-        """What is counted beside: `lost`, `out_of_order`, `double_leases`, ..."""
+        """Counters for the verdict, such as `lost`, `out_of_order` and `double_leases`."""
 
-    def note(self, invariant: str, text: str, *numbers: int, count: str = "") -> None:
-        """Note that an invariant does not hold, as the operations of these numbers show."""
+    def report(self, invariant: str, text: str, *numbers: int, count: str = "") -> None:
+        """Record a violation with the numbers of the operations involved."""
         if count:
             self.counts[count] += 1
-        shown = f" (operation {' and '.join(map(str, numbers))})" if numbers else ""
-        self._told.setdefault(invariant, []).append(f"{invariant} {self._where}: {text}{shown}")
+        suffix = f" (operation {' and '.join(map(str, numbers))})" if numbers else ""
+        self._by_invariant.setdefault(invariant, []).append(
+            f"{invariant} {self._scope}: {text}{suffix}"
+        )
 
-    def told(self) -> Iterable[str]:
-        """Return the findings, a sentence each."""
-        for invariant, texts in self._told.items():
-            yield from texts[:MOST_PER_INVARIANT]
-            if len(texts) > MOST_PER_INVARIANT:
-                yield f"{invariant} {self._where}: {len(texts) - MOST_PER_INVARIANT} more"
+    def lines(self) -> Iterable[str]:
+        """Yield one line per violation, up to the limit for each invariant."""
+        for invariant, texts in self._by_invariant.items():
+            yield from texts[:MAX_PER_INVARIANT]
+            if len(texts) > MAX_PER_INVARIANT:
+                yield f"{invariant} {self._scope}: {len(texts) - MAX_PER_INVARIANT} more"
 
 
-def shown(group: bytes) -> str:
-    """Return a group's name for people."""
-    whole, place = split_slot(group)
-    name = repr(whole.decode(errors="backslashreplace"))
-    return f"group {name}, message {place.decode(errors='replace')}" if place else f"group {name}"
+def format_group(group: bytes) -> str:
+    """Format a group's key for a violation message."""
+    parent, slot = split_slot(group)
+    name = repr(parent.decode(errors="backslashreplace"))
+    return f"group {name}, message {slot.decode(errors='replace')}" if slot else f"group {name}"

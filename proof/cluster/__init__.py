@@ -1,1 +1,1 @@
-"""Publishers and workers on a real cluster, and behind Sentinel, while primaries change."""
+"""Fault-injection tests for Redis Cluster and Sentinel."""

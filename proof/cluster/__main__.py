@@ -1,4 +1,4 @@
-"""`python -m proof.cluster`."""
+"""Entry point for `python -m proof.cluster`."""
 
 import sys
 

@@ -1,7 +1,7 @@
-"""What has asynchronous replication lost? That is counted, and the rest is for the checker.
+"""Count the writes lost by asynchronous replication and exclude them from the check.
 
-A write is lost together with its record in the history. So what an actor knows of and the history
-does not is a loss, which only a failover at that time excuses.
+A write is lost together with its history record, so an event that a client logged but the history
+lacks is a loss. That is only acceptable during a failover.
 """
 
 from __future__ import annotations
@@ -15,29 +15,34 @@ from proof.event_log import Record
 from proof.history import Operation
 
 
-def without_losses(
+def exclude_losses(
     records: Iterable[Record],
     operations: Sequence[Operation],
     failovers: Mapping[str, range],
     *,
     is_confirmed: bool,
 ) -> tuple[list[Record], Counter[tuple[str, str]]]:
-    """Return the records that the history has to explain, and the losses by failover and kind.
+    """Return the records to check, and the loss counts by failover and kind.
 
-    `failovers` has the times of those that may lose writes, as `at_ns`. No publish is excused that
-    `is_confirmed` by a replica.
+    `failovers` holds the `at_ns` range of each failover that may lose writes. If `is_confirmed` is
+    true, publishers waited for a replica, so no publish may be lost.
     """
-    stored = {sent.id for one in operations if one.word == b"ok" for sent in history.sent(one)}
-    tokens = {lease.token for one in operations for lease in history.leases(one)}
+    stored = {
+        sent.id
+        for operation in operations
+        if operation.status == b"ok"
+        for sent in history.get_sent_messages(operation)
+    }
+    tokens = {lease.token for operation in operations for lease in history.leases(operation)}
     kept, losses = [], Counter[tuple[str, str]]()
     for record in records:
-        during = next((name for name, span in failovers.items() if record.at_ns in span), "")
-        act = (record.event, record.phase) if during else None
-        if act == ("publish", "ok") and not is_confirmed and record.fields["id"] not in stored:
-            losses[during, "lost_messages"] += 1
+        failover = next((name for name, span in failovers.items() if record.at_ns in span), "")
+        event = (record.event, record.phase) if failover else None
+        if event == ("publish", "ok") and not is_confirmed and record.fields["id"] not in stored:
+            losses[failover, "lost_messages"] += 1
             kept.append(replace(record, phase="unknown"))
-        elif act == ("handle", "invoke") and record.fields["token"] not in tokens:
-            losses[during, "forgotten_deliveries"] += 1
+        elif event == ("handle", "invoke") and record.fields["token"] not in tokens:
+            losses[failover, "forgotten_deliveries"] += 1
         else:
             kept.append(record)
     return kept, losses

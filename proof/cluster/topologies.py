@@ -1,4 +1,4 @@
-"""Which servers does a part run on, and what happens to them?"""
+"""Cluster and Sentinel deployments, and the faults to inject into each."""
 
 from __future__ import annotations
 
@@ -13,40 +13,40 @@ import redis
 from redis.sentinel import Sentinel
 
 from groupqueue.transport.driver.urls import cluster_from_url
-from proof.soak.config import current_plan
+from proof.soak.config import get_run_config
 from tests.clusters import HOST, Cluster, is_in_sync, running_cluster, send_command
 from tests.sentinel import NAME, sentinel
 from tests.servers import Kind, Server, start_server, wait_until
 
-# After so long without an answer a primary counts as dead.
+# A primary is considered down after this long without a response.
 TIMEOUT_MS = 3000
-# Longer than a lease, so that leases end while their keys are on two nodes.
+# Longer than a lease, so that leases expire while a shard's keys are split across two nodes.
 HALF_MOVED_SECONDS = 2.5
-# What a primary writes in so long before it is killed reaches no replica.
+# How long replication is blocked before a primary is killed.
 UNSENT_SECONDS = 0.5
 
 
 class Fault(NamedTuple):
-    """Something that happens to the primary of a shard."""
+    """A fault that affects a shard's primary."""
 
     name: str
-    happen: Callable[[str], None]
-    """Is given the shard's prefix, and returns when the servers are well again."""
+    inject: Callable[[str], None]
+    """Takes the shard's prefix and returns once the servers have recovered."""
     loses_writes: bool = False
 
 
-class Stage(NamedTuple):
-    """Servers that run."""
+class Topology(NamedTuple):
+    """A running set of servers."""
 
     connection: str
     client: Any
-    """Leads a transport there."""
+    """A Redis client for these servers."""
     faults: list[Fault]
     sentinel_port: int = 0
 
 
 @contextlib.contextmanager
-def on_cluster(kind: Kind, folder: Path) -> Iterator[Stage]:
+def cluster_topology(kind: Kind, folder: Path) -> Iterator[Topology]:
     """Run three primaries with a replica each."""
     with running_cluster(kind, folder, replicas=1, node_timeout_ms=TIMEOUT_MS) as cluster:
         atomic = [Fault("atomic_move", cluster.move_atomically)] if cluster.moves_atomically else []
@@ -56,72 +56,72 @@ def on_cluster(kind: Kind, folder: Path) -> Iterator[Stage]:
             Fault("manual_failover", cluster.fail_over),
             Fault("killed_primary", partial(_kill_primary, cluster), loses_writes=True),
         ]
-        yield Stage(cluster.url, cluster_from_url(cluster.url, "the URL"), faults)
+        yield Topology(cluster.url, cluster_from_url(cluster.url, "the URL"), faults)
 
 
 @contextlib.contextmanager
-def behind_sentinel(kind: Kind, folder: Path) -> Iterator[Stage]:
+def sentinel_topology(kind: Kind, folder: Path) -> Iterator[Topology]:
     """Run a primary, its replica and a Sentinel."""
     with contextlib.ExitStack() as stack:
         pair = []
         for name in ("first", "second"):
-            at_once = ("--repl-diskless-sync-delay", "0")
-            pair.append(start_server(kind, folder / name, extra_args=at_once))
+            no_sync_delay = ("--repl-diskless-sync-delay", "0")
+            pair.append(start_server(kind, folder / name, extra_args=no_sync_delay))
             stack.callback(pair[-1].kill)
         send_command(pair[1], "REPLICAOF", HOST, pair[0].port)
         wait_until(partial(is_in_sync, pair[1]), "the replica")
         port = stack.enter_context(sentinel(pair[0], folder / "sentinel"))
-        watched = _Watched(stack.enter_context(redis.Redis(HOST, port)), pair)
+        monitored = _SentinelPair(stack.enter_context(redis.Redis(HOST, port)), pair)
         faults = [
-            Fault("manual_failover", watched.fail_over, loses_writes=True),
-            Fault("killed_primary", watched.kill_primary, loses_writes=True),
+            Fault("manual_failover", monitored.fail_over, loses_writes=True),
+            Fault("killed_primary", monitored.kill_primary, loses_writes=True),
         ]
-        yield Stage(f"{__name__}.sentinels_client", sentinels_client(port), faults, port)
+        yield Topology(f"{__name__}.get_sentinel_client", get_sentinel_client(port), faults, port)
 
 
-def sentinels_client(port: int = 0) -> redis.Redis:
-    """Return a client that asks this Sentinel, or that of the plan."""
-    plan = current_plan()
-    return Sentinel([(HOST, plan.sentinel_port if plan else port)]).master_for(NAME)
+def get_sentinel_client(port: int = 0) -> redis.Redis:
+    """Return a client for the Sentinel in the run's configuration, or else the one on `port`."""
+    config = get_run_config()
+    return Sentinel([(HOST, config.sentinel_port if config else port)]).master_for(NAME)
 
 
-class _Watched:
-    """A primary and its replica, which a Sentinel has change places."""
+class _SentinelPair:
+    """A primary and a replica monitored by a Sentinel."""
 
-    def __init__(self, watcher: redis.Redis, pair: list[Server]) -> None:
-        self._watcher = watcher
+    def __init__(self, sentinel_client: redis.Redis, pair: list[Server]) -> None:
+        self._sentinel = sentinel_client
         self._primary, self._replica = pair
-        watcher.sentinel_set(NAME, "down-after-milliseconds", TIMEOUT_MS)
-        watcher.sentinel_set(NAME, "failover-timeout", 3 * TIMEOUT_MS)
+        sentinel_client.sentinel_set(NAME, "down-after-milliseconds", TIMEOUT_MS)
+        sentinel_client.sentinel_set(NAME, "failover-timeout", 3 * TIMEOUT_MS)
 
     def fail_over(self, _prefix: str) -> None:
-        self._watcher.execute_command("SENTINEL", "FAILOVER", NAME)
-        self._change_places()
-        self._settle()
+        self._sentinel.execute_command("SENTINEL", "FAILOVER", NAME)
+        self._swap_roles()
+        self._wait_for_replica()
 
     def kill_primary(self, _prefix: str) -> None:
-        _cut_replicas_off(self._primary)
+        _block_replication(self._primary)
         self._primary.kill()
-        self._change_places()
+        self._swap_roles()
         self._replica.start()
         send_command(self._replica, "REPLICAOF", HOST, self._primary.port)
-        self._settle()
+        self._wait_for_replica()
 
-    def _change_places(self) -> None:
+    def _swap_roles(self) -> None:
         self._primary, self._replica = self._replica, self._primary
         wait_until(
-            lambda: int(self._watcher.sentinel_masters()[NAME]["port"]) == self._primary.port,
-            "the Sentinel to name the replica",
+            lambda: int(self._sentinel.sentinel_masters()[NAME]["port"]) == self._primary.port,
+            "the Sentinel to promote the replica",
         )
 
-    def _settle(self) -> None:
-        def is_settled() -> bool:
+    def _wait_for_replica(self) -> None:
+        def is_replicating() -> bool:
             # Sentinel closes all connections of a server that it demotes.
             with contextlib.suppress(redis.ConnectionError):
                 return is_in_sync(self._replica)
             return False
 
-        wait_until(is_settled, "the former primary to follow")
+        wait_until(is_replicating, "the former primary to become a replica")
 
 
 def _move_by_keys(cluster: Cluster, prefix: str) -> None:
@@ -131,13 +131,13 @@ def _move_by_keys(cluster: Cluster, prefix: str) -> None:
 
 def _kill_primary(cluster: Cluster, prefix: str) -> None:
     primary = cluster.get_primary(prefix)
-    _cut_replicas_off(primary)
+    _block_replication(primary)
     with cluster.without(primary):
         cluster.wait_for_new_primary(prefix, primary)
 
 
-def _cut_replicas_off(primary: Server) -> None:
-    """Let a primary write what no replica gets; on loopback none would be behind by itself."""
+def _block_replication(primary: Server) -> None:
+    """Block replication for a while. On loopback, a replica would otherwise never lag."""
     send_command(primary, "ACL", "SETUSER", "default", "-psync", "-sync", "-replconf")
     send_command(primary, "CLIENT", "KILL", "TYPE", "replica")
     time.sleep(UNSENT_SECONDS)

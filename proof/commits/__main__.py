@@ -1,4 +1,4 @@
-"""`python -m proof.commits`."""
+"""Entry point for `python -m proof.commits`."""
 
 import sys
 

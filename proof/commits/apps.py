@@ -1,4 +1,4 @@
-"""How Django knows the app with the tables of this proof."""
+"""App configuration for the combined fault-injection run."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ from django.apps import AppConfig
 
 
 class CommitsConfig(AppConfig):
-    """The app `commits`."""
-
     name = "proof.commits"
     label = "commits"
     default_auto_field = "django.db.models.BigAutoField"

@@ -1,4 +1,4 @@
-"""Which database can this proof kill? A PostgreSQL server of its own."""
+"""A temporary PostgreSQL server that tests can kill and restart."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ USER = "postgres"
 
 
 class PostgreSQL:
-    """A server in a directory of its own, which may be killed."""
+    """A PostgreSQL server with its own data directory and port."""
 
     def __init__(self, directory: Path, *options: str) -> None:
-        self._bin = _programs()
+        self._bin = _find_bin_directory()
         self._data = directory / "data"
         self._log = directory / "postgresql.log"
         self._port = free_port()
         self._options = options
-        # It refuses to run as root.
+        # PostgreSQL refuses to run as root.
         self._user = USER if os.geteuid() == 0 else None
         directory.mkdir()
         if self._user:
@@ -36,38 +36,39 @@ class PostgreSQL:
 
     @property
     def pid(self) -> int:
-        """Return the pid of the process that starts the server's others."""
+        """The pid of the postmaster."""
         return self._process.pid
 
     def settings(self) -> dict[str, Any]:
-        """Return what Django's setting DATABASES says of it."""
+        """Return the server's entry for Django's DATABASES setting."""
         address = {"HOST": "127.0.0.1", "PORT": self._port, "NAME": USER, "USER": USER}
         return {"ENGINE": "django.db.backends.postgresql", "CONN_MAX_AGE": None, **address}
 
     def start(self) -> None:
-        """Start it, and return once it answers; what it was doing when it was killed is undone."""
+        """Start the server and wait until it has recovered and accepts connections."""
 
         def is_up() -> bool:
-            if self._process.poll() is not None:  # the last children of a killed one are leaving
+            # Startup fails until all children of a killed server have exited.
+            if self._process.poll() is not None:
                 guardian.unwatch(self._process.pid)
                 time.sleep(0.1)
-                self._begin()
+                self._spawn()
             try:
                 psycopg.connect(host="127.0.0.1", port=self._port, user=USER).close()
             except psycopg.OperationalError:
                 return False
             return True
 
-        self._begin()
+        self._spawn()
         wait_until(is_up, "the PostgreSQL server")
 
     def kill(self) -> None:
-        """End it as a power cut would."""
+        """Kill the server without a clean shutdown."""
         self._process.kill()
         self._process.wait()
         guardian.unwatch(self._process.pid)
 
-    def _begin(self) -> None:
+    def _spawn(self) -> None:
         options = ("-h", "127.0.0.1", "-k", "", "-p", self._port, *self._options)
         self._process = self._run("postgres", "-D", self._data, *options)
         guardian.watch(self._process.pid)
@@ -80,10 +81,12 @@ class PostgreSQL:
             )
 
 
-def _programs() -> Path:
-    """Return the directory with the newest server's programs, of those that the system has."""
-    found = shutil.which("initdb")
-    places = [Path(found).parent] if found else sorted(Path("/usr/lib/postgresql").glob("*/bin"))
-    if not places:
-        raise FileNotFoundError("this needs PostgreSQL's server: initdb is not found")
-    return places[-1]
+def _find_bin_directory() -> Path:
+    """Return the directory of the PostgreSQL binaries on PATH, or of the newest installed ones."""
+    initdb = shutil.which("initdb")
+    directories = (
+        [Path(initdb).parent] if initdb else sorted(Path("/usr/lib/postgresql").glob("*/bin"))
+    )
+    if not directories:
+        raise FileNotFoundError("initdb was not found; install the PostgreSQL server")
+    return directories[-1]

@@ -62,10 +62,10 @@ class ProcessFaults:
         )
 
     def kill_publisher(self) -> bool:
-        return self._rng.choice(self._processes.of("publisher")).signal(signal.SIGKILL)
+        return self._rng.choice(self._processes.with_role("publisher")).signal(signal.SIGKILL)
 
     def freeze_publisher(self) -> bool:
-        return self._freeze_one(self._processes.of("publisher"))
+        return self._freeze_one(self._processes.with_role("publisher"))
 
     def kill_worker(self) -> bool:
         with self._processes.workers() as workers:
@@ -80,7 +80,9 @@ class ProcessFaults:
             return bool(workers) and self._freeze_one(workers)
 
     def kill_supervisor(self) -> bool:
-        return self._processes.kill_supervisor(self._rng.choice(self._processes.of("worker")))
+        return self._processes.kill_supervisor(
+            self._rng.choice(self._processes.with_role("worker"))
+        )
 
     def restart_database(self) -> bool:
         self._database.kill()
@@ -132,7 +134,7 @@ class ClusterFaults:
         return lost["published"] > 0
 
     def failover_losing_only_acks(self) -> bool:
-        """Replicate a backlog, and lose nothing but the work on it."""
+        """Replicate a backlog, then fail over so that only its claims and acks are lost."""
         pair = self._choose_pair()
         with process_fault_lock, contextlib.ExitStack() as stack:
             stack.callback(connection.close)
@@ -197,7 +199,7 @@ class ClusterFaults:
     def _wait_for_unreplicated(
         self, primary: Server, replica: Server, wanted: Counter[str]
     ) -> Counter[str]:
-        """Return by how much the primary's counters are ahead, once that is enough."""
+        """Wait for the primary's counters to lead by `wanted`, and return the difference."""
 
         def difference() -> Counter[str]:
             return self._read_counters(primary) - self._read_counters(replica)

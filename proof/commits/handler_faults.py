@@ -13,10 +13,10 @@ from django.db import transaction
 from groupqueue import Delivery, Reject, get_queue
 from groupqueue.exceptions import Snooze
 from proof.commits.models import Effect
-from proof.commits.state import PLAN, is_first_time, record
+from proof.commits.state import CONFIG, is_first_time, record
 
 STALL_SECONDS = 1.5
-CRASH_REQUESTED = PLAN.attempts / "crash-requested"
+CRASH_REQUESTED = CONFIG.attempts / "crash-requested"
 
 
 class InjectedHalt(Exception):
@@ -24,16 +24,16 @@ class InjectedHalt(Exception):
 
 
 def inject(delivery: Delivery) -> None:
-    """Inject the message's mishap, unless that has happened before."""
-    name = delivery.payload["mishap"]
+    """Inject the message's fault, unless that has happened before."""
+    name = delivery.payload["fault"]
     if name and is_first_time(delivery.payload["number"]):
-        MISHAPS[name](delivery, partial(record, f"handlers.{name}"))
+        HANDLER_FAULTS[name](delivery, partial(record, f"handlers.{name}"))
     elif CRASH_REQUESTED.exists():
         transaction.on_commit(_crash)
 
 
-Mishap = Callable[[Delivery, Callable[[], None]], None]
-"""Takes the delivery, and a function to call if the mishap takes place."""
+HandlerFault = Callable[[Delivery, Callable[[], None]], None]
+"""Takes the delivery, and a function to call if the fault takes place."""
 
 
 def _raise(error: Callable[[], Exception], _delivery: Delivery, count: Callable[[], None]) -> None:
@@ -47,8 +47,8 @@ def _reject(delivery: Delivery, count: Callable[[], None]) -> None:
     raise Reject("injected")
 
 
-def _after_commit(mishap: Mishap, delivery: Delivery, count: Callable[[], None]) -> None:
-    transaction.on_commit(partial(mishap, delivery, count))
+def _after_commit(fault: HandlerFault, delivery: Delivery, count: Callable[[], None]) -> None:
+    transaction.on_commit(partial(fault, delivery, count))
 
 
 def _release(delivery: Delivery, count: Callable[[], None]) -> None:
@@ -82,7 +82,7 @@ def _crash() -> None:
 
 _halt = partial(_raise, InjectedHalt)
 
-MISHAPS: dict[str, Mishap] = {
+HANDLER_FAULTS: dict[str, HandlerFault] = {
     "fail": partial(_raise, partial(RuntimeError, "injected")),
     "snooze": partial(_raise, partial(Snooze, 0.1)),
     "reject": _reject,

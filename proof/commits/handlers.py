@@ -83,7 +83,7 @@ def _write_once(deliveries: list[Delivery]) -> None:
 
 def _write_at_least_once(payload: Payload) -> None:
     # Nothing is rolled back here, so fail first: a missing retry then shows as a lost message.
-    if payload["mishap"] and is_first_time(payload["number"]):
+    if payload["fault"] and is_first_time(payload["number"]):
         record("handlers.fail_without_once")
         raise RuntimeError("injected")
     Effect.objects.create(number=payload["number"], at=time.time())

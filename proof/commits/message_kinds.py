@@ -1,7 +1,7 @@
-"""The kinds of messages: how each is published, and what is promised for it.
+"""The kinds of test messages, with their publish options and guarantees.
 
 To add one, add a row to KINDS and, if it needs one, a handler. Publishers, the oracle and the
-coverage report pick it up from there. A new promise also needs a check in the oracle.
+coverage report pick it up from there. A new guarantee also needs a check in the oracle.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def _apublish(topic: str, payload: Payload, row: Publication) -> str:
 
 
 def _publish_twice(topic: str, payload: Payload, row: Publication) -> str:
-    # Not the number: PostgreSQL may reuse a rolled-back one after a crash.
+    # Don't use the row's number: PostgreSQL may reuse a rolled-back one after a crash.
     key = f"{row.group} {row.due_at}"
     message_id = _publish(topic, payload, row, dedup_key=key)
     _publish(topic, payload, row, dedup_key=key)
@@ -70,7 +70,7 @@ class Kind:
     order: Order = "fifo"
     delays: tuple[float, ...] = (0.0,)
 
-    def publish(self, group: str, *, delay: float = 0.0, mishap: str = "") -> None:
+    def publish(self, group: str, *, delay: float = 0.0, fault: str = "") -> None:
         """Publish a message and store its Publication, both in the current transaction."""
         with connection.cursor() as cursor:
             cursor.execute("SELECT txid_current(), nextval('commits_publication_number_seq')")
@@ -85,12 +85,12 @@ class Kind:
             delay=delay,
             due_at=time.time() + delay,
         )
-        row.message_id = self.send(self.topic, {"number": number, "mishap": mishap}, row)
+        row.message_id = self.send(self.topic, {"number": number, "fault": fault}, row)
         row.save(force_insert=True)
 
 
 _DELAYS = (0.05, 0.5, 2.0)
-_publish_wide = partial(_publish, width=WIDTH)
+_publish_concurrent = partial(_publish, width=WIDTH)
 
 KINDS = (
     Kind("once", "strict", "once"),
@@ -108,9 +108,9 @@ KINDS = (
     Kind("delay", "strict", "batch", order="delay", delays=_DELAYS),
     Kind("eta", "strict", "once", order="eta", delays=_DELAYS),
     Kind("delayed_task", "strict", "sync_task", _enqueue, once=False, order="eta", delays=_DELAYS),
-    Kind("wide", "wide", "async", _publish_wide, order="none"),
-    Kind("wide_delay", "wide", "batch", _publish_wide, order="none", delays=_DELAYS),
-    # A drained group forgets its width, so these groups switch between strict and wide.
+    Kind("wide", "wide", "async", _publish_concurrent, order="none"),
+    Kind("wide_delay", "wide", "batch", _publish_concurrent, order="none", delays=_DELAYS),
+    # A drained group loses its width, so these groups switch between ordered and concurrent.
     Kind("widened", "wide", "once", order="none"),
     Kind("ungrouped", "ungrouped", "once", _publish_ungrouped, order="none"),
 )

@@ -1,4 +1,4 @@
-"""What was committed, and its effects. No constraint prevents a wrong or duplicate effect."""
+"""Committed messages and their effects. No constraint prevents a wrong or duplicate effect."""
 
 from __future__ import annotations
 

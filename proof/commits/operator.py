@@ -14,7 +14,7 @@ from groupqueue.core.snapshot import GroupView
 from groupqueue.core.views import LetterFilter
 from groupqueue.exceptions import GroupQueueError
 from proof.commits.state import DRAINING, record, record_crash, seeded_random
-from proof.soak.config import Ending
+from proof.soak.config import StopSignal
 
 ROUND_SECONDS = 0.2
 ACTIONS = (
@@ -30,9 +30,9 @@ class Operator:
         self._rng = rng
         self._queue = get_queue(patient=False)
 
-    def run(self, ending: Ending) -> None:
+    def run(self, stop_signal: StopSignal) -> None:
         """Act until SIGTERM."""
-        while not ending.wait(ROUND_SECONDS):
+        while not stop_signal.wait(ROUND_SECONDS):
             for step in (self._resume, self._redrive, self._disturb):
                 try:
                     step()
@@ -93,7 +93,7 @@ class Operator:
 
 
 if __name__ == "__main__":
-    ending = Ending()
+    stop_signal = StopSignal()
     django.setup()
     with record_crash():
-        Operator(seeded_random(sys.argv[1])).run(ending)
+        Operator(seeded_random(sys.argv[1])).run(stop_signal)

@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 ROUNDING_SECONDS = 0.003
 
 Order = Literal["fifo", "eta", "delay", "none"]
-"""A message joins its group at once, at a timestamp, after a duration, or in no promised order."""
+"""When a message joins its group: immediately, at a timestamp, after a delay, or in any order."""
 
 
 class Publication(NamedTuple):
@@ -79,7 +79,9 @@ class History:
 
 def find_violations(history: History) -> dict[str, list[str]]:
     """Return the descriptions of all violations, by the name of the check."""
-    return {name: found for name, check in CHECKS.items() if (found := list(check(history)))}
+    return {
+        name: violations for name, check in CHECKS.items() if (violations := list(check(history)))
+    }
 
 
 def _find_lost(history: History) -> Iterator[str]:

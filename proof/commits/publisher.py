@@ -7,13 +7,13 @@ import sys
 import django
 
 from proof.commits.state import record_crash, seeded_random
-from proof.soak.config import Ending
+from proof.soak.config import StopSignal
 
 if __name__ == "__main__":
-    ending = Ending()
+    stop_signal = StopSignal()
     django.setup()
     from proof.commits.workload import Publisher
 
     # With an outbox, publishing raises nothing but database errors.
     with record_crash():
-        Publisher(seeded_random(sys.argv[1])).run(ending)
+        Publisher(seeded_random(sys.argv[1])).run(stop_signal)

@@ -2,7 +2,7 @@
 
 Events named "section.name" are counted. The others are:
 
-    violation         check, text: a process saw a promise broken
+    violation         check, text: a process detected a violation
     dead_lettered     id: the message is about to be rejected or skipped
     dead_letter_seen  id, reason: the operator found this dead letter
     rolled_back       start, end: a failover lost a primary's writes of this period
@@ -21,25 +21,25 @@ from django.apps import apps
 from django.db.models import Count
 
 from proof.commits import oracle
-from proof.commits.handler_faults import MISHAPS
+from proof.commits.handler_faults import HANDLER_FAULTS
 from proof.commits.message_kinds import FORWARDED, KINDS
 from proof.commits.models import Effect, Publication
 from proof.commits.operator import ACTIONS
 from proof.commits.settings import INBOX_RETENTION_SECONDS, PRUNES_INBOX
-from proof.commits.state import PLAN
+from proof.commits.state import CONFIG
 from proof.commits.verdict import summarize
 from proof.event_log import read_records
 
 
 def count_exercised(faults: Iterable[str]) -> dict[str, int]:
     """Return how often each required feature and fault has occurred."""
-    counts = Counter(record.event for record in read_records(PLAN.records))
+    counts = Counter(record.event for record in read_records(CONFIG.records))
     for kind, count in Publication.objects.values_list("kind").annotate(Count("pk")):
         counts[f"messages.{kind}"] = count
     required = {
         "messages": [kind.name for kind in (*KINDS, FORWARDED)],
         "rollbacks": ["transaction", "savepoint"],
-        "handlers": [*MISHAPS, "fail_without_once", "batch_of_several"],
+        "handlers": [*HANDLER_FAULTS, "fail_without_once", "batch_of_several"],
         "operator": ACTIONS,
         "faults": faults,
         "reshards": ["grow", "shrink"],
@@ -53,7 +53,7 @@ def count_exercised(faults: Iterable[str]) -> dict[str, int]:
 
 def build_report(faults: Iterable[str]) -> dict[str, Any]:
     """Check the effects and return the result. Call this after all processes have ended."""
-    records = read_records(PLAN.records)
+    records = read_records(CONFIG.records)
 
     def events(name: str) -> list[Any]:
         return [record.fields for record in records if record.event == name]
@@ -61,7 +61,7 @@ def build_report(faults: Iterable[str]) -> dict[str, Any]:
     publications = list(Publication.objects.values_list(*oracle.Publication._fields))
     effects = list(Effect.objects.order_by("pk").values_list(*oracle.Effect._fields))
     tables = {"publications": publications, "effects": effects}
-    (Path(PLAN.folder) / "tables.json").write_text(json.dumps(tables))
+    (Path(CONFIG.folder) / "tables.json").write_text(json.dumps(tables))
     history = oracle.History(
         map(oracle.Publication._make, publications),
         list(map(oracle.Effect._make, effects)),
@@ -76,7 +76,7 @@ def build_report(faults: Iterable[str]) -> dict[str, Any]:
     violations = oracle.find_violations(history)
     for event in events("violation"):
         violations.setdefault(event["check"], []).append(event["text"])
-    waits = (found[0].at - message.due_at for message, found in history.handled.items())
+    waits = (writes[0].at - message.due_at for message, writes in history.handled.items())
     return {
         "committed": len(publications),
         "effects": len(effects),

@@ -8,7 +8,7 @@ import threading
 import time
 from pathlib import Path
 
-from proof.commits.state import PLAN, record, record_crash, seeded_random
+from proof.commits.state import CONFIG, record, record_crash, seeded_random
 from proof.soak.processes import REPOSITORY, environment
 from tests.servers import guardian
 
@@ -21,7 +21,7 @@ class Resharder:
 
     def __init__(self) -> None:
         self._rng = seeded_random("resharder")
-        self._shards = PLAN.shards
+        self._shards = CONFIG.shards
         self._thread = threading.Thread()
         self._process: subprocess.Popen[bytes] | None = None
         self._is_closed = False
@@ -31,7 +31,7 @@ class Resharder:
         return self._thread.is_alive()
 
     def start(self) -> None:
-        """Begin the next change, unless one is in progress."""
+        """Start resharding, unless it is already in progress."""
         if not self.is_running:
             self._thread = threading.Thread(target=self._reshard, daemon=True)
             self._thread.start()
@@ -45,12 +45,12 @@ class Resharder:
         return True
 
     def wait(self) -> None:
-        """Wait for the current change to finish or time out."""
+        """Wait for resharding to finish or time out."""
         if self.is_running:
             self._thread.join()
 
     def close(self) -> None:
-        """Abandon the current change."""
+        """Abort any resharding in progress."""
         self._is_closed = True
         while self.is_running:
             self.kill()
@@ -58,11 +58,11 @@ class Resharder:
 
     @record_crash()
     def _reshard(self) -> None:
-        if self._shards == PLAN.shards:
-            target = self._rng.choice([n for n in range(1, MAX_SHARDS + 1) if n != PLAN.shards])
+        if self._shards == CONFIG.shards:
+            target = self._rng.choice([n for n in range(1, MAX_SHARDS + 1) if n != CONFIG.shards])
             self._run_until_success(f"--to={target}", "--allow-former")
         else:
-            target = PLAN.shards
+            target = CONFIG.shards
             self._run_until_success(f"--to={target}", "--yes")
         record("reshards.grow" if target > self._shards else "reshards.shrink", to=target)
         self._shards = target
@@ -71,9 +71,9 @@ class Resharder:
         command = [sys.executable, "manage.py", "group_queues", "reshard", *options]
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while not self._is_closed:
-            with (Path(PLAN.folder) / "reshard.log").open("ab") as log:
+            with (Path(CONFIG.folder) / "reshard.log").open("ab") as log:
                 self._process = process = subprocess.Popen(
-                    command, stdout=log, stderr=log, cwd=REPOSITORY, env=environment(PLAN)
+                    command, stdout=log, stderr=log, cwd=REPOSITORY, env=environment(CONFIG)
                 )
             guardian.watch(process.pid)
             try:

@@ -16,7 +16,7 @@ import django
 from django.core.management import call_command
 
 from proof.commits.database import PostgreSQL
-from proof.soak.config import VARIABLE, Plan
+from proof.soak.config import CONFIG_ENV_VAR, RunConfig
 from tests.clusters import HOST, running_cluster
 from tests.servers import available_kinds
 
@@ -25,7 +25,7 @@ MESSAGES_PER_SECOND = 60
 
 
 def main() -> int:
-    """Print the report as JSON. Return 0 if everything was exercised and no promise was broken."""
+    """Print the report as JSON. Return 0 if everything was exercised without violations."""
     parser = argparse.ArgumentParser(prog="python -m proof.commits", description=__doc__)
     parser.add_argument("--seconds", type=float, default=60.0, help="minimum duration of faults")
     parser.add_argument("--seed", type=int, default=1)
@@ -62,7 +62,7 @@ def prove(folder: Path, seconds: float, seed: int) -> dict[str, Any]:
                 extra_args=("--cluster-replica-no-failover", "yes"),
             )
         )
-        plan = Plan(
+        config = RunConfig(
             folder=str(folder),
             queue="default",
             seed=seed,
@@ -72,8 +72,8 @@ def prove(folder: Path, seconds: float, seed: int) -> dict[str, Any]:
             settings="proof.commits.settings",
             database=database.settings(),
         )
-        plan.write()
-        os.environ |= {VARIABLE: str(plan.path), "DJANGO_SETTINGS_MODULE": plan.settings}
+        config.write()
+        os.environ |= {CONFIG_ENV_VAR: str(config.path), "DJANGO_SETTINGS_MODULE": config.settings}
         django.setup()
         call_command("migrate", run_syncdb=True, verbosity=0)
         from proof.commits.scenario import run_scenario  # noqa: PLC0415 - imports models

@@ -18,7 +18,7 @@ from proof.commits.faults import ClusterFaults, Fault, ProcessFaults, process_fa
 from proof.commits.models import Effect
 from proof.commits.report import build_report, count_exercised
 from proof.commits.resharder import Resharder
-from proof.commits.state import DRAINING, PLAN, record, record_crash, seeded_random
+from proof.commits.state import CONFIG, DRAINING, record, record_crash, seeded_random
 from proof.commits.workload import MAX_BACKLOG, count_backlog, shuffle_forever
 from proof.soak.processes import Processes
 from tests.clusters import Cluster
@@ -34,7 +34,7 @@ MAX_RECOVERY_SECONDS = 10.0
 
 
 def run_scenario(database: PostgreSQL, cluster: Cluster, seconds: float) -> dict[str, Any]:
-    """Inject faults for `seconds`, and on until everything was exercised. Return the report."""
+    """Inject faults for at least `seconds`, until everything is exercised. Return the report."""
     durations: dict[str, float] = {}
 
     @contextlib.contextmanager
@@ -43,12 +43,12 @@ def run_scenario(database: PostgreSQL, cluster: Cluster, seconds: float) -> dict
         yield
         durations[name] = round(time.monotonic() - started, 1)
 
-    processes, resharder = Processes(PLAN, workers=WORKERS, package="proof.commits"), Resharder()
+    processes, resharder = Processes(CONFIG, workers=WORKERS, package="proof.commits"), Resharder()
     process_faults = ProcessFaults(processes, database).all
     cluster_faults = ClusterFaults(processes, cluster, resharder).all
     names = [fault.__name__ for fault in (*process_faults, *cluster_faults)]
     with contextlib.ExitStack() as stack:
-        stack.callback(processes.end)
+        stack.callback(processes.close)
         stack.callback(resharder.close)
         processes.start()
         wait_until(Effect.objects.exists, "the first effect", seconds=MAX_DRAIN_SECONDS)
@@ -69,7 +69,7 @@ def run_scenario(database: PostgreSQL, cluster: Cluster, seconds: float) -> dict
             _drain(processes, resharder)
     with phase("check"):
         report = build_report(names)
-    return {"seed": PLAN.seed, "seconds": durations, **report}
+    return {"seed": CONFIG.seed, "seconds": durations, **report}
 
 
 class Injector(threading.Thread):
@@ -107,7 +107,7 @@ class Injector(threading.Thread):
                     missing.discard(fault)
 
     def stop(self) -> None:
-        """Return after the current fault."""
+        """Stop once the current fault has finished."""
         self._stopping.set()
         self.join()
 
@@ -132,7 +132,7 @@ def _wait_for_coverage(resharder: Resharder, deadline: float) -> None:
 
 def _drain(processes: Processes, resharder: Resharder) -> None:
     DRAINING.touch()
-    hung = processes.dismiss("publisher")
+    hung = processes.stop("publisher")
     resharder.wait()
     deadline = time.monotonic() + MAX_DRAIN_SECONDS
     while remaining := _describe_remaining():
@@ -140,7 +140,7 @@ def _drain(processes: Processes, resharder: Resharder) -> None:
             record("violation", check="not_drained", text=remaining)
             break
         time.sleep(0.2)
-    for name in (*hung, *processes.dismiss("worker", "operator")):
+    for name in (*hung, *processes.stop("worker", "operator")):
         record("violation", check="hung", text=f"{name} did not exit on SIGTERM")
     for fault in get_queue().audit().faults:
         if fault.level == "error":
@@ -148,9 +148,9 @@ def _drain(processes: Processes, resharder: Resharder) -> None:
 
 
 def _describe_remaining() -> str:
-    """Return what is left to do, or an empty string.
+    """Describe the unfinished work, or return an empty string if there is none.
 
-    Places are read in the order in which messages pass through them, so none is missed. Only a
+    Stages are read in the order in which messages pass through them, so none is missed. Only a
     handler can add an outbox row meanwhile, and it commits an effect with it.
     """
     queue, effects = get_queue(), Effect.objects.count()
@@ -162,4 +162,4 @@ def _describe_remaining() -> str:
     counts["queued"] = sum(tier.messages for tier in snapshot.tiers)
     counts["dead letters"] = snapshot.dead_letters
     counts["new effects"] = Effect.objects.count() - effects
-    return ", ".join(f"{place}: {count}" for place, count in counts.items() if count)
+    return ", ".join(f"{stage}: {count}" for stage, count in counts.items() if count)

@@ -5,19 +5,19 @@ from __future__ import annotations
 from importlib.util import find_spec
 
 from groupqueue.conf import KEYS
-from proof.commits.state import PLAN
+from proof.commits.state import CONFIG
 
 INBOX_RETENTION_SECONDS = 10
 # The harness also runs against releases that lack this setting.
 PRUNES_INBOX = "INBOX_RETENTION" in KEYS
 
-SECRET_KEY = "of no use outside the proof"  # noqa: S105
+SECRET_KEY = "insecure-test-key"  # noqa: S105
 USE_TZ = True
 TIME_ZONE = "UTC"
 INSTALLED_APPS = ["groupqueue", "groupqueue.outbox", "proof.commits"]
 if not find_spec("django.tasks"):
     INSTALLED_APPS.append("django_tasks")
-DATABASES = {"default": PLAN.database}
+DATABASES = {"default": CONFIG.database}
 TASKS = {
     "default": {
         "BACKEND": "groupqueue.tasks.GroupQueueBackend",
@@ -26,8 +26,8 @@ TASKS = {
 }
 GROUPQUEUE = {
     "default": {
-        "CONNECTION": PLAN.url,
-        "SHARDS": PLAN.shards,
+        "CONNECTION": CONFIG.url,
+        "SHARDS": CONFIG.shards,
         "OUTBOX": True,
         "CONFIRM": 1,
         "VISIBILITY_TIMEOUT": 2,

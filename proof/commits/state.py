@@ -12,17 +12,19 @@ from pathlib import Path
 from typing import Any
 
 from proof.event_log import Recorder
-from proof.soak.config import current_plan
+from proof.soak.config import get_run_config
 
-_plan = current_plan()
-assert _plan is not None, "this module needs the plan that `python -m proof.commits` writes"
-PLAN = _plan
+_config = get_run_config()
+assert _config is not None, (
+    "this module needs the configuration that `python -m proof.commits` writes"
+)
+CONFIG = _config
 
 # Flags, which are set while the file exists.
-PUBLISHING_PAUSED = Path(PLAN.folder) / "publishing-paused"
-DRAINING = Path(PLAN.folder) / "draining"
+PUBLISHING_PAUSED = Path(CONFIG.folder) / "publishing-paused"
+DRAINING = Path(CONFIG.folder) / "draining"
 
-_recorder = Recorder(PLAN.records / f"{os.getpid()}.jsonl")
+_recorder = Recorder(CONFIG.records / f"{os.getpid()}.jsonl")
 
 
 def record(event: str, **fields: Any) -> None:
@@ -33,7 +35,7 @@ def record(event: str, **fields: Any) -> None:
 def is_first_time(key: int | str) -> bool:
     """Return True for the first call with this key in any process."""
     try:
-        (PLAN.attempts / str(key)).touch(exist_ok=False)
+        (CONFIG.attempts / str(key)).touch(exist_ok=False)
     except FileExistsError:
         return False
     return True
@@ -42,7 +44,7 @@ def is_first_time(key: int | str) -> bool:
 def seeded_random(name: str) -> random.Random:
     """Return a generator that depends on the seed, the name, and how often the name was used."""
     start = next(start for start in itertools.count() if is_first_time(f"{name}-{start}"))
-    return random.Random(f"{PLAN.seed}/{name}/{start}")  # noqa: S311
+    return random.Random(f"{CONFIG.seed}/{name}/{start}")  # noqa: S311
 
 
 @contextlib.contextmanager

@@ -11,16 +11,16 @@ from typing import TypeVar
 from django.db import Error, connection, transaction
 from django.db.models import Exists, Max, OuterRef
 
-from proof.commits.handler_faults import MISHAPS
+from proof.commits.handler_faults import HANDLER_FAULTS
 from proof.commits.message_kinds import KINDS
 from proof.commits.models import Effect, Publication
-from proof.commits.state import PLAN, PUBLISHING_PAUSED, record
-from proof.soak.config import Ending
+from proof.commits.state import CONFIG, PUBLISHING_PAUSED, record
+from proof.soak.config import StopSignal
 
 T = TypeVar("T")
 
 GROUPS_PER_FAMILY = 32
-MISHAP_SHARE = 0.08
+HANDLER_FAULT_SHARE = 0.08
 ROLLBACK_SHARE = 0.08
 MAX_BACKLOG = 300
 # Counting among the newest publications keeps the cost constant in a long run.
@@ -43,23 +43,23 @@ def count_backlog() -> int:
 
 
 class Publisher:
-    """Publishes at the plan's rate, or as fast as the workers keep up."""
+    """Publishes at the configured rate, or as fast as the workers keep up."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._kinds = shuffle_forever(KINDS, rng)
-        self._mishaps = shuffle_forever(MISHAPS, rng)
+        self._handler_faults = shuffle_forever(HANDLER_FAULTS, rng)
 
-    def run(self, ending: Ending) -> None:
+    def run(self, stop_signal: StopSignal) -> None:
         """Publish until SIGTERM."""
         pause_seconds = 0.0
-        while not ending.wait(pause_seconds):
+        while not stop_signal.wait(pause_seconds):
             pause_seconds = 0.1
             try:
                 if not PUBLISHING_PAUSED.exists() and count_backlog() < MAX_BACKLOG:
                     started = time.monotonic()
                     count = self._publish_transaction()
-                    pause_seconds = started + count / PLAN.rate - time.monotonic()
+                    pause_seconds = started + count / CONFIG.rate - time.monotonic()
             except Error:
                 connection.close()
 
@@ -74,8 +74,10 @@ class Publisher:
                 delay = rng.choice(kind.delays)
                 with transaction.atomic():
                     for _ in range(rng.randint(1, 5)):
-                        mishap = next(self._mishaps) if rng.random() < MISHAP_SHARE else ""
-                        kind.publish(group, delay=delay, mishap=mishap)
+                        fault = (
+                            next(self._handler_faults) if rng.random() < HANDLER_FAULT_SHARE else ""
+                        )
+                        kind.publish(group, delay=delay, fault=fault)
                         count += 1
                     self._maybe_roll_back("savepoint")
             self._maybe_roll_back("transaction")

@@ -1,1 +1,1 @@
-"""Does the queue keep its promises while everything around it breaks? `make soak` tries."""
+"""A soak test that checks the guarantees under process, network and server faults."""

@@ -1,4 +1,4 @@
-"""`python -m proof.soak`."""
+"""Entry point for `python -m proof.soak`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Which app do the workers of a soak run? One whose scripts are stamped, in every process."""
+"""App configuration that enables script tracing in every process of the soak test."""
 
 from __future__ import annotations
 
@@ -11,12 +11,9 @@ from proof import script_tracing
 
 
 class SoakConfig(AppConfig):
-    """The app with the handlers of a soak."""
-
     name = "proof.soak"
 
     def ready(self) -> None:
-        """Let scripts write down what they do."""
         script_tracing.install()
-        # A process that does not end is asked what it is doing.
+        # The harness sends SIGUSR1 to get a stack dump from a hung process.
         faulthandler.register(signal.SIGUSR1)

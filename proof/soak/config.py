@@ -1,6 +1,6 @@
-"""What does a soak tell the processes that it starts, and how do they learn that they are to end?
+"""Configuration and shutdown handling for the processes of a fault-injection run.
 
-A plan is a JSON file whose path is handed down in the environment.
+The configuration is a JSON file whose path is passed in an environment variable.
 """
 
 from __future__ import annotations
@@ -12,74 +12,74 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-VARIABLE = "GROUPQUEUE_PROOF_PLAN"
-_ORDER = {signal.SIGTERM}
+CONFIG_ENV_VAR = "GROUPQUEUE_PROOF_PLAN"
+_STOP_SIGNALS = {signal.SIGTERM}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
-    """What all processes of a soak have to know."""
+class RunConfig:
+    """The configuration shared by all processes of a run."""
 
     folder: str
-    """Holds the records, and how often each message was treated badly."""
+    """Directory for the run's logs and data."""
     queue: str
     seed: int
     url: str = ""
     rate: float = 0.0
-    """Messages a second that each publisher sends."""
+    """Messages per second for each publisher."""
     settings: str = "proof.soak.settings"
-    """The module with Django's settings."""
+    """The Django settings module."""
     database: dict[str, Any] = field(default_factory=dict)
-    """What Django's setting DATABASES says of the default one, where there is any."""
+    """The default entry of the DATABASES setting, if the run uses a database."""
     with_replica: bool = False
     """Whether a publish counts as confirmed only once a replica has it."""
     shards: int = 1
     sentinel_port: int = 0
     is_steady: bool = False
-    """Whether no handler stops its group or its process, and each publisher keeps to one executor:
-    so all of them are at work when a fault comes."""
+    """Whether to keep every client busy: handlers never halt a group or crash, and each publisher
+    uses only the sync or only the async transport."""
 
     @property
     def path(self) -> Path:
-        """Where the plan is written."""
+        """The path of the configuration file."""
         return Path(self.folder) / "plan.json"
 
     @property
     def records(self) -> Path:
-        """Where the records of all processes are."""
+        """The directory of the event logs."""
         return Path(self.folder) / "records"
 
     @property
     def attempts(self) -> Path:
-        """Where it is noted how often each message was treated badly."""
+        """The directory of the files that count each message's injected faults."""
         return Path(self.folder) / "attempts"
 
     def write(self) -> None:
-        """Write the plan, and make the folders it speaks of."""
+        """Write the configuration file and create the run's directories."""
         for folder in (self.records, self.attempts):
             folder.mkdir(parents=True, exist_ok=True)
         self.path.write_text(json.dumps(asdict(self), indent=2))
 
 
-def current_plan() -> Plan | None:
-    """Return the plan that this process was started with, if any."""
-    path = os.environ.get(VARIABLE)
-    return Plan(**json.loads(Path(path).read_text())) if path else None
+def get_run_config() -> RunConfig | None:
+    """Return the configuration that this process was started with, if any."""
+    path = os.environ.get(CONFIG_ENV_VAR)
+    return RunConfig(**json.loads(Path(path).read_text())) if path else None
 
 
-class Ending:
-    """Takes SIGTERM in from now on, when it is asked, and at no other moment.
+class StopSignal:
+    """Blocks SIGTERM and receives it synchronously in `wait()`.
 
-    A handler could come in the middle of anything: one that sets an Event waits for ever for
-    a thread that was just about to wait for it.
+    A signal handler that sets an Event could deadlock if it interrupts a thread that is about to
+    wait for that Event.
     """
 
     def __init__(self) -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, _ORDER)
-        self._has_come = False
+        signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+        self._is_received = False
 
     def wait(self, seconds: float) -> bool:
-        """Wait so long, or until told to end; say whether that has been told."""
-        if not self._has_come:
-            self._has_come = signal.sigtimedwait(_ORDER, max(0.0, seconds)) is not None
-        return self._has_come
+        """Wait up to `seconds` for SIGTERM and return whether it has been received."""
+        if not self._is_received:
+            self._is_received = signal.sigtimedwait(_STOP_SIGNALS, max(0.0, seconds)) is not None
+        return self._is_received

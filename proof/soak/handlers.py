@@ -1,7 +1,4 @@
-"""How do handlers treat messages in a proof? As each message asks for, so and so often.
-
-Each writes down that it begins, and how it ended.
-"""
+"""Handlers that log each call and inject the fault requested in the message's payload."""
 
 from __future__ import annotations
 
@@ -16,79 +13,79 @@ from typing import NoReturn
 from groupqueue import Delivery, Reject, Retry, handler
 from groupqueue.exceptions import Snooze
 from proof.event_log import Recorder
-from proof.soak.config import Plan, current_plan
+from proof.soak.config import RunConfig, get_run_config
 from proof.soak.settings import HANDLER_TIMEOUT_SECONDS, VISIBILITY_SECONDS
 
 SLOW_SECONDS = 0.1
-OVERSLEPT_SECONDS = 1.7 * VISIBILITY_SECONDS
+OVERSLEEP_SECONDS = 1.7 * VISIBILITY_SECONDS
 HUNG_SECONDS = 20 * HANDLER_TIMEOUT_SECONDS
 
 
-class HandlerBroke(Exception):
-    """What a handler raises whose message asks for it."""
+class InjectedError(Exception):
+    """A deliberate handler failure."""
 
 
 @handler("proof.sync")
 def handle(delivery: Delivery) -> None:
     """Handle one message in a thread."""
-    with _noted([delivery]):
-        _treat(delivery)
+    with _record_calls([delivery]):
+        _process(delivery)
 
 
 @handler("proof.async")
 async def handle_async(delivery: Delivery) -> None:
     """Handle one message in the event loop."""
-    with _noted([delivery]):
-        await asyncio.sleep(_badly(delivery))
+    with _record_calls([delivery]):
+        await asyncio.sleep(_inject_fault(delivery))
 
 
 @handler("proof.each", batch=10)
 def handle_each(deliveries: list[Delivery]) -> None:
-    """Handle several messages, each acknowledged by itself."""
+    """Handle a batch, acknowledging each message individually."""
     for delivery in deliveries:
-        with _noted([delivery]):
-            _treat(delivery)
+        with _record_calls([delivery]):
+            _process(delivery)
         delivery.acknowledge()
 
 
 @handler("proof.all", batch=5)
 def handle_all(deliveries: list[Delivery]) -> None:
-    """Handle several messages, all or none."""
-    with _noted(deliveries):
+    """Handle a batch that succeeds or fails as a whole."""
+    with _record_calls(deliveries):
         for delivery in deliveries:
-            _treat(delivery)
+            _process(delivery)
 
 
-@handler("proof.aside", on_exhausted="dead_letter")
-def handle_or_set_aside(delivery: Delivery) -> None:
-    """Handle one message that does not stop its group when it is exhausted."""
-    with _noted([delivery]):
-        _treat(delivery)
+@handler("proof.dead_letter", on_exhausted="dead_letter")
+def handle_or_dead_letter(delivery: Delivery) -> None:
+    """Handle a message that is dead-lettered when exhausted."""
+    with _record_calls([delivery]):
+        _process(delivery)
 
 
-@handler("proof.doom", on_exhausted="dead_letter_group")
-async def handle_or_doom(delivery: Delivery) -> None:
-    """Handle one message that takes those behind it along when it is exhausted."""
-    with _noted([delivery]):
-        await asyncio.sleep(_badly(delivery))
+@handler("proof.dead_letter_group", on_exhausted="dead_letter_group")
+async def handle_or_dead_letter_group(delivery: Delivery) -> None:
+    """Handle a message whose whole group is dead-lettered when it is exhausted."""
+    with _record_calls([delivery]):
+        await asyncio.sleep(_inject_fault(delivery))
 
 
 @contextlib.contextmanager
-def _noted(deliveries: Sequence[Delivery]) -> Iterator[None]:
+def _record_calls(deliveries: Sequence[Delivery]) -> Iterator[None]:
     for delivery in deliveries:
-        _note(delivery, "invoke")
+        _record(delivery, "invoke")
     try:
         yield
     except Exception:
         for delivery in deliveries:
-            _note(delivery, "fail")
+            _record(delivery, "fail")
         raise
     for delivery in deliveries:
-        _note(delivery, "ok")
+        _record(delivery, "ok")
 
 
-def _note(delivery: Delivery, phase: str) -> None:
-    _recorder().write(
+def _record(delivery: Delivery, phase: str) -> None:
+    _get_recorder().write(
         "handle",
         phase=phase,  # type: ignore[arg-type]
         id=delivery.id,
@@ -99,42 +96,44 @@ def _note(delivery: Delivery, phase: str) -> None:
     )
 
 
-def _treat(delivery: Delivery) -> None:
-    seconds = _badly(delivery)
+def _process(delivery: Delivery) -> None:
+    seconds = _inject_fault(delivery)
     if seconds:
         time.sleep(seconds)
 
 
-def _badly(delivery: Delivery) -> float:
-    """Treat a message as it asks for; return for how many seconds its handler is to sleep."""
-    fate, times = delivery.payload["fate"], delivery.payload["times"]
-    if not times or _times_before(delivery.id) >= times:
+def _inject_fault(delivery: Delivery) -> float:
+    """Inject the message's fault, if any. Return the number of seconds to sleep."""
+    fault, times = delivery.payload["fault"], delivery.payload["times"]
+    if not times or _count_attempt(delivery.id) >= times:
         return 0.0
-    _recorder().write("fate", phase="invoke", fate=fate, id=delivery.id, group=delivery.group)
-    match fate:
+    _get_recorder().write(
+        "handler_fault", phase="invoke", fault=fault, id=delivery.id, group=delivery.group
+    )
+    match fault:
         case "raise" | "exhaust":
-            raise HandlerBroke(f"message {delivery.id} asks for it")
+            raise InjectedError(f"injected failure for message {delivery.id}")
         case "retry":
             raise Retry(delay=0.2)
         case "snooze":
             raise Snooze(0.3)
         case "reject":
-            raise Reject("asked for")
+            raise Reject("injected")
         case "crash" | "poison":
             _crash()
-    return {"slow": SLOW_SECONDS, "oversleep": OVERSLEPT_SECONDS, "hang": HUNG_SECONDS}[fate]
+    return {"slow": SLOW_SECONDS, "oversleep": OVERSLEEP_SECONDS, "hang": HUNG_SECONDS}[fault]
 
 
 def _crash() -> NoReturn:
     os._exit(9)
 
 
-def _times_before(message_id: str) -> int:
-    """Return how often a message was treated badly before, and count it once more.
+def _count_attempt(message_id: str) -> int:
+    """Increment a message's fault count and return the previous value.
 
-    In a file, since processes die of it: one byte each.
+    The count is stored as the size of a file, so that it survives crashes.
     """
-    path = _plan().attempts / message_id
+    path = _get_config().attempts / message_id
     descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         os.write(descriptor, b".")
@@ -144,13 +143,13 @@ def _times_before(message_id: str) -> int:
 
 
 @cache
-def _plan() -> Plan:
-    plan = current_plan()
-    if plan is None:
-        raise RuntimeError("these handlers are for the workers of a proof alone")
-    return plan
+def _get_config() -> RunConfig:
+    config = get_run_config()
+    if config is None:
+        raise RuntimeError("these handlers must be run by `python -m proof.soak`")
+    return config
 
 
 @cache
-def _recorder() -> Recorder:
-    return Recorder(_plan().records / f"worker-{os.getpid()}-{time.time_ns()}.jsonl")
+def _get_recorder() -> Recorder:
+    return Recorder(_get_config().records / f"worker-{os.getpid()}-{time.time_ns()}.jsonl")

@@ -1,4 +1,4 @@
-"""Which processes take part in a soak, and how is it sure that none of them is left?"""
+"""Start, restart and clean up the workers, publishers and operators of a run."""
 
 from __future__ import annotations
 
@@ -13,68 +13,74 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Literal
 
-from proof.soak.config import VARIABLE, Plan
+from proof.soak.config import CONFIG_ENV_VAR, RunConfig
 from tests.servers import guardian
 
-Part = Literal["worker", "publisher", "operator"]
+Role = Literal["worker", "publisher", "operator"]
 
 REPOSITORY = Path(__file__).parents[2]
-WATCH_SECONDS = 0.2
-END_SECONDS = 60.0
-LAST_WORDS_SECONDS = 0.5
+POLL_SECONDS = 0.2
+EXIT_TIMEOUT_SECONDS = 60.0
+STACK_DUMP_SECONDS = 0.5
 
-WORKER = ("manage.py", "run_group_workers")
+WORKER_COMMAND = ("manage.py", "run_group_workers")
 WORKERS = (
     ("--processes=2", "--concurrency=4"),
     ("--processes=1", "--concurrency=1", "--visibility=3"),
     ("--processes=1", "--concurrency=8", "--batch=20"),
 )
-FOR_ALL_WORKERS = ("--shutdown-timeout=3",)
+COMMON_WORKER_OPTIONS = ("--shutdown-timeout=3",)
 PUBLISHERS = 2
 
 
-def environment(plan: Plan) -> dict[str, str]:
-    """Return what tells a process which run it takes part in."""
+def environment(config: RunConfig) -> dict[str, str]:
+    """Return the environment variables for a process of the run."""
     return {
         **os.environ,
-        "DJANGO_SETTINGS_MODULE": plan.settings,
+        "DJANGO_SETTINGS_MODULE": config.settings,
         "PYTHONPATH": os.pathsep.join(path for path in (str(REPOSITORY), *sys.path) if path),
-        VARIABLE: str(plan.path),
+        CONFIG_ENV_VAR: str(config.path),
     }
 
 
 class Actor:
-    """One program of a soak, started again when it ends before it is to."""
+    """A worker, publisher or operator process that is restarted if it exits early."""
 
     def __init__(
-        self, part: Part, name: str, command: Sequence[str], plan: Plan, *, processes: int = 1
+        self,
+        role: Role,
+        name: str,
+        command: Sequence[str],
+        config: RunConfig,
+        *,
+        processes: int = 1,
     ) -> None:
-        self.part = part
+        self.role = role
         self.name = name
         self.processes = processes
-        """How many are at work for it."""
+        """Number of worker processes that it runs."""
         self.starts = 0
-        self.is_wanted = True
+        self.should_run = True
         self._command = [sys.executable, *command]
-        self._environment = environment(plan)
-        self._log = Path(plan.folder) / f"{name}.log"
+        self._environment = environment(config)
+        self._log = Path(config.folder) / f"{name}.log"
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
     def pid(self) -> int | None:
-        """The pid, unless it has ended."""
+        """The pid, or None if the process is not running."""
         with self._lock:
             process = self._process
             return process.pid if process is not None and process.poll() is None else None
 
-    def look_after(self) -> None:
-        """Start it, if it does not run and is wanted."""
+    def ensure_running(self) -> None:
+        """Start the process if it should be running but isn't."""
         with self._lock:
             if self._process is not None and self._process.poll() is not None:
                 guardian.unwatch(self._process.pid)
                 self._process = None
-            if self._process is None and self.is_wanted:
+            if self._process is None and self.should_run:
                 with self._log.open("ab") as log:
                     self._process = subprocess.Popen(
                         self._command,
@@ -83,24 +89,24 @@ class Actor:
                         stderr=log,
                         cwd=REPOSITORY,
                         env=self._environment,
-                        # Ctrl-C is for the soak, which ends its actors by itself.
+                        # Only the harness should receive Ctrl-C. It then stops its children.
                         start_new_session=True,
                     )
                 guardian.watch(self._process.pid)
                 self.starts += 1
 
     def signal(self, number: int) -> bool:
-        """Send a signal; False when it has ended."""
+        """Send a signal. Return False if the process has exited."""
         with self._lock:
             process = self._process
             if process is None or process.poll() is not None:
                 return False
-            process.send_signal(number)  # not waited for yet, so its pid is its own
+            process.send_signal(number)  # Not reaped yet, so the pid cannot have been reused.
             return True
 
-    def end(self, deadline: float) -> bool:
-        """Wait for its end until then, and kill it if need be; False when that was needed."""
-        self.is_wanted = False
+    def join(self, deadline: float) -> bool:
+        """Wait for the process to exit. At the deadline, kill it and return False."""
+        self.should_run = False
         with self._lock:
             process, self._process = self._process, None
         if process is None:
@@ -109,8 +115,8 @@ class Actor:
             process.wait(max(0.0, deadline - time.monotonic()))
             return True
         except subprocess.TimeoutExpired:
-            process.send_signal(signal.SIGUSR1)  # its log will show where it was
-            time.sleep(LAST_WORDS_SECONDS)
+            process.send_signal(signal.SIGUSR1)  # Dump its stacks to the log.
+            time.sleep(STACK_DUMP_SECONDS)
             process.kill()
             process.wait()
             return False
@@ -119,18 +125,18 @@ class Actor:
 
 
 class Child:
-    """A worker process of a supervisor, held so that its pid cannot come to be another's."""
+    """A supervisor's worker process, referenced by a pidfd to guard against pid reuse."""
 
     def __init__(self, pid: int, parent: int) -> None:
-        """Raise ProcessLookupError unless it is that parent's child."""
+        """Raise ProcessLookupError unless `pid` is a child of `parent`."""
         self.pid = pid
         self._descriptor = os.pidfd_open(pid)
-        if pid not in children_of(parent):
+        if pid not in get_child_pids(parent):
             os.close(self._descriptor)
-            raise ProcessLookupError(f"{pid} is no child of {parent}")
+            raise ProcessLookupError(f"process {pid} is not a child of {parent}")
 
     def signal(self, number: int) -> bool:
-        """Send a signal; False when it has ended."""
+        """Send a signal. Return False if the process has exited."""
         try:
             signal.pidfd_send_signal(self._descriptor, number)
         except ProcessLookupError:
@@ -138,16 +144,15 @@ class Child:
         return True
 
     def close(self) -> None:
-        """Let go of it."""
         os.close(self._descriptor)
 
 
 class Processes:
-    """The actors of a run."""
+    """The workers, publishers and operators of a run."""
 
     def __init__(
         self,
-        plan: Plan,
+        config: RunConfig,
         *,
         workers: Sequence[Sequence[str]] = WORKERS,
         operators: int = 1,
@@ -155,64 +160,64 @@ class Processes:
     ) -> None:
         """`package` contains the modules `publisher` and `operator`."""
         self._actors = [
-            *(_worker(plan, number, options) for number, options in enumerate(workers)),
-            *(_other(package, "publisher", number, plan) for number in range(PUBLISHERS)),
-            *(_other(package, "operator", number, plan) for number in range(operators)),
+            *(_make_worker(config, number, options) for number, options in enumerate(workers)),
+            *(_make_actor(package, "publisher", number, config) for number in range(PUBLISHERS)),
+            *(_make_actor(package, "operator", number, config) for number in range(operators)),
         ]
-        self._is_over = threading.Event()
+        self._closed = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name="watcher", daemon=True)
         self._orphans: list[Child] = []
 
     def start(self) -> None:
-        """Start all actors, and those again that end."""
+        """Start all actors, and restart any that exit."""
         self._watcher.start()
 
-    def of(self, *parts: Part) -> list[Actor]:
-        """Return the actors with these parts."""
-        return [actor for actor in self._actors if actor.part in parts]
+    def with_role(self, *roles: Role) -> list[Actor]:
+        """Return the actors with any of the given roles."""
+        return [actor for actor in self._actors if actor.role in roles]
 
     @property
     def restarts(self) -> int:
-        """How often an actor had to be started again."""
+        """The total number of restarts."""
         return sum(max(0, actor.starts - 1) for actor in self._actors)
 
     @contextlib.contextmanager
     def workers(self) -> Iterator[list[Child]]:
-        """Have all worker processes at hand meanwhile."""
-        found = self._hold_children(self.of("worker"))
+        """Yield handles to all worker processes."""
+        children = self._open_children(self.with_role("worker"))
         try:
-            yield found
+            yield children
         finally:
-            for child in found:
+            for child in children:
                 child.close()
 
     def kill_supervisor(self, actor: Actor) -> bool:
-        """Kill a supervisor; its processes notice by themselves, and leave."""
-        # Until they have, they are known here alone.
-        self._orphans += self._hold_children([actor])
+        """Kill a supervisor. Its children detect this and exit."""
+        # Keep handles to the orphans so that they can be cleaned up.
+        self._orphans += self._open_children([actor])
         return actor.signal(signal.SIGKILL)
 
-    def dismiss(self, *parts: Part) -> list[str]:
-        """End these actors as an operator would; return the names of those that did not."""
-        actors = self.of(*parts)
+    def stop(self, *roles: Role) -> list[str]:
+        """Stop actors with SIGTERM. Return the names of those that had to be killed."""
+        actors = self.with_role(*roles)
         for actor in actors:
-            actor.is_wanted = False
+            actor.should_run = False
             actor.signal(signal.SIGTERM)
-        deadline = time.monotonic() + END_SECONDS
-        return [actor.name for actor in actors if not actor.end(deadline)]
+        deadline = time.monotonic() + EXIT_TIMEOUT_SECONDS
+        return [actor.name for actor in actors if not actor.join(deadline)]
 
-    def end(self) -> None:
-        """Leave nothing of it behind, whatever state it is in."""
-        self._is_over.set()
+    def close(self) -> None:
+        """Kill all remaining processes."""
+        self._closed.set()
         if self._watcher.is_alive():
             self._watcher.join()
-        children = self._hold_children(self.of("worker")) + self._orphans
+        children = self._open_children(self.with_role("worker")) + self._orphans
         self._orphans = []
         for actor in self._actors:
-            actor.is_wanted = False
+            actor.should_run = False
             actor.signal(signal.SIGKILL)
         for actor in self._actors:
-            actor.end(time.monotonic() + END_SECONDS)
+            actor.join(time.monotonic() + EXIT_TIMEOUT_SECONDS)
         for child in children:
             child.signal(signal.SIGKILL)
             child.close()
@@ -220,36 +225,38 @@ class Processes:
     def _watch(self) -> None:
         while True:
             for actor in self._actors:
-                actor.look_after()
-            if self._is_over.wait(WATCH_SECONDS):
+                actor.ensure_running()
+            if self._closed.wait(POLL_SECONDS):
                 return
 
-    def _hold_children(self, supervisors: Iterable[Actor]) -> list[Child]:
-        found = []
+    def _open_children(self, supervisors: Iterable[Actor]) -> list[Child]:
+        children = []
         for actor in supervisors:
             parent = actor.pid
-            for pid in children_of(parent) if parent else ():
+            for pid in get_child_pids(parent) if parent else ():
                 with contextlib.suppress(ProcessLookupError):
-                    found.append(Child(pid, parent or 0))
-        return found
+                    children.append(Child(pid, parent or 0))
+        return children
 
 
-def children_of(pid: int) -> list[int]:
-    """Return the pids of a process's children; none when it has ended."""
-    found: list[int] = []
+def get_child_pids(pid: int) -> list[int]:
+    """Return the pids of a process's children, or an empty list if it has exited."""
+    children: list[int] = []
     for path in Path(f"/proc/{pid}/task").glob("*/children"):
         with contextlib.suppress(OSError):
-            found += map(int, path.read_text().split())
-    return found
+            children += map(int, path.read_text().split())
+    return children
 
 
-def _worker(plan: Plan, number: int, options: Sequence[str]) -> Actor:
+def _make_worker(config: RunConfig, number: int, options: Sequence[str]) -> Actor:
     name = f"worker-{number}"
-    command = [*WORKER, plan.queue, f"--name={name}", *FOR_ALL_WORKERS, *options]
-    [processes] = [int(one.partition("=")[2]) for one in options if one.startswith("--processes=")]
-    return Actor("worker", name, command, plan, processes=processes)
+    command = [*WORKER_COMMAND, config.queue, f"--name={name}", *COMMON_WORKER_OPTIONS, *options]
+    [processes] = [
+        int(option.partition("=")[2]) for option in options if option.startswith("--processes=")
+    ]
+    return Actor("worker", name, command, config, processes=processes)
 
 
-def _other(package: str, part: Part, number: int, plan: Plan) -> Actor:
-    name = f"{part}-{number}"
-    return Actor(part, name, ("-m", f"{package}.{part}", name), plan)
+def _make_actor(package: str, role: Role, number: int, config: RunConfig) -> Actor:
+    name = f"{role}-{number}"
+    return Actor(role, name, ("-m", f"{package}.{role}", name), config)

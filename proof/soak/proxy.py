@@ -1,4 +1,4 @@
-"""What stands between clients and their server, and can be a bad network?"""
+"""A TCP proxy that simulates network faults."""
 
 from __future__ import annotations
 
@@ -15,38 +15,40 @@ Direction = Literal["requests", "replies"]
 DIRECTIONS: tuple[Direction, Direction] = ("requests", "replies")
 
 CHUNK_BYTES = 65536
-# Of the event loop, from the moment at which a client is accepted: it is served after three.
-ROUNDS_TO_BE_LET_IN = 5
-# Closed with a reset, as by a firewall that has forgotten the connection.
+# asyncio needs three loop iterations to pass an accepted connection to its callback.
+ACCEPT_ITERATIONS = 5
+# SO_LINGER value that closes with a TCP reset, like a firewall that has dropped the connection.
 _RESET = struct.pack("ii", 1, 0)
 
 
 class _Link:
-    """One client's connection, and the one to the server that belongs to it."""
+    """A client connection and its upstream connection."""
 
     def __init__(self, client: asyncio.StreamWriter, server: asyncio.StreamWriter) -> None:
-        self.ends = (client, server)
-        self.swallowed: set[Direction] = set()
-        """Ways in which something was sent that has not arrived."""
+        self.writers = (client, server)
+        self.blocked: set[Direction] = set()
+        """Directions in which data is being held back."""
 
     def cut(self) -> None:
         """Reset both connections."""
-        for end in self.ends:
-            connection = end.get_extra_info("socket")
+        for writer in self.writers:
+            connection = writer.get_extra_info("socket")
             if connection is not None and connection.fileno() >= 0:
                 with contextlib.suppress(OSError):
                     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-            end.transport.abort()
+            writer.transport.abort()
 
 
 class Proxy:
-    """Passes on what clients and server send, until told to do harm. Its methods may be
-    called from any thread, and what they ask for holds once they return."""
+    """Forwards traffic to a server, and can delay, block or reset connections.
+
+    The methods are thread-safe and take effect before they return.
+    """
 
     def __init__(self, server_port: int) -> None:
         self._server_port = server_port
         self._links: set[_Link] = set()
-        self._serving: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._delay_seconds = 0.0
         self._loop = asyncio.new_event_loop()
         self._open = {direction: asyncio.Event() for direction in DIRECTIONS}
@@ -59,58 +61,58 @@ class Proxy:
         self.port: int = self._listener.sockets[0].getsockname()[1]
         self.url = f"redis://127.0.0.1:{self.port}/0"
 
-    # What it can be told ---------------------------------------------------------------------
+    # Controls --------------------------------------------------------------------------------
 
     def cut(self) -> int:
         """Reset every connection; return how many there were."""
-        return self._do(lambda: self._cut(list(self._links)))
+        return self._call_in_loop(lambda: self._cut(list(self._links)))
 
     def delay(self, seconds: float) -> None:
-        """Let everything that passes take so long, each way; 0 ends that."""
+        """Add latency in both directions. Pass 0 to remove it."""
         self._delay_seconds = seconds
 
-    def swallow(self, direction: Direction) -> None:
-        """Let nothing more through in this direction: neither end is told."""
-        self._do(self._open[direction].clear)
+    def block(self, direction: Direction) -> None:
+        """Silently hold back all traffic in one direction."""
+        self._call_in_loop(self._open[direction].clear)
 
     def release(self, direction: Direction, *, late: bool) -> int:
-        """End `swallow`: deliver what was sent meanwhile, late, or reset those connections.
+        """Undo `block`. Deliver the held data if `late` is true, or else reset its connections.
 
-        Returns how many connections had something to deliver.
+        Return the number of connections that had data held back.
         """
 
         def release() -> int:
-            caught = [link for link in self._links if direction in link.swallowed]
+            blocked_connections = [link for link in self._links if direction in link.blocked]
             if not late:
-                self._cut(caught)
+                self._cut(blocked_connections)
             self._open[direction].set()
-            return len(caught)
+            return len(blocked_connections)
 
-        return self._do(release)
+        return self._call_in_loop(release)
 
-    def lead_to(self, server_port: int) -> None:
+    def redirect(self, server_port: int) -> None:
         """Send all clients to another server from now on, as a failover does."""
         self._server_port = server_port
         self.cut()
 
     def heal(self) -> None:
-        """Be a good network again."""
+        """Remove all network faults."""
         self.delay(0)
         for direction in DIRECTIONS:
             self.release(direction, late=False)
 
     @property
-    def caught(self) -> int:
-        """How many connections have sent something that was swallowed and not delivered yet."""
-        return self._do(lambda: sum(bool(link.swallowed) for link in self._links))
+    def blocked_connections(self) -> int:
+        """The number of connections with data held back."""
+        return self._call_in_loop(lambda: sum(bool(link.blocked) for link in self._links))
 
     @property
     def connections(self) -> int:
-        """How many clients are connected."""
-        return self._do(lambda: len(self._links))
+        """The number of connected clients."""
+        return self._call_in_loop(lambda: len(self._links))
 
     def close(self) -> None:
-        """Reset all connections and accept no more."""
+        """Reset all connections and stop listening."""
         if not self._loop.is_closed():
             asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
             self._loop.call_soon_threadsafe(self._loop.stop)
@@ -120,32 +122,32 @@ class Proxy:
     # In the loop's thread ----------------------------------------------------------------------
 
     def _accept(self, reader: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
-        # One task each, so that closing can wait for them.
-        serving = self._loop.create_task(self._serve(reader, client))
-        self._serving.add(serving)
+        # Track each connection's task so that close() can wait for it.
+        task = self._loop.create_task(self._serve(reader, client))
+        self._tasks.add(task)
 
-        def end(_: object) -> None:
-            client.transport.abort()  # it may have been cancelled before it began
-            self._serving.discard(serving)
+        def on_done(_: object) -> None:
+            client.transport.abort()  # The task may have been cancelled before it started.
+            self._tasks.discard(task)
 
-        serving.add_done_callback(end)
+        task.add_done_callback(on_done)
 
     async def _serve(self, reader: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
         try:
             from_server, server = await asyncio.open_connection("127.0.0.1", self._server_port)
         except OSError:
-            return  # a server that is down refuses, and so does the proxy
+            return  # The server is down, so drop the client's connection too.
         link = _Link(client, server)
         self._links.add(link)
         try:
-            async with asyncio.TaskGroup() as both:
-                both.create_task(self._pass(link, "requests", reader, server))
-                both.create_task(self._pass(link, "replies", from_server, client))
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._forward(link, "requests", reader, server))
+                tasks.create_task(self._forward(link, "replies", from_server, client))
         finally:
             self._links.discard(link)
             link.cut()
 
-    async def _pass(
+    async def _forward(
         self,
         link: _Link,
         direction: Direction,
@@ -158,17 +160,17 @@ class Proxy:
                 if self._delay_seconds:
                     await asyncio.sleep(self._delay_seconds)
                 if not gate.is_set():
-                    link.swallowed.add(direction)
+                    link.blocked.add(direction)
                     await gate.wait()
-                    link.swallowed.discard(direction)
+                    link.blocked.discard(direction)
                 writer.write(data)
                 await writer.drain()
-        # The end of one way is the end of both, once what came before it has been delivered.
+        # Propagate EOF once all earlier data has been delivered.
         with contextlib.suppress(OSError):
             writer.write_eof() if writer.can_write_eof() else writer.close()
             if direction == "replies":
                 writer.close()
-                link.ends[1].transport.abort()
+                link.writers[1].transport.abort()
 
     def _cut(self, links: list[_Link]) -> int:
         for link in links:
@@ -176,22 +178,22 @@ class Proxy:
         return len(links)
 
     async def _close(self) -> None:
-        # asyncio leaves open what it has accepted and not handed on when the listener is closed.
-        for accepting in self._listener.sockets:
-            self._loop.remove_reader(accepting.fileno())
-        for _ in range(ROUNDS_TO_BE_LET_IN):
+        # Closing the listener leaks connections that were accepted but not yet passed to _accept.
+        for listener in self._listener.sockets:
+            self._loop.remove_reader(listener.fileno())
+        for _ in range(ACCEPT_ITERATIONS):
             await asyncio.sleep(0)
         self._listener.close()
         self._cut(list(self._links))
-        for serving in self._serving:
-            serving.cancel()
-        await asyncio.gather(*self._serving, return_exceptions=True)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._listener.wait_closed()
 
-    def _do(self, act: Callable[[], T]) -> T:
-        """Do something in the loop's thread; return what it returned."""
+    def _call_in_loop(self, function: Callable[[], T]) -> T:
+        """Call a function in the event loop's thread and return its result."""
 
-        async def do() -> T:
-            return act()
+        async def call() -> T:
+            return function()
 
-        return asyncio.run_coroutine_threadsafe(do(), self._loop).result()
+        return asyncio.run_coroutine_threadsafe(call(), self._loop).result()

@@ -1,4 +1,4 @@
-"""What is published, and what was its outcome? `python -m proof.soak.publisher NAME` does it."""
+"""Publish the workload and log each outcome: `python -m proof.soak.publisher NAME`."""
 
 from __future__ import annotations
 
@@ -24,137 +24,136 @@ from groupqueue.exceptions import (
 )
 from groupqueue.transport.errors import NotReached
 from proof.event_log import Recorder
-from proof.soak.config import Ending, Plan, current_plan
-from proof.soak.workload import Call, Message, calls, steady
+from proof.soak.config import RunConfig, StopSignal, get_run_config
+from proof.soak.workload import Call, Message, generate_calls, make_steady
 
-# What was refused in so many words, so that nothing is stored.
-REFUSED = (GroupFull, InvalidMessage, ServerOutOfMemory)
-# A server that is away is asked again after this time.
+# These errors guarantee that nothing was stored.
+REJECTIONS = (GroupFull, InvalidMessage, ServerOutOfMemory)
+# Delay before the next publish after an error.
 PAUSE_SECONDS = 0.2
 
 
 class Publisher:
-    """Publishes what the seed says, at a bounded rate, and writes down each outcome."""
+    """Publishes the seeded workload at a limited rate and logs each outcome."""
 
-    def __init__(self, plan: Plan, name: str, ending: Ending) -> None:
-        self._plan = plan
-        self._ending = ending
+    def __init__(self, config: RunConfig, name: str, stop_signal: StopSignal) -> None:
+        self._config = config
+        self._stop_signal = stop_signal
         self._is_async = name.endswith("1")
-        # One that was killed does not begin anew.
-        life = len(list(plan.records.glob(f"{name}-*.jsonl")))
-        self._name = f"{name}-{life}"
-        self._recorder = Recorder(plan.records / f"{self._name}.jsonl")
+        # A restarted publisher gets a new name, so that it doesn't repeat its messages.
+        generation = len(list(config.records.glob(f"{name}-*.jsonl")))
+        self._name = f"{name}-{generation}"
+        self._recorder = Recorder(config.records / f"{self._name}.jsonl")
         self._loop = asyncio.Runner()
-        # What is to be treated badly and was refused: without it a run would lack a fate.
-        self._owed: deque[Message] = deque()
+        # Messages with a handler fault are retried, so that the run covers every fault.
+        self._to_retry: deque[Message] = deque()
 
     def run(self) -> None:
-        """Publish until told to end, after the call that is under way then."""
+        """Publish until SIGTERM, finishing the call in progress."""
         started, sent = time.monotonic(), 0
         with self._loop:
-            for call in calls(self._plan.seed, self._name):
-                if self._owed:
-                    self._publish(Call("one", [self._owed.popleft()]))
+            for call in generate_calls(self._config.seed, self._name):
+                if self._to_retry:
+                    self._publish(Call("one", [self._to_retry.popleft()]))
                 self._publish(call)
                 sent += len(call.messages)
-                ahead = started + sent / self._plan.rate - time.monotonic()
-                if ahead < -1:  # what an outage has cost is not made up for
+                ahead = started + sent / self._config.rate - time.monotonic()
+                if ahead < -1:  # Don't try to catch up after an outage.
                     started -= ahead
-                if self._ending.wait(ahead):
+                if self._stop_signal.wait(ahead):
                     return
 
     def _publish(self, call: Call) -> None:
-        if self._plan.is_steady:
-            call = steady(call, is_async=self._is_async)
+        if self._config.is_steady:
+            call = make_steady(call, is_async=self._is_async)
         repeats = 2 if call.messages[0].options.get("dedup_key") else 1
         for _ in range(repeats):
-            identifiers = [self._new_id(message) for message in call.messages]
-            self._note("invoke", call.messages, identifiers, way=call.way)
+            message_ids = [self._new_id(message) for message in call.messages]
+            self._record("invoke", call.messages, message_ids, method=call.method)
             try:
-                stored = self._send(call, identifiers)
+                stored = self._send(call, message_ids)
             except GroupQueueError as error:
-                self._note_error(call.messages, identifiers, error)
+                self._record_error(call.messages, message_ids, error)
             else:
-                for message, identifier, first in zip(
-                    call.messages, identifiers, stored, strict=True
+                for message, message_id, stored_id in zip(
+                    call.messages, message_ids, stored, strict=True
                 ):
-                    # A duplicate is not stored: there is nothing to be found under its own id.
-                    phase = "ok" if first == identifier else "fail"
-                    self._note(phase, [message], [identifier], stored_as=first)
+                    # A duplicate is not stored under its own id.
+                    phase = "ok" if stored_id == message_id else "fail"
+                    self._record(phase, [message], [message_id], stored_as=stored_id)
 
     def _new_id(self, message: Message) -> str:
-        """Return an id that leads to the message's shard already, so that publishing keeps it."""
+        """Return an id that already maps to the message's shard, so that publishing keeps it."""
         name = message.group or message.options.get("dedup_key")
         return colocate_id(new_id(), name) if name else new_id()
 
-    def _send(self, call: Call, identifiers: Sequence[str]) -> list[str]:
+    def _send(self, call: Call, message_ids: Sequence[str]) -> list[str]:
         """Publish messages under these ids; return the ids that they are stored under."""
-        # What is published is written down before, and that takes its id.
-        publishing.new_id = iter(identifiers).__next__  # type: ignore[attr-defined]
-        queue, outgoing = self._plan.queue, [_outgoing(message) for message in call.messages]
+        # The ids were logged before the call, so the library must use the same ones.
+        publishing.new_id = iter(message_ids).__next__  # type: ignore[attr-defined]
+        queue, outgoing = self._config.queue, [_outgoing(message) for message in call.messages]
         first = outgoing[0]
-        single: dict[str, Any] = {
+        options: dict[str, Any] = {
             "group": first.group,
             "queue": queue,
             **call.messages[0].options,
         }
-        match call.way:
+        match call.method:
             case "one":
-                return [publish(first.topic, first.payload, **single)]
+                return [publish(first.topic, first.payload, **options)]
             case "many":
                 return publish_many(outgoing, queue=queue)
             case "async one":
-                return [self._loop.run(apublish(first.topic, first.payload, **single))]
+                return [self._loop.run(apublish(first.topic, first.payload, **options))]
             case "async many":
                 return self._loop.run(apublish_many(outgoing, queue=queue))
             case _:
                 with transaction.atomic():
-                    return [publish_many([each], queue=queue)[0] for each in outgoing]
+                    return [publish_many([message], queue=queue)[0] for message in outgoing]
 
-    def _note_error(
-        self, messages: Sequence[Message], identifiers: Sequence[str], error: GroupQueueError
+    def _record_error(
+        self, messages: Sequence[Message], message_ids: Sequence[str], error: GroupQueueError
     ) -> None:
         if isinstance(error, PartlyPublished):
-            # A note says that no replica has confirmed some of them.
+            # An exception note means that a replica did not confirm some of the messages.
             phase = "unknown" if hasattr(error, "__notes__") else "ok"
             for number in error.stored:
-                self._note(phase, [messages[number]], [identifiers[number]])
+                self._record(phase, [messages[number]], [message_ids[number]])
             rest = [number for number in range(len(messages)) if number not in error.stored]
-            messages, identifiers = [messages[n] for n in rest], [identifiers[n] for n in rest]
+            messages, message_ids = [messages[n] for n in rest], [message_ids[n] for n in rest]
             error = error.__cause__
-        told = f"{type(error).__name__}: {error}"[:200]
-        is_refused = isinstance(error, REFUSED) or isinstance(error.__cause__, NotReached)
-        self._note("fail" if is_refused else "unknown", messages, identifiers, error=told)
-        self._owed += [message for message in messages if message.times]
+        description = f"{type(error).__name__}: {error}"[:200]
+        is_rejected = isinstance(error, REJECTIONS) or isinstance(error.__cause__, NotReached)
+        self._record("fail" if is_rejected else "unknown", messages, message_ids, error=description)
+        self._to_retry += [message for message in messages if message.times]
         if not isinstance(error, GroupFull):
-            self._ending.wait(PAUSE_SECONDS)
+            self._stop_signal.wait(PAUSE_SECONDS)
 
-    def _note(
-        self, phase: Any, messages: Sequence[Message], identifiers: Sequence[str], **more: Any
+    def _record(
+        self, phase: Any, messages: Sequence[Message], message_ids: Sequence[str], **fields: Any
     ) -> None:
-        for message, identifier in zip(messages, identifiers, strict=True):
+        for message, message_id in zip(messages, message_ids, strict=True):
             self._recorder.write(
                 "publish",
                 phase=phase,
-                id=identifier,
-                group=message.group or identifier,
-                queue=self._plan.queue,
-                **more,
+                id=message_id,
+                group=message.group or message_id,
+                queue=self._config.queue,
+                **fields,
             )
 
 
 def _outgoing(message: Message) -> Outgoing:
-    payload = {"fate": message.fate, "times": message.times}
+    payload = {"fault": message.fault, "times": message.times}
     return Outgoing(message.topic, payload, group=message.group, **message.options)
 
 
 def main(name: str) -> None:
-    """Publish until told to stop."""
     django.setup()
-    plan = current_plan()
-    if plan is None:
-        raise SystemExit("a publisher is started by the soak, with a plan")
-    Publisher(plan, name, Ending()).run()
+    config = get_run_config()
+    if config is None:
+        raise SystemExit("publishers must be started by `python -m proof.soak`")
+    Publisher(config, name, StopSignal()).run()
 
 
 if __name__ == "__main__":

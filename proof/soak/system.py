@@ -1,4 +1,4 @@
-"""What is there in a run to be broken? Servers, the network before them, and the actors."""
+"""The system under test: servers, a network proxy and client processes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import redis
 from groupqueue.core.keys import shard_prefix
 from groupqueue.transport.redis import RedisTransport
 from proof.event_log import has_succeeded
-from proof.soak.config import Plan
+from proof.soak.config import RunConfig
 from proof.soak.processes import Processes
 from proof.soak.proxy import Proxy
 from tests.servers import Kind, Server, start_server, wait_until
@@ -24,41 +24,43 @@ SERVER_OPTIONS = (
     "--repl-diskless-sync-delay",
     "0",
 )
-TELL_SECONDS = 30.0
-IN_STEP_SECONDS = 20.0
+COMMAND_TIMEOUT_SECONDS = 30.0
+SYNC_TIMEOUT_SECONDS = 20.0
 
 
 class System:
-    """A server, or a primary with its replica, behind a proxy; and the actors in front."""
+    """A server with an optional replica, and clients that connect to it through a proxy."""
 
-    def __init__(self, kind: Kind, plan: Plan) -> None:
-        """Start the servers; `plan` needs no URL."""
+    def __init__(self, kind: Kind, config: RunConfig) -> None:
+        """Start the servers. The URL in `config` is replaced with the proxy's."""
         self._kind: Kind = kind
-        self._folder = Path(plan.folder)
-        self._servers = 0
+        self._folder = Path(config.folder)
+        self._server_count = 0
         self._replication: Proxy | None = None
         self._replica: Server | None = None
         self._failed_over_ns = 0
-        self.prefix = shard_prefix(plan.queue)
+        self.prefix = shard_prefix(config.queue)
         self.server = self._new_server()
         self.proxy = Proxy(self.server.port)
-        self.plan = replace(plan, url=self.proxy.url)
-        self.plan.write()
-        self.processes = Processes(self.plan)
-        if plan.with_replica:
+        self.config = replace(config, url=self.proxy.url)
+        self.config.write()
+        self.processes = Processes(self.config)
+        if config.with_replica:
             self._add_replica()
 
     def client(self) -> redis.Redis:
-        """Return a client to the server itself, past the proxy."""
-        return redis.Redis.from_url(self.server.url, socket_timeout=TELL_SECONDS, retry=None)
+        """Return a client that bypasses the proxy."""
+        return redis.Redis.from_url(
+            self.server.url, socket_timeout=COMMAND_TIMEOUT_SECONDS, retry=None
+        )
 
     def transport(self) -> RedisTransport:
-        """Return a transport to the server itself."""
+        """Return a transport that bypasses the proxy."""
         return RedisTransport(self.client(), self.prefix)
 
-    def tell_server(self, *command: str) -> Any:
-        """Send the server a command, past the proxy; wait until it can be told."""
-        deadline = time.monotonic() + TELL_SECONDS
+    def send_command(self, *command: str) -> Any:
+        """Send a command directly to the server, retrying while it is unavailable."""
+        deadline = time.monotonic() + COMMAND_TIMEOUT_SECONDS
         with self.client() as client:
             while True:
                 try:
@@ -69,42 +71,42 @@ class System:
                     time.sleep(0.05)
 
     def heal(self) -> None:
-        """Let server and network be good again."""
+        """Remove all server and network faults."""
         self.proxy.heal()
-        self.tell_server("CLIENT", "UNPAUSE")
-        self.tell_server("CONFIG", "SET", "maxmemory", "0")
+        self.send_command("CLIENT", "UNPAUSE")
+        self.send_command("CONFIG", "SET", "maxmemory", "0")
 
     def fail_over(self, *, unsent_seconds: float) -> dict[str, Any]:
-        """Let the replica take over from a primary that dies with writes it has not sent on.
+        """Kill the primary while it has unreplicated writes, and promote the replica.
 
-        The primary comes back empty, as the new one's replica.
+        A new, empty server then becomes the replica.
         """
         if self._replica is None or self._replication is None:
             raise RuntimeError("there is no replica")
         old, new = self.server, self._replica
-        self._wait_until_in_step()
-        self._replication.swallow("replies")
-        time.sleep(unsent_seconds)  # what is written meanwhile is going to be lost
+        self._wait_for_replica()
+        self._replication.block("replies")
+        time.sleep(unsent_seconds)  # Writes during this time will be lost.
         killed = old.pid
         old.kill()
         self._replication.close()
         self.server, self._replica, self._replication = new, None, None
-        self.tell_server("REPLICAOF", "NO", "ONE")
-        self.proxy.lead_to(new.port)
+        self.send_command("REPLICAOF", "NO", "ONE")
+        self.proxy.redirect(new.port)
         shutil.rmtree(old.directory)
         self._add_replica()
         self._failed_over_ns = time.time_ns()
         return {"killed": killed, "unsent_seconds": round(unsent_seconds, 2)}
 
     @property
-    def has_something_to_lose(self) -> bool:
-        """Whether a publish was confirmed since the failover before, or the beginning."""
-        return has_succeeded(self.plan.records, "publisher", self._failed_over_ns)
+    def has_confirmed_publishes(self) -> bool:
+        """Whether a publish was confirmed since the last failover or the start of the run."""
+        return has_succeeded(self.config.records, "publisher", self._failed_over_ns)
 
     def close(self) -> None:
-        """Leave nothing of it running."""
+        """Stop all processes, proxies and servers."""
         try:
-            self.processes.end()
+            self.processes.close()
         finally:
             self.proxy.close()
             if self._replication is not None:
@@ -114,23 +116,21 @@ class System:
                     server.kill()
 
     def _new_server(self, *options: str) -> Server:
-        self._servers += 1
-        directory = self._folder / f"server-{self._servers}"
+        self._server_count += 1
+        directory = self._folder / f"server-{self._server_count}"
         return start_server(self._kind, directory, extra_args=(*SERVER_OPTIONS, *options))
 
     def _add_replica(self) -> None:
         self._replication = Proxy(self.server.port)
-        leader = f"127.0.0.1 {self._replication.port}"
-        self._replica = self._new_server("--replicaof", *leader.split())
+        primary = f"127.0.0.1 {self._replication.port}"
+        self._replica = self._new_server("--replicaof", *primary.split())
 
-    def _wait_until_in_step(self) -> None:
-        """Return once the replica has what the primary had."""
-
-        def is_in_sync() -> bool:
+    def _wait_for_replica(self) -> None:
+        def is_synced() -> bool:
             if self._replica is None:
                 return False
             with redis.Redis.from_url(self._replica.url, retry=None) as client:
-                found: Any = client.info("replication")
-            return bool(found["master_link_status"] == "up")
+                info: Any = client.info("replication")
+            return bool(info["master_link_status"] == "up")
 
-        wait_until(is_in_sync, "the replica to be in step", seconds=IN_STEP_SECONDS)
+        wait_until(is_synced, "the replica to sync", seconds=SYNC_TIMEOUT_SECONDS)

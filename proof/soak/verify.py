@@ -1,4 +1,4 @@
-"""Is the queue empty once all is well again, and did it keep its promises on the way?"""
+"""Drain the queue after the faults have ended, and verify the run."""
 
 from __future__ import annotations
 
@@ -19,67 +19,68 @@ from proof import history
 from proof.checker import Limits, Verdict, check
 from proof.event_log import Record, has_succeeded, read_records
 from proof.soak import settings
-from proof.soak.config import Plan
+from proof.soak.config import RunConfig
 from proof.soak.processes import REPOSITORY, environment
 from proof.soak.system import System
-from proof.soak.workload import FATES
+from proof.soak.workload import HANDLER_FAULTS
 
-LOOK_SECONDS, AUDIT_SECONDS = 0.25, 300.0
-MOST_TOLD = 20
-PAGE = 200
-FATE = b'"event":"fate"'
+POLL_SECONDS, AUDIT_SECONDS = 0.25, 300.0
+MAX_REPORTED_GROUPS = 20
+PAGE_SIZE = 200
+HANDLER_FAULT_MARKER = b'"event":"handler_fault"'
 
 
-def wait_for_fates(system: System, seconds: float) -> None:
-    """Return once handlers have treated a message in each of the bad ways, or when time is up."""
-    wanted = {fate.name for fate in FATES}
+def wait_for_handler_faults(system: System, seconds: float) -> None:
+    """Wait up to `seconds` until every handler fault has been injected."""
+    required = {fault.name for fault in HANDLER_FAULTS}
     deadline = time.monotonic() + seconds
-    while not wanted <= _fates_in(system.plan.records) and time.monotonic() < deadline:
-        time.sleep(LOOK_SECONDS)
+    while (
+        not required <= _read_handler_faults(system.config.records) and time.monotonic() < deadline
+    ):
+        time.sleep(POLL_SECONDS)
 
 
 def drain(system: System, seconds: float) -> list[str]:
-    """Let everything go on until nothing is left; return what is, when time is up."""
+    """Resume all groups and wait for the queue to drain. On timeout, describe what remains."""
     return drain_shard(system.transport(), seconds)
 
 
 def drain_shard(transport: RedisTransport, seconds: float) -> list[str]:
-    """The same for a transport's shard; the transport is closed."""
+    """Drain one shard like `drain`, then close the transport."""
     deadline = time.monotonic() + seconds
     try:
         while not _is_empty(transport):
             if time.monotonic() > deadline:
-                return _left(transport)
-            _let_go(transport)
-            time.sleep(LOOK_SECONDS)
+                return _describe_remaining(transport)
+            _resume_all(transport)
+            time.sleep(POLL_SECONDS)
         return []
     finally:
         transport.close()
 
 
-def wait_for_all(system: System, since_ns: int, seconds: float) -> list[str]:
-    """Return once all actors have acted since then; or those that have not, when time is up.
+def wait_for_recovery(system: System, since_ns: int, seconds: float) -> list[str]:
+    """Wait until every actor has been active since `since_ns`. On timeout, list the inactive ones.
 
-    Publishers have had an answer, the operator has seen what it did, and of each worker as many
-    processes as it has have had a turn.
+    Publishers and operators must have completed a call, and each worker process must have fetched.
     """
     deadline = time.monotonic() + seconds
-    while away := _still_away(system, since_ns):
+    while inactive := _find_inactive(system, since_ns):
         if time.monotonic() > deadline:
             break
-        time.sleep(LOOK_SECONDS)
-    return away
+        time.sleep(POLL_SECONDS)
+    return inactive
 
 
-def judge(
+def check_history(
     system: System, *, is_drained: bool, audit: Sequence[str]
 ) -> tuple[Verdict, Sequence[Record]]:
-    """Check what happened; return the verdict, and the records that it is based on.
+    """Check the run and return the verdict with the event log records.
 
-    The workers have ended before. The drained queue is one that lost nothing. What a failover
-    loses is lost with what was written down of it: workers may know of leases that are not.
+    The workers must have exited. A failover loses writes together with their history records, so
+    with a replica, workers may have logged leases that are missing from the history.
     """
-    records = read_records(system.plan.records)
+    records = read_records(system.config.records)
     with system.client() as client:
         verdict = check(
             {system.prefix: history.read(client, system.prefix)},
@@ -89,92 +90,96 @@ def judge(
                 max_attempts=settings.MAX_ATTEMPTS,
                 max_crashes=settings.MAX_CRASHES,
                 drained=is_drained,
-                tail_lost=system.plan.with_replica,
+                tail_lost=system.config.with_replica,
             ),
             audit=audit,
         )
     return verdict, records
 
 
-def audit(plan: Plan) -> list[str]:
-    """Have the doctor look at the queue; return what it found wrong, a sentence each."""
-    answer = subprocess.run(
-        [sys.executable, "manage.py", "group_queues", "doctor", plan.queue, "--json"],
+def audit(config: RunConfig) -> list[str]:
+    """Run `group_queues doctor` and return one line per problem."""
+    process = subprocess.run(
+        [sys.executable, "manage.py", "group_queues", "doctor", config.queue, "--json"],
         cwd=REPOSITORY,
-        env=environment(plan),
+        env=environment(config),
         capture_output=True,
         text=True,
         timeout=AUDIT_SECONDS,
         check=False,
     )
     try:
-        [found] = json.loads(answer.stdout)["queues"]
+        [report] = json.loads(process.stdout)["queues"]
     except ValueError:
-        return [f"the doctor did not answer: {answer.stderr.strip()[-500:]}"]
-    told = [f"doctor: {fault}" for fault in found["faults"]]
-    told += [f"doctor: {one}" for one in found["server"] if one["level"] == "error"]
-    if found["trouble"] or not found["complete"]:
-        told.append(f"doctor: not all could be examined: {found['trouble']}")
-    return told
+        return [f"doctor returned no report: {process.stderr.strip()[-500:]}"]
+    problems = [f"doctor: {fault}" for fault in report["faults"]]
+    problems += [
+        f"doctor: {finding}" for finding in report["server"] if finding["level"] == "error"
+    ]
+    if report["trouble"] or not report["complete"]:
+        problems.append(f"doctor: the audit is incomplete: {report['trouble']}")
+    return problems
 
 
-def unproven(records: Sequence[Record], *, with_failovers: bool = False) -> list[str]:
-    """Return what must have been seen for the verdict to say anything, and was not."""
-    told = []
+def find_coverage_gaps(records: Sequence[Record], *, with_failovers: bool = False) -> list[str]:
+    """List the events that a meaningful run requires but that never occurred."""
+    gaps = []
     if not any(r.event == "publish" and r.phase == "ok" for r in records):
-        told.append("no publish was confirmed")
+        gaps.append("no publish was confirmed")
     if not any(r.event == "handle" and r.phase == "ok" for r in records):
-        told.append("no message was handled")
-    # Of what was published since the one before, or the beginning.
+        gaps.append("no message was handled")
+    # At least one failover must follow a publish that was confirmed since the previous failover.
     since_ns, confirmed = 0, [r.at_ns for r in records if r.event == "publish" and r.phase == "ok"]
     failovers = [
         r.at_ns for r in records if r.fields.get("fault") == "failover" and r.phase == "ok"
     ]
-    is_tried = False
+    is_covered = False
     for at_ns in failovers:
-        is_tried = is_tried or any(since_ns < one < at_ns for one in confirmed)
+        is_covered = is_covered or any(
+            since_ns < confirmed_ns < at_ns for confirmed_ns in confirmed
+        )
         since_ns = at_ns
-    if with_failovers and not is_tried:
-        told.append("no publish was confirmed before a failover")
-    return told
+    if with_failovers and not is_covered:
+        gaps.append("no publish was confirmed before a failover")
+    return gaps
 
 
-def treatment(records: Sequence[Record]) -> Counter[str]:
-    """Return how often handlers treated a message in each of the bad ways."""
-    return Counter(f"handler_{r.fields['fate']}" for r in records if r.event == "fate")
+def count_handler_faults(records: Sequence[Record]) -> Counter[str]:
+    return Counter(f"handler_{r.fields['fault']}" for r in records if r.event == "handler_fault")
 
 
-def acts(records: Sequence[Record]) -> Counter[str]:
-    """Return how often an operator did what."""
+def count_operator_actions(records: Sequence[Record]) -> Counter[str]:
     return Counter(r.fields["act"] for r in records if r.event == "operator" and r.phase == "ok")
 
 
-def _still_away(system: System, since_ns: int) -> list[str]:
-    away = [
+def _find_inactive(system: System, since_ns: int) -> list[str]:
+    inactive = [
         actor.name
-        for actor in system.processes.of("publisher", "operator")
-        if not has_succeeded(system.plan.records, actor.name, since_ns)
+        for actor in system.processes.with_role("publisher", "operator")
+        if not has_succeeded(system.config.records, actor.name, since_ns)
     ]
     with system.client() as client:
-        turned = history.workers_since(client, system.prefix, since_ns // 1000)
-    for actor in system.processes.of("worker"):
-        found = sum(worker.startswith(f"{actor.name}:".encode()) for worker in turned)
-        if found < actor.processes:
-            away.append(f"{actor.processes - found} of {actor.processes} processes of {actor.name}")
-    return away
+        active_workers = history.get_active_workers(client, system.prefix, since_ns // 1000)
+    for actor in system.processes.with_role("worker"):
+        count = sum(worker.startswith(f"{actor.name}:".encode()) for worker in active_workers)
+        if count < actor.processes:
+            inactive.append(
+                f"{actor.processes - count} of {actor.processes} processes of {actor.name}"
+            )
+    return inactive
 
 
-def _fates_in(folder: Path) -> set[str]:
-    """Return the fates that workers have written down, without reading what else they have."""
-    found: set[str] = set()
+def _read_handler_faults(folder: Path) -> set[str]:
+    """Return the handler faults logged so far, without parsing the other events."""
+    faults: set[str] = set()
     for path in folder.glob("worker-*.jsonl"):
         with path.open("rb") as lines:
-            found |= {
-                str(json.loads(line)["fate"])
+            faults |= {
+                str(json.loads(line)["fault"])
                 for line in lines
-                if FATE in line and line.endswith(b"\n")
+                if HANDLER_FAULT_MARKER in line and line.endswith(b"\n")
             }
-    return found
+    return faults
 
 
 def _is_empty(transport: RedisTransport) -> bool:
@@ -185,35 +190,35 @@ def _is_empty(transport: RedisTransport) -> bool:
 
 
 def _snapshot(transport: RedisTransport) -> Snapshot:
-    found: Snapshot = transport.perform(
-        calls.inspect(transport.prefix, PAGE, snapshot_decoder(PAGE))
+    snapshot: Snapshot = transport.perform(
+        calls.inspect(transport.prefix, PAGE_SIZE, snapshot_decoder(PAGE_SIZE))
     )
-    return found
+    return snapshot
 
 
-def _let_go(transport: RedisTransport) -> None:
-    """Resume what is paused or halted."""
+def _resume_all(transport: RedisTransport) -> None:
+    """Start the queue and resume all paused and halted groups."""
     transport.perform(calls.start(transport.prefix))
     cursor = "0"
     while cursor:
-        page = transport.perform(calls.held(transport.prefix, cursor, PAGE, decode_held_groups))
+        page = transport.perform(calls.held(transport.prefix, cursor, PAGE_SIZE, decode_held_groups))
         for view in page.groups:
             transport.perform(calls.resume(transport.prefix, view.group))
         cursor = page.cursor
 
 
-def _left(transport: RedisTransport) -> list[str]:
-    """Say of the groups that are left why they are."""
+def _describe_remaining(transport: RedisTransport) -> list[str]:
+    """Explain why each remaining group has not drained."""
     snapshot = _snapshot(transport)
     groups = dict.fromkeys(
         view.group
         for views in (snapshot.leased, snapshot.waiting, snapshot.parked, snapshot.held)
         for view in views
     )
-    told = [f"tiers: {[tier for tier in snapshot.tiers if tier.groups or tier.messages]}"]
-    for group in list(groups)[:MOST_TOLD]:
-        found = transport.perform(calls.explain(transport.prefix, group, decode_explanation))
-        told.append(f"{group}: {found.state}, {found.reason}; {found.group}")
-    if len(groups) > MOST_TOLD:
-        told.append(f"and {len(groups) - MOST_TOLD} groups more")
-    return told
+    lines = [f"tiers: {[tier for tier in snapshot.tiers if tier.groups or tier.messages]}"]
+    for group in list(groups)[:MAX_REPORTED_GROUPS]:
+        details = transport.perform(calls.explain(transport.prefix, group, decode_explanation))
+        lines.append(f"{group}: {details.state}, {details.reason}; {details.group}")
+    if len(groups) > MAX_REPORTED_GROUPS:
+        lines.append(f"and {len(groups) - MAX_REPORTED_GROUPS} more groups")
+    return lines

@@ -1,7 +1,6 @@
-"""What is to be published, and how are its handlers to treat it? The seed decides.
+"""Generate the soak test's messages and handler faults from a random seed.
 
-The same seed gives each publisher the same messages. What becomes of them depends on the
-moment, and on what breaks meanwhile.
+The same seed gives each publisher the same messages. Their outcomes still depend on timing.
 """
 
 from __future__ import annotations
@@ -12,49 +11,48 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 
-class Fate(NamedTuple):
-    """One way in which a handler treats a message."""
+class HandlerFault(NamedTuple):
+    """A failure or delay that a message asks its handler to inject."""
 
     name: str
     times: int
-    """How often, before it is treated well."""
+    """Number of deliveries affected before the message is handled normally."""
     weight: float = 0
-    """Share of all messages, beside those that come in every cycle."""
+    """Share of messages that get this fault, in addition to one per cycle."""
 
 
-FATES = (
-    Fate("raise", 1, 0.012),
-    Fate("exhaust", 3, 0.001),
-    Fate("retry", 1, 0.004),
-    Fate("snooze", 1, 0.004),
-    Fate("reject", 1, 0.001),
-    Fate("slow", 1, 0.01),
-    Fate("oversleep", 1),
-    Fate("hang", 1),
-    Fate("crash", 1),
-    Fate("poison", 3),
+HANDLER_FAULTS = (
+    HandlerFault("raise", 1, 0.012),
+    HandlerFault("exhaust", 3, 0.001),
+    HandlerFault("retry", 1, 0.004),
+    HandlerFault("snooze", 1, 0.004),
+    HandlerFault("reject", 1, 0.001),
+    HandlerFault("slow", 1, 0.01),
+    HandlerFault("oversleep", 1),
+    HandlerFault("hang", 1),
+    HandlerFault("crash", 1),
+    HandlerFault("poison", 3),
 )
-"""What handlers do, beside what they are for."""
 OK = "ok"
-MILD = ("raise", "retry", "snooze", "slow")
+MILD_FAULTS = ("raise", "retry", "snooze", "slow")
 
-# Each publisher has every fate once in so many messages; some are too dear for more. They stand
-# apart and each publisher has an order of its own: what is refused for a while may hit some.
+# Each publisher sends every fault once per cycle, since some are too costly to inject more often.
+# They are spaced out and shuffled per publisher, so that one outage cannot reject all of them.
 CYCLE_MESSAGES = 6000
-APART_MESSAGES = 40
-# Topic and its share. The last two set messages aside, alone or with all behind them.
+FAULT_SPACING = 40
+# Topics and their weights. On exhaustion, the last two dead-letter the message or its whole group.
 TOPICS = (
     ("proof.sync", 40),
     ("proof.async", 25),
     ("proof.each", 15),
     ("proof.all", 10),
-    ("proof.aside", 6),
-    ("proof.doom", 4),
+    ("proof.dead_letter", 6),
+    ("proof.dead_letter_group", 4),
 )
 GROUPS = 150
-WIDE_GROUPS = 5
-WAYS = (("one", 40), ("many", 25), ("async one", 15), ("async many", 10), ("commit", 10))
-MOST_AT_ONCE = 12
+CONCURRENT_GROUPS = 5
+METHODS = (("one", 40), ("many", 25), ("async one", 15), ("async many", 10), ("commit", 10))
+MAX_BATCH_SIZE = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +61,7 @@ class Message:
 
     topic: str
     group: str | None
-    fate: str
+    fault: str
     times: int
     options: dict[str, Any]
 
@@ -71,81 +69,87 @@ class Message:
 class Call(NamedTuple):
     """Messages that are published together."""
 
-    way: str
+    method: str
     messages: list[Message]
 
 
-def calls(seed: int, publisher: str) -> Iterator[Call]:
-    """Return what a publisher is to publish, without an end."""
-    chance = random.Random(f"{seed}/{publisher}")  # noqa: S311 - it is to be foreseen
-    order = chance.sample(FATES, len(FATES))
+def generate_calls(seed: int, publisher: str) -> Iterator[Call]:
+    """Yield an endless sequence of publish calls for a publisher."""
+    rng = random.Random(f"{seed}/{publisher}")  # noqa: S311 - must be reproducible
+    order = rng.sample(HANDLER_FAULTS, len(HANDLER_FAULTS))
     number = 0
     while True:
-        way = _choice(chance, WAYS)
-        count = chance.randint(2, MOST_AT_ONCE) if way.endswith("many") else 1
-        if way == "commit":
-            count = chance.randint(1, 4)
+        method = _weighted_choice(rng, METHODS)
+        count = rng.randint(2, MAX_BATCH_SIZE) if method.endswith("many") else 1
+        if method == "commit":
+            count = rng.randint(1, 4)
         messages = []
         for _ in range(count):
-            # What is published after a commit cannot tell which message it was a duplicate of.
-            messages.append(_message(chance, order, number, with_dedup=way != "commit"))
+            # A publish deferred until commit cannot return the id of a duplicate's original.
+            messages.append(_random_message(rng, order, number, with_dedup=method != "commit"))
             number += 1
-        yield Call(way, messages)
+        yield Call(method, messages)
 
 
-def steady(call: Call, *, is_async: bool) -> Call:
-    """Return a call for one executor, with no fate that stops a group or a process."""
-    way = call.way.removeprefix("async ")
+def make_steady(call: Call, *, is_async: bool) -> Call:
+    """Make a call sync or async, and remove faults that would stop a group or a process."""
+    method = call.method.removeprefix("async ")
     if is_async:
-        way = "async one" if way == "one" else "async many"
-    messages = [m if m.fate in MILD else replace(m, fate=OK, times=0) for m in call.messages]
-    return Call(way, messages)
+        method = "async one" if method == "one" else "async many"
+    messages = [
+        m if m.fault in MILD_FAULTS else replace(m, fault=OK, times=0) for m in call.messages
+    ]
+    return Call(method, messages)
 
 
-def _message(
-    chance: random.Random, order: Sequence[Fate], number: int, *, with_dedup: bool
+def _random_message(
+    rng: random.Random, order: Sequence[HandlerFault], number: int, *, with_dedup: bool
 ) -> Message:
-    fate, times = _fate(chance, order, number)
-    options = _options(chance, number, with_dedup=with_dedup)
-    return Message(_choice(chance, TOPICS), _group(chance, options), fate, times, options)
+    fault, times = _choose_fault(rng, order, number)
+    options = _random_options(rng, number, with_dedup=with_dedup)
+    return Message(
+        _weighted_choice(rng, TOPICS), _random_group(rng, options), fault, times, options
+    )
 
 
-def _fate(chance: random.Random, order: Sequence[Fate], number: int) -> tuple[str, int]:
-    place, rest = divmod(number % CYCLE_MESSAGES, APART_MESSAGES)
-    if rest == 0 and place < len(order):
-        return order[place][:2]
-    weights = [fate.weight for fate in FATES]
-    drawn = chance.choices([*FATES, None], [*weights, 1 - sum(weights)])[0]
+def _choose_fault(
+    rng: random.Random, order: Sequence[HandlerFault], number: int
+) -> tuple[str, int]:
+    index, rest = divmod(number % CYCLE_MESSAGES, FAULT_SPACING)
+    if rest == 0 and index < len(order):
+        return order[index][:2]
+    weights = [fault.weight for fault in HANDLER_FAULTS]
+    drawn = rng.choices([*HANDLER_FAULTS, None], [*weights, 1 - sum(weights)])[0]
     return drawn[:2] if drawn else (OK, 0)
 
 
-def _group(chance: random.Random, options: dict[str, Any]) -> str | None:
-    kind = chance.random()
+def _random_group(rng: random.Random, options: dict[str, Any]) -> str | None:
+    kind = rng.random()
     if kind < 0.05:
         return None
     if kind < 0.12:
         options["width"] = 3
-        return f"wide-{chance.randrange(WIDE_GROUPS)}"
-    # The lower a group's number, the more it has to do.
-    return f"group-{int(GROUPS * chance.random() ** 2)}"
+        return f"wide-{rng.randrange(CONCURRENT_GROUPS)}"
+    # Lower-numbered groups receive more messages.
+    return f"group-{int(GROUPS * rng.random() ** 2)}"
 
 
-def _options(chance: random.Random, number: int, *, with_dedup: bool) -> dict[str, Any]:
+def _random_options(rng: random.Random, number: int, *, with_dedup: bool) -> dict[str, Any]:
     options: dict[str, Any] = {}
-    if chance.random() < 0.3:
-        options["priority"] = chance.randint(0, 4)
-    kind = chance.random()
+    if rng.random() < 0.3:
+        options["priority"] = rng.randint(0, 4)
+    kind = rng.random()
     if kind < 0.04:
-        options["delay"] = round(chance.uniform(0.1, 3), 2)
+        options["delay"] = round(rng.uniform(0.1, 3), 2)
     elif kind < 0.05:
-        options |= {"delay": round(chance.uniform(0.1, 1), 2), "hold": True}
+        options |= {"delay": round(rng.uniform(0.1, 1), 2), "hold": True}
     elif kind < 0.07:
-        options["expires_in"] = round(chance.uniform(0.5, 5), 2)
+        options["expires_in"] = round(rng.uniform(0.5, 5), 2)
     elif kind < 0.10 and with_dedup:
         options["dedup_key"] = f"key-{number}"
     return options
 
 
-def _choice(chance: random.Random, weighted: tuple[tuple[str, int], ...]) -> str:
+def _weighted_choice(rng: random.Random, weighted: tuple[tuple[str, int], ...]) -> str:
     names = [name for name, _ in weighted]
-    return chance.choices(names, [weight for _, weight in weighted])[0]
+    return rng.choices(names, [weight for _, weight in weighted])[0]

@@ -1,4 +1,4 @@
-"""How does a test write a history down?"""
+"""Build synthetic histories for the checker's tests."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ SECOND_US = 1_000_000
 A, B, C = (letter * 32 for letter in "abc")
 
 
-def element(name: str, *, expires_ms: int = 0, body: bytes = b"1") -> bytes:
-    """Return a message as its list holds it."""
-    return b"%s%013d%013d%s" % (name.encode(), START_US // 1000, expires_ms, body)
+def element(message_id: str, *, expires_ms: int = 0, body: bytes = b"1") -> bytes:
+    """Encode a message as a list element."""
+    return b"%s%013d%013d%s" % (message_id.encode(), START_US // 1000, expires_ms, body)
 
 
 class History:
-    """Operations one after the other, half a second apart, on one shard."""
+    """A sequence of operations on one shard, half a second apart."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
@@ -37,7 +37,7 @@ class History:
         number: int | None = None,
         error: str = "",
     ) -> History:
-        """Add an operation; an effect is (command, key, reply, what follows the key ...)."""
+        """Add an operation. Each effect is `(command, key, reply, *arguments)`."""
         self.at_us += SECOND_US // 2
         self.operations.append(
             Operation(
@@ -45,39 +45,41 @@ class History:
                 script,
                 self.at_us,
                 commands,
-                tuple(_bytes(one) for one in args),
-                _sent(reply),
+                tuple(_bytes(value) for value in args),
+                _encode_reply(reply),
                 error,
                 tuple(
                     Effect(
                         command,
                         key.encode(errors="surrogateescape"),
-                        _sent(told),
+                        _encode_reply(result),
                         tuple(map(_bytes, rest)),
                     )
-                    for command, key, told, *rest in effects
+                    for command, key, result, *rest in effects
                 ),
             )
         )
         return self
 
     def wait(self, seconds: float) -> History:
-        """Let time pass."""
+        """Advance the clock."""
         self.at_us += int(seconds * SECOND_US)
         return self
 
-    def publish(self, *names: str, group: str = "g", depth: int = 0, sequence: int = 1) -> History:
-        """Publish messages to a group that has so many."""
+    def publish(
+        self, *message_ids: str, group: str = "g", depth: int = 0, sequence: int = 1
+    ) -> History:
+        """Publish to a group that already has `depth` messages."""
         args = ["me", sequence, "fair", "0"]
-        for name in names:
-            args += [group if name is names[0] else "", name, b"1"]
-        elements = [element(name) for name in names]
-        pushed = ("RPUSH", f"q:{group}", depth + len(names), *elements)
+        for message_id in message_ids:
+            args += [group if message_id is message_ids[0] else "", message_id, b"1"]
+        elements = [element(message_id) for message_id in message_ids]
+        pushed = ("RPUSH", f"q:{group}", depth + len(message_ids), *elements)
         return self.add("publish", tuple(args), ["ok", 1], pushed)
 
     def claim(
         self,
-        name: str,
+        message_id: str,
         token: int,
         *,
         group: str = "g",
@@ -85,74 +87,79 @@ class History:
         failures: str = "0",
         worker: str = "anna",
     ) -> History:
-        """Lease a group, whose head this is, for 30 seconds."""
-        row = [group, str(token), deliveries, failures, "0", element(name)]
+        """Lease a group with the given head for 30 seconds."""
+        row = [group, str(token), deliveries, failures, "0", element(message_id)]
         lock = ("SET", f"lock:{group}", "OK", token, "PX", 30_000, "NX")
         return self.add("claim", (worker, 30_000, 0), [[row], -1], lock)
 
-    def ack(self, name: str, token: int, *, group: str = "g", left: int = 0) -> History:
-        """Finish a group's head."""
+    def ack(self, message_id: str, token: int, *, group: str = "g", left: int = 0) -> History:
+        """Acknowledge a group's head."""
         return self.add(
             "ack",
-            (group, token, name),
+            (group, token, message_id),
             ["ok", left],
-            ("LPOP", f"q:{group}", [element(name)], 1),
+            ("LPOP", f"q:{group}", [element(message_id)], 1),
             ("DEL", f"lock:{group}", 1),
         )
 
     def publish_with(
-        self, name: str, *effects: Any, sequence: int = 1, reply: Any = None, **options: Any
+        self, message_id: str, *effects: Any, sequence: int = 1, reply: Any = None, **options: Any
     ) -> History:
         """Publish one message to the group "g" with options."""
-        asked = {"hold": 0, **options}
-        terms = " ".join(str(asked.get(one, "")) for one in ("expires_ms", "due", "hold"))
-        words = (asked.get(one, "") for one in ("dedup_key", "dedup_ms", "digest", "width"))
-        args = ("me", sequence, "fair", 0, 1, "g", f"{name} 0 {terms}", "1", *words)
+        values = {"hold": 0, **options}
+        header = " ".join(str(values.get(key, "")) for key in ("expires_ms", "due", "hold"))
+        extra_args = (values.get(key, "") for key in ("dedup_key", "dedup_ms", "digest", "width"))
+        args = ("me", sequence, "fair", 0, 1, "g", f"{message_id} 0 {header}", "1", *extra_args)
         return self.add("publish_with", args, reply or ["ok", 1, []], *effects)
 
-    def schedule(self, name: str, noted: bytes, sequence: int = 1) -> History:
+    def schedule(self, message_id: str, data: bytes, sequence: int = 1) -> History:
         """Publish a message that joins its group in a second."""
-        effect = ("HSET", "scheduled:data", 1, name, noted)
-        return self.publish_with(name, effect, sequence=sequence, due="+1000")
+        effect = ("HSET", "scheduled:data", 1, message_id, data)
+        return self.publish_with(message_id, effect, sequence=sequence, due="+1000")
 
-    def skip(self, name: str, written: Any) -> History:
-        """Set the group's head aside, as an operator does."""
-        args = ("g", name, f"once {name}")
-        return self.add("skip", args, ["ok", 0], ("LPOP", "q:g", element(name)), written)
+    def skip(self, message_id: str, effect: Any) -> History:
+        """Dead-letter the group's head with the `skip` script."""
+        args = ("g", message_id, f"once {message_id}")
+        return self.add("skip", args, ["ok", 0], ("LPOP", "q:g", element(message_id)), effect)
 
-    def start(self, name: str, token: int) -> History:
-        """Lease the head of a wide group, which becomes a group of its own."""
-        place = f"g\udcff{name}"
-        row = [place, str(token), 1, "0", "0", element(name)]
-        popped, pushed = ("LPOP", "q:g", element(name)), ("RPUSH", f"q:{place}", 1, element(name))
-        lock = ("SET", f"lock:{place}", "OK", token, "PX", 30_000, "NX")
+    def start(self, message_id: str, token: int) -> History:
+        """Move the head of a concurrent group to a slot and lease it."""
+        slot = f"g\udcff{message_id}"
+        row = [slot, str(token), 1, "0", "0", element(message_id)]
+        popped, pushed = (
+            ("LPOP", "q:g", element(message_id)),
+            ("RPUSH", f"q:{slot}", 1, element(message_id)),
+        )
+        lock = ("SET", f"lock:{slot}", "OK", token, "PX", 30_000, "NX")
         return self.add("claim", ("anna", 30_000, 0), [[row], -1], popped, pushed, lock)
 
-    def renew(self, token: int, word: str = "ok", lasts_ms: int = 30_000) -> History:
-        """Push the deadline of a group's lease out."""
-        effect = ("PEXPIRE", "lock:g", 1, lasts_ms)
-        return self.add("renew", (30_000, 1, "g", token), [word], effect)
+    def renew(self, token: int, status: str = "ok", duration_ms: int = 30_000) -> History:
+        """Extend the group's lease."""
+        effect = ("PEXPIRE", "lock:g", 1, duration_ms)
+        return self.add("renew", (30_000, 1, "g", token), [status], effect)
 
-    def nack(self, name: str, token: int, *, group: str = "g", left: int = 1) -> History:
-        """Give a group's head back after a failure."""
-        args = (group, token, name, 0, "boom")
+    def nack(self, message_id: str, token: int, *, group: str = "g", left: int = 1) -> History:
+        """Report that a group's head failed."""
+        args = (group, token, message_id, 0, "boom")
         return self.add("nack", args, ["ok", left], ("DEL", f"lock:{group}", 1))
 
 
 def turn(*settlement: Any) -> tuple[Any, ...]:
-    """Return the arguments of a turn that claims nothing, with the words of a settlement."""
+    """Return the arguments of a `turn` call with an optional settlement and no claims."""
     details = [""] if len(settlement) > 4 else []
     started = int(bool(settlement))
     return ("anna", 0, 30_000, 0, 0, 1, 0, 0, -1, "", "", started, *settlement, *details)
 
 
-def letter(name: str, *, entry: str = "1-0", group: str = "g", reason: str = "skipped") -> Any:
+def dead_letter(
+    message_id: str, *, entry: str = "1-0", group: str = "g", reason: str = "skipped"
+) -> Any:
     """Return the effect that writes a dead letter."""
-    fields = ("group", group, "element", element(name), "reason", reason)
+    fields = ("group", group, "element", element(message_id), "reason", reason)
     return ("XADD", "dead", entry, "*", *fields)
 
 
-def judged(
+def check_history(
     history: History,
     *records: Record,
     left: Sequence[str | bytes] = (),
@@ -163,15 +170,15 @@ def judged(
     audit: Sequence[str] = (),
     **limits: Any,
 ) -> Verdict:
-    """Return the verdict on a history.
+    """Check a history against a final state and return the verdict.
 
-    What the server holds in the end: `left` in the group "g", which is leased under the token
-    `locked`, messages of it that were started; dead letters by entry, and what is noted of
-    scheduled messages by id.
+    In the final state, group "g" has the messages `left`, the slots `started` and a lease with the
+    token `locked`. `dead` is keyed by entry id and `scheduled` by message id.
     """
-    elements = tuple(one if isinstance(one, bytes) else element(one) for one in left)
+    elements = tuple(value if isinstance(value, bytes) else element(value) for value in left)
     lists = {
-        f"g\udcff{name}".encode(errors="surrogateescape"): (element(name),) for name in started
+        f"g\udcff{message_id}".encode(errors="surrogateescape"): (element(message_id),)
+        for message_id in started
     }
     if elements:
         lists[b"g"] = elements
@@ -186,12 +193,12 @@ def judged(
 
 
 def record(event: str, phase: str, *, at_us: int = START_US, **fields: Any) -> Record:
-    """Return a line of an actor."""
+    """Build an event log record."""
     return Record(at_us * 1000, at_us * 1000, 4711, event, phase, fields)
 
 
-def named(verdict: Verdict) -> set[str]:
-    """Return which invariants are said to be broken."""
+def violated_invariants(verdict: Verdict) -> set[str]:
+    """Return the names of the violated invariants."""
     return {finding.split()[0] for finding in verdict.findings}
 
 
@@ -199,8 +206,8 @@ def _bytes(value: Any) -> bytes:
     return value if isinstance(value, bytes) else str(value).encode(errors="surrogateescape")
 
 
-def _sent(value: Any) -> Any:
-    """Return a reply as scripts send it: texts are bytes."""
+def _encode_reply(value: Any) -> Any:
+    """Encode the strings in a reply as bytes, as Redis returns them."""
     if isinstance(value, list):
-        return [_sent(part) for part in value]
+        return [_encode_reply(part) for part in value]
     return value.encode(errors="surrogateescape") if isinstance(value, str) else value

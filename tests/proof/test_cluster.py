@@ -1,4 +1,4 @@
-"""Do order and leases hold on a real cluster while slots move and primaries fail?"""
+"""Tests for the cluster fault-injection run."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ import sys
 
 import pytest
 
-from proof.cluster.replication_loss import without_losses
+from proof.cluster.replication_loss import exclude_losses
 from proof.event_log import Record
 from proof.soak.processes import REPOSITORY
 from tests.servers import available_kinds
 
 
-def test_a_loss_is_excused_by_a_failover_at_that_time_unless_a_replica_has_confirmed():
+def test_failover_may_lose_only_unconfirmed_publishes():
     before, during = (Record(at_ns, 0, 1, "publish", "ok", {"id": "a"}) for at_ns in (5, 15))
 
     for is_confirmed, phases in ((False, ["ok", "unknown"]), (True, ["ok", "ok"])):
-        kept, losses = without_losses(
+        kept, losses = exclude_losses(
             [before, during], [], {"killed": range(10, 20)}, is_confirmed=is_confirmed
         )
         assert [record.phase for record in kept] == phases
@@ -27,10 +27,10 @@ def test_a_loss_is_excused_by_a_failover_at_that_time_unless_a_replica_has_confi
 
 @pytest.mark.long
 @pytest.mark.timeout(0)
-def test_no_confirmed_message_is_lost_or_out_of_order_on_a_cluster():
+def test_cluster_run_passes():
     options = [f"--server={available_kinds()[0]}", "--on=cluster", "--confirm=1", "--calm=0"]
     command = [sys.executable, "-m", "proof.cluster", *options]
-    answer = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    process = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
 
-    assert answer.returncode == 0, answer.stdout + answer.stderr
-    assert "killed_primary" in json.loads(answer.stdout)["faults"]
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert "killed_primary" in json.loads(process.stdout)["faults"]

@@ -1,4 +1,4 @@
-"""The combined run, and its oracle."""
+"""Tests for the combined fault-injection run and its oracle."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ VIOLATIONS = {
     "lost dead letter": History(ONE, [], dead_lettered={"id-1"}),
     "duplicated": History(TWO, effects(1, 2, 1)),
     "duplicated by a redrive": History(ONE, effects(1, 1), dead_lettered={"id-1"}),
-    "duplicated in a wide group": History([message(1, order="none")], effects(1, 1)),
+    "duplicated in a concurrent group": History([message(1, order="none")], effects(1, 1)),
     "duplicated within the retention": History(ONE, effects(1, 1), unprotected=[(80, 99)]),
     "uncommitted": History(ONE, effects(1, 2)),
     "partial": History(ONE, [Effect(1, 100, is_complete=False)]),
@@ -62,7 +62,7 @@ VALID = {
     "repeated without once": History([message(1, **PLAIN), message(2)], effects(1, 2, 1)),
     "repeated beyond the retention": History(ONE, effects(1, 1), unprotected=[(99, 101)]),
     "different groups": swapped({}, {"group": "other"}),
-    "wide group": swapped({"order": "none"}, {"order": "none"}),
+    "concurrent group": swapped({"order": "none"}, {"order": "none"}),
     "redriven": swapped({}, {}, dead_lettered={"id-1"}, dead_letters_seen={"id-1": "skipped"}),
     "eta not yet due": swapped(ETA, {}),
     "hold published before an eta": swapped(ETA, {"delay": 5, "due_at": 7}),
@@ -98,7 +98,7 @@ def test_unexercised_feature_fails_the_run():
 
 @pytest.mark.long
 @pytest.mark.timeout(0)
-@pytest.mark.skipif(not find_program("initdb"), reason="needs PostgreSQL's server")
+@pytest.mark.skipif(not find_program("initdb"), reason="requires the PostgreSQL server")
 def test_short_run_exercises_everything_without_violations():
     pytest.importorskip("psycopg")
     command = [sys.executable, "-m", "proof.commits", "--seconds=10", "--seed=1"]

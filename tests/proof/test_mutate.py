@@ -1,4 +1,4 @@
-"""Does the mutator make each kind of change, and tell which ones the tests notice?"""
+"""Tests for the mutation testing tool."""
 
 from __future__ import annotations
 
@@ -33,38 +33,40 @@ end
 """
 
 
-def changed(path: str, text: str) -> set[str]:
-    """Return the lines that changes of a file lead to, without the space around them."""
+def mutated_lines(path: str, text: str) -> set[str]:
+    """Return the changed line of each mutant that compiles, stripped of whitespace."""
     text = text.strip()
     source = text.encode()
-    texts = [mutant.put_into(source) for mutant in mutate.changes(path, source)]
-    programs = [text.decode() for text in texts if mutate._is_program(path, text)]
+    texts = [mutant.apply(source) for mutant in mutate.generate_mutants(path, source)]
+    programs = [text.decode() for text in texts if mutate._compiles(path, text)]
     return {
-        line.strip() for one in programs for line in set(one.split("\n")) - set(text.split("\n"))
+        line.strip()
+        for mutant in programs
+        for line in set(mutant.split("\n")) - set(text.split("\n"))
     }
 
 
-def test_statements_comparisons_and_numbers_are_changed_where_it_matters():
-    assert changed("a.py", PYTHON) == {
+def test_mutates_statements_comparisons_and_integers():
+    assert mutated_lines("a.py", PYTHON) == {
         "SIZES = [2]",
         "def add(total: int, more: int = 3) -> int:",
         "if more != 0:",
         "if more == 1:",
         "pass",
     }
-    # Half of a statement that goes over two lines is no program.
-    assert changed("a.lua", LUA) == {"", "if #list >= 3 then", "if #list < 4 then"}
+    # Deleting one line of a two-line statement is a syntax error, so that mutant is skipped.
+    assert mutated_lines("a.lua", LUA) == {"", "if #list >= 3 then", "if #list < 4 then"}
 
 
-def test_a_seed_draws_the_same_sample_each_time(tmp_path: Path):
+def test_sample_is_deterministic(tmp_path: Path):
     (tmp_path / "a.py").write_text(PYTHON)
     (tmp_path / "a.lua").write_text(LUA)
     first, again, other = (mutate.sample(tmp_path, seed, 4, ["."]) for seed in (1, 1, 2))
     assert first == again != other
-    assert [one.path for one in first] == ["a.lua", "a.py"] * 2
+    assert [mutant.path for mutant in first] == ["a.lua", "a.py"] * 2
 
 
-def test_it_tells_which_mutants_the_tests_notice(
+def test_reports_killed_and_surviving_mutants(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     (tmp_path / "tiny.py").write_text("TESTED = 1\nUNTESTED = 1\n")
@@ -72,14 +74,17 @@ def test_it_tells_which_mutants_the_tests_notice(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(mutate, "PYTEST", "test_tiny.py")
     assert mutate.main(["--within", "tiny.py"]) == 0
-    *lines, end = capsys.readouterr().out.splitlines()
+    *lines, summary = capsys.readouterr().out.splitlines()
     assert sorted(lines) == [
         "SURVIVED  tiny.py:2  UNTESTED = 1  [1 → 2]",
-        "noticed   tiny.py:1  TESTED = 1  [1 → 2]  (AssertionError: ONE)",
+        "killed    tiny.py:1  TESTED = 1  [1 → 2]  (AssertionError: ONE)",
     ]
-    assert end == "1 of 2 mutants were noticed"
+    assert summary == "1 of 2 mutants were killed"
     assert (tmp_path / "tiny.py").read_text() == "TESTED = 1\nUNTESTED = 1\n"
 
 
-def test_tests_that_hang_have_noticed_it(tmp_path: Path):
-    assert mutate.failure(tmp_path, ["-c", "import signal; signal.pause()"], 0.1) == "no end in 0 s"
+def test_timeout_counts_as_failure(tmp_path: Path):
+    assert (
+        mutate.run_tests(tmp_path, ["-c", "import signal; signal.pause()"], 0.1)
+        == "timed out after 0 s"
+    )
