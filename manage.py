@@ -1,5 +1,5 @@
 #!/usr/bin/env python
-"""The demo project's entry: `python manage.py demo_flights`, `demo_admin`, and Django's own."""
+"""Command-line utility for the demo project. Try `demo_flights` or `demo_admin`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from django.core.management import execute_from_command_line
 
 
 def main() -> None:
-    """Run the command that the command line names."""
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "demo.settings")
     execute_from_command_line(sys.argv)
 

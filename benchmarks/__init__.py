@@ -1,1 +1,1 @@
-"""How fast is groupqueue on this machine? `python -m benchmarks.run` measures it."""
+"""Performance benchmarks. Run the main suite with `python -m benchmarks.run`."""

@@ -1,6 +1,6 @@
-"""`python -m benchmarks.fairness`: how long do groups wait beside groups with more messages?
+"""Measure how long groups wait when they compete with busier groups.
 
-It simulates floods, new groups and tiers on its own server; see benchmarks/fairness_simulation.py.
+Simulates floods, new groups and tiers on a temporary server. See benchmarks/fairness_simulation.py.
 """
 
 from __future__ import annotations
@@ -16,55 +16,60 @@ from typing import Any
 
 from benchmarks import report
 from benchmarks.fairness_simulation import Arrivals, Scenario, Wait, simulate
-from benchmarks.server import Server, add_server_options, own_server
+from benchmarks.server import Server, add_server_options, temporary_server
 from groupqueue.core.keys import shard_prefix
 from groupqueue.core.messages import TIERS
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.options import WorkerOptions
 
-Fared = dict[str, dict[str, Any]]
+StatsByClass = dict[str, dict[str, Any]]
 
 FLOODING_GROUPS = 20
 # More than the virtual workers, so that each tier could keep all of them busy.
 GROUPS_PER_TIER = 6
-TURNS = 2000
+FETCHES = 2000
 WORKERS = 4
 SERVICE_MS = 8.0
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the simulation that the command line asks for."""
-    options = parser().parse_args(arguments)
-    with own_server(options.server, options.connect) as server:
-        found = report.heading(server.describe()) | {
+    options = build_parser().parse_args(arguments)
+    with temporary_server(options.server, options.connect) as server:
+        result = report.heading(server.describe()) | {
             "turns": options.turns,
             "workers": options.workers,
             "service_ms": options.service_ms,
             "scenarios": {
-                scenario.name: simulated(server, scenario, options) for scenario in scenarios()
+                scenario.name: run_scenario(server, scenario, options) for scenario in scenarios()
             },
         }
     if options.json:
-        print(json.dumps(found, indent=2, ensure_ascii=False))
+        print(json.dumps(result, indent=2, ensure_ascii=False))
     else:
-        print(report.headline(found), table(found), LEGEND, sep="\n\n")
+        print(report.headline(result), format_table(result), LEGEND, sep="\n\n")
 
 
-def parser() -> argparse.ArgumentParser:
-    """Return the command line's options."""
+def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.fairness", description=__doc__)
-    parser.add_argument("--turns", type=int, default=TURNS, help=f"per scenario ({TURNS})")
-    parser.add_argument("--workers", type=int, default=WORKERS, help=f"virtual ones ({WORKERS})")
     parser.add_argument(
-        "--service-ms", type=float, default=SERVICE_MS, help=f"per message ({SERVICE_MS:g})"
+        "--turns", type=int, default=FETCHES, help=f"fetches per scenario (default: {FETCHES})"
+    )
+    parser.add_argument(
+        "--workers", type=int, default=WORKERS, help=f"simulated workers (default: {WORKERS})"
+    )
+    parser.add_argument(
+        "--service-ms",
+        type=float,
+        default=SERVICE_MS,
+        help=f"handler time per message (default: {SERVICE_MS:g})",
     )
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     add_server_options(parser)
     return parser
 
 
-def simulated(server: Server, scenario: Scenario, options: argparse.Namespace) -> Fared:
-    """Simulate one scenario on a shard of its own; return how each class of groups fared."""
+def run_scenario(server: Server, scenario: Scenario, options: argparse.Namespace) -> StatsByClass:
+    """Simulate a scenario on its own shard and return the statistics for each class of groups."""
     print(f"simulating {scenario.name}", file=sys.stderr)
     prefix = shard_prefix(scenario.name)
     with closing(RedisTransport(server.client(), prefix, arrival=scenario.arrival)) as transport:
@@ -93,18 +98,21 @@ def scenarios() -> list[Scenario]:
 
 
 def flood() -> Scenario:
-    """Groups with an endless backlog, and one group that gets a message now and then."""
+    """Groups with an endless backlog, and one group with occasional messages."""
     return Scenario(
         name="flood",
         backlogged={f"flood-{number:02}": 0 for number in range(FLOODING_GROUPS)},
-        arrivals=_now_and_then,
+        arrivals=_occasional_arrivals,
     )
 
 
 def fresh(arrival: str) -> Scenario:
-    """A message of a new group per claim, and one group with an endless backlog."""
+    """One new group per claim, competing with a group that has an endless backlog."""
     return Scenario(
-        name=f"fresh_{arrival}", backlogged={"backlogged-0": 0}, arrivals=_fresh, arrival=arrival
+        name=f"fresh_{arrival}",
+        backlogged={"backlogged-0": 0},
+        arrivals=_new_group_arrivals,
+        arrival=arrival,
     )
 
 
@@ -123,7 +131,7 @@ def tiers(
             for tier in reversed(TIERS)
             for number in range(GROUPS_PER_TIER)
         },
-        arrivals=_nothing,
+        arrivals=_no_arrivals,
         options=WorkerOptions(
             queues=("default",),
             priority_share=priority_share,
@@ -133,23 +141,23 @@ def tiers(
     )
 
 
-def _now_and_then(chance: random.Random) -> Arrivals:
+def _occasional_arrivals(rng: random.Random) -> Arrivals:
     while True:
         # Longer than a round, so that no message waits for its predecessor's handler.
-        for _ in range(chance.randint(FLOODING_GROUPS + 10, FLOODING_GROUPS + 30)):
+        for _ in range(rng.randint(FLOODING_GROUPS + 10, FLOODING_GROUPS + 30)):
             yield ()
         yield ("light-0",)
 
 
-def _fresh(chance: random.Random) -> Arrivals:
+def _new_group_arrivals(rng: random.Random) -> Arrivals:
     number = 0
     while True:
-        # With random names: of groups with equal moments, the first by name is claimed.
-        yield (f"fresh-{chance.getrandbits(32):08x}.{number}",)
+        # Use random names, because groups with equal timestamps are claimed in name order.
+        yield (f"fresh-{rng.getrandbits(32):08x}.{number}",)
         number += 1
 
 
-def _nothing(_: random.Random) -> Arrivals:
+def _no_arrivals(_: random.Random) -> Arrivals:
     while True:
         yield ()
 
@@ -157,15 +165,17 @@ def _nothing(_: random.Random) -> Arrivals:
 # The report ----------------------------------------------------------------------------
 
 
-def by_class(waits: Sequence[Wait]) -> Fared:
-    """Return how each class of groups fared, ready for JSON."""
-    claims = sum(wait.is_over for wait in waits)
+def by_class(waits: Sequence[Wait]) -> StatsByClass:
+    """Return JSON-serializable wait statistics for each class of groups."""
+    claims = sum(wait.is_finished for wait in waits)
     kinds = sorted({wait.kind for wait in waits}, reverse=True)
-    return {kind: _fared([wait for wait in waits if wait.kind == kind], claims) for kind in kinds}
+    return {
+        kind: _summarize([wait for wait in waits if wait.kind == kind], claims) for kind in kinds
+    }
 
 
-def _fared(waits: Sequence[Wait], claims: int) -> dict[str, Any]:
-    claimed = sum(wait.is_over for wait in waits)
+def _summarize(waits: Sequence[Wait], claims: int) -> dict[str, Any]:
+    claimed = sum(wait.is_finished for wait in waits)
     milliseconds = [wait.seconds * 1000 for wait in waits]
     longest = max(waits, key=lambda wait: wait.claims)
     return {
@@ -174,7 +184,7 @@ def _fared(waits: Sequence[Wait], claims: int) -> dict[str, Any]:
         "mean_claims": round(statistics.mean(wait.claims for wait in waits), 2),
         "p99_claims": _p99(wait.claims for wait in waits),
         "longest_claims": longest.claims,
-        "longest_is_over": longest.is_over,
+        "longest_is_over": longest.is_finished,
         "p99_rounds": round(_p99(wait.rounds for wait in waits), 2),
         "mean_ms": round(statistics.mean(milliseconds), 2),
         "p99_ms": round(_p99(milliseconds), 2),
@@ -186,34 +196,34 @@ def _p99(values: Iterable[float]) -> float:
     return ordered[int(len(ordered) * 0.99)]
 
 
-def table(found: report.Report) -> str:
-    """Return the report for people."""
-    head = ["scenario", "class", "claimed", "share", "mean", "p99", "longest", "rounds"]
-    rows = [[*head, "mean ms", "p99 ms"]]
-    for name, kinds in found["scenarios"].items():
-        rows += [[name, kind, *_cells(fared)] for kind, fared in kinds.items()]
-    return report.aligned(rows, left=(0, 1))
+def format_table(result: report.Report) -> str:
+    """Format the report as a text table."""
+    header = ["scenario", "class", "claimed", "share", "mean", "p99", "longest", "rounds"]
+    rows = [[*header, "mean ms", "p99 ms"]]
+    for name, kinds in result["scenarios"].items():
+        rows += [[name, kind, *_cells(stats)] for kind, stats in kinds.items()]
+    return report.format_rows(rows, left=(0, 1))
 
 
-def _cells(fared: dict[str, Any]) -> list[str]:
-    longest = f"{'' if fared['longest_is_over'] else '≥'}{fared['longest_claims']}"
+def _cells(stats: dict[str, Any]) -> list[str]:
+    longest = f"{'' if stats['longest_is_over'] else '≥'}{stats['longest_claims']}"
     return [
-        f"{fared['claimed']}",
-        f"{fared['share']:.1%}",
-        *(f"{fared[key]:.0f}" for key in ("mean_claims", "p99_claims")),
+        f"{stats['claimed']}",
+        f"{stats['share']:.1%}",
+        *(f"{stats[key]:.0f}" for key in ("mean_claims", "p99_claims")),
         longest,
-        f"{fared['p99_rounds']:.1f}",
-        *(f"{fared[key]:.0f}" for key in ("mean_ms", "p99_ms")),
+        f"{stats['p99_rounds']:.1f}",
+        *(f"{stats[key]:.0f}" for key in ("mean_ms", "p99_ms")),
     ]
 
 
 LEGEND = """\
-Per class of groups: how many claims it got and their share; how long a group waited from
-being due to its claim, counted in claims (mean, p99, longest) and in ms (mean, p99);
-rounds: the p99 of waits divided by the number of groups that waited when they began. That
-number is the fair share of a wait: 1 round where all are equal; below the highest tier
-1 / (1 - PRIORITY_SHARE). What still waited at the end counts with its length so far; ≥: such
-a wait is the longest. Waits in claims are the same on every machine."""
+claimed, share: the number and share of claims that went to this class of groups.
+mean, p99, longest: the wait from becoming due to being claimed, counted in claims. These
+  values are the same on every machine.
+rounds: the p99 of each wait divided by the number of groups waiting when it began. A fair wait
+  is 1 round among equal groups, or 1 / (1 - PRIORITY_SHARE) below the highest tier.
+Unfinished waits count with their length so far. ≥ marks a longest wait that was unfinished."""
 
 
 if __name__ == "__main__":

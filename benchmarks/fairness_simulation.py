@@ -1,9 +1,8 @@
-"""How long do groups wait when a fixed number of workers claims from a queue?
+"""Simulate a fixed number of workers and record how long each group waits.
 
-The turns are real: they use the script of the workers, on a real server, with the worker's own
-`ClaimShares`. The workers are virtual: they take their turns one after the other. In each turn a
-worker acks the message of its last turn and claims the next. So a handler takes as long as one
-turn of every worker, and the waits, counted in claims, are the same on every machine.
+Fetches use the real script, a real server and the worker's `ClaimShares`. Only the workers are
+simulated: they fetch in round-robin order, each acknowledging its previous message and claiming the
+next. A handler therefore lasts one round, and waits counted in claims are machine-independent.
 """
 
 from __future__ import annotations
@@ -22,17 +21,17 @@ from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
 VISIBILITY_SECONDS = 60.0
-# How many messages a backlogged group has at the start; one follows for each that is claimed.
+# Initial depth of a backlogged group. Each claimed message is replaced with a new one.
 BACKLOG = 3
 SEED = 20
 
 Arrivals = Iterator[Sequence[str]]
-"""Before each turn: the groups that get a message in the lowest tier."""
+"""Yields, before each fetch, the groups that receive a message in the lowest tier."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """Which groups get messages, and how the workers claim them.
+    """A pattern of arriving messages, and the options of the workers that claim them.
 
     A group's name is `<class>-<number>`; waits are reported by class.
     """
@@ -46,16 +45,15 @@ class Scenario:
 
 
 class Wait(NamedTuple):
-    """How long a group waited from the moment when it became due until its claim."""
+    """The time between a group becoming due and being claimed."""
 
     group: str
     claims: int
-    """How many claims there were in that time, its own included."""
+    """Number of claims during the wait, including the group's own."""
     seconds: float
     round: int
-    """How many groups were waiting when it became due, itself included. After so many claims, each
-    of them could have been claimed once."""
-    is_over: bool
+    """Number of groups waiting when this one became due, including itself."""
+    is_finished: bool
     """False when the group was still waiting at the end of the simulation."""
 
     @property
@@ -77,20 +75,20 @@ def simulate(
     workers: int,
     service_seconds: float = 0,
 ) -> list[Wait]:
-    """Let the workers take `turns` turns on an empty shard, and return all waits.
+    """Run `turns` fetches on an empty shard and return all waits.
 
-    A handler takes `service_seconds`, or longer when the turns do.
+    Each handler takes `service_seconds`, or longer if the fetches are slow.
     """
-    crew = [_Worker(number, scenario.options) for number in range(workers)]
+    pool = [_Worker(number, scenario.options) for number in range(workers)]
     arrivals = scenario.arrivals(random.Random(SEED))  # noqa: S311
-    line = _Line(transport, scenario)
-    line.publish([group for group in scenario.backlogged for _ in range(BACKLOG)])
+    tracker = _WaitTracker(transport, scenario)
+    tracker.publish([group for group in scenario.backlogged for _ in range(BACKLOG)])
     started = time.monotonic()
-    for turn in range(turns):
-        time.sleep(max(0, started + turn * service_seconds / workers - time.monotonic()))
-        line.publish(next(arrivals))
-        line.turn(crew[turn % workers])
-    return line.waits()
+    for number in range(turns):
+        time.sleep(max(0, started + number * service_seconds / workers - time.monotonic()))
+        tracker.publish(next(arrivals))
+        tracker.fetch(pool[number % workers])
+    return tracker.waits()
 
 
 class _Worker:
@@ -106,8 +104,8 @@ class _Waiting(NamedTuple):
     round: int
 
 
-class _Line:
-    """Follows which groups wait, from the server's answers."""
+class _WaitTracker:
+    """Tracks the waiting groups from the server's replies."""
 
     def __init__(self, transport: RedisTransport, scenario: Scenario) -> None:
         self._transport = transport
@@ -115,7 +113,7 @@ class _Line:
         self._waiting: dict[str, _Waiting] = {}
         self._leased: set[str] = set()
         self._claims = 0
-        self._over: list[Wait] = []
+        self._finished: list[Wait] = []
 
     def publish(self, groups: Sequence[str]) -> None:
         """Publish a message to each of the groups."""
@@ -125,44 +123,44 @@ class _Line:
             self._transport.publish_envelopes(envelopes)
         for group in groups:
             if group not in self._leased and group not in self._waiting:
-                self._enter(group)
+                self._start_wait(group)
 
-    def turn(self, worker: _Worker) -> None:
+    def fetch(self, worker: _Worker) -> None:
         """Ack the worker's message and claim its next one."""
         done = [worker.lease] if worker.lease else []
         preference = worker.shares.preference(1)
-        turned = self._transport.turn(
+        result = self._transport.turn(
             worker.name,
             [Settlement.ack(lease) for lease in done],
             1,
             visibility=VISIBILITY_SECONDS,
             preference=preference,
         )
-        worker.shares.charge(preference, len(turned.leases))
-        for lease, settled in zip(done, turned.settled, strict=True):
+        worker.shares.charge(preference, len(result.leases))
+        for lease, settled in zip(done, result.settled, strict=True):
             self._leased.remove(lease.group)
             if settled.left:
-                self._enter(lease.group)
-        worker.lease = turned.leases[0] if turned.leases else None
+                self._start_wait(lease.group)
+        worker.lease = result.leases[0] if result.leases else None
         if worker.lease:
-            self._leave(worker.lease.group)
+            self._end_wait(worker.lease.group)
 
     def waits(self) -> list[Wait]:
-        """Return all waits; those that are not over have their length so far."""
-        return self._over + [self._wait(group, is_over=False) for group in self._waiting]
+        """Return all waits, including unfinished ones with their length so far."""
+        return self._finished + [self._wait(group, is_finished=False) for group in self._waiting]
 
-    def _enter(self, group: str) -> None:
+    def _start_wait(self, group: str) -> None:
         self._waiting[group] = _Waiting(self._claims, time.monotonic(), len(self._waiting) + 1)
 
-    def _leave(self, group: str) -> None:
+    def _end_wait(self, group: str) -> None:
         self._claims += 1
-        self._over.append(self._wait(group, is_over=True))
+        self._finished.append(self._wait(group, is_finished=True))
         del self._waiting[group]
         self._leased.add(group)
         if group in self._scenario.backlogged:
             self.publish([group])
 
-    def _wait(self, group: str, *, is_over: bool) -> Wait:
+    def _wait(self, group: str, *, is_finished: bool) -> Wait:
         claims_before, since, size = self._waiting[group]
         claims = self._claims - claims_before
-        return Wait(group, claims, time.monotonic() - since, size, is_over)
+        return Wait(group, claims, time.monotonic() - since, size, is_finished)

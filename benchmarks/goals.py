@@ -1,4 +1,4 @@
-"""Which goals do figures have, and does a report meet them?"""
+"""Check benchmark results against performance goals."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ from benchmarks.report import Report
 
 
 class Goal(NamedTuple):
-    """The most that the median of a figure or comparison may be."""
+    """An upper limit for the median of a measurement or comparison."""
 
     name: str
     limit: float
 
 
-def judged(found: Report, goals: Iterable[Goal]) -> Report:
-    """Return a report with each goal, what was found, and whether that meets the goal."""
+def evaluate(result: Report, goals: Iterable[Goal]) -> Report:
+    """Return a copy of the report with each goal's limit, measured value and outcome."""
     medians = {
-        name: values["median"] for name, values in (found["figures"] | found["comparisons"]).items()
+        name: values["median"]
+        for name, values in (result["figures"] | result["comparisons"]).items()
     }
-    return found | {
+    return result | {
         "goals": {
             name: {"limit": limit, "found": medians[name], "met": medians[name] <= limit}
             for name, limit in goals
@@ -29,17 +30,17 @@ def judged(found: Report, goals: Iterable[Goal]) -> Report:
     }
 
 
-def exit_code(found: Report) -> int:
-    """Return 1 when a goal is missed; only a full load counts."""
-    is_missed = not all(goal["met"] for goal in found["goals"].values())
-    return 1 if is_missed and found["scale"] >= 1 else 0
+def exit_code(result: Report) -> int:
+    """Return 1 if a goal was missed at full scale, and 0 otherwise."""
+    is_missed = not all(goal["met"] for goal in result["goals"].values())
+    return 1 if is_missed and result["scale"] >= 1 else 0
 
 
-def table(found: Report) -> str:
-    """Return the goals for people."""
-    head = ("goal", "found", "at most", "met")
+def format_table(result: Report) -> str:
+    """Format the goals as a text table."""
+    header = ("goal", "measured", "limit", "met")
     rows = [
         (name, f"{goal['found']:,.2f}", f"{goal['limit']:g}", "yes" if goal["met"] else "no")
-        for name, goal in found["goals"].items()
+        for name, goal in result["goals"].items()
     ]
-    return report.aligned([head, *rows], left=(0,))
+    return report.format_rows([header, *rows], left=(0,))

@@ -1,4 +1,4 @@
-"""Does the number of groups, or of messages in one, change what a claim or a publish costs?"""
+"""Measure how the cost of claims and publishes scales with the number and depth of groups."""
 
 from __future__ import annotations
 
@@ -13,39 +13,39 @@ from benchmarks.metrics import (
     BODY,
     VISIBILITY_SECONDS,
     Bench,
-    Figure,
+    Benchmark,
     Reading,
     drain,
+    fetch_call,
     fill,
     publish_call,
-    turn_call,
 )
 from benchmarks.report import Comparison
 from groupqueue.core.calls import Settlement
 from groupqueue.core.keys import shard_prefix
 from groupqueue.transport.redis import RedisTransport
 
-# The crowds take turns in short slices, so that each meets the same machine.
+# Datasets are measured in short, interleaved slices, so that machine load affects them equally.
 SLICES = 10
 CALLS = 2_000
-# A database of their own: the other one is emptied before each figure.
-CROWD_DATABASE = 1
+# Use a separate database, because the default one is flushed before each benchmark.
+DATASET_DATABASE = 1
 
 
-class Crowd(NamedTuple):
-    """What a shard has: many groups with one message each, or one group with many messages."""
+class Dataset(NamedTuple):
+    """A shard's contents: many groups with one message each, or one group with many messages."""
 
     groups: int
     messages: int
 
     @property
     def size(self) -> int:
-        """The number of its groups or messages, by which crowds are compared."""
+        """The number of groups or messages, whichever is larger."""
         return max(self)
 
     @property
     def name(self) -> str:
-        """Its name in the readings."""
+        """The label used in the report."""
         return f"{self.size}_{'messages' if self.messages > self.groups else 'groups'}"
 
 
@@ -53,53 +53,59 @@ class Step(NamedTuple):
     """A call to time. It takes the settlements of the last call, and returns those for the next."""
 
     name: str
-    call: Callable[[RedisTransport, Crowd, list[Settlement]], list[Settlement]]
+    call: Callable[[RedisTransport, Dataset, list[Settlement]], list[Settlement]]
 
 
-def by_groups(counts: Sequence[int]) -> list[Crowd]:
-    """Return crowds of so many groups."""
-    return [Crowd(groups=count, messages=count) for count in counts]
+def by_groups(counts: Sequence[int]) -> list[Dataset]:
+    """Return one dataset for each number of groups."""
+    return [Dataset(groups=count, messages=count) for count in counts]
 
 
-def by_depth(counts: Sequence[int]) -> list[Crowd]:
-    """Return single groups of so many messages."""
-    return [Crowd(groups=1, messages=count) for count in counts]
+def by_depth(counts: Sequence[int]) -> list[Dataset]:
+    """Return one single-group dataset for each number of messages."""
+    return [Dataset(groups=1, messages=count) for count in counts]
 
 
-def figures(what: str, crowds: Sequence[Crowd]) -> list[Figure]:
-    """Return figures that compare claims, and publishes, among crowds."""
+def get_benchmarks(dimension: str, datasets: Sequence[Dataset]) -> list[Benchmark]:
+    """Return claim and publish benchmarks that compare the datasets."""
     return [
-        Figure(f"claim_by_{what}", partial(_compared, CLAIM, crowds), partial(turn_call, 1)),
-        Figure(f"publish_by_{what}", partial(_compared, PUBLISH, crowds), partial(publish_call, 1)),
+        Benchmark(
+            f"claim_by_{dimension}", partial(_measure, CLAIM, datasets), partial(fetch_call, 1)
+        ),
+        Benchmark(
+            f"publish_by_{dimension}",
+            partial(_measure, PUBLISH, datasets),
+            partial(publish_call, 1),
+        ),
     ]
 
 
-def comparisons(crowds: Sequence[Crowd]) -> list[Comparison]:
-    """Compare the cost of a call in each larger crowd with the cost in the smallest one."""
-    few, *more = sorted(crowds)
+def comparisons(datasets: Sequence[Dataset]) -> list[Comparison]:
+    """Compare the cost of a call in each larger dataset with its cost in the smallest one."""
+    smallest, *others = sorted(datasets)
     return [
         Comparison(
-            f"{step.name}_cost_at_{many.name}_to_{few.size}",
-            f"{step.name}_at_{few.name}",
-            f"{step.name}_at_{many.name}",
+            f"{step.name}_cost_at_{larger.name}_to_{smallest.size}",
+            f"{step.name}_at_{smallest.name}",
+            f"{step.name}_at_{larger.name}",
         )
-        for step, many in product((CLAIM, PUBLISH), more)
+        for step, larger in product((CLAIM, PUBLISH), others)
     ]
 
 
 def _claim(
-    transport: RedisTransport, crowd: Crowd, settlements: list[Settlement]
+    transport: RedisTransport, dataset: Dataset, settlements: list[Settlement]
 ) -> list[Settlement]:
-    """Claim a group and hand the last one back, so that the crowd stays as it is."""
-    del crowd
-    turned = transport.turn("benchmark", settlements, 1, visibility=VISIBILITY_SECONDS)
-    return [Settlement.release(lease) for lease in turned.leases]
+    """Claim a group and release the previous one, leaving the dataset unchanged."""
+    del dataset
+    result = transport.turn("benchmark", settlements, 1, visibility=VISIBILITY_SECONDS)
+    return [Settlement.release(lease) for lease in result.leases]
 
 
 def _publish(
-    transport: RedisTransport, crowd: Crowd, settlements: list[Settlement]
+    transport: RedisTransport, dataset: Dataset, settlements: list[Settlement]
 ) -> list[Settlement]:
-    transport.publish(f"group-{random.randrange(crowd.groups):07d}", BODY)  # noqa: S311
+    transport.publish(f"group-{random.randrange(dataset.groups):07d}", BODY)  # noqa: S311
     return settlements
 
 
@@ -107,38 +113,40 @@ CLAIM = Step("claim", _claim)
 PUBLISH = Step("publish", _publish)
 
 
-def _compared(step: Step, crowds: Sequence[Crowd], bench: Bench) -> Sequence[Reading]:
-    for crowd in crowds:
-        if crowd.name not in bench.crowds:
-            bench.crowds[crowd.name] = _gathered(bench, crowd)
-    seconds = dict.fromkeys(crowds, 0.0)
+def _measure(step: Step, datasets: Sequence[Dataset], bench: Bench) -> Sequence[Reading]:
+    for dataset in datasets:
+        if dataset.name not in bench.datasets:
+            bench.datasets[dataset.name] = _create_shard(bench, dataset)
+    seconds = dict.fromkeys(datasets, 0.0)
     calls_per_slice = bench.scaled(CALLS // SLICES)
     for _ in range(SLICES):
-        for crowd in crowds:
-            seconds[crowd] += _slice(bench.crowds[crowd.name], crowd, step, calls_per_slice)
+        for dataset in datasets:
+            seconds[dataset] += _time_slice(
+                bench.datasets[dataset.name], dataset, step, calls_per_slice
+            )
     calls = calls_per_slice * SLICES
     return [
-        Reading(f"{step.name}_at_{crowd.name}", calls / seconds[crowd], "calls/s")
-        for crowd in crowds
+        Reading(f"{step.name}_at_{dataset.name}", calls / seconds[dataset], "calls/s")
+        for dataset in datasets
     ]
 
 
-def _slice(transport: RedisTransport, crowd: Crowd, step: Step, calls: int) -> float:
+def _time_slice(transport: RedisTransport, dataset: Dataset, step: Step, calls: int) -> float:
     settlements: list[Settlement] = []
     started = time.perf_counter()
     for _ in range(calls):
-        settlements = step.call(transport, crowd, settlements)
+        settlements = step.call(transport, dataset, settlements)
     seconds = time.perf_counter() - started
     if settlements:
         transport.turn("benchmark", settlements, 0, visibility=VISIBILITY_SECONDS)
-    if step is PUBLISH and crowd.groups == 1:  # So that the group stays as deep as it was.
+    if step is PUBLISH and dataset.groups == 1:  # Restore the group's depth.
         drain(transport, calls, batch=100)
     return seconds
 
 
-def _gathered(bench: Bench, crowd: Crowd) -> RedisTransport:
-    """Return a shard with the groups and messages of a crowd."""
-    client = bench.server.client(CROWD_DATABASE)
-    transport = RedisTransport(client, shard_prefix(f"crowd-{crowd.name}"))
-    fill(transport, crowd.messages, groups=crowd.groups)
+def _create_shard(bench: Bench, dataset: Dataset) -> RedisTransport:
+    """Create a shard filled with the dataset."""
+    client = bench.server.client(DATASET_DATABASE)
+    transport = RedisTransport(client, shard_prefix(f"crowd-{dataset.name}"))
+    fill(transport, dataset.messages, groups=dataset.groups)
     return transport

@@ -1,7 +1,7 @@
-"""`python -m benchmarks.guard`: does an operation need more scripts, commands or bytes than before?
+"""Fail if an operation needs more script calls, commands or bytes than in the baseline.
 
-Times depend on the machine; these numbers do not. They are compared with `guard.json`, which is
-committed with the code (`--update`). So a review shows a cost that grows.
+Unlike timings, these counts don't depend on the machine. The baseline, `guard.json`, is committed
+with the code, so any increase is visible in review. Use `--update` to rewrite it.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.transport.redis import RedisTransport
 
 BASELINE = Path(__file__).parent / "guard.json"
-# Bytes vary a little with the digits of moments and counts.
+# Byte counts vary slightly with the length of timestamps and counters.
 TOLERANCE = 0.01
 GROUPS = 200
 MESSAGES = 1600
-# Once a minute the scripts call a few commands more.
+# The scripts run a few extra commands once per minute.
 SLACK = 4 / MESSAGES
-# The statistics of the bytes are sent as well, and their numbers grow by a few digits.
+# INFO replies count as traffic too, and their length varies by a few digits.
 BYTES_SLACK = 64 / MESSAGES
 
 Costs = dict[str, dict[str, float]]
@@ -34,67 +34,67 @@ Work = Callable[[RedisTransport], Any]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Count, compare and say what has grown; return the exit code."""
+    """Compare the current costs with the baseline and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.guard", description=__doc__)
-    parser.add_argument("--update", action="store_true", help="write the baseline anew")
+    parser.add_argument("--update", action="store_true", help="rewrite the baseline")
     options = parser.parse_args(arguments)
-    counted = count_all()
+    current = count_all()
     if options.update:
-        BASELINE.write_text(json.dumps(counted, indent=2) + "\n")
-        print(f"{len(counted)} operations written to {BASELINE.name}")
+        BASELINE.write_text(json.dumps(current, indent=2) + "\n")
+        print(f"{len(current)} operations written to {BASELINE.name}")
         return 0
-    grown, shrunk = compare(json.loads(BASELINE.read_text()), counted)
-    for line in shrunk:
-        print(f"cheaper: {line}; --update notes it")
-    for line in grown:
-        print(f"dearer: {line}", file=sys.stderr)
-    if not grown:
-        print(f"{len(counted)} operations cost no more than the baseline says")
-    return 1 if grown else 0
+    regressions, improvements = compare(json.loads(BASELINE.read_text()), current)
+    for line in improvements:
+        print(f"improved: {line}; run with --update to record it")
+    for line in regressions:
+        print(f"regressed: {line}", file=sys.stderr)
+    if not regressions:
+        print(f"{len(current)} operations are within the baseline")
+    return 1 if regressions else 0
 
 
-def compare(baseline: Mapping[str, Any], counted: Mapping[str, Any]) -> tuple[list[str], list[str]]:
-    """Return what costs more than the baseline says, or is not in it, and what costs less."""
-    grown, shrunk = [], []
-    for operation in sorted({*baseline, *counted}):
-        before, now = baseline.get(operation), counted.get(operation)
+def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[list[str], list[str]]:
+    """Return the regressions and improvements. An unmatched operation counts as a regression."""
+    regressions, improvements = [], []
+    for operation in sorted({*baseline, *current}):
+        before, now = baseline.get(operation), current.get(operation)
         if before is None or now is None:
-            grown.append(f"{operation}: only {'counted' if now else 'in the baseline'}")
+            regressions.append(f"{operation}: only {'counted' if now else 'in the baseline'}")
             continue
         for name in before:
             line = f"{operation}: {name} {before[name]:g} before, {now[name]:g} now"
             slack = BYTES_SLACK if name.startswith("bytes") else SLACK
             allowed = before[name] * TOLERANCE + slack
             if now[name] > before[name] + allowed:
-                grown.append(line)
+                regressions.append(line)
             elif now[name] < before[name] - allowed:
-                shrunk.append(line)
-    return grown, shrunk
+                improvements.append(line)
+    return regressions, improvements
 
 
 def count_all() -> Costs:
-    """Return what each operation costs per message, on a server of its own."""
+    """Measure each operation's cost per message on a temporary server."""
     with (
         tempfile.TemporaryDirectory(prefix="groupqueue-guard-") as folder,
         Server("valkey", "tcp", Path(folder)) as server,
     ):
-        return {name: _count(server, fill, work) for name, (fill, work) in OPERATIONS.items()}
+        return {name: _count(server, setup, work) for name, (setup, work) in OPERATIONS.items()}
 
 
-def _count(server: Server, fill: Work, work: Work) -> dict[str, float]:
+def _count(server: Server, setup: Work, work: Work) -> dict[str, float]:
     with server.client() as client:
         transport = RedisTransport(client, "gq:{guard:0}")
         meter = Meter(client)
-        for _ in range(2):  # The first time it loads scripts and opens connections as well.
+        for _ in range(2):  # The first pass also loads scripts and opens connections.
             client.flushdb()
-            prepared = fill(transport)
+            prepared = setup(transport)
             meter.reset()
-            first, before = _bytes(client), _bytes(client)
+            first, before = _read_traffic(client), _read_traffic(client)
             work(prepared)
-            after = _bytes(client)
+            after = _read_traffic(client)
             cost = meter.read()
         transport.close()
-    # Reading the statistics costs bytes as well: as many as between the first two readings.
+    # Subtract the traffic of INFO itself, measured between the first two readings.
     to_server, from_server = (
         round((end - start - (start - earlier)) / MESSAGES, 2)
         for earlier, start, end in zip(first, before, after, strict=True)
@@ -107,7 +107,7 @@ def _count(server: Server, fill: Work, work: Work) -> dict[str, float]:
     }
 
 
-def _bytes(client: Any) -> tuple[int, int]:
+def _read_traffic(client: Any) -> tuple[int, int]:
     stats = client.info("stats")
     return stats["total_net_input_bytes"], stats["total_net_output_bytes"]
 
@@ -119,7 +119,7 @@ def _envelopes(groups: int = GROUPS, options: EnvelopeOptions | None = None) -> 
     ]
 
 
-# What each operation needs before it, and the operations -----------------------------------
+# Operations and their setup ----------------------------------------------------------------
 
 
 def _empty(transport: RedisTransport) -> RedisTransport:
@@ -127,11 +127,11 @@ def _empty(transport: RedisTransport) -> RedisTransport:
 
 
 def _filled(transport: RedisTransport, groups: int = GROUPS) -> RedisTransport:
-    _publish_by(500, transport, groups=groups)
+    _publish_in_batches(500, transport, groups=groups)
     return transport
 
 
-def _publish_by(
+def _publish_in_batches(
     size: int,
     transport: RedisTransport,
     *,
@@ -156,16 +156,16 @@ def _claims_and_nacks(transport: RedisTransport) -> None:
 
 
 OPERATIONS: dict[str, tuple[Work, Work]] = {
-    "publish_one": (_empty, lambda t: _publish_by(1, t)),
-    "publish_by_100": (_empty, lambda t: _publish_by(100, t)),
-    "publish_by_100_of_one_group": (_empty, lambda t: _publish_by(100, t, groups=1)),
+    "publish_one": (_empty, lambda t: _publish_in_batches(1, t)),
+    "publish_by_100": (_empty, lambda t: _publish_in_batches(100, t)),
+    "publish_by_100_of_one_group": (_empty, lambda t: _publish_in_batches(100, t, groups=1)),
     "publish_by_100_with_options": (
         _empty,
-        lambda t: _publish_by(100, t, options=EnvelopeOptions(expires_ms=3_600_000)),
+        lambda t: _publish_in_batches(100, t, options=EnvelopeOptions(expires_ms=3_600_000)),
     ),
     "schedule_by_100": (
         _empty,
-        lambda t: _publish_by(100, t, options=EnvelopeOptions(due="+3600000")),
+        lambda t: _publish_in_batches(100, t, options=EnvelopeOptions(due="+3600000")),
     ),
     "turn_of_1": (_filled, lambda t: drain(t, MESSAGES)),
     "turn_of_16": (_filled, lambda t: drain(t, MESSAGES, want=16)),

@@ -1,4 +1,4 @@
-"""What do the benchmark's handlers do? Next to nothing; most note when a message came."""
+"""Minimal handlers for the benchmarks. Most only record a timestamp."""
 
 from __future__ import annotations
 
@@ -12,54 +12,54 @@ from benchmarks.peers import base_program
 from groupqueue import Delivery, handler, signals
 from groupqueue.transport.connections import get_transport
 
-NOTHING, WAKE, PEERS = "benchmark.nothing", "benchmark.wake", "benchmark.peers"
+NOOP, WAKE, PEERS = "benchmark.nothing", "benchmark.wake", "benchmark.peers"
 COMPUTE = "benchmark.compute"
-FORGOTTEN = "benchmark.forgotten"
-# LIST: what each worker process has noted, 8 bytes per message.
-NOTES_KEY = "benchmark:notes"
+DISCARD = "benchmark.forgotten"
+# A Redis list with one entry per worker process, holding 8 bytes per message.
+SAMPLES_KEY = "benchmark:samples"
 
-_notes = array("q")
+_samples = array("q")
 
 
-@handler(NOTHING)
-def nothing(delivery: Delivery) -> None:  # noqa: ARG001
-    """Note the moment."""
-    _notes.append(time.monotonic_ns())
+@handler(NOOP)
+def noop(delivery: Delivery) -> None:  # noqa: ARG001
+    """Record a timestamp."""
+    _samples.append(time.monotonic_ns())
 
 
 @handler(COMPUTE)
 def compute(delivery: Delivery) -> None:  # noqa: ARG001
-    """Keep a core busy for about a tenth of a millisecond; note the moment."""
+    """Use about 0.1 ms of CPU time, then record a timestamp."""
     sum(range(10_000))
-    _notes.append(time.monotonic_ns())
+    _samples.append(time.monotonic_ns())
 
 
 @handler(WAKE)
 def wake(delivery: Delivery) -> None:
-    """Note how long it took from just before the publish to here.
+    """Record the latency from the publish call to the handler.
 
     Linux and macOS have one monotonic clock for all processes of a machine.
     """
-    _notes.append(time.monotonic_ns() - delivery.payload["sent_ns"])
+    _samples.append(time.monotonic_ns() - delivery.payload["sent_ns"])
 
 
-@handler(FORGOTTEN)
-def forgotten(delivery: Delivery) -> None:
-    """Do nothing at all: notes would make the process grow."""
+@handler(DISCARD)
+def discard(delivery: Delivery) -> None:
+    """Do nothing. Recording samples would distort the memory measurements."""
 
 
 @handler(PEERS)
-def as_the_peers_do(delivery: Delivery) -> None:
-    """Do the same as the handlers of the peers."""
+def handle_peer_message(delivery: Delivery) -> None:
+    """Run the handler shared by all queues in the peer comparison."""
     base_program.handle(delivery.payload)
 
 
 @receiver(signals.worker_stopped)
-def hand_in_notes(**_: Any) -> None:
-    """Store the notes in Redis for the benchmark, when the worker stops."""
-    get_transport().client.rpush(NOTES_KEY, _notes.tobytes())
+def store_samples(**_: Any) -> None:
+    """Store the samples in Redis when the worker stops."""
+    get_transport().client.rpush(SAMPLES_KEY, _samples.tobytes())
 
 
-def notes_from(rows: list[bytes]) -> list[array[int]]:
-    """Return what each process noted."""
+def decode_samples(rows: list[bytes]) -> list[array[int]]:
+    """Decode the samples of each worker process."""
     return [array("q", row) for row in rows]

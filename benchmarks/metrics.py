@@ -1,4 +1,4 @@
-"""What is a figure, and what does it need to be measured?"""
+"""Shared types and helpers for defining benchmarks and their measurements."""
 
 from __future__ import annotations
 
@@ -21,86 +21,84 @@ GROUPS = 1000
 PAYLOAD = {"flight": 1545, "delay_minutes": 11}
 BODY = b'["benchmark.nothing",{"flight":1545,"delay_minutes":11}]'
 VISIBILITY_SECONDS = 60.0
-# How many messages a call publishes where only the backlog matters.
-BACKLOG_BULK = 500
-# How long bare round trips are measured, before and after each figure.
+# Messages per call when filling a backlog.
+BACKLOG_BATCH_SIZE = 500
+# Duration of the round-trip baseline measured before and after each benchmark.
 BARE_SECONDS = 0.15
-SHORTEST_SECONDS = 0.02
+MIN_SECONDS = 0.02
 
 MESSAGES_PER_SECOND = "messages/s"
 MILLISECONDS = "ms"
 
 
 class Reading(NamedTuple):
-    """One number that came out of one round."""
+    """One measured value from one round."""
 
     name: str
     value: float
     unit: str
     cost: ServerCost | None = None
-    """What the server did meanwhile."""
+    """The server's work during the measurement."""
     messages: int = 0
-    """How many messages it did that for."""
+    """Number of messages that `cost` covers."""
 
 
-class Figure(NamedTuple):
-    """Something to measure, once per round."""
+class Benchmark(NamedTuple):
+    """A measurement that runs once per round."""
 
     name: str
     measure: Callable[[Bench], Sequence[Reading]]
     typical_call: Callable[[Bench], ScriptCall[Any]]
-    """Makes a call like those of the figure. Bare round trips with the same arguments are measured
-    right before and after it."""
+    """Builds a representative call, whose arguments are used for the round-trip baseline."""
 
 
 @dataclass
 class Bench:
-    """The server under load and how much load to put on it."""
+    """The server, clients and load factor shared by all benchmarks."""
 
     server: Server
     client: redis.Redis
-    """A plain client, as users of redis-py have it."""
+    """A plain redis-py client."""
     transport: RedisTransport
-    """The default queue's transport. Its database is emptied before each figure."""
+    """The default queue's transport. Its database is flushed before each benchmark."""
     scale: float
-    crowds: dict[str, RedisTransport] = field(default_factory=dict)
-    """Shards that several figures share, filled by the first one that asks for it."""
+    datasets: dict[str, RedisTransport] = field(default_factory=dict)
+    """Prefilled shards shared between benchmarks, created on first use."""
 
     def scaled(self, full: int) -> int:
-        """Return a count cut down to the scale asked for."""
+        """Multiply a count by the load factor."""
         return max(int(full * self.scale), 4)
 
     def scaled_seconds(self, full: float) -> float:
-        """Return a time cut down to the scale asked for; a larger load takes no longer."""
-        return max(full * min(self.scale, 1), SHORTEST_SECONDS)
+        """Shorten a duration by the load factor. Factors above 1 have no effect."""
+        return max(full * min(self.scale, 1), MIN_SECONDS)
 
     @property
     def meter(self) -> Meter:
-        """Reads the server's statistics."""
+        """A reader for the server's command statistics."""
         return Meter(self.client)
 
 
 def new_bench(server: Server, *, scale: float) -> Bench:
-    """Return a bench on a running server."""
     return Bench(server, server.client(), new_transport("default"), scale)
 
 
 def bare_round_trips(bench: Bench, call: ScriptCall[Any]) -> float:
-    """Return how many calls of an empty script redis-py makes in a second."""
+    """Return how many times per second redis-py can call an empty script."""
     sha = bench.client.script_load("return 1")
-    words = ("EVALSHA", sha, 1, call.prefix, *call.arguments)
+    command = ("EVALSHA", sha, 1, call.prefix, *call.arguments)
     execute: Callable[..., Any] = bench.client.execute_command
     seconds = bench.scaled_seconds(BARE_SECONDS)
     count, started = 0, time.perf_counter()
     while time.perf_counter() - started < seconds:
         for _ in range(20):
-            execute(*words)
+            execute(*command)
         count += 20
     return count / (time.perf_counter() - started)
 
 
 def envelopes(count: int, *, groups: int = GROUPS, body: bytes = BODY) -> Iterator[Envelope]:
-    """Return messages; one group after the other gets one."""
+    """Yield messages, assigned to the groups in round-robin order."""
     for number in range(count):
         yield Envelope(f"{number:032x}", f"group-{number % groups:07d}", 0, body)
 
@@ -110,28 +108,28 @@ def fill(
 ) -> None:
     """Publish a backlog."""
     messages = envelopes(count, groups=groups, body=body)
-    while bulk := list(islice(messages, BACKLOG_BULK)):
+    while bulk := list(islice(messages, BACKLOG_BATCH_SIZE)):
         transport.publish_envelopes(bulk)
 
 
 def drain(transport: RedisTransport, count: int, *, want: int = 1, batch: int = 1) -> None:
-    """Handle so many messages, by turns that each ack what the one before claimed.
+    """Claim and acknowledge `count` messages. Each fetch acknowledges the previous one's leases.
 
-    Where turns want several groups, the last one may take a few messages more.
+    If `want` is greater than 1, the last fetch may claim a few extra messages.
     """
-    handled, ends = 0, list[Settlement]()
-    while handled < count or ends:
-        turned = transport.turn(
+    handled, settlements = 0, list[Settlement]()
+    while handled < count or settlements:
+        result = transport.turn(
             "bench:1:abcd",
-            ends,
+            settlements,
             want if handled < count else 0,
             visibility=VISIBILITY_SECONDS,
             free_threads=1,  # Like a worker with one thread, which prefetches the other groups.
             batch=min(batch, max(count - handled, 1)),
             number=1,
         )
-        ends = [Settlement.ack(lease, 1 + len(lease.rest)) for lease in turned.leases]
-        handled += sum(settlement.done for settlement in ends)
+        settlements = [Settlement.ack(lease, 1 + len(lease.rest)) for lease in result.leases]
+        handled += sum(settlement.done for settlement in settlements)
 
 
 # Typical calls -------------------------------------------------------------------------
@@ -143,13 +141,13 @@ def smallest_call(bench: Bench) -> ScriptCall[Any]:
 
 
 def publish_call(count: int, bench: Bench) -> ScriptCall[Any]:
-    """Return a publish of so many messages."""
+    """Return a call that publishes `count` messages."""
     prefix = bench.transport.prefix
     return calls.publish(prefix, list(envelopes(count)), publisher=f"{1:032x}", sequence=1)
 
 
-def turn_call(want: int, bench: Bench) -> ScriptCall[Any]:
-    """Return a turn that acks and claims so many."""
+def fetch_call(want: int, bench: Bench) -> ScriptCall[Any]:
+    """Return a fetch that acknowledges and claims `want` leases."""
     lease = Lease("group-0000001", 1_790_000_000_000_000, f"{1:032x}", BODY, 0, 1, 0, 0, 0)
     return calls.turn(
         bench.transport.prefix,

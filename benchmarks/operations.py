@@ -1,4 +1,4 @@
-"""How fast are publishing, claiming and settling, by one client in one thread?"""
+"""Measure the single-threaded throughput of publishing, claiming and settling."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Any
 
 import groupqueue
-from benchmarks.handlers import NOTHING
+from benchmarks.handlers import NOOP
 from benchmarks.metrics import (
     BODY,
     GROUPS,
@@ -17,45 +17,44 @@ from benchmarks.metrics import (
     PAYLOAD,
     VISIBILITY_SECONDS,
     Bench,
-    Figure,
+    Benchmark,
     Reading,
     drain,
     envelopes,
+    fetch_call,
     fill,
     publish_call,
     smallest_call,
-    turn_call,
 )
 
 MESSAGES = 4_000
 MESSAGES_IN_BULK = 40_000
-MESSAGES_BY_TURN = {1: 4_000, 16: 16_000, 64: 16_000}
-BULK = 100
+MESSAGES_BY_FETCH_SIZE = {1: 4_000, 16: 16_000, 64: 16_000}
+BATCH_SIZE = 100
 GROUPS_WITH_BACKLOG = 16
 
 
-def figures() -> list[Figure]:
-    """Return this module's figures."""
-    by_100 = partial(publish_call, BULK)
+def get_benchmarks() -> list[Benchmark]:
+    by_100 = partial(publish_call, BATCH_SIZE)
     return [
-        Figure("bare_round_trip", bare_round_trip, smallest_call),
-        Figure("publish_one_transport", publish_one_transport, partial(publish_call, 1)),
-        Figure("publish_one", publish_one, partial(publish_call, 1)),
-        Figure("publish_by_100_transport", publish_by_100_transport, by_100),
-        Figure("publish_by_100", publish_by_100, by_100),
-        Figure("publish_by_100_one_group", publish_by_100_one_group, by_100),
-        Figure("bare_pipeline_by_100", bare_pipeline_by_100, by_100),
+        Benchmark("bare_round_trip", bare_round_trip, smallest_call),
+        Benchmark("publish_one_transport", publish_one_transport, partial(publish_call, 1)),
+        Benchmark("publish_one", publish_one, partial(publish_call, 1)),
+        Benchmark("publish_by_100_transport", publish_by_100_transport, by_100),
+        Benchmark("publish_by_100", publish_by_100, by_100),
+        Benchmark("publish_by_100_one_group", publish_by_100_one_group, by_100),
+        Benchmark("bare_pipeline_by_100", bare_pipeline_by_100, by_100),
         *(
-            Figure(f"turn_want_{want}", partial(turns, want), partial(turn_call, want))
-            for want in MESSAGES_BY_TURN
+            Benchmark(f"turn_want_{want}", partial(fetch, want), partial(fetch_call, want))
+            for want in MESSAGES_BY_FETCH_SIZE
         ),
-        Figure("turn_of_batches", turns_of_batches, partial(turn_call, GROUPS_WITH_BACKLOG)),
-        Figure("claim_then_ack", claim_then_ack, partial(turn_call, 1)),
+        Benchmark("turn_of_batches", fetch_batches, partial(fetch_call, GROUPS_WITH_BACKLOG)),
+        Benchmark("claim_then_ack", claim_then_ack, partial(fetch_call, 1)),
     ]
 
 
 def bare_round_trip(bench: Bench) -> Sequence[Reading]:
-    """`return 1` by EVALSHA with one key: no call by redis-py can be faster."""
+    """Call an empty script with EVALSHA, as an upper bound for any redis-py call."""
     sha = bench.client.script_load("return 1")
     execute: Callable[..., Any] = bench.client.execute_command
     prefix = bench.transport.prefix
@@ -68,7 +67,7 @@ def bare_round_trip(bench: Bench) -> Sequence[Reading]:
 
 
 def publish_one_transport(bench: Bench) -> Sequence[Reading]:
-    """A message per call, bytes to the transport."""
+    """Publish one encoded message per call through the transport."""
 
     def work(count: int) -> None:
         for number in range(count):
@@ -78,23 +77,23 @@ def publish_one_transport(bench: Bench) -> Sequence[Reading]:
 
 
 def publish_one(bench: Bench) -> Sequence[Reading]:
-    """A message per call, as a Django project publishes it."""
+    """Publish one message per call through the public API."""
 
     def work(count: int) -> None:
         for number in range(count):
-            groupqueue.publish(NOTHING, PAYLOAD, group=f"group-{number % GROUPS:07d}")
+            groupqueue.publish(NOOP, PAYLOAD, group=f"group-{number % GROUPS:07d}")
 
     return [_timed(bench, "publish_one", bench.scaled(MESSAGES), work)]
 
 
 def bare_pipeline_by_100(bench: Bench) -> Sequence[Reading]:
-    """A hundred bodies per pipeline of redis-py, each pushed onto a list, and nothing else."""
+    """Send plain RPUSH commands in pipelines of 100, as a baseline for bulk publishing."""
     prefix = bench.transport.prefix
 
     def work(count: int) -> None:
-        for start in range(0, count, BULK):
+        for start in range(0, count, BATCH_SIZE):
             pipeline = bench.client.pipeline(transaction=False)
-            for number in range(start, min(start + BULK, count)):
+            for number in range(start, min(start + BATCH_SIZE, count)):
                 pipeline.rpush(f"{prefix}:q:group-{number % GROUPS:07d}", BODY)
             pipeline.execute()
 
@@ -102,39 +101,39 @@ def bare_pipeline_by_100(bench: Bench) -> Sequence[Reading]:
 
 
 def publish_by_100_transport(bench: Bench) -> Sequence[Reading]:
-    """A hundred messages of a hundred groups per call, bytes to the transport."""
+    """Publish 100 encoded messages to 100 groups per call through the transport."""
     return [_publish_envelopes(bench, "publish_by_100_transport", groups=GROUPS)]
 
 
 def publish_by_100_one_group(bench: Bench) -> Sequence[Reading]:
-    """A hundred messages of one group per call, bytes to the transport."""
+    """Publish 100 encoded messages to one group per call through the transport."""
     return [_publish_envelopes(bench, "publish_by_100_one_group", groups=1)]
 
 
 def publish_by_100(bench: Bench) -> Sequence[Reading]:
-    """A hundred messages of a hundred groups per call, as a Django project publishes them."""
+    """Publish 100 messages to 100 groups per call through the public API."""
 
     def work(count: int) -> None:
-        for start in range(0, count, BULK):
+        for start in range(0, count, BATCH_SIZE):
             groupqueue.publish_many(
-                groupqueue.Outgoing(NOTHING, PAYLOAD, group=f"group-{number % GROUPS:07d}")
-                for number in range(start, min(start + BULK, count))
+                groupqueue.Outgoing(NOOP, PAYLOAD, group=f"group-{number % GROUPS:07d}")
+                for number in range(start, min(start + BATCH_SIZE, count))
             )
 
     return [_timed(bench, "publish_by_100", bench.scaled(MESSAGES_IN_BULK), work)]
 
 
-def turns(want: int, bench: Bench) -> Sequence[Reading]:
-    """Turns that each ack what the one before claimed, until the backlog is gone."""
-    count = bench.scaled(MESSAGES_BY_TURN[want])
+def fetch(want: int, bench: Bench) -> Sequence[Reading]:
+    """Drain a backlog, claiming `want` groups per fetch."""
+    count = bench.scaled(MESSAGES_BY_FETCH_SIZE[want])
     fill(bench.transport, count)
 
     work = partial(drain, bench.transport, want=want)
     return [_timed(bench, f"turn_want_{want}", count, work)]
 
 
-def turns_of_batches(bench: Bench) -> Sequence[Reading]:
-    """The same with 16 groups that have a backlog, 32 messages of each in a lease."""
+def fetch_batches(bench: Bench) -> Sequence[Reading]:
+    """Drain 16 backlogged groups with 32 messages per lease."""
     count = bench.scaled(MESSAGES_IN_BULK)
     fill(bench.transport, count, groups=GROUPS_WITH_BACKLOG)
 
@@ -143,7 +142,7 @@ def turns_of_batches(bench: Bench) -> Sequence[Reading]:
 
 
 def claim_then_ack(bench: Bench) -> Sequence[Reading]:
-    """A claim and an ack per message, each a round trip of its own."""
+    """Claim and acknowledge each message in two separate round trips."""
     count = bench.scaled(MESSAGES)
     fill(bench.transport, count)
 
@@ -159,7 +158,7 @@ def claim_then_ack(bench: Bench) -> Sequence[Reading]:
 def _publish_envelopes(bench: Bench, name: str, *, groups: int) -> Reading:
     def work(count: int) -> None:
         messages = envelopes(count, groups=groups)
-        while bulk := list(islice(messages, BULK)):
+        while bulk := list(islice(messages, BATCH_SIZE)):
             bench.transport.publish_envelopes(bulk)
 
     return _timed(bench, name, bench.scaled(MESSAGES_IN_BULK), work)

@@ -1,4 +1,4 @@
-"""`python -m benchmarks.pages`: is each page of the admin quick on a large site?
+"""Measure the response time of each admin page on a large queue.
 
 There are 100,000 groups with 1,000,000 messages, 10,000 halted groups, 1,000 dead letters and 200
 workers. Exits with 1 when a page takes more than 300 ms or 10 round trips per shard.
@@ -35,16 +35,18 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport, raw_envelope
 
 GROUPS, DEPTH, HALTED, DEAD, WORKERS = 100_000, 10, 10_000, 1_000, 200
-MOST_SECONDS, MOST_ROUND_TRIPS = 0.3, 10
-TIMES = 5
+MAX_SECONDS, MAX_ROUND_TRIPS = 0.3, 10
+REPEATS = 5
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print what each page takes; return the exit code."""
+    """Print each page's response time and round trips, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.pages", description=__doc__)
-    parser.add_argument("--scale", type=float, default=1.0, help="share of the full load (1.0)")
-    parser.add_argument("--shards", type=int, default=1, help="of the queue (1)")
-    parser.add_argument("--workers", type=int, default=WORKERS, help="in each shard (200)")
+    parser.add_argument("--scale", type=float, default=1.0, help="load factor (default: 1.0)")
+    parser.add_argument("--shards", type=int, default=1, help="number of shards (default: 1)")
+    parser.add_argument(
+        "--workers", type=int, default=WORKERS, help="workers per shard (default: 200)"
+    )
     add_server_options(parser)
     options = parser.parse_args(arguments)
     with (
@@ -61,15 +63,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _fill(options.scale, options.workers)
         missed = 0
         print(f"{'page':80} {'ms':>4} {'round trips':>11}")
-        for address, seconds, trips in _measured():
-            is_slow = seconds > MOST_SECONDS or trips > MOST_ROUND_TRIPS * options.shards
+        for url, seconds, trips in _measure_pages():
+            is_slow = seconds > MAX_SECONDS or trips > MAX_ROUND_TRIPS * options.shards
             missed += is_slow
-            print(f"{address:80} {seconds * 1000:4.0f} {trips:11}{'  missed' if is_slow else ''}")
+            print(f"{url:80} {seconds * 1000:4.0f} {trips:11}{'  missed' if is_slow else ''}")
     return int(missed > 0)
 
 
 def _fill(scale: float, workers: int) -> None:
-    """Fill each shard as a queue of its own, then join them."""
+    """Fill each shard separately, then store the shard layout."""
     shards, client = get_queue().shards, get_transport("default").client
     groups: defaultdict[int, list[str]] = defaultdict(list)
     for number in range(int(GROUPS * scale)):
@@ -86,69 +88,74 @@ def _fill(scale: float, workers: int) -> None:
 def _fill_shard(
     transport: RedisTransport, groups: Sequence[str], scale: float, workers: int
 ) -> None:
-    """Publish, let some groups fail and enter the workers."""
+    """Publish messages, fail some groups and register the workers."""
     body = b'["orders.paid",{"n":1}]'
     for _ in range(DEPTH):
-        for some in calls.chunked(groups, 1000):
-            transport.publish_envelopes([raw_envelope(group, body, 2) for group in some])
-    for end, count in ((Settlement.dead, DEAD), (Settlement.halt, HALTED)):
-        for some in calls.chunked(range(int(count * scale)), 400):
-            leases = transport.turn("w", [], len(some), visibility=300).leases
-            ends = [
-                end(lease, "max_attempts", f"ValueError: {lease.group} has no rate {number % 7}")
+        for chunk in calls.chunked(groups, 1000):
+            transport.publish_envelopes([raw_envelope(group, body, 2) for group in chunk])
+    for settle, count in ((Settlement.dead, DEAD), (Settlement.halt, HALTED)):
+        for chunk in calls.chunked(range(int(count * scale)), 400):
+            leases = transport.turn("w", [], len(chunk), visibility=300).leases
+            settlements = [
+                settle(lease, "max_attempts", f"ValueError: {lease.group} has no rate {number % 7}")
                 for number, lease in enumerate(leases)
             ]
             details = ("orders.paid", "  File\n" * 50)
-            transport.turn("w", [each.with_details(*details) for each in ends], 0, visibility=300)
+            transport.turn(
+                "w",
+                [settlement.with_details(*details) for settlement in settlements],
+                0,
+                visibility=300,
+            )
     for number in range(workers):
         running = encode_running([("orders.paid", groups[number % len(groups)], 1.5)])
         fields: dict[str, str | int] = {"host": f"web-{number}", "running": running}
-        beat = calls.heartbeat(transport.prefix, f"w-{number}", fields, kept_ms=3_600_000)
-        transport.perform(beat)
+        heartbeat = calls.heartbeat(transport.prefix, f"w-{number}", fields, kept_ms=3_600_000)
+        transport.perform(heartbeat)
         work = [(f"topic-{topic}", TopicStats({"handled": 9, 40: 9})) for topic in range(20)]
         if transport.prefix == get_queue().prefix:
             transport.perform(calls.report(transport.prefix, work))
 
 
-def _addresses(landing: str) -> Iterator[str]:
-    """Yield the pages that the landing page has tabs for, and some that need to be asked for."""
+def _get_urls(landing: str) -> Iterator[str]:
+    """Yield the URLs of the landing page's tabs and of some detail and search pages."""
     yield from dict.fromkeys(re.findall(r'href="([^"]+\?queue=default)"', landing))
     queue = get_queue()
-    [letter] = queue.dead_letters(limit=1).letters
+    [dead_letter] = queue.dead_letters(limit=1).letters
     [*_, last] = queue.groups(order="messages").groups
     base = reverse("admin:groupqueue_groupqueue_changelist")
     yield f"{base}groups/?order=messages"
     yield f"{base}groups/?order=held"
     yield f"{base}dead/?error=nothing"
-    yield f"{base}letter/?entry={letter.entry}"
+    yield f"{base}letter/?entry={dead_letter.entry}"
     yield f"{base}group/?group={last.group}"
     for text in (last.group, "nothing", last.head_id, "01a2b3c4d5"):
         yield f"{base}find/?text={text}"
 
 
-def _measured() -> Iterator[tuple[str, float, int]]:
-    """Open each page some times; yield its address, the median time and the round trips."""
+def _measure_pages() -> Iterator[tuple[str, float, int]]:
+    """Request each page several times and yield its URL, median time and round trips."""
     call_command("migrate", run_syncdb=True, verbosity=0)
-    client, made = Client(headers={"host": "127.0.0.1"}), list[object]()
+    client, sent_calls = Client(headers={"host": "127.0.0.1"}), list[object]()
     client.force_login(get_user_model().objects.create_superuser("root"))
     evaluate = RedisTransport._evaluate
 
-    def counting(transport: RedisTransport, call: calls.ScriptCall[object]) -> object:
-        made.append(call)
+    def record_call(transport: RedisTransport, call: calls.ScriptCall[object]) -> object:
+        sent_calls.append(call)
         return evaluate(transport, call)
 
-    RedisTransport._evaluate = counting  # type: ignore[method-assign,assignment]
+    RedisTransport._evaluate = record_call  # type: ignore[method-assign,assignment]
     landing = client.get(reverse("admin:groupqueue_groupqueue_changelist"))
-    for address in _addresses(landing.content.decode()):
+    for url in _get_urls(landing.content.decode()):
         times = []
-        for _ in range(TIMES):
-            made.clear()
-            begun = time.perf_counter()
-            response = client.get(address)
-            times.append(time.perf_counter() - begun)
+        for _ in range(REPEATS):
+            sent_calls.clear()
+            started = time.perf_counter()
+            response = client.get(url)
+            times.append(time.perf_counter() - started)
             if response.status_code != 200:
-                raise RuntimeError(f"{address}: status {response.status_code}")
-        yield address, statistics.median(times), len(made)
+                raise RuntimeError(f"{url}: status {response.status_code}")
+        yield url, statistics.median(times), len(sent_calls)
 
 
 if __name__ == "__main__":

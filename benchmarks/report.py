@@ -1,4 +1,4 @@
-"""How are the readings of all rounds reported, as a table and as a file?"""
+"""Build benchmark reports and output them as text tables or JSON."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ Report = dict[str, Any]
 
 
 class Round(NamedTuple):
-    """A reading and the bare round trips per second around it."""
+    """A reading with the baseline round-trip rate measured before and after it."""
 
     reading: Reading
     bare: float
 
 
 class Comparison(NamedTuple):
-    """Two readings of each round, divided."""
+    """The ratio of two readings in each round."""
 
     name: str
     numerator: str
@@ -42,13 +42,13 @@ def build(
     server: Mapping[str, str],
     scale: float,
 ) -> Report:
-    """Return everything that the run found, ready for JSON."""
+    """Return the JSON-serializable report."""
     by_name: dict[str, list[Round]] = {}
     for entry in rounds:
         by_name.setdefault(entry.reading.name, []).append(entry)
     return heading(server) | {
         "scale": scale,
-        "figures": {name: _figure(entries) for name, entries in by_name.items()},
+        "figures": {name: _summarize(entries) for name, entries in by_name.items()},
         "comparisons": {
             comparison.name: _values(
                 first.reading.value / second.reading.value
@@ -63,7 +63,7 @@ def build(
 
 
 def heading(server: Mapping[str, str]) -> Report:
-    """Return the beginning of every report: version, date, machine and server."""
+    """Return the fields common to all reports: version, date, machine and server."""
     return {
         "groupqueue": groupqueue.__version__,
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
@@ -73,7 +73,7 @@ def heading(server: Mapping[str, str]) -> Report:
 
 
 def describe_machine() -> dict[str, Any]:
-    """Return what the figures depend on; nothing that identifies the machine."""
+    """Describe the hardware and software, without any identifying details."""
     return {
         "cores": os.cpu_count(),
         "system": f"{platform.system()} {platform.machine()}",
@@ -94,34 +94,43 @@ def headline(report: Report) -> str:
     machine, server = report["machine"], report["server"]
     parser = "with" if machine["hiredis"] else "without"
     return (
-        f"groupqueue {report['groupqueue']} · {server['name']} {server['version']} by"
+        f"groupqueue {report['groupqueue']} · {server['name']} {server['version']} over"
         f" {server['reach']}, persistence: {server['persistence']} · Python {machine['python']},"
         f" redis-py {machine['redis_py']} {parser} hiredis · {machine['cores']} cores"
     )
 
 
-def table(report: Report) -> str:
-    """Return the figures for people."""
-    head = (
-        "figure",
+def format_table(report: Report) -> str:
+    """Format the results as a text table."""
+    header = (
+        "benchmark",
         "median",
         "unit",
-        "from to",
+        "range",
         "bare/s",
-        "to bare",
+        "vs bare",
         "µs",
         "sent/called",
     )
-    rows = [head, *(_row(name, figure) for name, figure in report["figures"].items())]
+    rows = [header, *(_row(name, figure) for name, figure in report["figures"].items())]
     rows += [
-        (name, f"{values['median']:.2f}", "ratio", _spread(values["rounds"], 2), "", "", "", "")
+        (
+            name,
+            f"{values['median']:.2f}",
+            "ratio",
+            _format_range(values["rounds"], 2),
+            "",
+            "",
+            "",
+            "",
+        )
         for name, values in report["comparisons"].items()
     ]
-    return aligned(rows, left=(0, 2))
+    return format_rows(rows, left=(0, 2))
 
 
-def aligned(rows: Sequence[Sequence[str]], *, left: Sequence[int]) -> str:
-    """Return rows as a table, the first one as its head; columns in `left` are aligned left."""
+def format_rows(rows: Sequence[Sequence[str]], *, left: Sequence[int]) -> str:
+    """Format rows as a table with a header row. The columns in `left` are left-aligned."""
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
     lines = [
         "  ".join(
@@ -135,13 +144,13 @@ def aligned(rows: Sequence[Sequence[str]], *, left: Sequence[int]) -> str:
 
 
 LEGEND = """\
-bare/s: round trips of redis-py's EVALSHA of `return 1` with the same arguments, measured
-right before and after; to bare: the figure divided by that, or a time counted in such
-round trips. Per message: µs the server spent in scripts; commands sent by clients and
-called by scripts. Other load on the machine moves the figures; the ratios less."""
+bare/s: redis-py round trips to an empty script with the same arguments, measured before and after.
+vs bare: the rate divided by bare/s, or the duration expressed in bare round trips.
+µs: server time in scripts per message. sent/called: client and script commands per message.
+Other load on the machine affects the ratios less than the absolute values."""
 
 
-def _figure(entries: Sequence[Round]) -> dict[str, Any]:
+def _summarize(entries: Sequence[Round]) -> dict[str, Any]:
     unit = entries[0].reading.unit
     ratios = [ratio for entry in entries if (ratio := _ratio(entry)) is not None]
     costs = [
@@ -180,7 +189,7 @@ def _row(name: str, figure: Mapping[str, Any]) -> tuple[str, ...]:
         name,
         f"{figure['median']:,.{digits}f}",
         figure["unit"],
-        _spread(figure["rounds"], digits),
+        _format_range(figure["rounds"], digits),
         f"{figure['bare_round_trips_per_second']['median']:,.0f}",
         "" if ratio is None else f"{ratio:.2f}",
         f"{cost['server_microseconds']:.1f}" if cost else "",
@@ -188,5 +197,5 @@ def _row(name: str, figure: Mapping[str, Any]) -> tuple[str, ...]:
     )
 
 
-def _spread(rounds: Sequence[float], digits: int) -> str:
+def _format_range(rounds: Sequence[float], digits: int) -> str:
     return f"{min(rounds):,.{digits}f} to {max(rounds):,.{digits}f}"

@@ -1,4 +1,4 @@
-"""How long does it take to double the shards of a full queue, and how long is a server held up?"""
+"""Measure the total time and the slowest call when resharding a large queue."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ from groupqueue.core.operations.resharding import Resharding
 from groupqueue.core.router import Batch, Shards
 from tests.servers import start_server
 
-GROUPS, MESSAGES_EACH, BODY = 100_000, 10, b"x" * 200
+GROUPS, GROUP_DEPTH, BODY = 100_000, 10, b"x" * 200
 
 
 def measure(transport: RedisTransport) -> None:
-    """Fill 16 shards, make 32 of them, and print what it took."""
-    shards, took = Shards("default", 16), list[float]()
+    """Fill 16 shards, reshard to 32 and print the timings."""
+    shards, durations = Shards("default", 16), list[float]()
 
     def perform(step: Any) -> Any:
         if isinstance(step, Batch):
             return transport.publish_envelopes(step.envelopes, prefix=step.prefix, route=step.route)
-        began = time.perf_counter()
-        answer = transport.perform(step)
-        took.append(time.perf_counter() - began)
-        return answer
+        started = time.perf_counter()
+        reply = transport.perform(step)
+        durations.append(time.perf_counter() - started)
+        return reply
 
-    for chunk in calls.chunked(range(GROUPS * MESSAGES_EACH), 1000):
-        envelopes = [Envelope(new_id(), f"group-{n // MESSAGES_EACH}", 0, BODY) for n in chunk]
+    for chunk in calls.chunked(range(GROUPS * GROUP_DEPTH), 1000):
+        envelopes = [Envelope(new_id(), f"group-{n // GROUP_DEPTH}", 0, BODY) for n in chunk]
         calls.run_flow(shards.spread(envelopes), perform, time.sleep)
-    began = time.perf_counter()
+    started = time.perf_counter()
     calls.run_flow(Resharding(shards, 32, lambda _: None).flow(), perform, time.sleep)
     print(
-        f"{GROUPS:,} groups of {MESSAGES_EACH} messages, from 16 shards to 32:"
-        f" {time.perf_counter() - began:.1f} s, {len(took):,} calls,"
-        f" the longest {max(took) * 1000:.0f} ms"
+        f"{GROUPS:,} groups of {GROUP_DEPTH} messages, from 16 shards to 32:"
+        f" {time.perf_counter() - started:.1f} s, {len(durations):,} calls,"
+        f" slowest {max(durations) * 1000:.0f} ms"
     )
 
 

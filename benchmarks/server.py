@@ -1,4 +1,4 @@
-"""Which server do the benchmarks run against, and what do commands cost there?"""
+"""Run a temporary server for the benchmarks and read its command statistics."""
 
 from __future__ import annotations
 
@@ -21,29 +21,29 @@ import redis
 from groupqueue.transport.embedded import server_binary
 
 Kind = Literal["valkey", "redis"]
-Reach = Literal["tcp", "unix"]
+SocketType = Literal["tcp", "unix"]
 
 START_SECONDS = 20.0
 STOP_SECONDS = 10.0
-# The commands that clients send. Scripts have called all others that the server counts.
+# Clients send only these commands. All others are attributed to scripts.
 SENT_BY_CLIENTS = ("evalsha", "eval", "blpop")
-# The commands for connecting and measuring, which count for no figure.
+# Connection and measurement commands are excluded from the counts.
 NOT_COUNTED = ("client", "config", "flushdb", "hello", "info", "ping", "script", "select")
 
 
 def add_server_options(parser: argparse.ArgumentParser) -> None:
-    """Let the command line choose the server."""
+    """Add the `--server` and `--connect` options."""
     parser.add_argument("--server", choices=("valkey", "redis"), default="valkey")
     parser.add_argument("--connect", choices=("tcp", "unix"), default="tcp")
 
 
 @contextlib.contextmanager
-def own_server(kind: Kind, reach: Reach) -> Iterator[Server]:
-    """Run a server that leaves nothing behind, with Django set up to use it."""
+def temporary_server(kind: Kind, socket_type: SocketType) -> Iterator[Server]:
+    """Run a temporary server and set up Django to use it."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with (
         tempfile.TemporaryDirectory(prefix="groupqueue-benchmark-") as folder,
-        Server(kind, reach, Path(folder)) as server,
+        Server(kind, socket_type, Path(folder)) as server,
     ):
         os.environ["GROUPQUEUE_BENCHMARK_URL"] = server.url()
         os.environ["DJANGO_SETTINGS_MODULE"] = "benchmarks.settings"
@@ -52,7 +52,7 @@ def own_server(kind: Kind, reach: Reach) -> Iterator[Server]:
 
 
 class ServerCost(NamedTuple):
-    """What a server did since its statistics were reset."""
+    """The work that a server has done since its statistics were reset."""
 
     sent: int
     """Commands that clients sent."""
@@ -62,7 +62,7 @@ class ServerCost(NamedTuple):
     """Time spent in scripts."""
 
     def per(self, count: int) -> dict[str, float]:
-        """Return the cost of each of `count` messages, for the report."""
+        """Return the average cost per message over `count` messages."""
         share = 1 / max(count, 1)
         return {
             "commands_sent": round(self.sent * share, 3),
@@ -72,11 +72,11 @@ class ServerCost(NamedTuple):
 
 
 class Server:
-    """A server process for the benchmark alone, without persistence."""
+    """A dedicated server process without persistence."""
 
-    def __init__(self, kind: Kind, reach: Reach, directory: Path) -> None:
-        self.reach = reach
-        self._port = _free_port() if reach == "tcp" else 0
+    def __init__(self, kind: Kind, socket_type: SocketType, directory: Path) -> None:
+        self.socket_type = socket_type
+        self._port = _free_port() if socket_type == "tcp" else 0
         self._socket = directory / "server.sock"
         self._log = directory / "server.log"
         with self._log.open("wb") as log:
@@ -85,7 +85,7 @@ class Server:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                # So that Ctrl-C reaches only the benchmark, which then ends its server.
+                # Only the benchmark should receive Ctrl-C. It then stops the server.
                 start_new_session=True,
                 env={**os.environ, "LC_ALL": "C"},
             )
@@ -96,20 +96,19 @@ class Server:
             raise
 
     def url(self, database: int = 0) -> str:
-        """Return where it is."""
-        if self.reach == "unix":
+        if self.socket_type == "unix":
             return f"unix://{self._socket}?db={database}"
         return f"redis://127.0.0.1:{self._port}/{database}"
 
     def describe(self) -> dict[str, str]:
-        """Return its name and version, and how it is set up."""
+        """Return the server's name, version and configuration."""
         with self.client() as client:
             info = client.info("server")
         is_valkey = "valkey_version" in info
         return {
             "name": "Valkey" if is_valkey else "Redis",
             "version": str(info["valkey_version" if is_valkey else "redis_version"]),
-            "reach": "unix socket" if self.reach == "unix" else "loopback TCP",
+            "reach": "unix socket" if self.socket_type == "unix" else "loopback TCP",
             "persistence": "none",
         }
 
@@ -118,7 +117,7 @@ class Server:
         return redis.Redis.from_url(self.url(database))
 
     def stop(self) -> None:
-        """End the process."""
+        """Stop the server, killing it if it does not exit in time."""
         self._process.terminate()
         try:
             self._process.wait(STOP_SECONDS)
@@ -140,9 +139,9 @@ class Server:
             "save": "",
             "appendonly": "no",
         }
-        if self.reach == "unix":
+        if self.socket_type == "unix":
             options |= {"unixsocket": str(self._socket), "unixsocketperm": "600"}
-        return [word for name, value in options.items() for word in (f"--{name}", value)]
+        return [arg for name, value in options.items() for arg in (f"--{name}", value)]
 
     def _wait_until_up(self) -> None:
         deadline = time.monotonic() + START_SECONDS
@@ -159,42 +158,41 @@ class Server:
 
 
 class Meter:
-    """Reads what the server did between `reset` and `read`."""
+    """Measures the server's work between `reset` and `read`."""
 
     def __init__(self, client: redis.Redis) -> None:
         self._client = client
 
     def reset(self) -> None:
-        """Begin to count."""
         self._client.config_resetstat()
 
     def read(self) -> ServerCost:
         """Return the cost so far."""
         sent = called = 0
         microseconds = 0.0
-        for name, figures in self._counted():
+        for name, stats in self._command_stats():
             if name in SENT_BY_CLIENTS:
-                sent += figures["calls"]
+                sent += stats["calls"]
             else:
-                called += figures["calls"]
+                called += stats["calls"]
             if name in ("evalsha", "eval"):
-                microseconds += figures["usec"]
+                microseconds += stats["usec"]
         return ServerCost(sent, called, microseconds)
 
-    def _counted(self) -> Iterator[tuple[str, dict[str, int]]]:
-        for key, figures in self._client.info("commandstats").items():
+    def _command_stats(self) -> Iterator[tuple[str, dict[str, int]]]:
+        for key, stats in self._client.info("commandstats").items():
             name = key.removeprefix("cmdstat_")
             if name.partition("|")[0] not in NOT_COUNTED:
-                yield name, figures
+                yield name, stats
 
 
 def _binary(kind: Kind) -> str:
     if kind == "valkey":
         return str(server_binary())
-    found = shutil.which("redis-server")
-    if found is None:
-        raise FileNotFoundError("--server redis needs redis-server on the PATH; it is not there")
-    return found
+    path = shutil.which("redis-server")
+    if path is None:
+        raise FileNotFoundError("--server redis requires redis-server on the PATH")
+    return path
 
 
 def _free_port() -> int:

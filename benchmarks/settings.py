@@ -1,4 +1,4 @@
-"""Which Django settings do the benchmarks and their workers use?
+"""Django settings for the benchmarks and their workers.
 
 Each run starts its own server, whose URL is in the environment.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-SECRET_KEY = "of no use outside the benchmarks"  # noqa: S105
+SECRET_KEY = "insecure-benchmark-key"  # noqa: S105
 DEBUG = False
 USE_TZ = True
 INSTALLED_APPS = ["groupqueue", "benchmarks"]

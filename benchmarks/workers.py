@@ -1,7 +1,7 @@
-"""How fast are workers, how quickly does an idle one start a handler, and what does it send?
+"""Measure worker throughput, wake-up latency and idle traffic.
 
-Workers run as users run them, with `manage.py run_group_workers`. Their handlers note when each
-message came (benchmarks/handlers.py), so the start and the end of a process do not count.
+Workers are started with `run_group_workers`. Timings come from timestamps recorded by the handlers
+in benchmarks/handlers.py, so process startup and shutdown are excluded.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import groupqueue
-from benchmarks.handlers import COMPUTE, NOTES_KEY, NOTHING, WAKE, notes_from
+from benchmarks.handlers import COMPUTE, NOOP, SAMPLES_KEY, WAKE, decode_samples
 from benchmarks.memory import resident_bytes
 from benchmarks.metrics import (
     GROUPS,
@@ -28,10 +28,10 @@ from benchmarks.metrics import (
     MILLISECONDS,
     PAYLOAD,
     Bench,
-    Figure,
+    Benchmark,
     Reading,
+    fetch_call,
     publish_call,
-    turn_call,
 )
 from benchmarks.report import Comparison
 from groupqueue import Outgoing, get_queue
@@ -39,12 +39,12 @@ from groupqueue import Outgoing, get_queue
 WAKE_SAMPLES = 200
 COLD_SAMPLES = 50
 IDLE_SECONDS = 6.0
-LONGEST_RUN_SECONDS = 90.0
+TIMEOUT_SECONDS = 90.0
 STOP_SECONDS = 20.0
 
 
 class Load(NamedTuple):
-    """What a worker has to do."""
+    """A worker configuration and the backlog that it drains."""
 
     processes: int
     concurrency: int
@@ -53,35 +53,34 @@ class Load(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The name of its figure."""
+        """The benchmark's name in the report."""
         plural = "es" if self.processes > 1 else ""
         kind = "_computing" if self.topic == COMPUTE else ""
         return f"worker_{self.processes}_process{plural}_concurrency_{self.concurrency}{kind}"
 
 
-ONE_BY_ONE = Load(1, 1, NOTHING, 10_000)
-ONE, TWO = Load(1, 16, NOTHING, 20_000), Load(2, 16, NOTHING, 40_000)
+ONE_BY_ONE = Load(1, 1, NOOP, 10_000)
+ONE_PROCESS, TWO_PROCESSES = Load(1, 16, NOOP, 20_000), Load(2, 16, NOOP, 40_000)
 ONE_COMPUTING, TWO_COMPUTING = Load(1, 16, COMPUTE, 10_000), Load(2, 16, COMPUTE, 20_000)
-LOADS = (ONE_BY_ONE, ONE, TWO, ONE_COMPUTING, TWO_COMPUTING)
-SECOND_PROCESS = (
-    Comparison("two_processes_to_one", TWO.name, ONE.name),
+LOADS = (ONE_BY_ONE, ONE_PROCESS, TWO_PROCESSES, ONE_COMPUTING, TWO_COMPUTING)
+PROCESS_COMPARISONS = (
+    Comparison("two_processes_to_one", TWO_PROCESSES.name, ONE_PROCESS.name),
     Comparison("two_computing_processes_to_one", TWO_COMPUTING.name, ONE_COMPUTING.name),
 )
 
 
-def figures() -> list[Figure]:
-    """Return this module's figures."""
+def get_benchmarks() -> list[Benchmark]:
     return [
         *(
-            Figure(load.name, partial(drain, load), partial(turn_call, load.concurrency))
+            Benchmark(load.name, partial(drain, load), partial(fetch_call, load.concurrency))
             for load in LOADS
         ),
-        Figure("idle_worker", idle_worker, partial(publish_call, 1)),
+        Benchmark("idle_worker", idle_worker, partial(publish_call, 1)),
     ]
 
 
 def drain(load: Load, bench: Bench) -> Sequence[Reading]:
-    """Messages per second from the first to the last handler, all processes running."""
+    """Measure messages per second while all worker processes are running."""
     count = bench.scaled(load.messages)
     groupqueue.publish_many(
         Outgoing(load.topic, PAYLOAD, group=f"group-{number % GROUPS:07d}")
@@ -90,17 +89,17 @@ def drain(load: Load, bench: Bench) -> Sequence[Reading]:
     bench.meter.reset()
     options = ("--burst", f"--processes={load.processes}", f"--concurrency={load.concurrency}")
     with _worker(*options) as worker:
-        worker.wait(LONGEST_RUN_SECONDS)
+        worker.wait(TIMEOUT_SECONDS)
     cost = bench.meter.read()
-    moments = _notes(bench, count)
-    return [Reading(load.name, _rate(moments), MESSAGES_PER_SECOND, cost, count)]
+    timestamps = _read_samples(bench, count)
+    return [Reading(load.name, _rate(timestamps), MESSAGES_PER_SECOND, cost, count)]
 
 
 def idle_worker(bench: Bench) -> Sequence[Reading]:
-    """How long an idle worker takes from publish to handler, and how many commands it sends.
+    """Measure an idle worker's publish-to-handler latency and its command rate.
 
-    Publisher, server and worker have all slept before. So a bare round trip after a pause is
-    measured as well.
+    The publisher, server and worker all wake from sleep, so the baseline is a bare round trip
+    after a similar pause.
     """
     count = bench.scaled(WAKE_SAMPLES)
     warm_up = 10
@@ -115,7 +114,7 @@ def idle_worker(bench: Bench) -> Sequence[Reading]:
         started = time.monotonic()
         time.sleep(bench.scaled_seconds(IDLE_SECONDS))
         commands = bench.meter.read().sent / (time.monotonic() - started)
-    (waits_ns,) = _notes(bench, warm_up + count)
+    (waits_ns,) = _read_samples(bench, warm_up + count)
     waits_ms = sorted(nanoseconds / 1e6 for nanoseconds in waits_ns[warm_up:])
     return [
         Reading("wake_up_p50", statistics.median(waits_ms), MILLISECONDS),
@@ -136,8 +135,8 @@ def _cold_round_trip_ms(bench: Bench) -> float:
     return (time.perf_counter() - started) * 1000
 
 
-def drain_watched(bench: Bench, count: int, *, warm_up: int) -> tuple[int, int]:
-    """Drain a backlog; return the worker's bytes after the first messages and after all."""
+def measure_worker_memory(bench: Bench, count: int, *, warm_up: int) -> tuple[int, int]:
+    """Drain a backlog and return the worker's memory use after the warm-up and at the end."""
     with _worker("--concurrency=16", "--batch=32") as worker:
         _wait_for(bench, "workers", 1, worker)
         _wait_for(bench, "acked", warm_up, worker)
@@ -150,7 +149,7 @@ def drain_watched(bench: Bench, count: int, *, warm_up: int) -> tuple[int, int]:
 
 @contextlib.contextmanager
 def _worker(*options: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a worker; at the end of the block it is stopped, if it has not ended by itself."""
+    """Run a worker, and stop it when the block exits."""
     process = subprocess.Popen(
         [sys.executable, "-m", "django", "run_group_workers", "--verbosity=0", *options],
         cwd=Path(__file__).parent.parent,
@@ -164,46 +163,51 @@ def _worker(*options: str) -> Iterator[subprocess.Popen[bytes]]:
         try:
             process.wait(STOP_SECONDS)
         except subprocess.TimeoutExpired:
-            process.kill()  # Its worker processes notice that and exit.
+            process.kill()  # The supervisor's children detect this and exit.
             process.wait()
     if process.returncode:
-        raise RuntimeError(f"the worker ended with exit code {process.returncode}")
+        raise RuntimeError(f"the worker exited with code {process.returncode}")
 
 
-def _wait_for(bench: Bench, what: str, wanted: int, worker: subprocess.Popen[bytes]) -> None:
-    """Return once so many workers are registered, or so many messages are acked."""
+def _wait_for(bench: Bench, counter: str, target: int, worker: subprocess.Popen[bytes]) -> None:
+    """Wait until the number of registered workers or acknowledged messages reaches `target`."""
     prefix, client = bench.transport.prefix, bench.client
-    seen, deadline = 0, time.monotonic() + LONGEST_RUN_SECONDS
+    seen, deadline = 0, time.monotonic() + TIMEOUT_SECONDS
     while True:
         before = seen
-        if what == "workers":
+        if counter == "workers":
             seen = client.zcard(f"{prefix}:workers")
         else:
-            seen = int(client.hget(f"{prefix}:stats", what) or 0)
-        if seen >= wanted:
+            seen = int(client.hget(f"{prefix}:stats", counter) or 0)
+        if seen >= target:
             return
-        if seen > before:  # A million messages may take longer than the limit.
-            deadline = time.monotonic() + LONGEST_RUN_SECONDS
+        if seen > before:  # Reset the timeout on progress, since large backlogs take longer.
+            deadline = time.monotonic() + TIMEOUT_SECONDS
         if worker.poll() is not None or time.monotonic() > deadline:
-            raise RuntimeError(f"the worker got to {seen} of {wanted} {what}")
+            raise RuntimeError(f"expected {counter} to reach {target}, got {seen}")
         time.sleep(0.02)
 
 
-def _notes(bench: Bench, count: int) -> list[array[int]]:
-    """Return the notes of each process that has handled messages."""
-    rows: list[Any] = bench.client.lrange(NOTES_KEY, 0, -1)
-    notes = [note for note in notes_from(rows) if note]
-    noted = sum(len(note) for note in notes)
-    if noted != count:
-        raise RuntimeError(f"the worker handled {noted} messages; {count} were published")
-    return notes
+def _read_samples(bench: Bench, count: int) -> list[array[int]]:
+    """Return the samples of each process that handled messages."""
+    rows: list[Any] = bench.client.lrange(SAMPLES_KEY, 0, -1)
+    by_process = [samples for samples in decode_samples(rows) if samples]
+    handled = sum(len(samples) for samples in by_process)
+    if handled != count:
+        raise RuntimeError(f"the worker handled {handled} messages; {count} were published")
+    return by_process
 
 
-def _rate(moments_ns: list[array[int]]) -> float:
-    """Return the messages per second while all processes were handling."""
-    started = max(note[0] for note in moments_ns)
-    ended = min(note[-1] for note in moments_ns)
+def _rate(timestamps_ns: list[array[int]]) -> float:
+    """Return the messages per second during the period when all processes were active."""
+    started = max(samples[0] for samples in timestamps_ns)
+    ended = min(samples[-1] for samples in timestamps_ns)
     if started >= ended:  # With few messages, the processes may not have worked at the same time.
-        started, ended = min(note[0] for note in moments_ns), max(note[-1] for note in moments_ns)
-    handled = sum(started < moment <= ended for note in moments_ns for moment in note)
+        started, ended = (
+            min(samples[0] for samples in timestamps_ns),
+            max(samples[-1] for samples in timestamps_ns),
+        )
+    handled = sum(
+        started < timestamp <= ended for samples in timestamps_ns for timestamp in samples
+    )
     return handled / max(ended - started, 1) * 1e9

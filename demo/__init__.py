@@ -1,1 +1,1 @@
-"""A Django project to try groupqueue with: a month of flights, one group per aircraft."""
+"""A demo Django project that processes a month of flights, with one group per aircraft."""

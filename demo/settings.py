@@ -1,4 +1,4 @@
-"""With which settings does the demo run? SQLite and the embedded server, in one directory."""
+"""Django settings for the demo, which keeps SQLite and the embedded server in one directory."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from pathlib import Path
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 
-# Each of the two commands empties its directory, so each has its own. The other commands
-# of manage.py look at that of demo_admin, or where DEMO_DIRECTORY says.
+# Both demo commands reset their data, so each has its own directory. Other commands use
+# demo_admin's directory. DEMO_DIRECTORY overrides both.
 _NAME = "flights" if "demo_flights" in sys.argv[1:2] else "site"
 DIRECTORY = Path(os.environ.get("DEMO_DIRECTORY") or BASE_DIR / ".groupqueue" / _NAME).resolve()
 DIRECTORY.mkdir(mode=0o700, parents=True, exist_ok=True)
 
-SECRET_KEY = "the demo listens on this machine alone and keeps no secrets"  # noqa: S105
+SECRET_KEY = "insecure-key-for-the-local-demo-only"  # noqa: S105
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 ROOT_URLCONF = "demo.urls"
 LOGIN_REDIRECT_URL = "admin:index"
@@ -62,11 +62,11 @@ DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",
         "NAME": DIRECTORY / "demo.sqlite3",
-        # The last connection to close writes the whole log back: keep them open.
+        # Keep connections open, because closing the last one triggers a WAL checkpoint.
         "CONN_MAX_AGE": None,
         "OPTIONS": {
-            # Several processes write. With the log ahead readers do not hold them up, and
-            # with IMMEDIATE a writer waits its turn instead of failing halfway.
+            # Several processes write concurrently. WAL keeps readers from blocking them, and
+            # IMMEDIATE makes a writer wait for the lock instead of failing mid-transaction.
             "init_command": "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL",
             "transaction_mode": "IMMEDIATE",
             "timeout": 30,

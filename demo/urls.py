@@ -1,4 +1,4 @@
-"""Which URLs the demo serves: the admin, and the way there."""
+"""URL configuration for the demo."""
 
 from __future__ import annotations
 

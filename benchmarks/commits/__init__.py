@@ -1,1 +1,1 @@
-"""What do a publish in a transaction and an effect that happens once cost?"""
+"""Benchmark transactional publishing and exactly-once handlers."""

@@ -1,6 +1,6 @@
-"""`python -m benchmarks.commits`: prints a table of µs per transaction, and per message handled.
+"""Print the time per publishing transaction and per handled message, in microseconds.
 
-With procrastinate, if it is installed: pip install 'procrastinate[django]'.
+Procrastinate is included if it is installed: `pip install 'procrastinate[django]'`.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ PEER_WORKER = ("-m", "django", "procrastinate", "worker", "--one-shot", "--concu
 
 
 def main() -> None:
-    """Measure in rounds, in which all kinds take turns; print the medians."""
+    """Run each variant in several rounds and print the medians."""
     folder = Path(tempfile.mkdtemp(prefix="groupqueue-commits-"))
-    folder.chmod(0o711)  # the database runs as another user
-    # What a disk needs depends on the disk.
+    folder.chmod(0o711)  # The database may run as another user.
+    # Disable fsync so that the results don't depend on the disk.
     database = PostgreSQL(folder / "postgresql", "-c", "fsync=off")
     server = start_server(available_kinds()[0], folder / "redis")
-    given = {"database": database.settings(), "url": server.url}
-    os.environ["GROUPQUEUE_BENCH_COMMITS"] = json.dumps(given)
+    config = {"database": database.settings(), "url": server.url}
+    os.environ["GROUPQUEUE_BENCH_COMMITS"] = json.dumps(config)
     os.environ["DJANGO_SETTINGS_MODULE"] = "benchmarks.commits.settings"
     try:
         django.setup()
@@ -55,40 +55,40 @@ def main() -> None:
 
 
 def _measure() -> None:
-    figures: dict[str, list[float]] = defaultdict(list)
+    timings: dict[str, list[float]] = defaultdict(list)
     for number in range(ROUNDS + 1):
-        for name, publish in _publishing().items():
-            figures[f"publish: {name}"].append(_time_publishing(publish))
-        for name, command in _handling().items():
-            figures[f"handle: {name}"].append(_time_handling(command))
-        if number == 0:  # to warm up
-            figures.clear()
-    for name, found in figures.items():
-        print(f"{name:40} {statistics.median(found):7,.0f} µs")
+        for name, publish in _get_publishers().items():
+            timings[f"publish: {name}"].append(_time_publishing(publish))
+        for name, command in _get_worker_commands().items():
+            timings[f"handle: {name}"].append(_time_handling(command))
+        if number == 0:  # Discard the warm-up round.
+            timings.clear()
+    for name, samples in timings.items():
+        print(f"{name:40} {statistics.median(samples):7,.0f} µs")
 
 
-def _publishing() -> Mapping[str, Callable[[int], object]]:
-    from groupqueue import publish  # noqa: PLC0415 - after Django's setup
+def _get_publishers() -> Mapping[str, Callable[[int], object]]:
+    from groupqueue import publish  # noqa: PLC0415 - requires django.setup()
 
-    kinds: dict[str, Callable[[int], object]] = {
+    variants: dict[str, Callable[[int], object]] = {
         "nothing": lambda _: None,
         "after the commit": lambda number: publish("plain", number, group=_group(number)),
-        "with OUTBOX": lambda number: publish("once", number, group=_group(number), queue="kept"),
+        "with OUTBOX": lambda number: publish("once", number, group=_group(number), queue="outbox"),
     }
     if importlib.util.find_spec("procrastinate"):
-        from benchmarks.commits.tasks import write  # noqa: PLC0415 - an extra
+        from benchmarks.commits.tasks import write  # noqa: PLC0415 - optional dependency
 
-        kinds["procrastinate"] = lambda number: write.configure(lock=_group(number)).defer(
+        variants["procrastinate"] = lambda number: write.configure(lock=_group(number)).defer(
             number=number
         )
-    return kinds
+    return variants
 
 
-def _handling() -> Mapping[str, tuple[str, ...]]:
-    kinds = {"plain": (*WORKER, "default"), "with once": (*WORKER, "kept")}
+def _get_worker_commands() -> Mapping[str, tuple[str, ...]]:
+    variants = {"plain": (*WORKER, "default"), "with once": (*WORKER, "outbox")}
     if importlib.util.find_spec("procrastinate"):
-        kinds["procrastinate"] = PEER_WORKER
-    return kinds
+        variants["procrastinate"] = PEER_WORKER
+    return variants
 
 
 def _group(number: int) -> str:
@@ -96,20 +96,20 @@ def _group(number: int) -> str:
 
 
 def _time_publishing(publish: Callable[[int], object]) -> float:
-    """Return the µs that a transaction takes which writes a row and publishes."""
-    from benchmarks.commits.models import Note  # noqa: PLC0415 - after Django's setup
+    """Return the microseconds per transaction that writes a row and publishes a message."""
+    from benchmarks.commits.models import Note  # noqa: PLC0415 - requires django.setup()
 
-    begun = time.perf_counter()
+    started = time.perf_counter()
     for number in range(MESSAGES):
         with transaction.atomic():
             Note.objects.create(number=number)
             publish(number)
-    return (time.perf_counter() - begun) / MESSAGES * 1e6
+    return (time.perf_counter() - started) / MESSAGES * 1e6
 
 
 def _time_handling(command: tuple[str, ...]) -> float:
-    """Return the µs from one handled message to the next, by the rows that handlers write."""
-    from benchmarks.commits.models import Note  # noqa: PLC0415 - after Django's setup
+    """Return the microseconds per handled message, based on the rows' timestamps."""
+    from benchmarks.commits.models import Note  # noqa: PLC0415 - requires django.setup()
 
     Note.objects.all().delete()
     subprocess.run([sys.executable, *command], check=True, capture_output=True)

@@ -1,4 +1,4 @@
-"""What do the handlers do? They write one row."""
+"""Handlers that write one row per message."""
 
 from __future__ import annotations
 
@@ -8,11 +8,9 @@ from groupqueue import Delivery, handler
 
 @handler("plain")
 def write(delivery: Delivery) -> None:
-    """Write a row."""
     Note.objects.create(number=delivery.payload)
 
 
 @handler("once", once=True)
 def write_once(delivery: Delivery) -> None:
-    """Write a row once."""
     Note.objects.create(number=delivery.payload)

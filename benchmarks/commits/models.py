@@ -1,4 +1,4 @@
-"""What do publishers and handlers write?"""
+"""The table that the benchmark's publishers and handlers write to."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from django.db.models.functions import Now
 
 
 class Note(models.Model):
-    """One row."""
-
     number = models.IntegerField()
     written_at = models.DateTimeField(db_default=Now())
 

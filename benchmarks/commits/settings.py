@@ -1,4 +1,4 @@
-"""With which settings do the processes of this measurement run Django?"""
+"""Django settings for the transaction benchmark."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import importlib.util
 import json
 import os
 
-GIVEN = json.loads(os.environ["GROUPQUEUE_BENCH_COMMITS"])
-SECRET_KEY = "of no use outside the measurement"  # noqa: S105
+CONFIG = json.loads(os.environ["GROUPQUEUE_BENCH_COMMITS"])
+SECRET_KEY = "insecure-benchmark-key"  # noqa: S105
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["groupqueue", "groupqueue.outbox", "benchmarks.commits"]
 if importlib.util.find_spec("procrastinate"):
     INSTALLED_APPS += ["procrastinate.contrib.django"]
-DATABASES = {"default": GIVEN["database"]}
+DATABASES = {"default": CONFIG["database"]}
 GROUPQUEUE = {
-    "default": {"CONNECTION": GIVEN["url"]},
-    "kept": {"CONNECTION": GIVEN["url"], "OUTBOX": True},
+    "default": {"CONNECTION": CONFIG["url"]},
+    "outbox": {"CONNECTION": CONFIG["url"], "OUTBOX": True},
 }

@@ -1,4 +1,4 @@
-"""The same as a task of procrastinate, which imports this module."""
+"""The Procrastinate version of the handler. Procrastinate discovers this module automatically."""
 
 from __future__ import annotations
 
@@ -9,5 +9,4 @@ from benchmarks.commits.models import Note
 
 @app.task
 def write(number: int) -> None:
-    """Write a row."""
     Note.objects.create(number=number)

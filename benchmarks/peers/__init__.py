@@ -1,1 +1,1 @@
-"""How fast are other queues with the same work? `python -m benchmarks.peers` measures them."""
+"""Compare groupqueue's throughput with that of other queues."""

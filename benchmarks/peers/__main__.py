@@ -1,4 +1,4 @@
-"""`python -m benchmarks.peers`: measure groupqueue and other queues; print and write the figures.
+"""Benchmark groupqueue and other queues, print a table and write a JSON report and a chart.
 
 The first run installs the packages of each peer into .venv.peers.
 """
@@ -17,55 +17,55 @@ from benchmarks.peers import chart, results
 from benchmarks.peers.catalogue import OURS, PEERS, Peer
 from benchmarks.peers.environments import Environment, Unavailable, prepare
 from benchmarks.peers.measurement import measure
-from benchmarks.server import add_server_options, own_server
+from benchmarks.server import add_server_options, temporary_server
 
 FOLDER = Path(__file__).parents[1]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure what the command line asks for."""
-    options = parser().parse_args(arguments)
-    peers = chosen(options.only)
-    environments = {peer: _prepared(peer) for peer in peers}
-    there = [
+    options = build_parser().parse_args(arguments)
+    peers = select_peers(options.only)
+    environments = {peer: _try_prepare(peer) for peer in peers}
+    available = [
         (peer, environment)
         for peer, environment in environments.items()
         if isinstance(environment, Environment)
     ]
-    with own_server(options.server, options.connect) as server:
+    with temporary_server(options.server, options.connect) as server:
         bench = new_bench(server, scale=options.scale)
-        ours = any(peer.name == OURS for peer, _ in there)
+        include_groupqueue = any(peer.name == OURS for peer, _ in available)
         measured = measure(
-            bench, there, rounds=options.rounds, seconds=options.minutes * 60, ours=ours
+            bench,
+            available,
+            rounds=options.rounds,
+            seconds=options.minutes * 60,
+            include_groupqueue=include_groupqueue,
         )
-        found = results.build(
+        result = results.build(
             measured,
             environments=environments,
             server=server.describe(),
             scale=options.scale,
         )
-    report.write(found, options.output)
-    options.output.with_suffix(".svg").write_text(chart.svg(found))
-    print(report.headline(found), results.table(found), results.LEGEND, sep="\n\n")
-    if ours:
-        print(f"\ngroupqueue alone:\n{results.alone(found)}")
-    for trouble in results.troubles(found):
-        print(trouble, file=sys.stderr)
+    report.write(result, options.output)
+    options.output.with_suffix(".svg").write_text(chart.svg(result))
+    print(report.headline(result), results.format_table(result), results.LEGEND, sep="\n\n")
+    if include_groupqueue:
+        print(f"\ngroupqueue only:\n{results.format_groupqueue_table(result)}")
+    for failure in results.describe_failures(result):
+        print(failure, file=sys.stderr)
 
 
-def parser() -> argparse.ArgumentParser:
-    """Return the command line's options."""
+def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.peers", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="how often (default 3)")
+    parser.add_argument("--rounds", type=int, default=3, help="number of rounds (default: 3)")
     parser.add_argument(
         "--minutes",
         type=float,
         default=14.0,
-        help="no round begins that would not end in this time (14); the first one does",
+        help="skip further rounds that would exceed this time limit (default: 14)",
     )
-    parser.add_argument(
-        "--scale", type=float, default=1.0, help="share of the messages and of the time (1.0)"
-    )
+    parser.add_argument("--scale", type=float, default=1.0, help="load factor (default: 1.0)")
     parser.add_argument(
         "--only",
         action="append",
@@ -82,8 +82,8 @@ def parser() -> argparse.ArgumentParser:
     return parser
 
 
-def chosen(patterns: Sequence[str] | None) -> list[Peer]:
-    """Return the peers whose name matches one of the patterns, in upper or lower case."""
+def select_peers(patterns: Sequence[str] | None) -> list[Peer]:
+    """Return the peers whose names match any of the patterns, ignoring case."""
     peers = [
         peer
         for peer in PEERS
@@ -92,15 +92,15 @@ def chosen(patterns: Sequence[str] | None) -> list[Peer]:
     ]
     if not peers:
         names = ", ".join(peer.name for peer in PEERS)
-        raise SystemExit(f"--only {' '.join(patterns or ())}: no such peer; there are {names}")
+        raise SystemExit(f"--only {' '.join(patterns or ())} matches no peer; choose from {names}")
     return peers
 
 
-def _prepared(peer: Peer) -> Environment | str:
+def _try_prepare(peer: Peer) -> Environment | str:
     try:
         return prepare(peer)
     except Unavailable as error:
-        print(f"{peer.name} is left out: it {error}", file=sys.stderr)
+        print(f"Skipping {peer.name}: it {error}", file=sys.stderr)
         return str(error)
 
 

@@ -1,8 +1,8 @@
-"""What do the programs of all peers have in common? This file needs nothing but Python.
+"""Shared code for the peers' benchmark programs. Uses only the standard library.
 
-A program reads its job from the environment, so that its child processes can read it as well. It
-writes its result as a line of JSON to stdout. It ends when its stdin is closed, and so also when
-the runner is killed.
+A program reads its job from the environment, so that its child processes can read it too, and
+writes its result to stdout as a line of JSON. It exits when stdin is closed, so it never outlives
+the runner.
 """
 
 from __future__ import annotations
@@ -26,43 +26,43 @@ GROUPS = 1000
 
 
 class Job(NamedTuple):
-    """What a program is to do."""
+    """The parameters of one program run."""
 
     role: str
-    """"publish" or "work"."""
+    """Either "publish" or "work"."""
     url: str
     payload: str
-    """"flights", each a row as a dictionary, or "small", a string of 13 bytes."""
+    """Either "flights" for rows of the demo data, or "small" for a 13-byte string."""
     count: int
-    """Messages to publish, or to handle, at most."""
+    """Maximum number of messages to publish or handle."""
     seconds: float
-    """How long to measure at most, after the warm-up."""
+    """Maximum duration of the measurement, excluding the warm-up."""
     warm_up_count: int
     warm_up_seconds: float
-    """The warm-up is over after so many messages or so much time, whichever comes first."""
-    by: int = 1
-    """How many messages are published at once."""
+    """The warm-up ends after this time or `warm_up_count` messages, whichever comes first."""
+    batch_size: int = 1
+    """Number of messages per publish call."""
     concurrency: int = 1
     options: tuple[tuple[str, int], ...] = ()
     """The options of a variant of the peer, such as `batch`."""
 
     def messages(self) -> Iterator[tuple[str, Any]]:
-        """Return all messages as group and payload; one group after the other gets one."""
+        """Yield `(group, payload)` pairs, assigning groups in round-robin order."""
         payloads = rows() if self.payload == "flights" else itertools.repeat(SMALL)
         for number, payload in zip(range(self.count), payloads, strict=False):
             yield f"group-{number % GROUPS:04d}", payload
 
 
-class Mark(NamedTuple):
-    """A moment of the measurement."""
+class Checkpoint(NamedTuple):
+    """The message count and clock readings at one point in time."""
 
     messages: int
     clock_ns: int
     cpu_ns: int
 
     @classmethod
-    def now(cls, messages: int) -> Mark:
-        """Return this moment: the processor time is that of all threads of the process."""
+    def now(cls, messages: int) -> Checkpoint:
+        """Take a checkpoint. The CPU time covers all threads of the process."""
         return cls(messages, time.monotonic_ns(), time.process_time_ns())
 
 
@@ -74,35 +74,35 @@ class Window:
         self._lock = threading.Lock()
         self._count = 0
         self._first_ns = 0
-        self._start: Mark | None = None
-        self.is_over = False
+        self._start: Checkpoint | None = None
+        self.is_finished = False
 
-    def note(self, messages: int = 1) -> dict[str, Any] | None:
-        """Count messages that are done; return the result, once, at the end of the measurement."""
+    def add(self, messages: int = 1) -> dict[str, Any] | None:
+        """Count completed messages. Return the result if this call ends the measurement."""
         with self._lock:
             self._count += messages
-            if self.is_over:
+            if self.is_finished:
                 return None
             now_ns = time.monotonic_ns()
             if self._start is None:
                 self._warm_up(now_ns)
-            elif self._is_enough(now_ns, self._start):
-                self.is_over = True
-                return measured(self._start, Mark.now(self._count))
+            elif self._should_stop(now_ns, self._start):
+                self.is_finished = True
+                return measure_interval(self._start, Checkpoint.now(self._count))
             return None
 
     def _warm_up(self, now_ns: int) -> None:
         self._first_ns = self._first_ns or now_ns
         warm_ns = now_ns - self._first_ns
         if self._count >= self._job.warm_up_count or warm_ns >= self._job.warm_up_seconds * 1e9:
-            self._start = Mark.now(self._count)
+            self._start = Checkpoint.now(self._count)
 
-    def _is_enough(self, now_ns: int, start: Mark) -> bool:
+    def _should_stop(self, now_ns: int, start: Checkpoint) -> bool:
         return self._count >= self._job.count or now_ns - start.clock_ns >= self._job.seconds * 1e9
 
 
-def measured(start: Mark, end: Mark) -> dict[str, Any]:
-    """Return messages, time and processor time between two moments."""
+def measure_interval(start: Checkpoint, end: Checkpoint) -> dict[str, Any]:
+    """Return the message count, elapsed time and CPU time between two checkpoints."""
     return {
         "messages": end.messages - start.messages,
         "seconds": (end.clock_ns - start.clock_ns) / 1e9,
@@ -124,48 +124,48 @@ def _window() -> Window:
 
 @functools.cache
 def rows() -> list[dict[str, str]]:
-    """Return the flights: each row is a payload."""
+    """Return the rows of the flight data, for use as payloads."""
     with gzip.open(FLIGHTS, "rt", encoding="utf-8", newline="") as lines:
         return list(csv.DictReader(lines))
 
 
-def tell(**found: Any) -> None:
-    """Write a result to the runner, in a single write, so that no other output gets into it."""
-    os.write(1, f"{json.dumps(found)}\n".encode())
+def send_result(**result: Any) -> None:
+    """Send a result to the runner in a single write, so that other output cannot interleave."""
+    os.write(1, f"{json.dumps(result)}\n".encode())
 
 
-# What publishers do ---------------------------------------------------------------------
+# Publishing -----------------------------------------------------------------------------
 
 
-def one_by_one() -> Iterator[tuple[str, Any]]:
-    """Return messages to publish until the measurement is over; then write the result."""
+def iter_messages() -> Iterator[tuple[str, Any]]:
+    """Yield messages until the measurement ends, then send the result."""
     for chunk in _chunks(1):
         yield chunk[0]
 
 
-def at_once() -> Iterator[list[tuple[str, Any]]]:
-    """Return lists of messages, each to publish at once, until the measurement is over."""
-    return _chunks(job().by)
+def iter_batches() -> Iterator[list[tuple[str, Any]]]:
+    """Yield batches of messages until the measurement ends, then send the result."""
+    return _chunks(job().batch_size)
 
 
 def _chunks(size: int) -> Iterator[list[tuple[str, Any]]]:
     window, messages = Window(job()), job().messages()
     while chunk := list(itertools.islice(messages, size)):
         yield chunk
-        # The publisher comes back for more, so it has published these.
-        if found := window.note(len(chunk)):
-            tell(**found)
+        # The generator resumes only after the caller has published the chunk.
+        if result := window.add(len(chunk)):
+            send_result(**result)
             return
-    raise RuntimeError("too few messages to measure with")
+    raise RuntimeError("ran out of messages before the measurement ended")
 
 
-# What workers do ------------------------------------------------------------------------
+# Handling -------------------------------------------------------------------------------
 
 
 def handle(payload: Any) -> None:
-    """Count a message, and do nothing else with it. This is the handler of every peer."""
-    if found := _window().note():
-        tell(**found, payload=payload)
+    """Count a message. Every peer uses this handler."""
+    if result := _window().add():
+        send_result(**result, payload=payload)
 
 
 def run(
@@ -174,18 +174,18 @@ def run(
     work: Callable[[], Any],
     settings: tuple[str, ...],
 ) -> None:
-    """Do the job of this process; first write the peer's settings to the runner."""
-    threading.Thread(target=end_with_stdin, daemon=True).start()
-    tell(settings=settings)
+    """Send the peer's settings to the runner, then run the job."""
+    threading.Thread(target=exit_when_stdin_closes, daemon=True).start()
+    send_result(settings=settings)
     if job().role == "publish":
         publish()
     else:
         work()
 
 
-def end_with_stdin() -> None:
-    """Wait until the runner has closed stdin, then end this process."""
-    # Not with sys.stdin: this thread would keep its lock, which Python needs at its exit.
+def exit_when_stdin_closes() -> None:
+    """Exit the process when the runner closes stdin."""
+    # Avoid sys.stdin: this thread would hold its lock, which Python needs at shutdown.
     while os.read(0, 1024):
         pass
     os._exit(1)

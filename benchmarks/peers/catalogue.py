@@ -1,4 +1,4 @@
-"""Which other queues are measured, where do they come from, and what can they do?
+"""The queues to compare, with their requirements and capabilities.
 
 Their programs in benchmarks/peers/programs/ show how each is set up.
 """
@@ -21,21 +21,21 @@ class Peer(NamedTuple):
     program: str
     """The name of its module in benchmarks/<benchmark>/programs/."""
     acknowledges: Acknowledges
-    """When a message leaves the queue; only "after handling" does it survive a killed worker."""
-    because: str
-    """How the peer does that."""
+    """When a message leaves the queue. It survives a worker crash only if "after handling"."""
+    mechanism: str
+    """A short description of the acknowledgement mechanism."""
     language: Language = "python"
     requirements: tuple[str, ...] = ()
-    """Pinned packages; the run's result lists the versions of those that they depend on."""
+    """Pinned packages. The report also lists the versions of their dependencies."""
     python: tuple[int, int] = (3, 11)
-    """The oldest version of Python that it runs on."""
+    """The minimum Python version."""
     has_groups: bool = False
     has_bulk: bool = True
     """Whether it can publish many messages at once, or concurrently."""
     has_concurrency: bool = True
     """Whether one process handles several messages at once."""
     publishes: bool = True
-    """Whether publishing is measured; else it only fills the backlog."""
+    """Whether to report publishing speed. If false, publishing only fills the backlog."""
     options: tuple[tuple[str, int], ...] = ()
     benchmark: Literal["peers", "work"] = "peers"
 
@@ -63,7 +63,7 @@ PEERS = (
         "GroupMQ",
         "groupmq",
         "after handling",
-        "completed after the handler; jobs of dead workers are found when their deadline is over",
+        "completed after the handler; jobs of dead workers are recovered after their deadline",
         language="node",
         requirements=("groupmq@1.1.0", "ioredis@6.0.0"),
         has_groups=True,
@@ -80,7 +80,7 @@ PEERS = (
         "RQ",
         "rq",
         "partly",
-        "a job of a dead worker ends among the failed ones and is not run again by itself",
+        "a dead worker's job is marked as failed and is not retried automatically",
         requirements=("rq==3.0.0", *REDIS),
         has_concurrency=False,
     ),
@@ -95,7 +95,7 @@ PEERS = (
         "Dramatiq",
         "dramatiq",
         "after handling",
-        "acknowledged after the actor; requeued when the worker's heartbeat is old",
+        "acknowledged after the actor; requeued when the worker's heartbeat expires",
         requirements=("dramatiq[redis]==2.2.1", *REDIS),
         has_bulk=False,
     ),
@@ -138,7 +138,7 @@ PEERS = (
         " be retried, aborts them",
         requirements=(
             "saq[redis]==0.26.4",
-            "typing-extensions==4.16.0",  # It imports this, but does not require it.
+            "typing-extensions==4.16.0",  # SAQ imports this without declaring it.
             "orjson==3.13.0",
             "uvloop==0.23.0",
             "redis==7.4.1",

@@ -1,4 +1,4 @@
-"""How does the comparison become a chart? One SVG with a panel per figure, two bars per peer."""
+"""Render the comparison as an SVG chart with one panel per benchmark and two bars per peer."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BAR, ROW = 8, 24
 TOP, PANEL_HEAD, MARGIN = 74, 28, 16
 COLUMNS = 2
 
-# Readable on a light and on a dark page.
+# Supports both light and dark colour schemes.
 STYLE = """\
 text { font: 12px system-ui, sans-serif; fill: #1f2328 }
 .title { font-size: 16px; font-weight: 600 }
@@ -49,14 +49,14 @@ class Bars(NamedTuple):
     """Messages per second by payload."""
 
 
-def svg(found: Report) -> str:
-    """Return the chart of a result."""
-    panels = [(TITLES[figure], bars(found, figure)) for figure in FIGURES]
+def svg(report: Report) -> str:
+    """Render a report as SVG."""
+    panels = [(TITLES[figure], bars(report, figure)) for figure in FIGURES]
     heights = [PANEL_HEAD + ROW * len(rows) for _, rows in panels]
     tallest = [max(heights[start : start + COLUMNS]) for start in range(0, len(panels), COLUMNS)]
     width = 2 * MARGIN + COLUMNS * PANEL_WIDTH + (COLUMNS - 1) * GAP
     height = TOP + sum(tallest) + GAP * (len(tallest) - 1) + 2 * MARGIN
-    parts = list(_head(found, width, height))
+    parts = list(_header(report, width, height))
     for number, (title, rows) in enumerate(panels):
         line, column = divmod(number, COLUMNS)
         x = MARGIN + column * (PANEL_WIDTH + GAP)
@@ -65,13 +65,13 @@ def svg(found: Report) -> str:
     return "\n".join([*parts, "</svg>"]) + "\n"
 
 
-def bars(found: Report, figure: str) -> list[Bars]:
-    """Return the bars of a figure; the peer that is fastest with the first payload comes first."""
+def bars(report: Report, figure: str) -> list[Bars]:
+    """Return a panel's bars, sorted by throughput with the first payload, fastest first."""
     values: dict[str, dict[str, float]] = {}
     for payload in PAYLOADS:
-        for name, entry in found["figures"][payload][figure].items():
+        for name, entry in report["figures"][payload][figure].items():
             values.setdefault(name, {})[payload] = entry["median"]
-    marks = {name: MARKS[peer["acknowledges"]] for name, peer in found["peers"].items()}
+    marks = {name: MARKS[peer["acknowledges"]] for name, peer in report["peers"].items()}
     rows = [
         Bars(name + marks[name], name.startswith(OURS), by_payload)
         for name, by_payload in values.items()
@@ -84,9 +84,9 @@ def bars(found: Report, figure: str) -> list[Bars]:
 MARKS = {"after handling": "", "partly": " *", "before handling": " **"}
 
 
-def _head(found: Report, width: int, height: int) -> Iterator[str]:
+def _header(report: Report, width: int, height: int) -> Iterator[str]:
     machine, server, bare = (
-        found[key] for key in ("machine", "server", "bare_round_trips_per_second")
+        report[key] for key in ("machine", "server", "bare_round_trips_per_second")
     )
     limit = f", {bare['median']:,} bare EVALSHA round trips/s" if bare else ""
     yield (
@@ -96,19 +96,19 @@ def _head(found: Report, width: int, height: int) -> Iterator[str]:
     yield "<title>Messages per second of groupqueue and other queues</title>"
     yield f"<style>{STYLE}</style>"
     yield f'<rect class="page" width="{width}" height="{height}"/>'
-    yield _text(MARGIN, 26, "Messages per second, longer is faster", "title")
+    yield _text(MARGIN, 26, "Messages per second, higher is better", "title")
     yield _text(
         MARGIN,
         44,
-        f"{server['name']} {server['version']} by {server['reach']}, {machine['cores']} cores,"
-        f" medians of rounds: {found['rounds']}{limit}.",
+        f"{server['name']} {server['version']} over {server['reach']}, {machine['cores']} cores,"
+        f" median values, rounds: {report['rounds']}{limit}.",
         "quiet",
     )
     yield _text(
         MARGIN,
         60,
-        "Upper bar: a row of the flights; lower bar: 13 bytes."
-        " Acknowledged after handling, but: * partly, ** before handling.",
+        "Upper bar: one flight record; lower bar: 13 bytes."
+        " Acknowledged after handling, except: * partly, ** before handling.",
         "quiet",
     )
 
@@ -116,19 +116,19 @@ def _head(found: Report, width: int, height: int) -> Iterator[str]:
 def _panel(title: str, rows: list[Bars]) -> Iterator[str]:
     yield _text(0, 14, title, "panel")
     longest = max((max(row.values.values()) for row in rows), default=1)
-    room = PANEL_WIDTH - NAME_WIDTH - VALUE_WIDTH
+    max_length = PANEL_WIDTH - NAME_WIDTH - VALUE_WIDTH
     for number, row in enumerate(rows):
         y = PANEL_HEAD + number * ROW
         ours = " ours" if row.is_ours else ""
         yield _text(NAME_WIDTH - 8, y + 12, row.name, f"name{ours}", anchor="end")
         for line, payload in enumerate(PAYLOADS):
             if (value := row.values.get(payload)) is not None:
-                length = value / longest * room
+                length = value / longest * max_length
                 yield (
                     f'<rect class="{payload}{ours}" x="{NAME_WIDTH}" y="{y + line * BAR}"'
                     f' width="{length:.1f}" height="{BAR}"/>'
                 )
-        end = NAME_WIDTH + max(row.values.values()) / longest * room
+        end = NAME_WIDTH + max(row.values.values()) / longest * max_length
         yield _text(end + 5, y + 12, _values_text(row), "value")
 
 

@@ -1,4 +1,4 @@
-"""In which environment does each peer run? In its own, which is made when it is missing."""
+"""Create an isolated environment for each peer on first use."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ PROGRAMS = Path(__file__).parent / "programs"
 INSTALL_SECONDS = 300
 PIP_OPTIONS = ("--quiet", "--disable-pip-version-check")
 OUR_PACKAGES = ("django", "redis", "hiredis")
-# Variables for the runner's own interpreter, packages and settings; peers do not get them.
-NOT_HANDED_ON = ("DJANGO_", "PYTHON", "VIRTUAL_ENV")
+# These variables configure the runner's own interpreter, so peers must not inherit them.
+EXCLUDED_PREFIXES = ("DJANGO_", "PYTHON", "VIRTUAL_ENV")
 
 
 class Unavailable(Exception):
-    """A peer cannot be installed here; the text says why."""
+    """A peer cannot be installed on this machine."""
 
 
 class Environment(NamedTuple):
-    """How to start a peer's programs, and what was installed for them."""
+    """The command, environment variables and package versions of a peer's program."""
 
     command: tuple[str, ...]
     variables: dict[str, str]
@@ -38,11 +38,11 @@ class Environment(NamedTuple):
 
 
 def prepare(peer: Peer) -> Environment:
-    """Return a peer's environment, and make it first if it is missing; raises Unavailable."""
+    """Return a peer's environment, creating it if needed. Raise Unavailable on failure."""
     try:
         if peer.language == "ours":
-            return _own(peer)
-        return _node(peer) if peer.language == "node" else _python(peer)
+            return _current_environment(peer)
+        return _node_environment(peer) if peer.language == "node" else _python_environment(peer)
     except subprocess.CalledProcessError as error:
         *_, last = [str(error), *error.stderr.strip().splitlines()]
         raise Unavailable(f"could not be installed: {last}") from error
@@ -50,7 +50,7 @@ def prepare(peer: Peer) -> Environment:
         raise Unavailable(f"could not be installed in {INSTALL_SECONDS} s") from error
 
 
-def _own(peer: Peer) -> Environment:
+def _current_environment(peer: Peer) -> Environment:
     versions = {name: metadata.version(name) for name in OUR_PACKAGES if _is_installed(name)}
     command = (sys.executable, "-m", f"benchmarks.{peer.benchmark}.programs.{peer.program}")
     return Environment(command, dict(os.environ), {"python": _version(sys.executable), **versions})
@@ -63,40 +63,40 @@ def _is_installed(name: str) -> bool:
         return False
 
 
-def _python(peer: Peer) -> Environment:
+def _python_environment(peer: Peer) -> Environment:
     folder = FOLDER / peer.benchmark / peer.program
     python = str(folder / "bin" / "python")
-    if not _is_made(folder, peer.requirements):
-        _say(peer, folder)
+    if not _is_up_to_date(folder, peer.requirements):
+        _log_install(peer, folder)
         interpreter = find_python(peer.python)
         shutil.rmtree(folder, ignore_errors=True)
         _run("sh", str(ROOT / "scripts" / "bootstrap"), interpreter, str(folder))
         _run(python, "-m", "pip", "install", *PIP_OPTIONS, *peer.requirements)
-        _note_made(folder, peer.requirements)
-    listed = json.loads(_run(python, "-m", "pip", "list", "--format=json"))
-    versions = {entry["name"].lower(): entry["version"] for entry in listed}
+        _record_requirements(folder, peer.requirements)
+    packages = json.loads(_run(python, "-m", "pip", "list", "--format=json"))
+    versions = {entry["name"].lower(): entry["version"] for entry in packages}
     for name in ("pip", "setuptools"):
         versions.pop(name, None)
     command = (python, "-m", f"benchmarks.{peer.benchmark}.programs.{peer.program}")
     return Environment(command, _variables(), {"python": _version(python), **versions})
 
 
-def _node(peer: Peer) -> Environment:
+def _node_environment(peer: Peer) -> Environment:
     node, npm = shutil.which("node"), shutil.which("npm")
     if not node or not npm:
         raise Unavailable("needs node and npm on the PATH")
     folder = FOLDER / "node" / peer.program
-    if not _is_made(folder, peer.requirements):
-        _say(peer, folder)
+    if not _is_up_to_date(folder, peer.requirements):
+        _log_install(peer, folder)
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         (folder / "package.json").write_text('{"private": true}\n')
         _run(npm, "install", "--silent", "--save-exact", *peer.requirements, folder=folder)
-        _note_made(folder, peer.requirements)
+        _record_requirements(folder, peer.requirements)
     versions = {"node": _run(node, "--version").strip().removeprefix("v")}
     for package in sorted((folder / "node_modules").glob("*/package.json")):
-        found = json.loads(package.read_text())
-        versions[found["name"]] = found["version"]
+        manifest = json.loads(package.read_text())
+        versions[manifest["name"]] = manifest["version"]
     variables = _variables() | {
         "NODE_PATH": str(folder / "node_modules"),
         "NODE_ENV": "production",
@@ -104,26 +104,26 @@ def _node(peer: Peer) -> Environment:
     return Environment((node, str(PROGRAMS / f"{peer.program}.cjs")), variables, versions)
 
 
-def find_python(oldest: tuple[int, int]) -> str:
-    """Return a Python that is new enough: this one, or another on this machine."""
-    if sys.version_info >= oldest:
+def find_python(min_version: tuple[int, int]) -> str:
+    """Return an interpreter of at least the given version, preferring the current one."""
+    if sys.version_info >= min_version:
         return sys.executable
-    for candidate in _other_pythons(oldest):
+    for candidate in _other_pythons(min_version):
         try:
             version = _version(candidate)
         except (OSError, subprocess.SubprocessError):
             continue
-        if tuple(int(part) for part in version.split(".")[:2]) >= oldest:
+        if tuple(int(part) for part in version.split(".")[:2]) >= min_version:
             return candidate
-    wanted = ".".join(map(str, oldest))
-    raise Unavailable(f"needs Python {wanted} or newer, and there is none here")
+    required = ".".join(map(str, min_version))
+    raise Unavailable(f"requires Python {required} or newer, which was not found")
 
 
-def _other_pythons(oldest: tuple[int, int]) -> Iterator[str]:
-    major, first = oldest
+def _other_pythons(min_version: tuple[int, int]) -> Iterator[str]:
+    major, first = min_version
     for minor in range(first, first + 6):
-        if found := shutil.which(f"python{major}.{minor}"):
-            yield found
+        if path := shutil.which(f"python{major}.{minor}"):
+            yield path
     pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
     yield from map(str, sorted(pyenv.glob(f"versions/{major}.*/bin/python3")))
 
@@ -134,15 +134,17 @@ def _version(python: str) -> str:
 
 
 def _variables() -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if not name.startswith(NOT_HANDED_ON)}
+    return {
+        name: value for name, value in os.environ.items() if not name.startswith(EXCLUDED_PREFIXES)
+    }
 
 
-def _is_made(folder: Path, requirements: tuple[str, ...]) -> bool:
+def _is_up_to_date(folder: Path, requirements: tuple[str, ...]) -> bool:
     stamp = folder / "requirements.txt"
     return stamp.exists() and stamp.read_text().split() == list(requirements)
 
 
-def _note_made(folder: Path, requirements: tuple[str, ...]) -> None:
+def _record_requirements(folder: Path, requirements: tuple[str, ...]) -> None:
     (folder / "requirements.txt").write_text("\n".join(requirements) + "\n")
 
 
@@ -159,5 +161,5 @@ def _run(*command: str, folder: Path = ROOT) -> str:
     ).stdout
 
 
-def _say(peer: Peer, folder: Path) -> None:
+def _log_install(peer: Peer, folder: Path) -> None:
     print(f"Installing {peer.name} into {folder} ...", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""How does the runner start a peer's program, read its output, and make sure that it ends?"""
+"""Start a peer's program, read its results and clean up its processes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STOP_SECONDS = 5.0
 
 
 class ProgramFailed(Exception):
-    """A program ended early, or printed no result in time; the text is the end of its output."""
+    """A program exited early or timed out. The message includes the end of its stderr."""
 
 
 class Program:
@@ -30,26 +30,26 @@ class Program:
         self.pid = process.pid
         self._process = process
         self._log = log
-        self._direct: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
+        self._results: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
-    def hear(self, seconds: float) -> dict[str, Any]:
-        """Return its next line; raise ProgramFailed when none comes in time."""
+    def read_result(self, seconds: float) -> dict[str, Any]:
+        """Return the next result. Raise ProgramFailed on timeout or if the program has exited."""
         try:
-            result = self._direct.get(timeout=seconds)
+            result = self._results.get(timeout=seconds)
         except queue.Empty:
-            raise ProgramFailed(f"nothing for {seconds:.0f} s. {self.end_of_log()}") from None
+            raise ProgramFailed(f"timed out after {seconds:.0f} s. {self.stderr_tail()}") from None
         if result is None:
-            raise ProgramFailed(self.end_of_log())
+            raise ProgramFailed(self.stderr_tail())
         return result
 
     def close(self) -> None:
-        """Close its pipes, once it has ended."""
+        """Close the pipes after the program has exited."""
         assert self._process.stdin is not None
         with contextlib.suppress(OSError):
             self._process.stdin.close()
-        # The reader ends when no process has the other end of the pipe.
+        # The reader finishes once every process has closed the write end of the pipe.
         self._reader.join(STOP_SECONDS)
 
     def _read(self) -> None:
@@ -60,19 +60,19 @@ class Program:
                 with contextlib.suppress(ValueError):
                     result = json.loads(line)
                     if isinstance(result, dict):
-                        self._direct.put(result)
-        self._direct.put(None)
+                        self._results.put(result)
+        self._results.put(None)
 
-    def end_of_log(self) -> str:
-        """Return the last lines that it wrote to stderr."""
+    def stderr_tail(self) -> str:
+        """Return the last lines of the program's stderr."""
         self._log.seek(0)
         lines = self._log.read().decode(errors="replace").strip().splitlines()
-        return " / ".join(lines[-3:]) or "it ended without a word"
+        return " / ".join(lines[-3:]) or "no error output"
 
 
 @contextlib.contextmanager
 def running(environment: Environment, job: NamedTuple) -> Iterator[Program]:
-    """Run a program; on leaving, it and all that it has started are ended."""
+    """Run a program, and kill it and its children when the block exits."""
     with tempfile.TemporaryFile() as log:
         process = subprocess.Popen(
             environment.command,
@@ -82,16 +82,15 @@ def running(environment: Environment, job: NamedTuple) -> Iterator[Program]:
             stdout=subprocess.PIPE,
             stderr=log,
             text=True,
-            # A process group for the program and its children alone; its id is the program's pid.
+            # Create a process group whose id is the program's pid.
             start_new_session=True,
         )
-        started = Program(process, log)
+        program = Program(process, log)
         try:
-            yield started
+            yield program
         finally:
-            # The queue's data is not needed any more. The pid is still the program's: no other
-            # process can get it before `wait`.
+            # No clean shutdown is needed. The pid cannot be reused until `wait` has reaped it.
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-            started.close()
+            program.close()

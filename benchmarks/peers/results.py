@@ -1,4 +1,4 @@
-"""How are the readings of all peers reported, as a table and as a file?"""
+"""Build and format the report of the peer comparison."""
 
 from __future__ import annotations
 
@@ -10,52 +10,52 @@ from benchmarks import report, workers
 from benchmarks.metrics import MESSAGES_PER_SECOND
 from benchmarks.peers.catalogue import OURS, Peer
 from benchmarks.peers.environments import Environment
-from benchmarks.peers.measurement import FIGURES, PAYLOADS, Failure, Measured, Reading
+from benchmarks.peers.measurement import FIGURES, PAYLOADS, Failure, Reading, Results
 from benchmarks.report import Report
 
 TITLES = {
     "handled_1": "handled, 1 at a time",
     "handled_16": "handled, 16 at a time",
     "published_1": "published one by one",
-    "published_100": "published by 100",
+    "published_100": "published in batches of 100",
 }
-WORK = {
+DESCRIPTIONS = {
     "flights": "27,000 rows of the demo's flights, each a dictionary of ten strings",
     "small": "27,000 strings of 13 bytes",
-    "groups": "1,000 in turn, where groups exist",
-    "handled_1": "one process, a handler that only counts; from the first to the last message"
-    " after the warm-up, by the clock of the handler, with a backlog all the time",
+    "groups": "1,000, assigned round-robin, for peers that support groups",
+    "handled_1": "one process, a handler that only counts; timed from the first to the last message"
+    " after the warm-up, inside the handler, with a constant backlog",
     "handled_16": "the same with 16 at a time in the process",
     "published_1": "one message per call, by one client; each is awaited",
-    "published_100": "a hundred at once, in the way the peer has for it",
-    "limit": "a case ends after its messages or its time, whichever comes first",
+    "published_100": "100 messages at a time, using the peer's bulk API",
+    "limit": "a case ends at its message limit or time limit, whichever comes first",
 }
 
 
 def build(
-    measured: Measured,
+    measured: Results,
     *,
     environments: Mapping[Peer, Environment | str],
     server: Mapping[str, str],
     scale: float,
 ) -> Report:
-    """Return everything that the run found, ready for JSON.
+    """Return the JSON-serializable report.
 
-    `environments` has a text for a peer without one: the reason.
+    For a peer that could not be installed, `environments` holds the reason as a string.
     """
-    ours = report.build(measured.ours, workers.SECOND_PROCESS, server=server, scale=scale)
+    ours = report.build(measured.ours, workers.PROCESS_COMPARISONS, server=server, scale=scale)
     return report.heading(server) | {
         "rounds": measured.rounds,
         "scale": scale,
-        "work": WORK,
+        "work": DESCRIPTIONS,
         "bare_round_trips_per_second": _bare(measured.readings),
         "peers": {
-            peer.name: _described(peer, environment, measured.settings, measured.failures)
+            peer.name: _describe_peer(peer, environment, measured.settings, measured.failures)
             for peer, environment in environments.items()
         },
         "figures": {
             payload: {
-                figure: _compared(
+                figure: _compare_peers(
                     [
                         reading
                         for reading in measured.readings
@@ -70,21 +70,21 @@ def build(
     }
 
 
-def _described(
+def _describe_peer(
     peer: Peer,
     environment: Environment | str,
     settings: Mapping[str, Sequence[str]],
     failures: Iterable[Failure],
 ) -> dict[str, Any]:
-    is_there = isinstance(environment, Environment)
+    is_available = isinstance(environment, Environment)
     return {
         "acknowledges": peer.acknowledges,
-        "because": peer.because,
+        "because": peer.mechanism,
         "groups": peer.has_groups,
-        "versions": environment.versions if is_there else {},
+        "versions": environment.versions if is_available else {},
         "settings": list(settings.get(peer.name, ()))
         + [f"{name}: {value}" for name, value in peer.options],
-        "not_measured": None if is_there else environment,
+        "not_measured": None if is_available else environment,
         "failures": [failure._asdict() for failure in failures if failure.peer == peer.name],
     }
 
@@ -100,15 +100,15 @@ def _bare(readings: Sequence[Reading]) -> dict[str, Any] | None:
     }
 
 
-def _compared(readings: Sequence[Reading]) -> dict[str, dict[str, Any]]:
+def _compare_peers(readings: Sequence[Reading]) -> dict[str, dict[str, Any]]:
     by_peer: dict[str, list[Reading]] = {}
     for reading in readings:
         by_peer.setdefault(reading.peer, []).append(reading)
     ours = by_peer.get(OURS, [])
-    return {peer: _figure(entries, ours) for peer, entries in by_peer.items()}
+    return {peer: _summarize(entries, ours) for peer, entries in by_peer.items()}
 
 
-def _figure(readings: Sequence[Reading], ours: Sequence[Reading]) -> dict[str, Any]:
+def _summarize(readings: Sequence[Reading], ours: Sequence[Reading]) -> dict[str, Any]:
     return {
         "unit": MESSAGES_PER_SECOND,
         "median": round(statistics.median(reading.per_second for reading in readings), 1),
@@ -123,9 +123,9 @@ def _figure(readings: Sequence[Reading], ours: Sequence[Reading]) -> dict[str, A
 
 
 def ratio(readings: Sequence[Reading], others: Sequence[float]) -> float | None:
-    """Return the median of the ratios in each round; None when one of the two misses a round.
+    """Return the median of the per-round ratios, or None if either side lacks a round.
 
-    Within a round the machine was the same for both.
+    Comparing within a round cancels out changes in machine load.
     """
     if not readings or len(readings) != len(others):
         return None
@@ -133,49 +133,49 @@ def ratio(readings: Sequence[Reading], others: Sequence[float]) -> float | None:
     return round(statistics.median(ratios), 3)
 
 
-# For people ------------------------------------------------------------------------------
+# Text output -----------------------------------------------------------------------------
 
 
-def table(found: Report) -> str:
-    """Return all figures, a table for each payload."""
+def format_table(result: Report) -> str:
+    """Format the results as one text table per payload."""
     return "\n\n".join(
-        f"{payload}: {WORK[payload]}\n{_table(found, payload)}" for payload in PAYLOADS
+        f"{payload}: {DESCRIPTIONS[payload]}\n{_table(result, payload)}" for payload in PAYLOADS
     )
 
 
-def _table(found: Report, payload: str) -> str:
-    head = ["peer", "acknowledges"]
+def _table(result: Report, payload: str) -> str:
+    header = ["peer", "acknowledges"]
     for figure in FIGURES:
-        head += [figure.replace("_", " "), "µs", "ours/it"]
-    rows = [head]
-    for name, peer in found["peers"].items():
+        header += [figure.replace("_", " "), "µs", "ratio"]
+    rows = [header]
+    for name, peer in result["peers"].items():
         row = [name, peer["acknowledges"]]
         for figure in FIGURES:
-            row += _cells(found["figures"][payload][figure].get(name))
+            row += _cells(result["figures"][payload][figure].get(name))
         rows.append(row)
-    return report.aligned(rows, left=(0, 1))
+    return report.format_rows(rows, left=(0, 1))
 
 
 def _cells(figure: Mapping[str, Any] | None) -> list[str]:
     if figure is None:
         return ["-", "", ""]
-    to_it = figure["groupqueue_to_it"]
+    speedup = figure["groupqueue_to_it"]
     return [
         f"{figure['median']:,.0f}",
         f"{figure['cpu_microseconds_per_message']:.0f}",
-        "" if to_it is None else f"{to_it:.2f}",
+        "" if speedup is None else f"{speedup:.2f}",
     ]
 
 
-def alone(found: Report) -> str:
-    """Return what is measured of groupqueue alone."""
-    return report.table(found["groupqueue_alone"])
+def format_groupqueue_table(result: Report) -> str:
+    """Format the benchmarks that apply only to groupqueue."""
+    return report.format_table(result["groupqueue_alone"])
 
 
-def troubles(found: Report) -> list[str]:
-    """Return what could not be measured, and why."""
+def describe_failures(result: Report) -> list[str]:
+    """Describe each skipped peer and failed case."""
     lines = []
-    for name, peer in found["peers"].items():
+    for name, peer in result["peers"].items():
         if peer["not_measured"]:
             lines.append(f"{name} was not measured: it {peer['not_measured']}")
         lines += [
@@ -186,6 +186,6 @@ def troubles(found: Report) -> list[str]:
 
 
 LEGEND = """\
-messages/s, medians of the rounds; µs: processor time of the publisher's or worker's process
-per message; ours/it: groupqueue's figure divided by this one, the median over the rounds.
--: the peer does not offer it, or see below. How each is set up is in the JSON file."""
+Rates are median messages per second. µs: CPU time per message in the publisher or worker.
+ratio: groupqueue's rate divided by the peer's, as a median over the rounds.
+-: unsupported, or failed as listed below. The JSON report describes each peer's configuration."""

@@ -1,1 +1,1 @@
-"""What does a queue cost when its handler reads and writes a row of PostgreSQL?"""
+"""Compare queues using a handler that reads and writes a PostgreSQL row."""

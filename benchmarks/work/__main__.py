@@ -1,4 +1,4 @@
-"""`python -m benchmarks.work`: measures queues with a handler that uses PostgreSQL; needs Linux."""
+"""Benchmark queues with a handler that uses PostgreSQL. Requires Linux."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from benchmarks.work.workload import Job
 from proof.commits.database import PostgreSQL
 from tests.servers import available_kinds, start_server
 
-# Heading and format of each figure.
+# The heading and number format of each column.
 COLUMNS = {
     "per_second": ("messages/s", ",.0f"),
-    "ours": ("ours", ".2f"),
+    "ours": ("ratio", ".2f"),
     "handler_microseconds": ("handler µs", ",.0f"),
     "worker_microseconds": ("worker µs", ",.0f"),
     "redis_microseconds": ("Redis µs", ",.0f"),
     "postgresql_microseconds": ("PostgreSQL µs", ",.0f"),
-    "total_microseconds": ("all µs", ",.0f"),
+    "total_microseconds": ("total µs", ",.0f"),
     "queue_percent": ("worker+Redis %", ".1f"),
     "busy_cores": ("cores", ".2f"),
     "handled": ("handled", ",.0f"),
@@ -40,10 +40,10 @@ SUMMED = ("handled", "overlapping", "out_of_order")
 
 
 def main() -> None:
-    """Measure in rounds, in which the contenders take turns; print a table and write a report."""
-    options = _options()
+    """Measure each queue in several rounds, print a table and write a report."""
+    options = _parse_options()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    prepared = list(_prepared(options.only))
+    prepared = list(_prepare_peers(options.only))
     rounds: dict[str, list[Figures]] = {contender.name: [] for contender, _ in prepared}
     with _servers(options.groups, options.depth) as (job, servers):
         for number in range(options.rounds):
@@ -51,19 +51,19 @@ def main() -> None:
                 name, figures = contender.name, measure(contender, environment, job, servers)
                 rounds[name].append({key: round(value, 2) for key, value in figures.items()})
                 print(f"round {number + 1}, {name}: {figures['per_second']:.0f}/s", file=sys.stderr)
-    summaries = {name: _summary(found, rounds[OURS]) for name, found in rounds.items()}
+    summaries = {name: _summarize(measured, rounds[OURS]) for name, measured in rounds.items()}
     versions = {contender.name: environment.versions for contender, environment in prepared}
     report = {"figures": summaries, "rounds": rounds, "versions": versions}
     options.output.write_text(json.dumps(report, indent=1) + "\n")
     _print_table(summaries)
 
 
-def _options() -> argparse.Namespace:
+def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.work", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="runs of each contender (3)")
-    parser.add_argument("--groups", type=int, default=1000, help="accounts (1000)")
-    parser.add_argument("--depth", type=int, default=5, help="messages per account (5)")
-    parser.add_argument("--only", nargs="+", default=["*"], help="names beside groupqueue: 'Cel*'")
+    parser.add_argument("--rounds", type=int, default=3, help="number of rounds (default: 3)")
+    parser.add_argument("--groups", type=int, default=1000, help="accounts (default: 1000)")
+    parser.add_argument("--depth", type=int, default=5, help="messages per account (default: 5)")
+    parser.add_argument("--only", nargs="+", default=["*"], help="peers to run, such as 'Cel*'")
     parser.add_argument("--output", type=Path, default=ROOT / "benchmarks" / "work.json")
     options = parser.parse_args()
     if min(options.rounds, options.groups, options.depth) < 1:
@@ -71,21 +71,21 @@ def _options() -> argparse.Namespace:
     return options
 
 
-def _prepared(patterns: Sequence[str]) -> Iterator[tuple[Peer, Environment]]:
+def _prepare_peers(patterns: Sequence[str]) -> Iterator[tuple[Peer, Environment]]:
     for contender in CONTENDERS:
         if any(fnmatch.fnmatch(contender.name, pattern) for pattern in (OURS, *patterns)):
             try:
                 yield contender, prepare(contender)
             except Unavailable as error:
-                print(f"{contender.name} is left out: {error}", file=sys.stderr)
+                print(f"Skipping {contender.name}: it {error}", file=sys.stderr)
 
 
 @contextlib.contextmanager
 def _servers(accounts: int, depth: int) -> Iterator[tuple[Job, Mapping[str, int]]]:
-    """Run both servers, neither waiting for a disk; yield a job on them, and their pids."""
+    """Run PostgreSQL and Redis without waiting for fsync. Yield a job and the servers' pids."""
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="groupqueue-work-")))
-        folder.chmod(0o711)  # the database runs as another user
+        folder.chmod(0o711)  # The database may run as another user.
         database = PostgreSQL(folder / "postgresql", "-c", "fsync=off")
         stack.callback(database.kill)
         server = start_server(available_kinds()[0], folder / "redis")
@@ -94,14 +94,14 @@ def _servers(accounts: int, depth: int) -> Iterator[tuple[Job, Mapping[str, int]
         yield job, {"redis": server.pid, "postgresql": database.pid}
 
 
-def _summary(rounds: Sequence[Figures], ours: Sequence[Figures]) -> Figures:
-    """Return medians, and sums of counts; "ours" is groupqueue's rate divided by this one."""
+def _summarize(rounds: Sequence[Figures], ours: Sequence[Figures]) -> Figures:
+    """Aggregate the rounds. The "ours" field is groupqueue's rate divided by this queue's."""
     compared = [
-        found | {"ours": our["per_second"] / found["per_second"]}
-        for found, our in zip(rounds, ours, strict=True)
+        measured | {"ours": reference["per_second"] / measured["per_second"]}
+        for measured, reference in zip(rounds, ours, strict=True)
     ]
     return {
-        key: round((sum if key in SUMMED else statistics.median)(each[key] for each in compared), 2)
+        key: round((sum if key in SUMMED else statistics.median)(row[key] for row in compared), 2)
         for key in COLUMNS
     }
 
@@ -109,7 +109,7 @@ def _summary(rounds: Sequence[Figures], ours: Sequence[Figures]) -> Figures:
 def _print_table(summaries: Mapping[str, Figures]) -> None:
     print(" " * 20, *(heading for heading, _ in COLUMNS.values()), sep="  ")
     for name, figures in summaries.items():
-        cells = (f"{figures[key]:{len(heading)}{form}}" for key, (heading, form) in COLUMNS.items())
+        cells = (f"{figures[key]:{len(heading)}{spec}}" for key, (heading, spec) in COLUMNS.items())
         print(f"{name:20}", *cells, sep="  ")
 
 

@@ -1,4 +1,4 @@
-"""Which contenders are measured? Their programs show how each is set up."""
+"""The queues to compare. See benchmarks/work/programs/ for their configuration."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from importlib import metadata
 
 from benchmarks.peers.catalogue import OURS, REDIS, Peer
 
-# The handler runs on the same releases everywhere.
+# Every queue runs the handler with the same package versions.
 SHARED = tuple(
     f"{name}=={metadata.version(name)}"
     for name in ("asgiref", "django", "psycopg", "psycopg-binary")
@@ -18,7 +18,7 @@ def _contender(name: str, program: str, *requirements: str, **options: int) -> P
         name,
         program,
         "after handling",
-        "as its program sets it up",
+        "configured in its benchmark program",
         language="python" if requirements else "ours",
         requirements=(*requirements, *SHARED),
         options=tuple(options.items()),

@@ -1,8 +1,8 @@
-"""Which handler do groupqueue's workers find? The one that the job asks for."""
+"""Register the groupqueue handler variant selected by the job's options."""
 
 from __future__ import annotations
 
-from benchmarks.work.models import book
+from benchmarks.work.models import deposit
 from benchmarks.work.workload import job
 from groupqueue import Delivery, handler
 
@@ -10,14 +10,13 @@ OPTIONS = dict(job().options)
 
 if "batch" in OPTIONS:
 
-    @handler("book", batch=OPTIONS["batch"])
-    def book_all(deliveries: list[Delivery]) -> None:
-        """Book a list of messages with one update."""
-        book(deliveries[0].payload[0], *(delivery.payload[1] for delivery in deliveries))
+    @handler("deposit", batch=OPTIONS["batch"])
+    def deposit_batch(deliveries: list[Delivery]) -> None:
+        """Apply a batch of messages with a single update."""
+        deposit(deliveries[0].payload[0], *(delivery.payload[1] for delivery in deliveries))
 
 else:
 
-    @handler("book", once="once" in OPTIONS)
-    def book_one(delivery: Delivery) -> None:
-        """Book one message."""
-        book(*delivery.payload)
+    @handler("deposit", once="once" in OPTIONS)
+    def deposit_one(delivery: Delivery) -> None:
+        deposit(*delivery.payload)

@@ -1,16 +1,16 @@
-"""How do queues without groups keep an account to one handler? With a lock in Redis."""
+"""Serialize each account's handlers with a Redis lock, for queues that have no groups."""
 
 from __future__ import annotations
 
 import redis
 
-from benchmarks.work.models import book
+from benchmarks.work.models import deposit
 from benchmarks.work.workload import job
 
 client = redis.Redis.from_url(job().url)
 
 
-def book_under_lock(account: int, number: int) -> None:
-    """Wait for the account's lock, then book. A retry would put the message behind all others."""
+def deposit_with_lock(account: int, number: int) -> None:
+    """Block on the account's lock, because a retry would move the message to the queue's tail."""
     with client.lock(f"account:{account}", timeout=30, sleep=0.005):
-        book(account, number)
+        deposit(account, number)

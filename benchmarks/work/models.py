@@ -1,4 +1,4 @@
-"""What is the work? Booking on an account."""
+"""The account model and the update that every queue's handler performs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from benchmarks.work.workload import job
 
 
 class Account(models.Model):
-    """The row of one group."""
+    """An account, which corresponds to one message group."""
 
     balance = models.IntegerField(default=0)
     highest = models.IntegerField(default=0)
@@ -20,9 +20,9 @@ class Account(models.Model):
         return str(self.pk)
 
 
-def book(account: int, *numbers: int) -> None:
-    """Read and write an account in a transaction. This is the handler of every contender."""
-    begun_at, cpu_before = time.monotonic(), time.thread_time()
+def deposit(account: int, *numbers: int) -> None:
+    """Lock, read and update an account in a transaction, and log the call."""
+    started_at, cpu_before = time.monotonic(), time.thread_time()
     with transaction.atomic():
         row = Account.objects.select_for_update().get(pk=account)
         is_late = numbers[0] <= row.highest
@@ -31,6 +31,6 @@ def book(account: int, *numbers: int) -> None:
         row.save()
     cpu_seconds = time.thread_time() - cpu_before
     entry = handler_log.Entry(
-        account, begun_at, time.monotonic(), cpu_seconds, len(numbers), is_late
+        account, started_at, time.monotonic(), cpu_seconds, len(numbers), is_late
     )
     handler_log.write(job().journal, entry)

@@ -1,4 +1,4 @@
-"""With which settings do the contenders run Django?"""
+"""Django settings for the database workload benchmark."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _APPS = {
     "django_tasks_db": ["django_tasks", "django_tasks_db"],
 }
 
-SECRET_KEY = "of no use outside the measurement"  # noqa: S105
+SECRET_KEY = "insecure-benchmark-key"  # noqa: S105
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = [*_APPS.get(job().program, []), "benchmarks.work"]

@@ -1,4 +1,4 @@
-"""What is a program to do, and with which messages?"""
+"""The job parameters, messages and entry point shared by the benchmark programs."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from typing import Any, Literal, NamedTuple
 from django.apps import apps
 from django.core.management import call_command
 
-from benchmarks.peers.base_program import JOB_VARIABLE, end_with_stdin, tell
+from benchmarks.peers.base_program import JOB_VARIABLE, exit_when_stdin_closes, send_result
 
 PROCESSES = 2
 THREADS = 4
 
 
 class Job(NamedTuple):
-    """What the runner tells a program."""
+    """The parameters of one program run."""
 
     database: dict[str, Any]
     url: str
     journal: str
-    """The file in which handlers note what they did."""
+    """The path of the handler log."""
     accounts: int
     depth: int
     """Messages per account."""
@@ -34,10 +34,10 @@ class Job(NamedTuple):
     options: tuple[tuple[str, int], ...] = ()
     role: Literal["publish", "work"] = "publish"
     process: int = 0
-    """Which of the contender's worker programs this is."""
+    """The index of this worker process."""
 
     def messages(self) -> Iterator[tuple[int, int]]:
-        """Yield account and number within it; accounts come in one random order for all runs."""
+        """Yield `(account, sequence number)` pairs in a shuffled but reproducible order."""
         accounts = list(range(self.accounts)) * self.depth
         random.Random(1).shuffle(accounts)  # noqa: S311
         counts = Counter[int]()
@@ -53,8 +53,8 @@ def job() -> Job:
 
 
 def run(*, publish: Callable[[], object], work: Callable[[], object]) -> None:
-    """Do the job of this process; a publisher makes the tables first."""
-    threading.Thread(target=end_with_stdin, daemon=True).start()
+    """Run this process's job. A publisher creates the tables first."""
+    threading.Thread(target=exit_when_stdin_closes, daemon=True).start()
     if job().role == "work":
         work()
         return
@@ -62,4 +62,4 @@ def run(*, publish: Callable[[], object], work: Callable[[], object]) -> None:
     model = apps.get_model("work.Account")
     model.objects.bulk_create(model(pk=number) for number in range(job().accounts))
     publish()
-    tell(published=True)
+    send_result(published=True)

@@ -1,1 +1,1 @@
-"""The demo's app: what happens to an aircraft, flight by flight."""
+"""The demo app, which records each aircraft's flights in order."""

@@ -1,4 +1,4 @@
-"""What the demo's admin shows of the flights: all of it, to read."""
+"""A read-only admin for the recorded flights."""
 
 from __future__ import annotations
 
@@ -16,20 +16,17 @@ else:
 
 @admin.register(Flight)
 class FlightAdmin(_ModelAdmin):
-    """The flights in the order of their entry; search for an aircraft to see its own."""
+    """Lists flights, newest first. Read-only, because only the handler creates them."""
 
     list_display = ("aircraft", "details")
     search_fields = ("aircraft",)
     ordering = ("-id",)
 
     def has_add_permission(self, *_args: Any, **_kwargs: Any) -> bool:
-        """Flights come from the queue."""
         return False
 
     def has_change_permission(self, *_args: Any, **_kwargs: Any) -> bool:
-        """As for adding."""
         return False
 
     def has_delete_permission(self, *_args: Any, **_kwargs: Any) -> bool:
-        """As for adding."""
         return False

@@ -1,4 +1,4 @@
-"""How Django knows the demo's app."""
+"""App configuration for the demo."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ from django.apps import AppConfig
 
 
 class FlightsConfig(AppConfig):
-    """The app `flights`."""
-
     name = "demo.flights"
     label = "flights"
     verbose_name = "Flights"

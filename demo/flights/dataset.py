@@ -1,4 +1,4 @@
-"""What is in the data file, and how does it become messages?"""
+"""Read the flight data and convert it to messages."""
 
 from __future__ import annotations
 
@@ -12,12 +12,11 @@ from typing import Any
 
 from groupqueue import Outgoing
 
-FILE = Path(__file__).resolve().parent.parent / "data" / "flights-2013-01.csv.gz"
-TEXTS = ("scheduled_departure", "carrier", "tail_number", "origin", "destination")
+DATA_FILE = Path(__file__).resolve().parent.parent / "data" / "flights-2013-01.csv.gz"
+TEXT_COLUMNS = ("scheduled_departure", "carrier", "tail_number", "origin", "destination")
 
-# The farther a carrier flies from New York, the more urgent its flights: Hawaiian, then
-# those that only cross the continent, the large networks, the low-cost carriers, and at
-# 0 the regional ones.
+# Carriers that fly farther from New York get a higher priority: Hawaiian first, then the
+# transcontinental, major and low-cost carriers. Regional carriers default to 0.
 PRIORITIES = {
     "HA": 4,
     **dict.fromkeys(("AS", "VX"), 3),
@@ -29,29 +28,29 @@ Row = dict[str, Any]
 
 
 def read_rows(limit: int | None = None) -> Iterator[Row]:
-    """Yield the file's first rows, or all, in its order; what is missing (NA) is None."""
-    with gzip.open(FILE, "rt", encoding="utf-8", newline="") as file:
+    """Yield up to `limit` rows in file order, converting missing values (NA) to None."""
+    with gzip.open(DATA_FILE, "rt", encoding="utf-8", newline="") as file:
         for row in islice(csv.DictReader(file), limit):
             yield {
-                name: None if value == "NA" else value if name in TEXTS else int(value)
+                name: None if value == "NA" else value if name in TEXT_COLUMNS else int(value)
                 for name, value in row.items()
             }
 
 
 def departures(rows: Iterable[Row]) -> Iterator[Outgoing]:
-    """Yield a message for each row that names its aircraft, which is the message's group."""
+    """Yield a message for each row with a tail number, which is used as the group."""
     for row in rows:
         if row["tail_number"]:
             priority = PRIORITIES.get(row["carrier"], 0)
             yield Outgoing("flights.departed", row, group=row["tail_number"], priority=priority)
 
 
-def out_of_order(entered: Iterable[Row], rows: Iterable[Row]) -> list[str]:
-    """Return the aircraft whose entered flights are not their first ones in the file, in order."""
+def out_of_order(recorded: Iterable[Row], rows: Iterable[Row]) -> list[str]:
+    """Return the aircraft whose recorded flights are not a prefix of their flights in the file."""
     expected = _by_aircraft(rows)
     return [
         aircraft
-        for aircraft, flights in _by_aircraft(entered).items()
+        for aircraft, flights in _by_aircraft(recorded).items()
         if flights != expected[aircraft][: len(flights)]
     ]
 

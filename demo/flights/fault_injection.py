@@ -1,4 +1,4 @@
-"""What goes wrong on the site of `demo_admin`, so that its admin has something to show."""
+"""Inject delays and failures so that `demo_admin` has something to show."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ import zlib
 
 from groupqueue import Delivery, Reject, Retry
 
-IS_WANTED = os.environ.get("DEMO_TROUBLE") == "1"
+IS_ENABLED = os.environ.get("DEMO_TROUBLE") == "1"
 HANDLER_SECONDS = 0.15
-MISSING_PAPERS_SECONDS = 20
+RETRY_DELAY_SECONDS = 20
 
 
 class NoPositionReport(Exception):
-    """An aircraft does not answer, however often it is asked."""
+    """A simulated permanent failure that exhausts the message's retries."""
 
 
-def strike(deliveries: list[Delivery]) -> None:
-    """Take some time for each flight, and fail for a few; do nothing if DEMO_TROUBLE is not 1."""
-    for delivery in deliveries if IS_WANTED else ():
+def inject(deliveries: list[Delivery]) -> None:
+    """Delay every flight and fail a few of them, if DEMO_TROUBLE is set to 1."""
+    for delivery in deliveries if IS_ENABLED else ():
         time.sleep(HANDLER_SECONDS)
-        # By checksum: the same aircraft whenever the demo runs, and no list to keep.
+        # A checksum selects the same aircraft in every run.
         match zlib.crc32(delivery.group.encode()) % 150:
             case 0:
-                raise Reject("grounded: a mechanic has to release it")
+                raise Reject("aircraft grounded for maintenance")
             case 1:
-                raise NoPositionReport(f"{delivery.group} does not report its position")
+                raise NoPositionReport(f"no position report from {delivery.group}")
         if delivery.attempt == 1 and zlib.crc32(delivery.id.encode()) % 15 == 0:
-            raise Retry(MISSING_PAPERS_SECONDS)
+            raise Retry(RETRY_DELAY_SECONDS)

@@ -1,4 +1,4 @@
-"""What happens when aircraft have departed."""
+"""The handler for flight departures."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from groupqueue import Delivery, handler
 
 
 @handler("flights.departed", batch=100)
-def enter_flights(deliveries: list[Delivery]) -> None:
-    """Enter the next flights of one aircraft in one transaction, all or none of them.
+def record_flights(deliveries: list[Delivery]) -> None:
+    """Save a batch of one aircraft's flights atomically.
 
-    A worker may die after the commit and before the queue knows of it. Then the same
-    messages are delivered again; their ids are in the table already, and are ignored.
+    If the worker crashes between the commit and the acknowledgement, the messages are delivered
+    again. The unique constraint on the message id prevents duplicate rows.
     """
-    fault_injection.strike(deliveries)
+    fault_injection.inject(deliveries)
     Flight.objects.bulk_create(
         [
             Flight(message=delivery.id, aircraft=delivery.group, details=delivery.payload)

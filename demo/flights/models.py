@@ -1,4 +1,4 @@
-"""What the demo's database holds: one row per flight."""
+"""The demo's database model."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django.db import models
 
 
 class Flight(models.Model):
-    """A departure as its message told it; the ids are in the order of entry."""
+    """A recorded departure. Primary keys reflect the order of handling."""
 
     message = models.CharField("message id", max_length=32, unique=True)
     aircraft = models.CharField("tail number", max_length=20)

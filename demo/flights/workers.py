@@ -1,4 +1,4 @@
-"""How does a command of the demo begin with nothing, with workers beside it?"""
+"""Reset the demo's data and run its workers in the background."""
 
 from __future__ import annotations
 
@@ -24,16 +24,17 @@ PROCESSES = 2
 def fresh_workers(*options: str, **environment: str) -> Iterator[subprocess.Popen[bytes]]:
     """Empty the database and the queue, and run two worker processes during the `with` block.
 
-    Raises CommandError when another demo uses the directory.
+    Raises:
+        CommandError: If another demo is using the same directory.
     """
-    # SIGTERM is to end the workers too: let it interrupt the block, as Ctrl-C does.
+    # Treat SIGTERM like Ctrl-C, so that the workers are stopped too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with (DIRECTORY / "demo.lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise CommandError(f"another demo is still running in {DIRECTORY}") from None
-        _empty()
+            raise CommandError(f"Another demo is already running in {DIRECTORY}.") from None
+        _reset_data()
         with LOG.open("w") as log:
             workers = subprocess.Popen(
                 [
@@ -46,7 +47,7 @@ def fresh_workers(*options: str, **environment: str) -> Iterator[subprocess.Pope
                 stdout=log,
                 stderr=log,
                 env={**os.environ, "DEMO_DIRECTORY": str(DIRECTORY), **environment},
-                pass_fds=[lock.fileno()],  # the workers hold the lock until they have ended
+                pass_fds=[lock.fileno()],  # The workers hold the lock until they exit.
             )
         try:
             yield workers
@@ -55,7 +56,7 @@ def fresh_workers(*options: str, **environment: str) -> Iterator[subprocess.Pope
             workers.wait()
 
 
-def _empty() -> None:
+def _reset_data() -> None:
     connections.close_all()
     for path in DIRECTORY.glob("demo.sqlite3*"):
         path.unlink()

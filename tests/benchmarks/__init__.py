@@ -1,4 +1,1 @@
-"""Do the benchmarks run, do they judge rightly, and are the promises about fairness kept?
-
-How fast things are is for people to judge.
-"""
+"""Tests for the benchmark tools and the fairness guarantees. None of them asserts on speed."""

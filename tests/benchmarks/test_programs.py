@@ -1,4 +1,4 @@
-"""Does each benchmark run to its end and write its report?"""
+"""Smoke tests for the benchmark commands."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ import pytest
 
 from benchmarks import fairness
 from benchmarks.peers.catalogue import OURS
-from benchmarks.work.handler_log import Entry, overlapping
+from benchmarks.work.handler_log import Entry, count_overlaps
 
 ROOT = Path(__file__).parents[2]
 
 
-def report_of(program: str, output: Path, *options: str) -> dict[str, Any]:
-    """Run a benchmark with next to no load, as `make` does; return the report that it wrote."""
-    ended = subprocess.run(
+def run_benchmark(program: str, output: Path, *options: str) -> dict[str, Any]:
+    """Run a benchmark in a subprocess and return its report."""
+    process = subprocess.run(
         [sys.executable, "-m", f"benchmarks.{program}", f"--output={output}", *options],
         cwd=ROOT,
         stdin=subprocess.DEVNULL,
@@ -28,25 +28,25 @@ def report_of(program: str, output: Path, *options: str) -> dict[str, Any]:
         text=True,
         check=False,
     )
-    assert ended.returncode == 0, ended.stderr
+    assert process.returncode == 0, process.stderr
     report: dict[str, Any] = json.loads(output.read_text())
     return report
 
 
-def test_fairness_tells_of_every_class_of_every_scenario(
+def test_fairness_reports_every_scenario(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     fairness.main(["--json", "--turns=40", "--workers=2", "--service-ms=0.1"])
 
     report = json.loads(capsys.readouterr().out)
     assert list(report["scenarios"]) == [scenario.name for scenario in fairness.scenarios()]
-    assert sum(fared["claimed"] for fared in report["scenarios"]["flood"].values()) == 40
+    assert sum(stats["claimed"] for stats in report["scenarios"]["flood"].values()) == 40
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_the_benchmark_has_figures_with_their_costs_and_comparisons(tmp_path: Path) -> None:
-    report = report_of(
+def test_main_benchmark_reports_costs_and_comparisons(tmp_path: Path) -> None:
+    report = run_benchmark(
         "run", tmp_path / "report.json", "--scale=0.01", "--groups=5,20", "--rounds=1"
     )
 
@@ -61,8 +61,8 @@ def test_the_benchmark_has_figures_with_their_costs_and_comparisons(tmp_path: Pa
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_the_benchmark_of_scale_judges_its_goals(tmp_path: Path) -> None:
-    report = report_of("scale", tmp_path / "scale.json", "--scale=0.0005")
+def test_scale_benchmark_checks_goals(tmp_path: Path) -> None:
+    report = run_benchmark("scale", tmp_path / "scale.json", "--scale=0.0005")
 
     assert len(report["goals"]) > 10
     assert report["goals"]["keys_left_by_messages"] == {"limit": 0, "found": 0, "met": True}
@@ -70,10 +70,10 @@ def test_the_benchmark_of_scale_judges_its_goals(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_the_comparison_with_other_queues_measures_groupqueue(tmp_path: Path) -> None:
-    """The others are installed from the network."""
+def test_peer_benchmark_measures_groupqueue(tmp_path: Path) -> None:
+    # The other queues are skipped because installing them requires network access.
     output = tmp_path / "peers.json"
-    report = report_of("peers", output, "--only=groupqueue", "--rounds=1", "--scale=0.01")
+    report = run_benchmark("peers", output, "--only=groupqueue", "--rounds=1", "--scale=0.01")
 
     assert report["figures"]["flights"]["handled_1"][OURS]["median"] > 0
     assert output.with_suffix(".svg").read_text().startswith("<svg")
@@ -82,15 +82,15 @@ def test_the_comparison_with_other_queues_measures_groupqueue(tmp_path: Path) ->
 def test_calls_overlap_only_within_an_account() -> None:
     calls = [(1, 4, 5), (1, 2, 3), (2, 1, 9), (1, 1, 6), (1, 6, 7)]
 
-    assert overlapping(Entry(*call, 0, 1, is_late=False) for call in calls) == 2
+    assert count_overlaps(Entry(*call, 0, 1, is_late=False) for call in calls) == 2
 
 
 @pytest.mark.long
 @pytest.mark.skipif(
     sys.platform != "linux" or not shutil.which("initdb"), reason="needs Linux and initdb"
 )
-def test_the_benchmark_with_real_work_finds_groupqueue_in_order(tmp_path: Path) -> None:
-    report = report_of("work", tmp_path / "work.json", "--only=no queue", "--rounds=1")
+def test_database_benchmark_preserves_order(tmp_path: Path) -> None:
+    report = run_benchmark("work", tmp_path / "work.json", "--only=no queue", "--rounds=1")
 
     assert report["figures"].keys() == {"no queue", OURS}
     for figures in report["figures"].values():

@@ -1,1 +1,1 @@
-"""Does the demo do what it says, with settings and a server of its own?"""
+"""Tests for the demo project."""

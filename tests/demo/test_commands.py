@@ -1,4 +1,4 @@
-"""Does a month go through real workers, does the check find a fault, does the site answer?"""
+"""An end-to-end test of the demo's replay, result check and admin site."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
-# In a process of its own, as the demo has its own settings.
+# Runs in a subprocess because the demo has its own settings.
 PROGRAM = """
 import json
 from dataclasses import asdict
@@ -21,7 +21,7 @@ import django
 django.setup()
 from django.core.management import call_command
 from demo.flights import replay
-from demo.flights.handlers import enter_flights
+from demo.flights.handlers import record_flights
 from demo.flights.models import Flight
 from demo.flights.live_site import start_site
 from demo.flights.dataset import read_rows
@@ -29,7 +29,7 @@ from demo.flights.dataset import read_rows
 call_command("demo_flights", rows=100)
 
 flight = Flight.objects.first()
-enter_flights([SimpleNamespace(id=flight.message, group=flight.aircraft, payload={})])
+record_flights([SimpleNamespace(id=flight.message, group=flight.aircraft, payload={})])
 print(json.dumps(asdict(replay.check(list(read_rows(100)), seconds=1))))
 
 flight.delete()
@@ -43,10 +43,10 @@ for site in sites:
 """
 
 
-def test_a_run_is_right_until_its_table_is_changed_and_each_site_finds_a_port(
+def test_demo_end_to_end(
     tmp_path: Path,
 ) -> None:
-    outcome = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", PROGRAM],
         capture_output=True,
         text=True,
@@ -58,9 +58,9 @@ def test_a_run_is_right_until_its_table_is_changed_and_each_site_finds_a_port(
             "DEMO_DIRECTORY": str(tmp_path),
         },
     )
-    assert outcome.returncode == 0, outcome.stderr
-    run, repeated, changed, *statuses = outcome.stdout.splitlines()
-    right = {
+    assert process.returncode == 0, process.stderr
+    run, repeated, changed, *statuses = process.stdout.splitlines()
+    expected = {
         "read": 100,
         "published": 100,
         "rejected": 0,
@@ -71,9 +71,9 @@ def test_a_run_is_right_until_its_table_is_changed_and_each_site_finds_a_port(
     result = json.loads(run)
     assert result.pop("seconds") > 0
     assert result.pop("messages_per_second") > 0
-    assert result == right
-    assert "No flight is missing" in outcome.stderr
-    assert json.loads(repeated).items() >= right.items()
+    assert result == expected
+    assert "No flight is missing" in process.stderr
+    assert json.loads(repeated).items() >= expected.items()
     assert json.loads(changed)["processed"] == 99
     assert json.loads(changed)["out_of_order"] > 0
     assert statuses == ["200", "200"]

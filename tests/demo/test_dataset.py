@@ -1,11 +1,11 @@
-"""Are the file's rows read as they are, and compared with what was entered?"""
+"""Tests for reading the flight data and checking its order."""
 
 from __future__ import annotations
 
 from demo.flights.dataset import Row, departures, out_of_order, read_rows
 
 
-def test_a_row_is_a_message_of_its_aircraft_if_it_names_one() -> None:
+def test_rows_with_tail_number_become_messages() -> None:
     rows = list(read_rows())
     messages = list(departures(rows))
     assert (len(rows), len(messages)) == (27_004, 26_849)
@@ -24,15 +24,15 @@ def test_a_row_is_a_message_of_its_aircraft_if_it_names_one() -> None:
     }
 
 
-def test_each_way_to_differ_from_the_file_is_found() -> None:
+def test_detects_reordered_skipped_and_duplicate_flights() -> None:
     def flights(text: str) -> list[Row]:
         return [{"tail_number": name, "flight": int(number)} for name, number in text.split()]
 
     file = flights("a1 b1 a2 b2 a3")
-    for entered, wrong in {
+    for recorded, expected in {
         "a1 b1 a2 b2 a3": [],
-        "b1 b2 a1 a2 a3": [],  # the order of different aircraft is free
-        "a1 a2": [],  # flights that are still to come
+        "b1 b2 a1 a2 a3": [],  # Different aircraft may be handled in any order.
+        "a1 a2": [],  # The remaining flights have not been handled yet.
         "a2 a1 a3 b1 b2": ["a"],
         "a1 a3 b1 b2": ["a"],
         "a1 a1 a2 b1 b2": ["a"],
@@ -40,4 +40,4 @@ def test_each_way_to_differ_from_the_file_is_found() -> None:
         "a1 b9": ["b"],
         "c1": ["c"],
     }.items():
-        assert out_of_order(flights(entered), file) == wrong, entered
+        assert out_of_order(flights(recorded), file) == expected, recorded

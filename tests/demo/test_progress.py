@@ -1,4 +1,4 @@
-"""Does a terminal show one bar that moves, and a log file lines now and then?"""
+"""Tests for the demo's progress bar."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from demo.flights.progress import Progress
 
 
 @pytest.mark.parametrize(
-    ("is_terminal", "shown"),
+    ("is_terminal", "expected"),
     [
         (True, "\r[{0}] 0 of 8 flights\r[{1}] 8 of 8 flights\n"),
         (False, "[{0}] 0 of 8 flights\n[{1}] 8 of 8 flights\n"),
     ],
 )
-def test_progress_is_shown_now_and_then_and_at_the_end(
-    monkeypatch: pytest.MonkeyPatch, *, is_terminal: bool, shown: str
+def test_updates_are_rate_limited_except_the_last(
+    monkeypatch: pytest.MonkeyPatch, *, is_terminal: bool, expected: str
 ) -> None:
     stderr = io.StringIO()
     monkeypatch.setattr(stderr, "isatty", lambda: is_terminal)
@@ -25,6 +25,6 @@ def test_progress_is_shown_now_and_then_and_at_the_end(
     monkeypatch.setattr("time.monotonic", lambda: 100.0)
     progress = Progress(8)
     progress.show(0)
-    progress.show(4)  # at the same moment
+    progress.show(4)  # Skipped, because no time has passed.
     progress.show(8, is_last=True)
-    assert stderr.getvalue() == shown.format(" " * 40, "#" * 40)
+    assert stderr.getvalue() == expected.format(" " * 40, "#" * 40)

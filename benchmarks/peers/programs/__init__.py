@@ -1,1 +1,1 @@
-"""What runs in each peer's environment? A publisher and a worker, with the same job for all."""
+"""The publisher and worker program for each peer."""

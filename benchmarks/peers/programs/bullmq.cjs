@@ -1,4 +1,4 @@
-// BullMQ: no groups, which are in its paid edition.
+// Benchmark program for BullMQ, without groups, which require the paid edition.
 "use strict";
 
 const { Queue, Worker } = require("bullmq");
@@ -6,10 +6,10 @@ const Redis = require("ioredis");
 const { chunks, handle, job, run } = require("./program.cjs");
 
 const SETTINGS = [
-  "one worker, its concurrency option as the concurrency; sync work in one Node process",
+  "one worker, using its concurrency option; sync work in one Node process",
   "removeOnComplete and removeOnFail: finished jobs are not kept",
-  "a connection each for queue and worker, maxRetriesPerRequest null as it demands",
-  "by 100: addBulk",
+  "a connection each for queue and worker, maxRetriesPerRequest null as required",
+  "bulk publishing: addBulk",
 ];
 
 const JOB_OPTIONS = { removeOnComplete: true, removeOnFail: true };
@@ -22,7 +22,7 @@ async function publish() {
   const queue = new Queue("peers", { connection: connection(), defaultJobOptions: JOB_OPTIONS });
   await queue.waitUntilReady();
   for (const chunk of chunks()) {
-    if (job.by === 1) {
+    if (job.batch_size === 1) {
       await queue.add("nothing", chunk[0].payload);
     } else {
       await queue.addBulk(chunk.map(({ payload }) => ({ name: "nothing", data: payload })));

@@ -1,4 +1,4 @@
-"""Celery on its Redis transport, acknowledging late."""
+"""Benchmark program for Celery with the Redis broker and late acknowledgement."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SETTINGS = (
     "pool solo at concurrency 1; threads at 16, all in one process: gevent was slower",
     "task_ignore_result, no result backend, events off, rate limits disabled",
     "--without-gossip --without-mingle --without-heartbeat, logging at ERROR",
-    "by 100: apply_async on one producer held for all",
+    "bulk publishing: apply_async with one shared producer",
 )
 
 app = Celery("peers", broker=base_program.job().url)
@@ -25,18 +25,18 @@ app.conf.update(
     worker_prefetch_multiplier=128,
     worker_send_task_events=False,
 )
-nothing = app.task(name="nothing")(base_program.handle)
+noop = app.task(name="nothing")(base_program.handle)
 
 
 def publish() -> None:
-    if base_program.job().by == 1:
-        for _, payload in base_program.one_by_one():
-            nothing.delay(payload)
+    if base_program.job().batch_size == 1:
+        for _, payload in base_program.iter_messages():
+            noop.delay(payload)
         return
     with app.producer_pool.acquire(block=True) as producer:
-        for messages in base_program.at_once():
+        for messages in base_program.iter_batches():
             for _, payload in messages:
-                nothing.apply_async((payload,), producer=producer)
+                noop.apply_async((payload,), producer=producer)
 
 
 def work() -> None:

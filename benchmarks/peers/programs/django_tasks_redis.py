@@ -1,4 +1,4 @@
-"""django-tasks-redis: a backend of Django's own tasks framework, on streams."""
+"""Benchmark program for django-tasks-redis, a Django tasks backend that uses Redis streams."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SETTINGS = (
     "run_redis_tasks --continuous: waits on the streams; one task at a time (no concurrency)",
     "results cannot be turned off; no database",
     "logging off",
-    "by 100: not offered",
+    "bulk publishing: not supported",
 )
 
 settings.configure(
@@ -35,20 +35,20 @@ django.setup()
 
 
 @task
-def nothing(payload: Any) -> None:
-    """Count the message; the framework only takes a function of this module."""
+def noop(payload: Any) -> None:
+    """Wrap the shared handler, because Django tasks must be module-level functions."""
     base_program.handle(payload)
 
 
 def publish() -> None:
-    for _, payload in base_program.one_by_one():
-        nothing.enqueue(payload)
+    for _, payload in base_program.iter_messages():
+        noop.enqueue(payload)
 
 
 def work() -> None:
     logging.disable(logging.CRITICAL)
-    with open(os.devnull, "w", encoding="utf-8") as nowhere:
-        call_command("run_redis_tasks", continuous=True, stdout=nowhere)
+    with open(os.devnull, "w", encoding="utf-8") as devnull:
+        call_command("run_redis_tasks", continuous=True, stdout=devnull)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Dramatiq on its Redis broker."""
+"""Benchmark program for Dramatiq with the Redis broker."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ SETTINGS = (
     " sleeps whenever that is full",
     "threads in one process, as many as the concurrency",
     "no result backend, standard middleware, logging at ERROR",
-    "by 100: not offered; groups enqueue their messages one by one",
+    "bulk publishing: not supported; groups enqueue their messages one by one",
 )
 
 broker = RedisBroker(url=base_program.job().url)
 dramatiq.set_broker(broker)
-nothing = dramatiq.actor(base_program.handle, actor_name="nothing")
+noop = dramatiq.actor(base_program.handle, actor_name="nothing")
 
 
 def publish() -> None:
-    for _, payload in base_program.one_by_one():
-        nothing.send(payload)
+    for _, payload in base_program.iter_messages():
+        noop.send(payload)
 
 
 def work() -> None:
     logging.getLogger("dramatiq").setLevel(logging.ERROR)
-    dramatiq_worker.QUEUE_PREFETCH = PREFETCH  # what the environment's variable sets
+    dramatiq_worker.QUEUE_PREFETCH = PREFETCH  # Same as setting dramatiq_queue_prefetch.
     dramatiq.Worker(broker, worker_threads=base_program.job().concurrency).start()
     threading.Event().wait()
 

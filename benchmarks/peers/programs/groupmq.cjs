@@ -1,4 +1,4 @@
-// GroupMQ: strict order per group, as groupqueue.
+// Benchmark program for GroupMQ, which also guarantees strict order per group.
 "use strict";
 
 const Redis = require("ioredis");
@@ -6,23 +6,23 @@ const { Queue, Worker } = require("groupmq");
 const { chunks, handle, job, run } = require("./program.cjs");
 
 const SETTINGS = [
-  "one worker, its concurrency option as the concurrency; sync work in one Node process",
-  "atomic completion with the next reservation and no retention: its defaults",
-  "no ordering delay, logging off: its defaults",
-  "by 100: a hundred adds awaited together with autoBatch of 100, which buffers in memory",
+  "one worker, using its concurrency option; sync work in one Node process",
+  "atomic completion with the next reservation and no retention (defaults)",
+  "no ordering delay, logging off (defaults)",
+  "bulk publishing: a hundred adds awaited together with autoBatch of 100, which buffers in memory",
 ];
 
 const CONNECTION = { maxRetriesPerRequest: null };
 
 function queue() {
   const options = { redis: new Redis(job.url, CONNECTION), namespace: "peers" };
-  return new Queue(job.by > 1 ? { ...options, autoBatch: { size: job.by } } : options);
+  return new Queue(job.batch_size > 1 ? { ...options, autoBatch: { size: job.batch_size } } : options);
 }
 
 async function publish() {
-  const to = queue();
+  const target = queue();
   for (const chunk of chunks()) {
-    await Promise.all(chunk.map(({ group, payload }) => to.add({ groupId: group, data: payload })));
+    await Promise.all(chunk.map(({ group, payload }) => target.add({ groupId: group, data: payload })));
   }
 }
 

@@ -1,4 +1,4 @@
-"""groupqueue itself, as a Django project runs it."""
+"""Benchmark program for groupqueue, using its public API."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SETTINGS = (
     "run_group_workers with one process; a plain handler, sync, in threads at concurrency 16",
     "hiredis as the parser",
     "logging at WARNING",
-    "by 100: publish_many",
+    "bulk publishing: publish_many",
 )
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "benchmarks.settings"
@@ -25,11 +25,11 @@ django.setup()
 
 
 def publish() -> None:
-    if base_program.job().by == 1:
-        for group, payload in base_program.one_by_one():
+    if base_program.job().batch_size == 1:
+        for group, payload in base_program.iter_messages():
             groupqueue.publish(TOPIC, payload, group=group)
         return
-    for messages in base_program.at_once():
+    for messages in base_program.iter_batches():
         groupqueue.publish_many(
             groupqueue.Outgoing(TOPIC, payload, group=group) for group, payload in messages
         )

@@ -1,4 +1,4 @@
-"""Huey on Redis lists: a message is taken off the list before it is handled."""
+"""Benchmark program for Huey, which removes a message from Redis before handling it."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ SETTINGS = (
     "threads, as many as the concurrency: greenlets were slower",
     "no periodic tasks, no health checks of the threads",
     "logging at ERROR",
-    "by 100: not offered",
+    "bulk publishing: not supported",
 )
 
 huey = RedisHuey("peers", url=base_program.job().url, results=False, blocking=True)
-nothing = huey.task(name="nothing")(base_program.handle)
+noop = huey.task(name="nothing")(base_program.handle)
 
 
 def publish() -> None:
-    for _, payload in base_program.one_by_one():
-        nothing(payload)
+    for _, payload in base_program.iter_messages():
+        noop(payload)
 
 
 def work() -> None:

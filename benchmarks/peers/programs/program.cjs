@@ -1,4 +1,4 @@
-// What do the programs of the peers on Node have in common? The same as benchmarks/peers/base_program.py.
+// Shared code for the Node.js peers. Mirrors benchmarks/peers/base_program.py.
 "use strict";
 
 const fs = require("node:fs");
@@ -29,7 +29,7 @@ function* messages() {
   }
 }
 
-function mark(count) {
+function checkpoint(count) {
   const { user, system } = process.cpuUsage();
   return { messages: count, seconds: performance.now() / 1000, cpu: (user + system) / 1e6 };
 }
@@ -39,22 +39,22 @@ class Window {
   count = 0;
   first = null;
   start = null;
-  isOver = false;
+  isFinished = false;
 
-  note(count) {
+  add(count) {
     this.count += count;
-    if (this.isOver) return null;
+    if (this.isFinished) return null;
     const now = performance.now() / 1000;
     if (this.start === null) {
       this.first ??= now;
       if (this.count >= job.warm_up_count || now - this.first >= job.warm_up_seconds) {
-        this.start = mark(this.count);
+        this.start = checkpoint(this.count);
       }
       return null;
     }
     if (this.count < job.count && now - this.start.seconds < job.seconds) return null;
-    this.isOver = true;
-    const end = mark(this.count);
+    this.isFinished = true;
+    const end = checkpoint(this.count);
     return {
       messages: end.messages - this.start.messages,
       seconds: end.seconds - this.start.seconds,
@@ -64,40 +64,40 @@ class Window {
   }
 }
 
-function tell(found) {
-  fs.writeSync(1, `${JSON.stringify(found)}\n`);
+function sendResult(result) {
+  fs.writeSync(1, `${JSON.stringify(result)}\n`);
 }
 
-// Lists of messages to publish at once, until the measurement is over; then it writes the result.
+// Yields batches of messages until the measurement ends, then sends the result.
 function* chunks() {
   const window = new Window();
   let chunk = [];
   for (const message of messages()) {
     chunk.push(message);
-    if (chunk.length < job.by) continue;
+    if (chunk.length < job.batch_size) continue;
     yield chunk;
-    const found = window.note(chunk.length);
-    if (found) {
-      tell(found);
+    const result = window.add(chunk.length);
+    if (result) {
+      sendResult(result);
       return;
     }
     chunk = [];
   }
-  throw new Error("too few messages to measure with");
+  throw new Error("ran out of messages before the measurement ended");
 }
 
 const handled = new Window();
 
-// Counts a message, and does nothing else with it. This is the handler of every peer.
+// Counts a message. Every peer uses this handler.
 async function handle(payload) {
-  const found = handled.note(1);
-  if (found) tell({ ...found, payload });
+  const result = handled.add(1);
+  if (result) sendResult({ ...result, payload });
 }
 
 function run({ publish, work, settings }) {
   process.stdin.resume();
   process.stdin.on("end", () => process.exit(1));
-  tell({ settings });
+  sendResult({ settings });
   const done = job.role === "publish" ? publish().then(() => process.exit(0)) : work();
   done.catch((error) => {
     console.error(error);

@@ -1,4 +1,4 @@
-"""RQ: a job per message, handled in the worker's own process."""
+"""Benchmark program for RQ, running jobs without forking."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ SETTINGS = (
     "JSONSerializer in place of pickle",
     "result_ttl=0: results are not kept",
     "logging at ERROR, job descriptions not logged",
-    "by 100: Queue.enqueue_many",
+    "bulk publishing: Queue.enqueue_many",
 )
 
 
 def publish() -> None:
     queue = _queue()
-    if base_program.job().by == 1:
-        for _, payload in base_program.one_by_one():
+    if base_program.job().batch_size == 1:
+        for _, payload in base_program.iter_messages():
             queue.enqueue(base_program.handle, payload, result_ttl=0, description="")
         return
-    for messages in base_program.at_once():
+    for messages in base_program.iter_batches():
         queue.enqueue_many(
             [
                 Queue.prepare_data(base_program.handle, (payload,), result_ttl=0, description="")

@@ -1,4 +1,4 @@
-"""SAQ: jobs on an event loop."""
+"""Benchmark program for SAQ, an asyncio job queue."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ SETTINGS = (
     "uvloop, orjson as dump and load",
     "ttl=-1: finished jobs are not kept",
     "logging at ERROR",
-    "by 100: a hundred enqueues awaited together; a bulk call is not offered",
+    "bulk publishing: a hundred enqueues awaited together; a bulk call is not supported",
 )
 
 
-async def nothing(_: Any, *, payload: Any) -> None:
+async def noop(_: Any, *, payload: Any) -> None:
     base_program.handle(payload)
 
 
 async def publish() -> None:
     queue = _queue()
     await queue.connect()
-    if base_program.job().by == 1:
-        for _, payload in base_program.one_by_one():
+    if base_program.job().batch_size == 1:
+        for _, payload in base_program.iter_messages():
             await queue.enqueue("nothing", payload=payload, ttl=-1)
         return
-    for messages in base_program.at_once():
+    for messages in base_program.iter_batches():
         await asyncio.gather(
             *(queue.enqueue("nothing", payload=payload, ttl=-1) for _, payload in messages)
         )
@@ -41,7 +41,7 @@ async def work() -> None:
     logging.getLogger("saq").setLevel(logging.ERROR)
     queue = _queue()
     await queue.connect()
-    worker = Worker(queue, functions=[nothing], concurrency=base_program.job().concurrency)
+    worker = Worker(queue, functions=[noop], concurrency=base_program.job().concurrency)
     await worker.start()
 
 

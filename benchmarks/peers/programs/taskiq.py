@@ -1,4 +1,4 @@
-"""taskiq on a Redis stream, acknowledging after handling."""
+"""Benchmark program for taskiq with a Redis stream and late acknowledgement."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ from benchmarks.peers import base_program
 
 PREFETCH = 100
 SETTINGS = (
-    "RedisStreamBroker: the one of its brokers that acknowledges; read by 100",
+    "RedisStreamBroker: the only broker with acknowledgements; reads 100 at a time",
     f"max_prefetch={PREFETCH}, max_async_tasks as the concurrency, acknowledged when executed",
     "uvloop, ORJSONSerializer, parameters not validated",
     "no result backend, logging at ERROR",
-    "by 100: a hundred kiq() awaited together; a bulk call is not offered",
+    "bulk publishing: a hundred kiq() awaited together; a bulk call is not supported",
 )
 
-# A group that began at the end would not see the backlog if the worker came first.
+# Start the consumer group at id 0, so that it always sees the whole backlog.
 broker = RedisStreamBroker(base_program.job().url, consumer_id="0").with_serializer(
     ORJSONSerializer()
 )
 
 
 @broker.task(task_name="nothing")
-async def nothing(payload: Any) -> None:
+async def noop(payload: Any) -> None:
     base_program.handle(payload)
 
 
 async def publish() -> None:
     await broker.startup()
-    if base_program.job().by == 1:
-        for _, payload in base_program.one_by_one():
-            await nothing.kiq(payload)
+    if base_program.job().batch_size == 1:
+        for _, payload in base_program.iter_messages():
+            await noop.kiq(payload)
         return
-    for messages in base_program.at_once():
-        await asyncio.gather(*(nothing.kiq(payload) for _, payload in messages))
+    for messages in base_program.iter_batches():
+        await asyncio.gather(*(noop.kiq(payload) for _, payload in messages))
 
 
 async def work() -> None:

@@ -1,9 +1,9 @@
-"""How is each contender set up? One program each, which publishes or works."""
+"""The publisher and worker program for each queue."""
 
 import os
 
 import django
 
-# Here, so that each program can import models.
+# Set up Django here so that every program can import models.
 os.environ["DJANGO_SETTINGS_MODULE"] = "benchmarks.work.settings"
 django.setup()

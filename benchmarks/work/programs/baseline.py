@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
-from benchmarks.work.models import book
+from benchmarks.work.models import deposit
 from benchmarks.work.workload import PROCESSES, THREADS, job, run
 
 
-def book_share(thread: int) -> None:
+def process_partition(thread: int) -> None:
     for account, number in job().messages():
         if account % (PROCESSES * THREADS) == job().process * THREADS + thread:
-            book(account, number)
+            deposit(account, number)
 
 
 def work() -> None:
     with ThreadPoolExecutor(THREADS) as threads:
-        list(threads.map(book_share, range(THREADS)))
+        list(threads.map(process_partition, range(THREADS)))
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from celery import Celery
 
-from benchmarks.work.locking import book_under_lock
+from benchmarks.work.locking import deposit_with_lock
 from benchmarks.work.workload import THREADS, job, run
 
 app = Celery("work", broker=job().url)
@@ -13,15 +13,15 @@ app.conf.update(
     task_ignore_result=True,
     worker_disable_rate_limits=True,
     worker_prefetch_multiplier=dict(job().options)["prefetch"],
-    CELERY_DB_REUSE_MAX=10**9,  # else database connections are closed around each task
+    CELERY_DB_REUSE_MAX=10**9,  # Otherwise Celery closes database connections after every task.
 )
-book = app.task(name="book")(book_under_lock)
+deposit = app.task(name="deposit")(deposit_with_lock)
 
 
 def publish() -> None:
     with app.producer_pool.acquire(block=True) as producer:
         for message in job().messages():
-            book.apply_async(message, producer=producer)
+            deposit.apply_async(message, producer=producer)
 
 
 def work() -> None:

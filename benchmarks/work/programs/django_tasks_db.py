@@ -11,14 +11,14 @@ from benchmarks.work.workload import job, run
 
 
 @task
-def book(account: int, number: int) -> None:
-    models.book(account, number)
+def deposit(account: int, number: int) -> None:
+    models.deposit(account, number)
 
 
 @transaction.atomic
 def publish() -> None:
     for message in job().messages():
-        book.enqueue(*message)
+        deposit.enqueue(*message)
 
 
 def work() -> None:

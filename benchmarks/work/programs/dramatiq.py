@@ -8,17 +8,17 @@ import dramatiq
 from dramatiq import worker as dramatiq_worker
 from dramatiq.brokers.redis import RedisBroker
 
-from benchmarks.work.locking import book_under_lock
+from benchmarks.work.locking import deposit_with_lock
 from benchmarks.work.workload import THREADS, job, run
 
 broker = RedisBroker(url=job().url)
 dramatiq.set_broker(broker)
-book = dramatiq.actor(book_under_lock)
+deposit = dramatiq.actor(deposit_with_lock)
 
 
 def publish() -> None:
     for message in job().messages():
-        book.send(*message)
+        deposit.send(*message)
 
 
 def work() -> None:

@@ -10,7 +10,7 @@ from groupqueue import Outgoing, publish_many
 
 def publish() -> None:
     publish_many(
-        Outgoing("book", [account, number], group=str(account))
+        Outgoing("deposit", [account, number], group=str(account))
         for account, number in job().messages()
     )
 

@@ -10,15 +10,15 @@ from benchmarks.work import models
 from benchmarks.work.workload import THREADS, job, run
 
 
-@app.task(name="book")
-def book(account: int, number: int) -> None:
-    models.book(account, number)
+@app.task(name="deposit")
+def deposit(account: int, number: int) -> None:
+    models.deposit(account, number)
 
 
 @transaction.atomic
 def publish() -> None:
     for account, number in job().messages():
-        book.configure(lock=str(account)).defer(account=account, number=number)
+        deposit.configure(lock=str(account)).defer(account=account, number=number)
 
 
 def work() -> None:

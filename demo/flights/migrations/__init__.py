@@ -1,1 +1,1 @@
-"""How the demo's tables come about."""
+"""Migrations for the demo."""

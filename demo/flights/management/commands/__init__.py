@@ -1,1 +1,1 @@
-"""Management commands: arguments only."""
+"""Management commands for the demo."""

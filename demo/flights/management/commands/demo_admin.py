@@ -1,4 +1,4 @@
-"""`demo_admin`: the demo's site with a live queue, to look at in the admin."""
+"""The `demo_admin` command, which serves the admin for a live queue."""
 
 from __future__ import annotations
 
@@ -10,20 +10,16 @@ from demo.flights import live_site
 
 
 class Command(BaseCommand):
-    """Run the site until Ctrl-C."""
-
-    help = "Run the demo's site with a live queue; sign in as admin, password admin."
+    help = "Run the demo site with a live queue. Log in as admin with password admin."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Declare the options."""
         parser.add_argument(
-            "--port", type=int, default=8000, help="the port, or the next free one (default 8000)"
+            "--port", type=int, default=8000, help="First port to try. Defaults to 8000."
         )
-        parser.add_argument("--seconds", type=float, help="end after so long; else on Ctrl-C")
+        parser.add_argument("--seconds", type=float, help="Stop after this many seconds.")
 
     def handle(self, *, port: int, seconds: float | None, **_: Any) -> None:
-        """Run the site."""
         try:
             live_site.run(port, seconds)
         except KeyboardInterrupt:
-            self.stdout.write("The site and the workers have ended.")
+            self.stdout.write("Stopped the site and the workers.")

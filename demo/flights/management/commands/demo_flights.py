@@ -1,4 +1,4 @@
-"""`demo_flights`: a month of real flights through the queue, checked; ends with a line of JSON."""
+"""The `demo_flights` command, which processes a month of flights and prints a JSON summary."""
 
 from __future__ import annotations
 
@@ -14,25 +14,21 @@ from groupqueue.exceptions import GroupQueueError
 
 
 class Command(BaseCommand):
-    """Run the demo; exit code 0 says that all is right."""
-
-    help = "Send a month of flights through the queue, and check that each aircraft's are in order."
+    help = "Send a month of flights through the queue and check their order for each aircraft."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Declare the option."""
-        parser.add_argument("--rows", type=int, help="read only the first rows; all by default")
+        parser.add_argument("--rows", type=int, help="Number of rows to read. Defaults to all.")
 
     def handle(self, *, rows: int | None, **_: Any) -> None:
-        """Run, say what was shown, and write the result."""
         if rows is not None and rows < 1:
-            raise CommandError("--rows takes a whole number from 1 up")
+            raise CommandError(f"--rows must be at least 1, got {rows}")
         try:
             result = replay.run(rows)
         except GroupQueueError as error:
             raise CommandError(str(error)) from error
         except KeyboardInterrupt:
-            raise CommandError("interrupted; the workers have ended", returncode=130) from None
-        self.stderr.write(str(result), self.style.SUCCESS if result.is_right else None)
+            raise CommandError("Interrupted. The workers have stopped.", returncode=130) from None
+        self.stderr.write(str(result), self.style.SUCCESS if result.is_correct else None)
         self.stdout.write(json.dumps(asdict(result)))
-        if not result.is_right:
+        if not result.is_correct:
             sys.exit(1)
