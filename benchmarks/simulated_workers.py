@@ -97,7 +97,7 @@ class SimulatedWorker:
         self.is_busy = False
         self._fleet, self._name = fleet, name
         self._wakes_at = 0.0
-        self._round = ShardRotation(
+        self._rotation = ShardRotation(
             ShardClient(
                 fleet.config,
                 fleet.transport,
@@ -112,16 +112,16 @@ class SimulatedWorker:
     def beat(self) -> None:
         """Send the heartbeats that are due and schedule the next ones."""
         self._fleet.at(time.monotonic() + HEARTBEAT_SECONDS, self.beat)
-        for shard in sorted({0} | self._round.assignment.next_heartbeat_shards()):
+        for shard in sorted({0} | self._rotation.assignment.next_heartbeat_shards()):
             self.send_heartbeat(shard)
-        self._pump()
+        self._dispatch()
 
     def send_heartbeat(self, shard: int) -> None:
         """Send one heartbeat."""
         fields = (
             HEARTBEAT_FIELDS
             if shard
-            else HEARTBEAT_FIELDS | self._round.get_peer_fields(is_idle=not self.is_busy)
+            else HEARTBEAT_FIELDS | self._rotation.get_peer_fields(is_idle=not self.is_busy)
         )
         call = partial(
             calls.heartbeat, worker_id=self._name, fields=fields, kept_ms=REGISTRY_TTL_MS
@@ -129,26 +129,26 @@ class SimulatedWorker:
         flow = self._fleet.config.shards.at(shard, call)
         reply = calls.run_flow(flow, self._fleet.transport.perform, time.sleep)
         if not shard:
-            for client in self._round.read_result(reply):
+            for client in self._rotation.update_from_heartbeat(reply):
                 client.next_due, client.has_wakeup = 0.0, True
 
-    def _pump(self) -> None:
-        self._round.sync_layout()
+    def _dispatch(self) -> None:
+        self._rotation.sync_layout()
         now = time.monotonic()
-        for client, _ in self._round.candidates(now, has_capacity=not self.is_busy):
+        for client, _ in self._rotation.candidates(now, has_capacity=not self.is_busy):
             if client.has_wakeup or not self.is_busy:
-                self._turn(client)
+                self._fetch(client)
         if self.is_busy:
             return
-        for client in self._round.active:
+        for client in self._rotation.active:
             if client.should_listen(now):
                 client.is_listening = True
                 self._fleet.listen(client, partial(self._on_wakeup, client))
-        if (due := min(client.next_due for client in self._round.active)) != self._wakes_at:
+        if (due := min(client.next_due for client in self._rotation.active)) != self._wakes_at:
             self._wakes_at = max(due, now)
-            self._fleet.at(self._wakes_at, self._pump)
+            self._fleet.at(self._wakes_at, self._dispatch)
 
-    def _turn(self, client: ShardClient) -> None:
+    def _fetch(self, client: ShardClient) -> None:
         self._fleet.wakeup_fetches += client.has_wakeup
         capacity = int(not self.is_busy)
         for claim in client.start_fetch(Demand(capacity, capacity, None, always_false)).result():
@@ -158,12 +158,12 @@ class SimulatedWorker:
                 in_flight = claim()
                 in_flight.settlement = Settlement.ack(in_flight.lease)
                 client.finished.append(in_flight)
-                self._turn(client)
+                self._fetch(client)
 
     def _on_wakeup(self, client: ShardClient, *, has_wakeup: bool) -> None:
         client.is_listening = False
         if has_wakeup:
             client.next_due, client.has_wakeup = 0.0, True
-            self._pump()
+            self._dispatch()
         else:  # Queue behind earlier timers, because the loop can fall behind on a busy machine.
-            self._fleet.at(time.monotonic(), self._pump)
+            self._fleet.at(time.monotonic(), self._dispatch)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from groupqueue.core.messages import split_slot
-from proof.event_log import Record
+from proof.event_log import LogEvent
 from proof.history import Operation, ShardState, get_message_id
 from proof.lease_model import TrackedLease
 from proof.message_states import DONE, SCHEDULED, WAITING, TrackedMessage
@@ -53,7 +53,7 @@ class Verdict:
 
 def check(
     operations_by_shard: Mapping[str, Sequence[Operation]],
-    records: Sequence[Record],
+    records: Sequence[LogEvent],
     final: Mapping[str, ShardState],
     limits: Limits,
     *,
@@ -169,7 +169,7 @@ class _RunChecker:
     """Compares all shards with the clients' event logs."""
 
     def __init__(
-        self, shards: Sequence[_ShardReplay], records: Sequence[Record], limits: Limits
+        self, shards: Sequence[_ShardReplay], records: Sequence[LogEvent], limits: Limits
     ) -> None:
         self.shards, self.records, self.limits = shards, records, limits
         self.findings = Findings("all shards")
@@ -270,7 +270,7 @@ class _RunChecker:
                         text += f", but no handler {action}"
                         shard.findings.report("I1", text, tracked.number, count="lost")
 
-    def _check_limits(self, record: Record, lease: TrackedLease) -> None:
+    def _check_limits(self, record: LogEvent, lease: TrackedLease) -> None:
         max_attempts, max_crashes = self.limits.max_attempts, self.limits.max_crashes
         message_id, attempt = record.fields["id"], int(record.fields.get("attempt", 1))
         subject = f"message {message_id} of {format_group(lease.group)}"
@@ -281,7 +281,7 @@ class _RunChecker:
                 "I7", f"{subject} was handled after {lease.crashes} crashes", lease.number
             )
 
-    def _check_kill(self, record: Record) -> None:
+    def _check_kill(self, record: LogEvent) -> None:
         """Check that a killed worker's leases end within the visibility timeout plus a second."""
         worker = str(record.fields.get("worker") or "").encode()
         pid_fragment = b":%d:" % int(record.fields.get("killed") or 0)

@@ -32,7 +32,7 @@ _SUCCESS = b'"phase":"ok"'
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class LogEvent:
     """One line of an event log."""
 
     at_ns: int
@@ -67,7 +67,7 @@ class Recorder:
         os.close(self._descriptor)
 
 
-def read_records(folder: Path | str) -> list[Record]:
+def read_records(folder: Path | str) -> list[LogEvent]:
     """Read all `*.jsonl` files in a folder and return the records in chronological order.
 
     A truncated last line, as left by a killed process, is ignored.
@@ -92,7 +92,7 @@ def has_succeeded(folder: Path | str, actor: str, since_ns: int) -> bool:
     return False
 
 
-def _read(path: Path) -> Iterator[Record]:
+def _read(path: Path) -> Iterator[LogEvent]:
     *lines, _truncated = path.read_bytes().split(b"\n")
     for number, line in enumerate(lines, start=1):
         try:
@@ -100,4 +100,4 @@ def _read(path: Path) -> Iterator[Record]:
             common = {name: fields.pop(name) for name in _COMMON_FIELDS}
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"{path}:{number} is not a valid record: {line[:80]!r}") from error
-        yield Record(**common, fields=fields)
+        yield LogEvent(**common, fields=fields)

@@ -30,7 +30,7 @@ def write(path: str, entry: Entry) -> None:
 
 def read(file: IO[bytes]) -> list[Entry]:
     """Return the complete entries appended since the last call."""
-    size = os.fstat(file.fileno()).st_size - file.send_result()
+    size = os.fstat(file.fileno()).st_size - file.tell()
     return list(
         map(Entry._make, _ENTRY_FORMAT.iter_unpack(file.read(size - size % _ENTRY_FORMAT.size)))
     )

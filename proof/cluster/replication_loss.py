@@ -11,17 +11,17 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from proof import history
-from proof.event_log import Record
+from proof.event_log import LogEvent
 from proof.history import Operation
 
 
 def exclude_losses(
-    records: Iterable[Record],
+    records: Iterable[LogEvent],
     operations: Sequence[Operation],
     failovers: Mapping[str, range],
     *,
     is_confirmed: bool,
-) -> tuple[list[Record], Counter[tuple[str, str]]]:
+) -> tuple[list[LogEvent], Counter[tuple[str, str]]]:
     """Return the records to check, and the loss counts by failover and kind.
 
     `failovers` holds the `at_ns` range of each failover that may lose writes. If `is_confirmed` is

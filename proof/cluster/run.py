@@ -22,8 +22,8 @@ from groupqueue.transport.redis import RedisTransport
 from proof import history, script_tracing
 from proof.checker import Limits, check
 from proof.cluster.replication_loss import exclude_losses
-from proof.cluster.topologies import Fault, Topology, cluster_topology, sentinel_topology
-from proof.event_log import Record, has_succeeded, read_records
+from proof.cluster.topologies import PrimaryFault, Topology, cluster_topology, sentinel_topology
+from proof.event_log import LogEvent, has_succeeded, read_records
 from proof.soak import settings, verify
 from proof.soak.config import RunConfig
 from proof.soak.processes import PUBLISHERS, Processes
@@ -65,7 +65,7 @@ class Scenario:
         self._config = config
         self._prefixes = Shards(config.queue, config.shards).prefixes
         self._processes = Processes(config, workers=WORKERS, operators=0)
-        self._spans: dict[Fault, range] = {}
+        self._spans: dict[PrimaryFault, range] = {}
         """The `at_ns` range from the start of each fault until all clients had recovered."""
 
     def run(self, interval_seconds: float) -> dict[str, Any]:
@@ -183,7 +183,7 @@ def _run_scenario(
     return not report["findings"]
 
 
-def _longest_publish(records: Sequence[Record], span: range) -> float:
+def _longest_publish(records: Sequence[LogEvent], span: range) -> float:
     """Return the duration in seconds of the slowest publish that finished within `span`."""
     publishes = [record for record in records if record.event == "publish"]
     started = {r.fields["id"]: r.at_ns for r in publishes if r.phase == "invoke"}

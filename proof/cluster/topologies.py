@@ -26,7 +26,7 @@ HALF_MOVED_SECONDS = 2.5
 UNSENT_SECONDS = 0.5
 
 
-class Fault(NamedTuple):
+class PrimaryFault(NamedTuple):
     """A fault that affects a shard's primary."""
 
     name: str
@@ -41,7 +41,7 @@ class Topology(NamedTuple):
     connection: str
     client: Any
     """A Redis client for these servers."""
-    faults: list[Fault]
+    faults: list[PrimaryFault]
     sentinel_port: int = 0
 
 
@@ -49,12 +49,16 @@ class Topology(NamedTuple):
 def cluster_topology(kind: Kind, folder: Path) -> Iterator[Topology]:
     """Run three primaries with a replica each."""
     with running_cluster(kind, folder, replicas=1, node_timeout_ms=TIMEOUT_MS) as cluster:
-        atomic = [Fault("atomic_move", cluster.move_atomically)] if cluster.moves_atomically else []
+        atomic = (
+            [PrimaryFault("atomic_move", cluster.move_atomically)]
+            if cluster.moves_atomically
+            else []
+        )
         faults = [
-            Fault("move_by_keys", partial(_move_by_keys, cluster)),
+            PrimaryFault("move_by_keys", partial(_move_by_keys, cluster)),
             *atomic,
-            Fault("manual_failover", cluster.fail_over),
-            Fault("killed_primary", partial(_kill_primary, cluster), loses_writes=True),
+            PrimaryFault("manual_failover", cluster.fail_over),
+            PrimaryFault("killed_primary", partial(_kill_primary, cluster), loses_writes=True),
         ]
         yield Topology(cluster.url, cluster_from_url(cluster.url, "the URL"), faults)
 
@@ -73,8 +77,8 @@ def sentinel_topology(kind: Kind, folder: Path) -> Iterator[Topology]:
         port = stack.enter_context(sentinel(pair[0], folder / "sentinel"))
         monitored = _SentinelPair(stack.enter_context(redis.Redis(HOST, port)), pair)
         faults = [
-            Fault("manual_failover", monitored.fail_over, loses_writes=True),
-            Fault("killed_primary", monitored.kill_primary, loses_writes=True),
+            PrimaryFault("manual_failover", monitored.fail_over, loses_writes=True),
+            PrimaryFault("killed_primary", monitored.kill_primary, loses_writes=True),
         ]
         yield Topology(f"{__name__}.get_sentinel_client", get_sentinel_client(port), faults, port)
 

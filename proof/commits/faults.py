@@ -32,7 +32,7 @@ try:
 except ModuleNotFoundError:  # The harness also runs against earlier releases.
     from groupqueue.core.layouts import Layout
 
-Fault = Callable[[], bool]
+FaultFunction = Callable[[], bool]
 
 # Longer than a lease.
 FREEZE_SECONDS = 2.5
@@ -51,7 +51,7 @@ class ProcessFaults:
         self._processes = processes
         self._database = database
         self._rng = seeded_random("process-faults")
-        self.all: Sequence[Fault] = (
+        self.all: Sequence[FaultFunction] = (
             self.kill_publisher,
             self.freeze_publisher,
             self.kill_worker,
@@ -105,7 +105,7 @@ class ClusterFaults:
         self._resharder = resharder
         self._rng = seeded_random("cluster-faults")
         self._prefixes = [get_queue().shards.prefix(shard) for shard in range(MAX_SHARDS)]
-        self.all: Sequence[Fault] = (
+        self.all: Sequence[FaultFunction] = (
             self.restart_primary,
             self.freeze_primary,
             self.failover_losing_publishes,

@@ -14,7 +14,7 @@ from groupqueue import get_queue
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.models import OutgoingMessage
 from proof.commits.database import PostgreSQL
-from proof.commits.faults import ClusterFaults, Fault, ProcessFaults, process_fault_lock
+from proof.commits.faults import ClusterFaults, FaultFunction, ProcessFaults, process_fault_lock
 from proof.commits.models import Effect
 from proof.commits.report import build_report, count_exercised
 from proof.commits.resharder import Resharder
@@ -78,7 +78,7 @@ class Injector(threading.Thread):
     def __init__(
         self,
         name: str,
-        faults: Sequence[Fault],
+        faults: Sequence[FaultFunction],
         deadline: float,
         lock: contextlib.AbstractContextManager[Any],
     ) -> None:

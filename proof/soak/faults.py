@@ -37,14 +37,14 @@ class NoTarget(Exception):
     """The fault has no target at the moment and should be retried later."""
 
 
-Fault = Callable[[System, random.Random, float], AbstractContextManager[dict[str, Any]]]
+FaultContext = Callable[[System, random.Random, float], AbstractContextManager[dict[str, Any]]]
 """Takes the duration and returns a context manager that injects the fault and yields log fields."""
 
 
 class FaultSpec(NamedTuple):
     """A fault and the range of its duration."""
 
-    inject: Fault
+    inject: FaultContext
     seconds: tuple[float, float] = (0, 0)
 
 
@@ -221,7 +221,7 @@ def _delay_connections(system: System, rng: random.Random, _: float) -> Iterator
         system.proxy.delay(0)
 
 
-def _block_traffic(direction: Direction) -> Fault:
+def _block_traffic(direction: Direction) -> FaultContext:
     @contextlib.contextmanager
     def block(system: System, rng: random.Random, _: float) -> Iterator[dict[str, Any]]:
         late = rng.random() < 0.5

@@ -25,7 +25,7 @@ from groupqueue.exceptions import (
 from groupqueue.transport.errors import NotReached
 from proof.event_log import Recorder
 from proof.soak.config import RunConfig, StopSignal, get_run_config
-from proof.soak.workload import Call, Message, generate_calls, make_steady
+from proof.soak.workload import Message, PublishCall, generate_calls, make_steady
 
 # These errors guarantee that nothing was stored.
 REJECTIONS = (GroupFull, InvalidMessage, ServerOutOfMemory)
@@ -54,7 +54,7 @@ class Publisher:
         with self._loop:
             for call in generate_calls(self._config.seed, self._name):
                 if self._to_retry:
-                    self._publish(Call("one", [self._to_retry.popleft()]))
+                    self._publish(PublishCall("one", [self._to_retry.popleft()]))
                 self._publish(call)
                 sent += len(call.messages)
                 ahead = started + sent / self._config.rate - time.monotonic()
@@ -63,7 +63,7 @@ class Publisher:
                 if self._stop_signal.wait(ahead):
                     return
 
-    def _publish(self, call: Call) -> None:
+    def _publish(self, call: PublishCall) -> None:
         if self._config.is_steady:
             call = make_steady(call, is_async=self._is_async)
         repeats = 2 if call.messages[0].options.get("dedup_key") else 1
@@ -87,7 +87,7 @@ class Publisher:
         name = message.group or message.options.get("dedup_key")
         return colocate_id(new_id(), name) if name else new_id()
 
-    def _send(self, call: Call, message_ids: Sequence[str]) -> list[str]:
+    def _send(self, call: PublishCall, message_ids: Sequence[str]) -> list[str]:
         """Publish messages under these ids; return the ids that they are stored under."""
         # The ids were logged before the call, so the library must use the same ones.
         publishing.new_id = iter(message_ids).__next__  # type: ignore[attr-defined]

@@ -17,7 +17,7 @@ from groupqueue.core.inspection.snapshot import Snapshot, decode_held_groups, sn
 from groupqueue.transport.redis import RedisTransport
 from proof import history
 from proof.checker import Limits, Verdict, check
-from proof.event_log import Record, has_succeeded, read_records
+from proof.event_log import LogEvent, has_succeeded, read_records
 from proof.soak import settings
 from proof.soak.config import RunConfig
 from proof.soak.processes import REPOSITORY, environment
@@ -74,7 +74,7 @@ def wait_for_recovery(system: System, since_ns: int, seconds: float) -> list[str
 
 def check_history(
     system: System, *, is_drained: bool, audit: Sequence[str]
-) -> tuple[Verdict, Sequence[Record]]:
+) -> tuple[Verdict, Sequence[LogEvent]]:
     """Check the run and return the verdict with the event log records.
 
     The workers must have exited. A failover loses writes together with their history records, so
@@ -121,7 +121,7 @@ def audit(config: RunConfig) -> list[str]:
     return problems
 
 
-def find_coverage_gaps(records: Sequence[Record], *, with_failovers: bool = False) -> list[str]:
+def find_coverage_gaps(records: Sequence[LogEvent], *, with_failovers: bool = False) -> list[str]:
     """List the events that a meaningful run requires but that never occurred."""
     gaps = []
     if not any(r.event == "publish" and r.phase == "ok" for r in records):
@@ -144,11 +144,11 @@ def find_coverage_gaps(records: Sequence[Record], *, with_failovers: bool = Fals
     return gaps
 
 
-def count_handler_faults(records: Sequence[Record]) -> Counter[str]:
+def count_handler_faults(records: Sequence[LogEvent]) -> Counter[str]:
     return Counter(f"handler_{r.fields['fault']}" for r in records if r.event == "handler_fault")
 
 
-def count_operator_actions(records: Sequence[Record]) -> Counter[str]:
+def count_operator_actions(records: Sequence[LogEvent]) -> Counter[str]:
     return Counter(r.fields["act"] for r in records if r.event == "operator" and r.phase == "ok")
 
 
@@ -201,7 +201,9 @@ def _resume_all(transport: RedisTransport) -> None:
     transport.perform(calls.start(transport.prefix))
     cursor = "0"
     while cursor:
-        page = transport.perform(calls.held(transport.prefix, cursor, PAGE_SIZE, decode_held_groups))
+        page = transport.perform(
+            calls.held(transport.prefix, cursor, PAGE_SIZE, decode_held_groups)
+        )
         for view in page.groups:
             transport.perform(calls.resume(transport.prefix, view.group))
         cursor = page.cursor

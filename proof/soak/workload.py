@@ -66,14 +66,14 @@ class Message:
     options: dict[str, Any]
 
 
-class Call(NamedTuple):
+class PublishCall(NamedTuple):
     """Messages that are published together."""
 
     method: str
     messages: list[Message]
 
 
-def generate_calls(seed: int, publisher: str) -> Iterator[Call]:
+def generate_calls(seed: int, publisher: str) -> Iterator[PublishCall]:
     """Yield an endless sequence of publish calls for a publisher."""
     rng = random.Random(f"{seed}/{publisher}")  # noqa: S311 - must be reproducible
     order = rng.sample(HANDLER_FAULTS, len(HANDLER_FAULTS))
@@ -88,10 +88,10 @@ def generate_calls(seed: int, publisher: str) -> Iterator[Call]:
             # A publish deferred until commit cannot return the id of a duplicate's original.
             messages.append(_random_message(rng, order, number, with_dedup=method != "commit"))
             number += 1
-        yield Call(method, messages)
+        yield PublishCall(method, messages)
 
 
-def make_steady(call: Call, *, is_async: bool) -> Call:
+def make_steady(call: PublishCall, *, is_async: bool) -> PublishCall:
     """Make a call sync or async, and remove faults that would stop a group or a process."""
     method = call.method.removeprefix("async ")
     if is_async:
@@ -99,7 +99,7 @@ def make_steady(call: Call, *, is_async: bool) -> Call:
     messages = [
         m if m.fault in MILD_FAULTS else replace(m, fault=OK, times=0) for m in call.messages
     ]
-    return Call(method, messages)
+    return PublishCall(method, messages)
 
 
 def _random_message(

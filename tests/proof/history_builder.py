@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from proof.checker import Limits, Verdict, check
-from proof.event_log import Record
+from proof.event_log import LogEvent
 from proof.history import Effect, Operation, ShardState
 
 PREFIX = "gq:{orders:0}"
@@ -161,7 +161,7 @@ def dead_letter(
 
 def check_history(
     history: History,
-    *records: Record,
+    *records: LogEvent,
     left: Sequence[str | bytes] = (),
     started: Sequence[str] = (),
     locked: int = 0,
@@ -192,9 +192,9 @@ def check_history(
     return check(operations, records, {PREFIX: final}, Limits(**limits), audit=audit)
 
 
-def record(event: str, phase: str, *, at_us: int = START_US, **fields: Any) -> Record:
+def record(event: str, phase: str, *, at_us: int = START_US, **fields: Any) -> LogEvent:
     """Build an event log record."""
-    return Record(at_us * 1000, at_us * 1000, 4711, event, phase, fields)
+    return LogEvent(at_us * 1000, at_us * 1000, 4711, event, phase, fields)
 
 
 def violated_invariants(verdict: Verdict) -> set[str]:

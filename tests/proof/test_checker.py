@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from proof.checker import Limits, Verdict, check
-from proof.event_log import Record
+from proof.event_log import LogEvent
 from proof.history import ShardState
 from tests.proof.history_builder import (
     SECOND_US,
@@ -30,12 +30,12 @@ HEADER = b"M000000001g"
 ONE_DEAD_LETTER = {"1-0": element(A)}
 
 
-def assert_valid(history: History, *records: Record, **final: Any) -> None:
+def assert_valid(history: History, *records: LogEvent, **final: Any) -> None:
     """Assert that a history has no violations. See `check_history` for the final state."""
     assert check_history(history, *records, **final).findings == ()
 
 
-def assert_violation(expected: str, history: History, *records: Record, **final: Any) -> None:
+def assert_violation(expected: str, history: History, *records: LogEvent, **final: Any) -> None:
     """Assert on the violated invariants and a key phrase, given as in "I1+I5 phrase"."""
     invariants, _, text = expected.partition(" ")
     verdict = check_history(history, *records, **final)
@@ -43,16 +43,16 @@ def assert_violation(expected: str, history: History, *records: Record, **final:
     assert any(text in finding for finding in verdict.findings), verdict.findings
 
 
-def published(phase: str, name: str = A) -> Record:
+def published(phase: str, name: str = A) -> LogEvent:
     return record("publish", phase, id=name, group="g", queue="orders")
 
 
-def handled(phase: str, name: str, token: int, attempt: int = 1) -> Record:
+def handled(phase: str, name: str, token: int, attempt: int = 1) -> LogEvent:
     fields = {"group": "g", "queue": "orders", "attempt": attempt}
     return record("handle", phase, id=name, token=token, **fields)
 
 
-def killed(after_seconds: int, **fields: Any) -> Record:
+def killed(after_seconds: int, **fields: Any) -> LogEvent:
     """Return the record of a worker killed `after_seconds` after the first claim."""
     return record("kill", "ok", at_us=START_US + (1 + after_seconds) * SECOND_US, **fields)
 

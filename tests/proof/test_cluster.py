@@ -9,13 +9,13 @@ import sys
 import pytest
 
 from proof.cluster.replication_loss import exclude_losses
-from proof.event_log import Record
+from proof.event_log import LogEvent
 from proof.soak.processes import REPOSITORY
 from tests.servers import available_kinds
 
 
 def test_failover_may_lose_only_unconfirmed_publishes():
-    before, during = (Record(at_ns, 0, 1, "publish", "ok", {"id": "a"}) for at_ns in (5, 15))
+    before, during = (LogEvent(at_ns, 0, 1, "publish", "ok", {"id": "a"}) for at_ns in (5, 15))
 
     for is_confirmed, phases in ((False, ["ok", "unknown"]), (True, ["ok", "ok"])):
         kept, losses = exclude_losses(
