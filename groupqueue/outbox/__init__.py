@@ -1,4 +1,4 @@
-"""What does a database add to a queue? What was committed is published, and handled once.
+"""Transactional outbox and inbox: committed messages are published and handled exactly once.
 
-An app of its own, `groupqueue.outbox`, as it has tables.
+This is a separate Django app, `groupqueue.outbox`, because it has database tables.
 """

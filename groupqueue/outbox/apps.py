@@ -1,4 +1,4 @@
-"""The app with the tables for OUTBOX and for handlers with `once`."""
+"""App configuration for the outbox and inbox."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from django.utils.translation import gettext_lazy as _
 
 
 class OutboxConfig(AppConfig):
-    """The app `groupqueue.outbox`."""
+    """Provides the tables used by the OUTBOX setting and by handlers with `once`."""
 
     name = "groupqueue.outbox"
     label = "groupqueue_outbox"

@@ -1,4 +1,4 @@
-"""What waits in databases for a queue? Can be asked without the app, too."""
+"""Count the messages waiting in the outbox. Safe to import when the app is not installed."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from django.db import Error as DatabaseFault
-from django.db import connections
+from django.db import Error, connections
 from django.db.models import Count, Min, Q
 
 from groupqueue import conf
@@ -16,73 +15,73 @@ from groupqueue.outbox.connections import discard_if_broken
 
 
 class Backlog(NamedTuple):
-    """What databases have for a queue."""
+    """Outbox statistics for a queue, summed over its databases."""
 
     waiting: int = 0
     longest_wait_seconds: float = 0.0
     refused: int = 0
-    """Messages that the queue does not take."""
+    """The number of messages that the queue rejected."""
     trouble: str = ""
-    """Why a database could not be asked."""
+    """The error message if a database could not be queried."""
 
     @property
     def text(self) -> str:
-        """Say it in English; empty when there is nothing to say."""
+        """A human-readable summary, or an empty string if there is nothing to report."""
         waiting = f"messages waiting in the database: {self.waiting:,}" if self.waiting else ""
-        refused = f"refused there: {self.refused:,}" if self.refused else ""
+        refused = f"rejected: {self.refused:,}" if self.refused else ""
         return ", ".join(filter(None, (waiting, refused, self.trouble)))
 
 
 def get_outbox_databases(queue: str) -> Sequence[str]:
-    """Return the databases in which messages for a queue may wait."""
+    """Return the aliases of the databases that may hold outbox rows for a queue."""
     once = (handler.once for handler in registered().values() if handler.once)
     return tuple(dict.fromkeys((*conf.get_config(queue).outbox, *once)))
 
 
 def get_backlog(queue: str, group: str | None = None) -> Backlog | None:
-    """Return what waits for a queue, or for one of its groups; None where nothing ever does."""
+    """Return the backlog of a queue or one of its groups, or None if it has no outbox."""
     databases = get_outbox_databases(queue)
     if not databases:
         return None
-    found = [_ask(using, queue, group) for using in databases]
+    backlogs = [_query_backlog(using, queue, group) for using in databases]
     return Backlog(
-        sum(each.waiting for each in found),
-        max(each.longest_wait_seconds for each in found),
-        sum(each.refused for each in found),
-        "; ".join(each.trouble for each in found if each.trouble),
+        sum(backlog.waiting for backlog in backlogs),
+        max(backlog.longest_wait_seconds for backlog in backlogs),
+        sum(backlog.refused for backlog in backlogs),
+        "; ".join(backlog.trouble for backlog in backlogs if backlog.trouble),
     )
 
 
 def has_row(queue: str, message_id: str) -> bool:
-    """Say whether a message is still in a database."""
+    """Return whether a message is still in the outbox."""
     for using in get_outbox_databases(queue):
-        from groupqueue.outbox.queries import existing  # noqa: PLC0415 - needs its app
+        from groupqueue.outbox.queries import existing_ids  # noqa: PLC0415 - imports models
 
-        if existing(using, [message_id]):
+        if existing_ids(using, [message_id]):
             return True
     return False
 
 
-def _ask(using: str, queue: str, group: str | None) -> Backlog:
-    from groupqueue.outbox.queries import key_of, of_queue  # noqa: PLC0415 - needs its app
+def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
+    from groupqueue.outbox.queries import get_group_key, get_queue_rows  # noqa: PLC0415 - imports models
 
-    waits = Q(refused="")
+    is_waiting = Q(refused="")
     was_open = connections[using].connection is not None
     try:
-        asked = of_queue(using, queue)
+        rows = get_queue_rows(using, queue)
         if group is not None:
-            asked = asked.filter(group_key=key_of(group))
-        told = asked.aggregate(
-            waiting=Count("pk", filter=waits),
-            set_aside=Count("pk", filter=~waits),
-            since_ms=Min("published_ms", filter=waits),
+            rows = rows.filter(group_key=get_group_key(group))
+        totals = rows.aggregate(
+            waiting=Count("pk", filter=is_waiting),
+            rejected=Count("pk", filter=~is_waiting),
+            since_ms=Min("published_ms", filter=is_waiting),
         )
-    except DatabaseFault as error:
+    except Error as error:
         if connections[using].autocommit:
             discard_if_broken(using, error)
-        return Backlog(trouble=f"database {using!r} cannot be asked what waits in it: {error}")
+        return Backlog(trouble=f"could not query the outbox in database {using!r}: {error}")
     finally:
-        if not was_open:  # perhaps this thread ends, and nothing else closes it
+        if not was_open:  # This may be a short-lived thread, which would leak the connection.
             connections[using].close()
-    age_seconds = time.time() - (told["since_ms"] or 0) / 1000 if told["waiting"] else 0.0
-    return Backlog(told["waiting"], round(max(0.0, age_seconds), 3), told["set_aside"])
+    age_seconds = time.time() - (totals["since_ms"] or 0) / 1000 if totals["waiting"] else 0.0
+    return Backlog(totals["waiting"], round(max(0.0, age_seconds), 3), totals["rejected"])

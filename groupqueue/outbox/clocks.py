@@ -6,7 +6,7 @@ import math
 import time
 from typing import NamedTuple
 
-# Rounding makes all senders convert a commit time alike, despite their different latencies.
+# Rounding gives all senders the same converted commit time despite their different latencies.
 OFFSET_STEP_MS = 100
 
 
@@ -17,12 +17,12 @@ class ClockReading(NamedTuple):
     sent_at: float
     received_at: float
 
-    def before_ms(self, moment: float) -> int:
+    def before_ms(self, local_time: float) -> int:
         """Return a server time that is no later than a local monotonic time."""
-        return self.server_ms - max(0, math.ceil((self.received_at - moment) * 1000))
+        return self.server_ms - max(0, math.ceil((self.received_at - local_time) * 1000))
 
     def offset_ms(self) -> int:
-        """Return the smallest offset from the local wall clock that explains this reading."""
+        """Return the smallest offset from the local wall clock consistent with this reading."""
         before, wall_ms, after = time.monotonic(), time.time() * 1000, time.monotonic()
         lowest = self.server_ms + (before - self.received_at) * 1000 - wall_ms
         highest = self.server_ms + (after - self.sent_at) * 1000 - wall_ms

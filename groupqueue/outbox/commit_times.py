@@ -1,7 +1,7 @@
 """Track when rows were committed, because delays, expiry and dedup windows count from then.
 
 A row is inserted before its commit time is known, so it holds the time of the publish call. The
-publisher knows better, and writes the commit time to the row only if another process is likely to
+publisher knows the commit time, but writes it to the row only if another process is likely to
 need it: after a long transaction, or when it cannot send the row itself.
 """
 
@@ -42,7 +42,7 @@ class Commit:
         self.time_ms: int | None = None
 
     def on_commit(self) -> None:
-        """Take the time, and record it at once if the transaction was long."""
+        """Capture the commit time, and store it immediately if the transaction was long."""
         self.time_ms = queries.commit_time_ms()
         if self.time_ms - get_timestamp_ms(self.message_ids[0]) > TOLERANCE_MS:
             record(self._using, self.message_ids, self.time_ms)
@@ -88,17 +88,17 @@ def record(using: str, message_ids: Collection[str], time_ms: int) -> None:
         log.warning("Could not record the commit time of outbox rows: %s", error, extra=fields)
 
 
-def resolve(using: str, found: Sequence[Row], own: dict[str, int]) -> list[Row]:
+def resolve(using: str, rows: Sequence[Row], own_times: dict[str, int]) -> list[Row]:
     """Return rows with their commit times, waiting briefly for other publishers to record them.
 
-    `own` has the commit times of the caller's messages, by id.
+    `own_times` maps the ids of the caller's messages to their commit times.
     """
     times: dict[int, int] = {}
     pending: dict[int, int] = {}
-    for row in found:
+    for row in rows:
         if not is_timed(row.envelope):
             continue
-        if time_ms := own.get(row.envelope.id) or local_time_ms(row.envelope.id):
+        if time_ms := own_times.get(row.envelope.id) or local_time_ms(row.envelope.id):
             times[row.key] = time_ms
         elif row.is_provisional and queries.now_ms() - row.committed_ms > TOLERANCE_MS:
             pending[row.key] = row.committed_ms
@@ -109,4 +109,4 @@ def resolve(using: str, found: Sequence[Row], own: dict[str, int]) -> list[Row]:
         times |= stored
         pending = {key: time_ms for key, time_ms in pending.items() if stored.get(key) == time_ms}
     queries.keep_publish_time(using, pending)
-    return [row._replace(committed_ms=times[row.key]) if row.key in times else row for row in found]
+    return [row._replace(committed_ms=times[row.key]) if row.key in times else row for row in rows]

@@ -10,7 +10,7 @@ from groupqueue.core.transient_errors import is_read_only
 
 
 def discard_if_broken(using: str, error: BaseException) -> bool:
-    """Close a connection that is lost or leads to a demoted primary, and return whether it was.
+    """Close a connection that is broken or points to a demoted primary. Return True if closed.
 
     A connection inside an atomic block is left to the owner of that block.
     """
@@ -24,7 +24,7 @@ def discard_if_broken(using: str, error: BaseException) -> bool:
         connection.connection.close()
     with contextlib.suppress(Error):
         connection.close()
-    # The pool's other connections lead to the same server. drain() needs psycopg-pool 3.3.
+    # The pool's other connections point to the same server. drain() needs psycopg-pool 3.3.
     if drain := getattr(getattr(connection, "pool", None), "drain", None):
         drain()
     return True

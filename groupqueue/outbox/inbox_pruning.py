@@ -46,13 +46,13 @@ class InboxPruner:
         self._next_pass_at = 0.0
         self._suspended: tuple[Flow[None], ScriptCall[Any] | float] | None = None
 
-    def prune(self, transport: RedisTransport, until: float) -> None:
+    def prune(self, transport: RedisTransport, deadline: float) -> None:
         """Continue the current pass, or start one if it is due. `until` is a monotonic deadline."""
         now = time.monotonic()
         if self._suspended is None and now < self._next_pass_at:
             return
         self._next_pass_at = now + min(INTERVAL_SECONDS, self._retention_seconds / 2)
-        until = min(until, now + MAX_SLICE_SECONDS)
+        deadline = min(deadline, now + MAX_SLICE_SECONDS)
         flow, step = self._suspended or (self.full_pass(), 0.0)
         self._suspended = None
         try:
@@ -63,7 +63,7 @@ class InboxPruner:
                     step = flow.throw(error)
                 else:
                     step = flow.send(reply)
-                if time.monotonic() >= until:
+                if time.monotonic() >= deadline:
                     self._suspended = flow, step
         except StopIteration:
             return
@@ -94,7 +94,7 @@ class InboxPruner:
             batch: list[_Row] = []
             while has_more and sum(len(row.message_ids) for row in batch) < scan_size:
                 page = list(columns.filter(unread)[:ROWS_PER_QUERY])
-                batch += [_Row(pk, _group_of(name), ids.split()) for _, pk, name, ids in page]
+                batch += [_Row(pk, _parse_group(name), ids.split()) for _, pk, name, ids in page]
                 if has_more := len(page) == ROWS_PER_QUERY:
                     last_ms, last_pk, *_ = page[-1]
                     unread = Q((f"{time_field}__gte", last_ms))
@@ -106,10 +106,10 @@ class InboxPruner:
             is_stored = yield from self._check(batch)
             for chunk in calls.chunked(batch, ROWS_PER_QUERY):
                 # Filtering `expired` spares rows that a worker has written in the meantime.
-                gone = [row.pk for row in chunk if is_stored[row.pk] is False]
-                expired.filter(pk__in=gone)._raw_delete(self._using)
-                kept = [row.pk for row in chunk if is_stored[row.pk]]
-                expired.filter(pk__in=kept).update(**{time_field: inbox_queries.now_ms()})
+                to_delete = [row.pk for row in chunk if is_stored[row.pk] is False]
+                expired.filter(pk__in=to_delete)._raw_delete(self._using)
+                to_keep = [row.pk for row in chunk if is_stored[row.pk]]
+                expired.filter(pk__in=to_keep).update(**{time_field: inbox_queries.now_ms()})
                 yield 0.0
 
     def _check(self, batch: Sequence[_Row]) -> Flow[dict[int, bool | None]]:
@@ -120,7 +120,7 @@ class InboxPruner:
         ids = [message_id for row in batch for message_id in row.message_ids]
         for using in get_outbox_databases(self._config.name):
             for chunk in calls.chunked(ids, ROWS_PER_QUERY):
-                in_outbox |= queries.existing(using, chunk)
+                in_outbox |= queries.existing_ids(using, chunk)
                 yield 0.0
 
         def check_shard(prefix: str, indexes: list[int]) -> Flow[Sequence[bool | None]]:
@@ -128,17 +128,17 @@ class InboxPruner:
             messages = [(row.group, message_id) for row in local for message_id in row.message_ids]
             try:
                 shards.refuse_while_changing("pruning the inbox")
-                found = yield from find_stored(prefix, messages, include_dead=True)
+                stored_ids = yield from find_stored(prefix, messages, include_dead=True)
             except ServerUnavailable:
-                found = None
-            if found is None:
+                stored_ids = None
+            if stored_ids is None:
                 return [None] * len(local)
-            found |= in_outbox
-            return [not found.isdisjoint(row.message_ids) for row in local]
+            stored_ids |= in_outbox
+            return [not stored_ids.isdisjoint(row.message_ids) for row in local]
 
         results = yield from shards.of_groups([row.group for row in batch], check_shard)
         return {row.pk: result for row, result in zip(batch, results, strict=True)}
 
 
-def _group_of(name: bytes | memoryview) -> str:
+def _parse_group(name: bytes | memoryview) -> str:
     return split_slot(bytes(name))[0].decode(errors="surrogateescape")

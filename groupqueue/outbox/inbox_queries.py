@@ -32,7 +32,7 @@ class Fence(NamedTuple):
 
 
 class State(NamedTuple):
-    """What the inbox knows before a handler is called."""
+    """The state of the inbox before a handler is called."""
 
     fence: Fence | None
     handled_ids: set[str]
@@ -42,19 +42,22 @@ def read(using: str, deliveries: Sequence[Delivery]) -> State:
     """Read the state for messages of one lease, in a single query."""
     first = deliveries[0]
     ids = [delivery.id for delivery in deliveries]
-    fence_key = queries.digest_of(first.place)
-    # Older workers only write fence rows, whose key depends on whether the group was wide.
+    fence_key = queries.get_digest(first.place)
+    # Older workers only write fence rows, whose key depends on whether the group was concurrent.
     group = _group_bytes(first)
-    keys = [queries.digest_of(group), queries.digest_of(group + SLOT_SEPARATOR + first.id.encode())]
+    keys = [
+        queries.get_digest(group),
+        queries.get_digest(group + SLOT_SEPARATOR + first.id.encode()),
+    ]
     sql = (
         f"SELECT group_key, token, message_ids, recorded_token FROM {_FENCES}"
         " WHERE queue = %s AND group_key IN (%s, %s)"
         f" UNION ALL SELECT NULL, NULL, message_id, NULL FROM {_RECORDS}"
         f" WHERE queue_key = %s AND message_id IN ({', '.join(['%s'] * len(ids))})"
     )
-    found = queries.select(using, sql, [first.queue, *keys, queue_key(first.queue), *ids])
-    fence = next((Fence(*row[1:]) for row in found if row[0] == fence_key), None)
-    return State(fence, {message_id for row in found for message_id in row[2].split()})
+    rows = queries.select(using, sql, [first.queue, *keys, queue_key(first.queue), *ids])
+    fence = next((Fence(*row[1:]) for row in rows if row[0] == fence_key), None)
+    return State(fence, {message_id for row in rows for message_id in row[2].split()})
 
 
 def record(using: str, deliveries: Sequence[Delivery], fence: Fence | None) -> None:
@@ -79,7 +82,7 @@ def record(using: str, deliveries: Sequence[Delivery], fence: Fence | None) -> N
         f"INSERT INTO {_RECORDS} (message_id, queue_key, group_name, seen_ms)"
         f" VALUES {', '.join(['(%s, %s, %s, %s)'] * len(ids))}"
     )
-    queries.change(using, sql, [value for message_id in ids for value in (message_id, *common)])
+    queries.execute(using, sql, [value for message_id in ids for value in (message_id, *common)])
 
 
 def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
@@ -90,7 +93,7 @@ def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
 
 def queue_key(queue: str) -> str:
     """Return the value of `InboxRecord.queue_key` for a queue."""
-    return queries.digest_of(queue.encode())
+    return queries.get_digest(queue.encode())
 
 
 def now_ms() -> int:
@@ -103,7 +106,7 @@ def _advance_fence(using: str, first: Delivery, ids: Sequence[str], fence: Fence
     # Older workers expect the handled ids of the current lease here.
     kept = [message_id for message_id in first.leased_ids if message_id in previous]
     token = first.fencing_token
-    key = (first.queue, queries.digest_of(first.place))
+    key = (first.queue, queries.get_digest(first.place))
     values = [token, token, " ".join([*kept, *ids]), now_ms(), *key]
     if fence is None:
         sql = (
@@ -111,13 +114,13 @@ def _advance_fence(using: str, first: Delivery, ids: Sequence[str], fence: Fence
             " (token, recorded_token, message_ids, handled_ms, queue, group_key, place)"
             " VALUES (%s, %s, %s, %s, %s, %s, %s)"
         )
-        queries.change(using, sql, [*values, first.place])
+        queries.execute(using, sql, [*values, first.place])
         return
     sql = (
         f"UPDATE {_FENCES} SET token = %s, recorded_token = %s, message_ids = %s, handled_ms = %s"
         " WHERE queue = %s AND group_key = %s AND token = %s AND message_ids = %s"
     )
-    if not queries.change(using, sql, [*values, fence.token, fence.message_ids]):
+    if not queries.execute(using, sql, [*values, fence.token, fence.message_ids]):
         raise IntegrityError(f"another worker has handled a message of group {first.group!r}")
 
 

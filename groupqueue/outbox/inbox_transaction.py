@@ -39,14 +39,14 @@ def autocommit(using: str) -> Iterator[None]:
 def handler_transaction(using: str, is_held: Callable[[], bool]) -> Iterator[None]:
     """Run a block atomically. `is_held` returns whether it is still worth waiting for a lock."""
     connection = connections[using]
-    with transaction.atomic(using=using), _kept_open(connection):
+    with transaction.atomic(using=using), _prevent_close(connection):
         if connection.vendor == "sqlite":
             _take_write_lock(connection, is_held)
         yield
 
 
 @contextlib.contextmanager
-def _kept_open(connection: BaseDatabaseWrapper) -> Iterator[None]:
+def _prevent_close(connection: BaseDatabaseWrapper) -> Iterator[None]:
     # close_old_connections() closes any connection that is in a transaction. Handlers call it out
     # of habit, and so do libraries such as Channels.
     vars(connection)["close_if_unusable_or_obsolete"] = lambda: None
@@ -67,13 +67,17 @@ def _kept_open(connection: BaseDatabaseWrapper) -> Iterator[None]:
 def _take_write_lock(connection: BaseDatabaseWrapper, is_held: Callable[[], bool]) -> None:
     """Take SQLite's write lock up front: a transaction that has read can no longer wait for it."""
     # The handlers ahead of this one may together take longer than the connection's own timeout.
-    until = time.monotonic() + MAX_LOCK_WAIT_SECONDS
+    deadline = time.monotonic() + MAX_LOCK_WAIT_SECONDS
     while True:
         try:
             with connection.cursor() as cursor:
                 cursor.execute(_EMPTY_WRITE)
         except OperationalError as error:
-            if "database is locked" not in str(error) or not is_held() or time.monotonic() > until:
+            if (
+                "database is locked" not in str(error)
+                or not is_held()
+                or time.monotonic() > deadline
+            ):
                 raise
             time.sleep(0.01)  # That timeout may be 0.
         else:

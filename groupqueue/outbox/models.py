@@ -1,4 +1,4 @@
-"""What is kept in a database for its queues?"""
+"""Models for the outbox and inbox."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from django.db import models
 
 
 class OutgoingMessage(models.Model):
-    """A message that was published in a transaction, until a queue has it."""
+    """A message published in a transaction. The row is deleted once it has been sent to Redis."""
 
     message_id = models.CharField(max_length=32)
     queue = models.CharField(max_length=64)
     group_key = models.CharField(max_length=32)
-    """A digest of the group: databases compare texts in ways of their own."""
+    """A digest of the group name, so that comparisons don't depend on the collation."""
     size = models.PositiveIntegerField()
-    """Bytes of the envelope."""
+    """The size of the envelope in bytes."""
     envelope = models.BinaryField()
     published_ms = models.BigIntegerField()
-    """Epoch ms, by the clock of the process that published it."""
+    """A timestamp in epoch milliseconds, from the publisher's clock."""
     refused = models.TextField(default="")
-    """Why the queue will never take it; empty while it waits."""
+    """The reason the queue rejected the message, or an empty string if it is pending."""
 
     class Meta:
         indexes = (
@@ -60,15 +60,15 @@ class HandledMessages(models.Model):
 
     queue = models.CharField(max_length=64)
     place = models.BinaryField()
-    """The group, or a wide group's started message, as the queue names it."""
+    """The name that was leased: a group, or a subgroup of a concurrent group."""
     group_key = models.CharField(max_length=32)
-    """A digest of it: databases compare texts in ways of their own."""
+    """A digest of `place`, so that comparisons don't depend on the collation."""
     token = models.BigIntegerField()
     """The fencing token of the last delivery."""
     recorded_token = models.BigIntegerField(null=True)
     """Equal to `token` unless an older worker wrote the row, without inbox records."""
     message_ids = models.TextField()
-    """The ids, with a space between them."""
+    """Space-separated message ids."""
     handled_ms = models.BigIntegerField(db_index=True)
 
     class Meta:
@@ -81,7 +81,7 @@ class HandledMessages(models.Model):
 
 
 class DatabaseName(models.Model):
-    """What queues call this database, whichever project asks and by whatever address; one row."""
+    """A single row that identifies this database to Redis, regardless of its alias or address."""
 
     name = models.CharField(max_length=32)
 

@@ -1,7 +1,7 @@
-"""Order a backlog that takes several calls, so that overdue messages join in due order.
+"""Sort a backlog that spans several calls, so that overdue messages are enqueued in due order.
 
-This only decides which call gets a row.
-order_rows in lua/publish/_outbox.lua orders the rows of one call.
+This only decides which call sends a row. Within a call, rows are sorted by `order_rows` in
+lua/publish/_outbox.lua.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from groupqueue.outbox.queries import Row
 
 
 def due_ms(row: Row) -> int | None:
-    """Return when a scheduled message joins its group, or None if it joins at its commit."""
+    """Return a scheduled message's due time, or None if it is enqueued on commit."""
     options = row.envelope.options
     if options is None or not options.due or options.hold:
         return None
@@ -20,8 +20,8 @@ def due_ms(row: Row) -> int | None:
     return due if due > row.committed_ms else None
 
 
-def in_joining_order(backlog: Sequence[Row]) -> list[Row]:
-    """Sort rows, given in insertion order, by when they would have joined without an outage."""
+def sort_by_enqueue_time(backlog: Sequence[Row]) -> list[Row]:
+    """Sort rows, given in insertion order, by when they'd have been enqueued without an outage."""
     floors: dict[str, int] = {}
     last_due: dict[tuple[str, str], int] = {}
     earliest: dict[int, tuple[int, int]] = {}

@@ -1,10 +1,10 @@
-"""How is a message kept in a row, and how are rows read and deleted?
+"""Insert, read and delete outbox rows.
 
-The three statements of each publish are plain SQL: the ORM takes longer to build them than a
-database to run them.
+The three statements that every publish runs are raw SQL, because the ORM takes longer to build them
+than the database takes to run them.
 """
 
-# ruff: noqa: S608 - only names of ours are put into statements
+# ruff: noqa: S608 - only internal names, integers and placeholders are interpolated
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.outbox.connections import discard_if_broken
 from groupqueue.outbox.models import DatabaseName, OutgoingMessage
 
-MOST_AT_ONCE = 500
-MOST_BYTES_AT_ONCE = 4 * 1024 * 1024
-TYPICAL_HEAD_BYTES = 512
+MAX_BATCH_ROWS = 500
+MAX_BATCH_BYTES = 4 * 1024 * 1024
+TYPICAL_HEADER_BYTES = 512
 
 _TABLE = OutgoingMessage._meta.db_table
 _COLUMNS = ("message_id", "queue", "group_key", "size", "envelope", "published_ms", "refused")
 
 
 class Row(NamedTuple):
-    """A message that waits in a database."""
+    """A pending outbox message."""
 
     key: int
     envelope: Envelope
@@ -62,25 +62,25 @@ def _insert(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
     time_ms = commit_time_ms()
     values = []
     for envelope in envelopes:
-        written, id_ms = _written(envelope), get_timestamp_ms(envelope.id)
+        data, id_ms = _serialize(envelope), get_timestamp_ms(envelope.id)
         row_ms = id_ms if is_provisional else time_ms
         values.append(
-            (envelope.id, queue, key_of(envelope.group), len(written), written, row_ms, "")
+            (envelope.id, queue, get_group_key(envelope.group), len(data), data, row_ms, "")
         )
     if len(values) == 1:
-        sql = f"INSERT INTO {_TABLE} ({', '.join(_COLUMNS)}) VALUES {_places(_COLUMNS)}"
-        change(using, sql, values[0])
+        sql = f"INSERT INTO {_TABLE} ({', '.join(_COLUMNS)}) VALUES {_params(_COLUMNS)}"
+        execute(using, sql, values[0])
         return
-    # A database takes only so many bytes in a statement: MariaDB 16 MiB.
-    fitting = MOST_BYTES_AT_ONCE // max((row[3] for row in values), default=1)
+    # Databases limit the size of a statement, for example to 16 MiB on MariaDB.
+    max_rows = MAX_BATCH_BYTES // max((row[3] for row in values), default=1)
     OutgoingMessage.objects.using(using).bulk_create(
         (OutgoingMessage(**dict(zip(_COLUMNS, row, strict=True))) for row in values),
-        batch_size=max(1, min(fitting, MOST_AT_ONCE)),
+        batch_size=max(1, min(max_rows, MAX_BATCH_ROWS)),
     )
 
 
-class Listed(NamedTuple):
-    """What has to be known of a row before it is read."""
+class RowInfo(NamedTuple):
+    """The metadata of a row, without its envelope."""
 
     key: int
     message_id: str
@@ -89,18 +89,18 @@ class Listed(NamedTuple):
     committed_ms: int
 
 
-def waiting(
+def list_pending(
     using: str,
     queue: str,
     *,
-    most: int,
+    limit: int,
     only: Collection[str] | None = None,
-    but: Collection[str] = (),
+    exclude: Collection[str] = (),
     after: int = 0,
-) -> list[Listed]:
-    """List the first rows that wait, in the order of their publishing.
+) -> list[RowInfo]:
+    """Return the oldest pending rows, in insertion order.
 
-    `only` and `but` are keys of groups, `after` is the key of a row.
+    `only` and `exclude` filter by group key. `after` is a primary key.
     """
     sql = f"SELECT id, message_id, group_key, size, published_ms FROM {_TABLE}"
     sql += " WHERE queue = %s AND refused = ''"
@@ -111,57 +111,57 @@ def waiting(
     if after:
         sql += f" AND id > {after:d}"
     if only is not None:
-        sql += f" AND group_key IN {_places(only)}"
-    if but:
-        sql += f" AND group_key NOT IN {_places(but)}"
-    found = select(using, f"{sql} ORDER BY id LIMIT {most:d}", [*names, *(only or ()), *but])
-    return [Listed(*row) for row in found]
+        sql += f" AND group_key IN {_params(only)}"
+    if exclude:
+        sql += f" AND group_key NOT IN {_params(exclude)}"
+    rows = select(using, f"{sql} ORDER BY id LIMIT {limit:d}", [*names, *(only or ()), *exclude])
+    return [RowInfo(*row) for row in rows]
 
 
-def count_fitting(listed: Sequence[Listed]) -> int:
-    """Return how many of these rows one call takes."""
-    sizes = itertools.accumulate(row.size for row in listed[:MOST_AT_ONCE])
-    return max(1, sum(size <= MOST_BYTES_AT_ONCE for size in sizes))
+def get_page_size(entries: Sequence[RowInfo]) -> int:
+    """Return how many of these rows fit in one script call."""
+    sizes = itertools.accumulate(row.size for row in entries[:MAX_BATCH_ROWS])
+    return max(1, sum(size <= MAX_BATCH_BYTES for size in sizes))
 
 
 def read(
-    using: str, listed: Sequence[Listed], known: Iterable[Envelope] = (), *, bodies: bool = True
+    using: str, entries: Sequence[RowInfo], known: Iterable[Envelope] = (), *, bodies: bool = True
 ) -> list[Row]:
-    """Read the rows that still wait, except for envelopes that the caller already has."""
+    """Read the rows that are still pending, reusing the `known` envelopes."""
     envelopes = {envelope.id: envelope for envelope in known}
-    unknown = [row.key for row in listed if row.message_id not in envelopes]
-    column = "envelope" if bodies else f"SUBSTR(envelope, 1, {TYPICAL_HEAD_BYTES})"
-    found = {}
-    for key, stored, time_ms in _select_waiting(using, f"id, {column}, published_ms", unknown):
-        written = bytes(stored)
-        if b"\n" not in written:  # an unusually long head
-            written = b"".join(whole for (whole,) in _select_waiting(using, "envelope", [key]))
-        if written:
-            head, _, body = written.partition(b"\n")
-            found[key] = Row(key, _read(head, body if bodies else b""), time_ms)
+    unknown = [row.key for row in entries if row.message_id not in envelopes]
+    column = "envelope" if bodies else f"SUBSTR(envelope, 1, {TYPICAL_HEADER_BYTES})"
+    rows = {}
+    for key, stored, time_ms in _select_pending(using, f"id, {column}, published_ms", unknown):
+        data = bytes(stored)
+        if b"\n" not in data:  # The header is unusually long and was truncated.
+            data = b"".join(full_data for (full_data,) in _select_pending(using, "envelope", [key]))
+        if data:
+            header, _, body = data.partition(b"\n")
+            rows[key] = Row(key, _deserialize(header, body if bodies else b""), time_ms)
     return [
-        found.get(row.key) or Row(row.key, envelopes[row.message_id], row.committed_ms)
-        for row in listed
-        if row.key in found or row.message_id in envelopes
+        rows.get(row.key) or Row(row.key, envelopes[row.message_id], row.committed_ms)
+        for row in entries
+        if row.key in rows or row.message_id in envelopes
     ]
 
 
 def stored_times(using: str, keys: Iterable[int]) -> dict[int, int]:
-    """Return the times of those rows that still wait, by key."""
-    return {row[0]: row[1] for row in _select_waiting(using, "id, published_ms", keys)}
+    """Return the timestamps of the rows that are still pending, by primary key."""
+    return {row[0]: row[1] for row in _select_pending(using, "id, published_ms", keys)}
 
 
 def set_commit_time(using: str, message_ids: Collection[str], time_ms: int) -> None:
     """Replace the time of the publish call with that of the commit."""
-    for chunk in chunked(list(message_ids), MOST_AT_ONCE):
-        sql = f"SELECT id FROM {_TABLE} WHERE message_id IN {_places(chunk)} AND published_ms <> %s"
+    for chunk in chunked(list(message_ids), MAX_BATCH_ROWS):
+        sql = f"SELECT id FROM {_TABLE} WHERE message_id IN {_params(chunk)} AND published_ms <> %s"
         keys = [key for (key,) in select(using, sql, [*chunk, time_ms])]
-        _update_waiting(using, keys, "published_ms = %s", [time_ms])
+        _update_pending(using, keys, "published_ms = %s", [time_ms])
 
 
 def keep_publish_time(using: str, keys: Iterable[int]) -> None:
     """Make provisional times final, so that no other sender waits for their dead publisher."""
-    _update_waiting(using, keys, "published_ms = published_ms + 1", [])
+    _update_pending(using, keys, "published_ms = published_ms + 1", [])
 
 
 def now_ms() -> int:
@@ -175,62 +175,62 @@ def commit_time_ms() -> int:
 
 
 def get_database_name(using: str) -> str:
-    """Return what queues call a database."""
-    if using not in _names:
+    """Return the name that identifies a database to Redis, creating it on first use."""
+    if using not in _database_names:
         names = DatabaseName.objects.using(using)
         if not names.filter(pk=1).exists():
             # Unlike save(), this sends no signal. A project's receivers may publish.
             names.bulk_create([DatabaseName(pk=1, name=new_id())], ignore_conflicts=True)
-        _names[using] = names.values_list("name", flat=True).get(pk=1)
-    return _names[using]
+        _database_names[using] = names.values_list("name", flat=True).get(pk=1)
+    return _database_names[using]
 
 
-_names: dict[str, str] = {}
+_database_names: dict[str, str] = {}
 
 
 def delete(using: str, rows: Iterable[Row]) -> None:
-    """Delete rows that are done with."""
+    """Delete rows by primary key."""
     keys = [row.key for row in rows]
     if keys and connections[using].vendor == "mysql":
-        change(using, f"DELETE message FROM {_mysql_join(keys)}", keys)
+        execute(using, f"DELETE message FROM {_mysql_join(keys)}", keys)
     elif keys:
-        change(using, f"DELETE FROM {_TABLE} WHERE id IN {_places(keys)}", keys)
+        execute(using, f"DELETE FROM {_TABLE} WHERE id IN {_params(keys)}", keys)
 
 
-def refuse(using: str, row: Row, reason: str) -> bool:
+def reject(using: str, row: Row, reason: str) -> bool:
     """Mark a row as rejected. Return False if another sender has dealt with it already."""
-    return _update_waiting(using, [row.key], "refused = %s", [reason]) > 0
+    return _update_pending(using, [row.key], "refused = %s", [reason]) > 0
 
 
-def of_queue(using: str, queue: str) -> QuerySet[OutgoingMessage]:
-    """Return the waiting and rejected rows of a queue."""
+def get_queue_rows(using: str, queue: str) -> QuerySet[OutgoingMessage]:
+    """Return the pending and rejected rows of a queue."""
     # On MySQL, startswith is case-sensitive but equality is not.
     return OutgoingMessage.objects.using(using).filter(queue=queue, queue__startswith=queue)
 
 
 def retry_rejected(using: str, queue: str) -> None:
-    """Let messages wait again that were set aside."""
-    of_queue(using, queue).exclude(refused="").update(refused="")
+    """Mark a queue's rejected rows as pending again."""
+    get_queue_rows(using, queue).exclude(refused="").update(refused="")
 
 
 def delete_rejected(using: str, queue: str) -> int:
     """Delete rejected rows without sending model signals, and return how many."""
-    return of_queue(using, queue).exclude(refused="")._raw_delete(using)
+    return get_queue_rows(using, queue).exclude(refused="")._raw_delete(using)
 
 
-def existing(using: str, message_ids: Collection[str]) -> set[str]:
-    """Return those of the messages that have rows."""
+def existing_ids(using: str, message_ids: Collection[str]) -> set[str]:
+    """Return the subset of `message_ids` that are in the outbox."""
     rows = OutgoingMessage.objects.using(using).filter(message_id__in=message_ids)
     return set(rows.values_list("message_id", flat=True))
 
 
-def key_of(group: str) -> str:
-    """Return what stands for a group in an index."""
-    return digest_of(group.encode(errors="surrogateescape"))
+def get_group_key(group: str) -> str:
+    """Return the value of `OutgoingMessage.group_key` for a group."""
+    return get_digest(group.encode(errors="surrogateescape"))
 
 
-def digest_of(name: bytes) -> str:
-    """Return a digest of a name that any database can compare."""
+def get_digest(name: bytes) -> str:
+    """Return a hex digest, which compares the same under every collation."""
     return hashlib.blake2b(name, digest_size=16).hexdigest()
 
 
@@ -241,28 +241,28 @@ def select(using: str, sql: str, values: Sequence[Any]) -> Sequence[tuple[Any, .
         return list(cursor.fetchall())
 
 
-def change(using: str, sql: str, values: Sequence[Any]) -> int:
-    """Write, and return how many rows matched; as with the ORM, an error dooms the transaction."""
+def execute(using: str, sql: str, values: Sequence[Any]) -> int:
+    """Execute a statement and return its row count. Errors mark the transaction for rollback."""
     with transaction.mark_for_rollback_on_error(using), connections[using].cursor() as cursor:
         cursor.execute(sql, values)
         return int(cursor.rowcount)
 
 
-def _select_waiting(using: str, columns: str, keys: Iterable[int]) -> Iterator[tuple[Any, ...]]:
-    for chunk in chunked(list(keys), MOST_AT_ONCE):
-        sql = f"SELECT {columns} FROM {_TABLE} WHERE id IN {_places(chunk)} AND refused = ''"
+def _select_pending(using: str, columns: str, keys: Iterable[int]) -> Iterator[tuple[Any, ...]]:
+    for chunk in chunked(list(keys), MAX_BATCH_ROWS):
+        sql = f"SELECT {columns} FROM {_TABLE} WHERE id IN {_params(chunk)} AND refused = ''"
         yield from select(using, sql, chunk)
 
 
-def _update_waiting(using: str, keys: Iterable[int], assignment: str, values: list[Any]) -> int:
+def _update_pending(using: str, keys: Iterable[int], assignment: str, values: list[Any]) -> int:
     count = 0
-    for chunk in chunked(sorted(keys), MOST_AT_ONCE):
+    for chunk in chunked(sorted(keys), MAX_BATCH_ROWS):
         if connections[using].vendor == "mysql":
             sql = f"UPDATE {_mysql_join(chunk)} SET {assignment} WHERE refused = ''"
-            count += change(using, sql, [*chunk, *values])
+            count += execute(using, sql, [*chunk, *values])
         else:
-            sql = f"UPDATE {_TABLE} SET {assignment} WHERE id IN {_places(chunk)} AND refused = ''"
-            count += change(using, sql, [*values, *chunk])
+            sql = f"UPDATE {_TABLE} SET {assignment} WHERE id IN {_params(chunk)} AND refused = ''"
+            count += execute(using, sql, [*values, *chunk])
     return count
 
 
@@ -273,15 +273,15 @@ def _mysql_join(keys: Sequence[int]) -> str:
     return f"(SELECT {wanted}) AS wanted STRAIGHT_JOIN {table} ON message.id = wanted.id"
 
 
-def _places(values: Collection[object]) -> str:
+def _params(values: Collection[object]) -> str:
     return f"({', '.join(['%s'] * len(values)) or 'NULL'})"
 
 
-def _written(envelope: Envelope) -> bytes:
-    head = [envelope.id, envelope.group, envelope.tier, envelope.topic, envelope.options]
-    return json.dumps(head).encode() + b"\n" + envelope.body
+def _serialize(envelope: Envelope) -> bytes:
+    header = [envelope.id, envelope.group, envelope.tier, envelope.topic, envelope.options]
+    return json.dumps(header).encode() + b"\n" + envelope.body
 
 
-def _read(head: bytes, body: bytes) -> Envelope:
-    identifier, group, tier, topic, options = json.loads(head)
-    return Envelope(identifier, group, tier, body, options and EnvelopeOptions(*options), topic)
+def _deserialize(header: bytes, body: bytes) -> Envelope:
+    message_id, group, tier, topic, options = json.loads(header)
+    return Envelope(message_id, group, tier, body, options and EnvelopeOptions(*options), topic)

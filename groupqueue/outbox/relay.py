@@ -1,4 +1,7 @@
-"""Who sends what waits in databases when its publisher could not? One worker for each of them."""
+"""Send the outbox rows that their publishers could not send.
+
+One worker is elected as the leader for each queue and database.
+"""
 
 from __future__ import annotations
 
@@ -24,16 +27,16 @@ from groupqueue.transport.redis import RedisTransport
 
 log = logging.getLogger("groupqueue.worker")
 
-EVERY_SECONDS = 1.0
-AFTER_ERROR_SECONDS = 0.25
-LONGEST_LOOK_SECONDS = 5.0
-"""After that the next database has its turn."""
+POLL_INTERVAL_SECONDS = 1.0
+RETRY_INTERVAL_SECONDS = 0.25
+MAX_POLL_SECONDS = 5.0
+"""The time limit for one poll, so that other databases are not starved."""
 
 
 class Relay(threading.Thread):
-    """Sends what waits in databases for any queue, where this worker is the one that is chosen.
+    """A background thread that relays every outbox for which this worker is the leader.
 
-    It can end at any moment, with its process: another goes on.
+    It is safe to kill at any time, because another worker takes over.
     """
 
     def __init__(self, worker_id: str) -> None:
@@ -43,36 +46,37 @@ class Relay(threading.Thread):
             for queue in conf.configured_queues()
             for using in get_outbox_databases(queue)
         ]
-        self._looking = threading.Lock()
+        self._lock = threading.Lock()
         self._has_sent = False
 
     def run(self) -> None:
-        """Look every second, and sooner while a server is away."""
+        """Poll every second, or more often after an error."""
         while self._tables:
-            is_away = any(table.is_away for table in self._tables)
-            time.sleep(AFTER_ERROR_SECONDS if is_away else EVERY_SECONDS)
-            with self._looking:
-                self._look(chosen_only=True)
+            is_failing = any(table.is_failing for table in self._tables)
+            time.sleep(RETRY_INTERVAL_SECONDS if is_failing else POLL_INTERVAL_SECONDS)
+            with self._lock:
+                self._poll(leader_only=True)
 
     def catch_up(self) -> bool:
-        """Send now, chosen or not; say whether anything was sent since the last call.
+        """Send pending rows now, and return whether any were sent since the last call.
 
-        For a burst that is about to end: the chosen worker may be the burst before.
+        A burst worker calls this before it exits. It ignores the election, because the leader may
+        be a previous burst worker that has already exited.
         """
-        with self._looking:
-            self._look(chosen_only=False)
+        with self._lock:
+            self._poll(leader_only=False)
             has_sent, self._has_sent = self._has_sent, False
         return has_sent
 
-    def _look(self, *, chosen_only: bool) -> None:
+    def _poll(self, *, leader_only: bool) -> None:
         for table in self._tables:
-            self._has_sent |= table.poll(chosen_only=chosen_only) > 0
-        with contextlib.suppress(Error):  # The next look reports it.
+            self._has_sent |= table.poll(leader_only=leader_only) > 0
+        with contextlib.suppress(Error):  # The next poll reports it.
             close_old_connections()
 
 
 class TableRelay:
-    """What one database has for one queue."""
+    """Relays one queue's outbox in one database."""
 
     def __init__(
         self, queue: str, using: str, worker_id: str, transport: RedisTransport | None = None
@@ -90,92 +94,92 @@ class TableRelay:
         self._rotation = itertools.count()
         self._cursor = 0
         self._has_database_failed = False
-        self.is_away = False
-        """Whether the last look has failed."""
+        self.is_failing = False
+        """Whether the last poll failed."""
 
-    def poll(self, *, chosen_only: bool = True) -> int:
-        """Send what waits, and return how many rows; an error is told once, until it is over."""
+    def poll(self, *, leader_only: bool = True) -> int:
+        """Send pending rows and return how many were sent. Errors are logged once per outage."""
         sender = None
         try:
             if self._transport is None:
                 self._transport = new_transport(self._queue)
             sender = Sender(self._queue, self._using, self._transport, cursor=self._cursor)
-            self._look(self._transport, sender, chosen_only=chosen_only)
-        except Exception as error:  # whatever it is, what waits is to be sent once it is over
+            self._poll(self._transport, sender, leader_only=leader_only)
+        except Exception as error:  # No error may stop the relay; the next poll retries.
             self._has_database_failed = not isinstance(error, GroupQueueError)
             if self._has_database_failed:
                 self._resign()
                 discard_if_broken(self._using, error)
-            if not self.is_away:
+            if not self.is_failing:
                 fields = {"action": "relay_failed", "queue": self._queue, "database": self._using}
-                text = "what waits in database %r for queue %r cannot be sent: %s"
+                text = "Could not relay the outbox in database %r to queue %r: %s"
                 log.warning(text, self._using, self._queue, error, extra=fields)
-            self.is_away = True
+            self.is_failing = True
         else:
-            self.is_away = self._has_database_failed = False
+            self.is_failing = self._has_database_failed = False
         if sender is None:
             return 0
         self._cursor = sender.cursor
         return sender.sent
 
-    def _look(self, transport: RedisTransport, sender: Sender, *, chosen_only: bool) -> None:
-        until = time.monotonic() + LONGEST_LOOK_SECONDS
+    def _poll(self, transport: RedisTransport, sender: Sender, *, leader_only: bool) -> None:
+        deadline = time.monotonic() + MAX_POLL_SECONDS
         # After a database error, send without the role until that works: a healthy worker can
         # take over, and a lone worker still recovers.
-        is_chosen = not self._has_database_failed and self._is_chosen(transport)
-        must_send = is_chosen or self._has_database_failed or not chosen_only
-        if not (must_send or self._finds_unattended_shard(transport)):
+        is_leader = not self._has_database_failed and self._acquire_leadership(transport)
+        must_send = is_leader or self._has_database_failed or not leader_only
+        if not (must_send or self._has_unattended_shard(transport)):
             return
         with autocommit(self._using):
             while True:
-                sender.send_all(EVERY_SECONDS)  # Then the role has to be renewed.
-                if time.monotonic() > until or not (sender.has_more or self._deleted):
+                sender.send_all(POLL_INTERVAL_SECONDS)  # Then the role has to be renewed.
+                if time.monotonic() > deadline or not (sender.has_more or self._deleted):
                     break
-                is_chosen = is_chosen and self._is_chosen(transport)
-            if is_chosen:
-                self._prune(transport, until)
+                is_leader = is_leader and self._acquire_leadership(transport)
+            if is_leader:
+                self._prune(transport, deadline)
 
-    def _is_chosen(self, transport: RedisTransport) -> bool:
-        """Take or renew the role on all shards. The first one that answers decides."""
+    def _acquire_leadership(self, transport: RedisTransport) -> bool:
+        """Acquire or renew the role on all shards. The first shard to respond decides."""
         deleted, self._deleted = self._deleted, {}
         self._roles.clear()
         errors = []
         for prefix in self._shards.prefixes:
             try:
-                remembered = self._offer(transport, prefix, deleted.get(prefix, []))
+                tracked_ids = self._request_role(transport, prefix, deleted.get(prefix, []))
             except GroupQueueError as error:
                 errors.append(error)
                 continue
             if not self._roles:
                 return False
-            if remembered:
+            if tracked_ids:
                 with autocommit(self._using):
-                    gone = remembered - queries.existing(self._using, remembered)
-                if gone:
-                    self._deleted[prefix] = list(gone)
+                    deleted_ids = tracked_ids - queries.existing_ids(self._using, tracked_ids)
+                if deleted_ids:
+                    self._deleted[prefix] = list(deleted_ids)
         if not self._roles:
             raise errors[0]
         return True
 
-    def _finds_unattended_shard(self, transport: RedisTransport) -> bool:
-        """Check one shard per look. Its role is vacant if the chosen worker cannot reach it."""
+    def _has_unattended_shard(self, transport: RedisTransport) -> bool:
+        """Check one shard per poll. Its role is vacant if the leader cannot reach it."""
         if others := self._shards.prefixes[1:]:
             with contextlib.suppress(GroupQueueError):
-                self._offer(transport, others[next(self._rotation) % len(others)], [])
+                self._request_role(transport, others[next(self._rotation) % len(others)], [])
         is_vacant = bool(self._roles)
         self._resign()
         return is_vacant
 
-    def _offer(self, transport: RedisTransport, prefix: str, deleted: list[str]) -> set[str]:
-        """Ask for a shard's role, and return ids that it can forget if their rows are gone."""
+    def _request_role(self, transport: RedisTransport, prefix: str, deleted: list[str]) -> set[str]:
+        """Request a shard's relay role. Return the ids it can drop once their rows are deleted."""
         if not self._database_name:
             with autocommit(self._using):
                 self._database_name = queries.get_database_name(self._using)
         call = calls.relay(prefix, self._database_name, self._worker_id, deleted)
-        _, is_chosen, remembered = transport.perform(call)
-        if is_chosen:
+        _, is_leader, tracked_ids = transport.perform(call)
+        if is_leader:
             self._roles.add(prefix)
-        return set(remembered)
+        return set(tracked_ids)
 
     def _resign(self) -> None:
         self._deleted.clear()
@@ -184,9 +188,9 @@ class TableRelay:
             with contextlib.suppress(GroupQueueError):  # The role also expires.
                 self._transport.perform(call)
 
-    def _prune(self, transport: RedisTransport, until: float) -> None:
+    def _prune(self, transport: RedisTransport, deadline: float) -> None:
         try:
-            self._pruner.prune(transport, until)
+            self._pruner.prune(transport, deadline)
         except Exception as error:  # Sending must not depend on pruning.
             discard_if_broken(self._using, error)
             fields = {"action": "prune_failed", "queue": self._queue, "database": self._using}

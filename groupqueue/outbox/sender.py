@@ -1,9 +1,8 @@
-"""How does a message come from its row into its queue, exactly once and in order?
+"""Send outbox rows to their queue, exactly once and in order.
 
-Processes send without locks. Each reads all rows of a group in their order, so a message is never
-sent before an earlier one; and the server stores each id once
-(see find_relayed in lua/publish/_outbox.lua), so it does not matter how many processes send
-a row, or where one dies.
+Senders take no locks. Each reads all of a group's rows in order, so a message is never sent before
+an earlier one. The server stores each id only once (see `find_relayed` in lua/publish/_outbox.lua),
+so it is safe for several processes to send the same row, or to crash at any point.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import time
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
-from django.db import Error as DatabaseFault
+from django.db import Error
 
 from groupqueue import conf
 from groupqueue.core import calls
@@ -32,19 +31,21 @@ from groupqueue.transport.redis import RedisTransport
 
 log = logging.getLogger("groupqueue")
 
-MOST_PAGES_AFTER_COMMIT = 2
-# A database that does not know how full the table is sorts all of it for each list.
-MOST_LISTED = 10_000
+MAX_PAGES_AFTER_COMMIT = 2
+# List many rows at once: with stale table statistics, each query sorts the whole table.
+MAX_LISTED_ROWS = 10_000
 MAX_SORTED_ROWS = 100_000
 MAX_GROUPS_PER_QUERY = 1000
-TIME_LASTS_SECONDS = 30.0
-# Durations need a fresher reading: after a failover the server's clock is another one.
-OFFSET_LASTS_SECONDS = 1.0
+CLOCK_MAX_AGE_SECONDS = 30.0
+# Durations need a more recent reading, because a failover changes the server's clock.
+OFFSET_MAX_AGE_SECONDS = 1.0
 
-_times: dict[str, ClockReading] = {}
+_clock_readings: dict[str, ClockReading] = {}
 _deleted: dict[tuple[str, str], list[str]] = {}
-"""Messages that shard and database are done with, until the shard is told. If it never is, a worker
-finds out; see relaying."""
+"""Ids of deleted rows that have yet to be reported to their shard, by prefix and database.
+
+If this process never reports them, the relay detects the deletion.
+"""
 
 
 class Sender:
@@ -57,37 +58,37 @@ class Sender:
         self._using = using
         self._transport = transport
         self._config = conf.get_config(queue)
-        self._away: dict[str, GroupQueueError] = {}
-        """Shards that have failed. The others get what is listed, before that is raised."""
+        self._shard_errors: dict[str, GroupQueueError] = {}
+        """Errors by shard prefix. They are raised after the other shards have been served."""
         self._lagging_nodes: set[Hashable] = set()
-        self._full: set[str] = set()
-        """Groups that take no more at the moment, by their keys."""
-        self._listed: list[queries.Listed] = []
-        """Rows that are to be sent next."""
+        self._blocked_groups: set[str] = set()
+        """The keys of groups that currently cannot accept messages."""
+        self._pending: list[queries.RowInfo] = []
+        """The rows to send next."""
         self._listed_at = 0.0
-        """A moment before they were listed, monotonic."""
+        """A monotonic time taken before those rows were read."""
         self._is_done = False
-        """Whether nothing was left behind them."""
+        """Whether the last query reached the end of the table."""
         self._own: Sequence[Envelope] = ()
         """The messages of the publisher that is waiting for this sender, if any."""
         self._own_times: dict[str, int] = {}
         """The commit times of those that have durations and are still unsent."""
-        self._firsts: dict[str, str] = {}
-        """For each duplicate that was left out, the id of the first message."""
+        self._original_ids: dict[str, str] = {}
+        """Maps the id of each skipped duplicate to the id of the original message."""
         self.cursor = cursor
         """The row up to which all groups were blocked; a later sender can continue from there."""
         self.sent = 0
-        """How many messages have left the table."""
+        """The number of rows sent and deleted."""
 
     @property
     def has_more(self) -> bool:
-        """Whether rows may wait that were not tried yet."""
-        return bool(self._listed) or not self._is_done
+        """Whether there may be pending rows that have not been tried yet."""
+        return bool(self._pending) or not self._is_done
 
     def send_own(self, envelopes: Sequence[Envelope]) -> Duplicates:
-        """Send messages after their commit, and what waits before them in their groups.
+        """Send newly committed messages, along with any earlier rows of their groups.
 
-        What cannot be sent now is left to the workers.
+        Rows that cannot be sent now are left to the relay.
         """
         if not envelopes:
             return {}
@@ -97,122 +98,132 @@ class Sender:
             self._own_times = dict.fromkeys(timed, time_ms)
         try:
             with shared_replica_wait():
-                for _ in range(MOST_PAGES_AFTER_COMMIT):
+                for _ in range(MAX_PAGES_AFTER_COMMIT):
                     if self.has_more:
                         self._send_page()
-        # The transaction is committed, and workers go on.
-        except (GroupQueueError, DatabaseFault) as error:
+        # Don't raise: the transaction has committed, and the relay will send the rows.
+        except (GroupQueueError, Error) as error:
             discard_if_broken(self._using, error)
             fields = {"action": "outbox_waits", "queue": self._queue, "messages": len(envelopes)}
-            log.warning("messages wait in the database: %s", error, extra=fields)
+            log.warning(
+                "Could not send messages; they remain in the outbox: %s", error, extra=fields
+            )
         if self._own_times:
             commit_times.record(self._using, self._own_times, time_ms)
         return {
-            number: self._firsts[envelope.id]
-            for number, envelope in enumerate(envelopes)
-            if envelope.id in self._firsts
+            index: self._original_ids[envelope.id]
+            for index, envelope in enumerate(envelopes)
+            if envelope.id in self._original_ids
         }
 
     def send_all(self, seconds: float) -> int:
-        """Send what waits, for about so long at most; return how many rows are done with."""
-        before, until = self.sent, time.monotonic() + seconds
+        """Send pending rows for up to about `seconds`, and return how many were sent."""
+        before, deadline = self.sent, time.monotonic() + seconds
         with shared_replica_wait(self._lagging_nodes):
-            while self.has_more and time.monotonic() < until:
+            while self.has_more and time.monotonic() < deadline:
                 self._send_page()
         return self.sent - before
 
     def _send_page(self) -> None:
-        """Send as many rows as one call takes."""
-        if not self._listed:
+        """Send as many rows as fit in one call."""
+        if not self._pending:
             self._listed_at = time.monotonic()
-            self._listed = self._list_own() if self._own else self._list_backlog()
-        fitting = queries.count_fitting(self._listed)
+            self._pending = self._list_own() if self._own else self._list_backlog()
+        page_size = queries.get_page_size(self._pending)
         if not self._own:  # Every row is read again, however long the listing took.
             self._listed_at = time.monotonic()
-        page = self._read(sorted(self._listed[:fitting]))
-        del self._listed[:fitting]
+        page = self._read(sorted(self._pending[:page_size]))
+        del self._pending[:page_size]
         by_id: dict[str, Row] = {}
         copies = [row for row in page if by_id.setdefault(row.envelope.id, row) is not row]
         queries.delete(self._using, copies)
-        for batch, relayed in self._publish(by_id) if page else ():
-            self._conclude(batch, relayed, by_id)
-        if self._full:
-            self._listed = [row for row in self._listed if row.group_key not in self._full]
-        are_all_away = len(self._away) >= self._config.shards.layout.in_use
-        if are_all_away or (self._away and not self.has_more):
-            raise next(iter(self._away.values()))
+        for batch, result in self._publish(by_id) if page else ():
+            self._apply_result(batch, result, by_id)
+        if self._blocked_groups:
+            self._pending = [
+                row for row in self._pending if row.group_key not in self._blocked_groups
+            ]
+        all_shards_failed = len(self._shard_errors) >= self._config.shards.layout.in_use
+        if all_shards_failed or (self._shard_errors and not self.has_more):
+            raise next(iter(self._shard_errors.values()))
 
-    def _list_own(self) -> list[queries.Listed]:
-        limit = MOST_PAGES_AFTER_COMMIT * queries.MOST_AT_ONCE
-        groups = {queries.key_of(envelope.group) for envelope in self._own[:limit]}
-        listed, overdue_groups = self._list(limit, groups - self._full)
+    def _list_own(self) -> list[queries.RowInfo]:
+        limit = MAX_PAGES_AFTER_COMMIT * queries.MAX_BATCH_ROWS
+        groups = {queries.get_group_key(envelope.group) for envelope in self._own[:limit]}
+        entries, overdue_groups = self._list(limit, groups - self._blocked_groups)
         if self._is_done:
-            return listed
+            return entries
         # Rows beyond the limit may be due earlier. The relay looks further.
-        self._full |= overdue_groups
-        return [row for row in listed if row.group_key not in overdue_groups]
+        self._blocked_groups |= overdue_groups
+        return [row for row in entries if row.group_key not in overdue_groups]
 
-    def _list_backlog(self) -> list[queries.Listed]:
+    def _list_backlog(self) -> list[queries.RowInfo]:
         groups, is_last = None, True
-        if self.cursor or len(self._full) > MAX_GROUPS_PER_QUERY:
+        if self.cursor or len(self._blocked_groups) > MAX_GROUPS_PER_QUERY:
             # Too many groups are blocked to exclude them in SQL. The cursor only finds other
             # groups: their rows are listed from the start, since ids are not in commit order.
-            found = queries.waiting(
-                self._using, self._queue, most=MAX_GROUPS_PER_QUERY, after=self.cursor
+            rows = queries.list_pending(
+                self._using, self._queue, limit=MAX_GROUPS_PER_QUERY, after=self.cursor
             )
-            groups = {row.group_key for row in found} - self._full
-            if is_last := len(found) < MAX_GROUPS_PER_QUERY:
+            groups = {row.group_key for row in rows} - self._blocked_groups
+            if is_last := len(rows) < MAX_GROUPS_PER_QUERY:
                 self.cursor = 0
             elif not groups:
-                self.cursor = found[-1].key
-        listed, overdue_groups = self._list(MOST_LISTED, groups)
+                self.cursor = rows[-1].key
+        entries, overdue_groups = self._list(MAX_LISTED_ROWS, groups)
         if overdue_groups and not self._is_done:
-            listed, _ = self._list(MAX_SORTED_ROWS, groups)
+            entries, _ = self._list(MAX_SORTED_ROWS, groups)
         self._is_done &= is_last
-        return listed
+        return entries
 
-    def _list(self, limit: int, groups: set[str] | None) -> tuple[list[queries.Listed], set[str]]:
+    def _list(self, limit: int, groups: set[str] | None) -> tuple[list[queries.RowInfo], set[str]]:
         """Return rows in sending order and, if they take several calls, the overdue groups."""
-        blocked = self._full if groups is None else ()
-        listed = queries.waiting(self._using, self._queue, most=limit, only=groups, but=blocked)
-        self._is_done = len(listed) < limit
-        if queries.count_fitting(listed) >= len(listed):
-            return listed, set()
-        heads = self._read(listed, bodies=False)
-        due = {row.key: due_ms for row in heads if (due_ms := ordering.due_ms(row))}
+        blocked = self._blocked_groups if groups is None else ()
+        entries = queries.list_pending(
+            self._using, self._queue, limit=limit, only=groups, exclude=blocked
+        )
+        self._is_done = len(entries) < limit
+        if queries.get_page_size(entries) >= len(entries):
+            return entries, set()
+        headers = self._read(entries, bodies=False)
+        due = {row.key: due_ms for row in headers if (due_ms := ordering.due_ms(row))}
         if not due:
-            return listed, set()
-        by_key, now_ms = {row.key: row for row in listed}, queries.now_ms()
+            return entries, set()
+        by_key, now_ms = {row.key: row for row in entries}, queries.now_ms()
         overdue = {by_key[key].group_key for key, due_ms in due.items() if due_ms <= now_ms}
-        return [by_key[row.key] for row in ordering.in_joining_order(heads)], overdue
+        return [by_key[row.key] for row in ordering.sort_by_enqueue_time(headers)], overdue
 
-    def _read(self, listed: Sequence[queries.Listed], *, bodies: bool = True) -> list[Row]:
-        found = queries.read(self._using, listed, self._own, bodies=bodies)
-        return commit_times.resolve(self._using, found, self._own_times)
+    def _read(self, entries: Sequence[queries.RowInfo], *, bodies: bool = True) -> list[Row]:
+        rows = queries.read(self._using, entries, self._own, bodies=bodies)
+        return commit_times.resolve(self._using, rows, self._own_times)
 
     def _publish(self, by_id: Mapping[str, Row]) -> list[tuple[Batch, RelayResult]]:
-        """Send messages to their shards; return what those have said that answer."""
+        """Send messages to their shards, and return the results from those that responded."""
         envelopes = [row.envelope for row in by_id.values()]
-        answers = []
+        results = []
 
         def perform(step: Batch | ScriptCall[Any]) -> Any:
             if isinstance(step, ScriptCall):
                 return self._transport.perform(step)
             try:
-                if step.prefix not in self._away:
-                    return answers.append((step, self._send_batch(step, by_id)))
+                if step.prefix not in self._shard_errors:
+                    return results.append((step, self._send_batch(step, by_id)))
             except (MessagesMigrating, WrongShards):
                 raise
             except GroupQueueError as error:
-                self._away[step.prefix] = error
-            return self._full.update(queries.key_of(each.group) for each in step.envelopes)
+                self._shard_errors[step.prefix] = error
+            return self._blocked_groups.update(
+                queries.get_group_key(envelope.group) for envelope in step.envelopes
+            )
 
         calls.run_flow(self._config.shards.spread(envelopes), perform, time.sleep)
-        return answers
+        return results
 
     def _send_batch(self, batch: Batch, by_id: Mapping[str, Row]) -> RelayResult:
         is_timed = any(map(commit_times.is_timed, batch.envelopes))
-        clock = self._clock(batch.prefix, OFFSET_LASTS_SECONDS if is_timed else TIME_LASTS_SECONDS)
+        clock = self._clock(
+            batch.prefix, OFFSET_MAX_AGE_SECONDS if is_timed else CLOCK_MAX_AGE_SECONDS
+        )
         committed_ms = None
         if is_timed:
             offset_ms = clock.offset_ms()
@@ -232,45 +243,47 @@ class Sender:
             route=batch.route,
         )
         sent_at = time.monotonic()
-        relayed = self._transport.perform(call)
-        if not relayed.is_late:
-            _times[batch.prefix] = ClockReading(relayed.now_ms, sent_at, time.monotonic())
-        return relayed
+        result = self._transport.perform(call)
+        if not result.is_late:
+            _clock_readings[batch.prefix] = ClockReading(result.now_ms, sent_at, time.monotonic())
+        return result
 
-    def _conclude(self, batch: Batch, relayed: RelayResult, by_id: Mapping[str, Row]) -> None:
-        """Delete the rows that a shard has taken."""
+    def _apply_result(self, batch: Batch, result: RelayResult, by_id: Mapping[str, Row]) -> None:
+        """Delete the rows that a shard accepted."""
         prefix, _, envelopes = batch
-        if relayed.is_late:  # this process stood still for a minute, and reads them again
-            _times.pop(prefix, None)
-            self._listed, self._is_done = [], False
+        if result.is_late:  # The process stalled for over a minute. Read the rows again.
+            _clock_readings.pop(prefix, None)
+            self._pending, self._is_done = [], False
             return
-        for number, first_id in relayed.conflicts.items():
-            self._set_aside(by_id[envelopes[number].id], first_id)
-        self._full |= {queries.key_of(envelopes[number].group) for number in relayed.full}
-        left = {*relayed.conflicts, *relayed.full}
-        taken = [each.id for number, each in enumerate(envelopes) if number not in left]
-        queries.delete(self._using, [by_id[each] for each in taken])
-        _deleted.setdefault((prefix, self._using), []).extend(taken)
-        self._firsts |= {
-            envelopes[number].id: first for number, first in relayed.duplicates.items()
+        for index, first_id in result.conflicts.items():
+            self._reject(by_id[envelopes[index].id], first_id)
+        self._blocked_groups |= {
+            queries.get_group_key(envelopes[index].group) for index in result.full
         }
-        send_published_signals(self._queue, envelopes, {*left, *relayed.duplicates})
-        self.sent += len(taken)
-        for message_id in taken:
+        unsent = {*result.conflicts, *result.full}
+        sent_ids = [envelope.id for index, envelope in enumerate(envelopes) if index not in unsent]
+        queries.delete(self._using, [by_id[message_id] for message_id in sent_ids])
+        _deleted.setdefault((prefix, self._using), []).extend(sent_ids)
+        self._original_ids |= {
+            envelopes[index].id: first for index, first in result.duplicates.items()
+        }
+        send_published_signals(self._queue, envelopes, {*unsent, *result.duplicates})
+        self.sent += len(sent_ids)
+        for message_id in sent_ids:
             self._own_times.pop(message_id, None)
 
-    def _set_aside(self, row: Row, first_id: str) -> None:
-        """Keep a message apart that its queue refuses."""
+    def _reject(self, row: Row, first_id: str) -> None:
+        """Mark a row as rejected because of a dedup conflict."""
         options = row.envelope.options or EnvelopeOptions()
         error = DedupConflict(options.dedup_key, first_id)
-        if not queries.refuse(self._using, row, str(error)):
+        if not queries.reject(self._using, row, str(error)):
             return
         fields = {"action": "outbox_refused", "queue": self._queue}
-        log.error("message %s of the outbox is set aside: %s", row.envelope.id, error, extra=fields)
+        log.error("Outbox message %s was rejected: %s", row.envelope.id, error, extra=fields)
 
     def _clock(self, prefix: str, max_age_seconds: float) -> ClockReading:
-        reading, now = _times.get(prefix), time.monotonic()
+        reading, now = _clock_readings.get(prefix), time.monotonic()
         if reading is None or now - reading.sent_at > max_age_seconds:
-            answer = self._transport.perform(calls.relay(prefix))
-            reading = _times[prefix] = ClockReading(answer.now_ms, now, time.monotonic())
+            reply = self._transport.perform(calls.relay(prefix))
+            reading = _clock_readings[prefix] = ClockReading(reply.now_ms, now, time.monotonic())
         return reading

@@ -34,7 +34,7 @@ HOUR_MS = HOUR * 1000
 def unsent() -> Iterator[None]:
     """Leave committed rows in the table, as during an outage."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sender, "MOST_PAGES_AFTER_COMMIT", 0)
+        patch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)
         yield
 
 
@@ -69,8 +69,8 @@ def scheduled(client: redis.Redis) -> list[str]:
 
 @pytest.fixture(params=[500, 2], ids=["one call", "several calls"])
 def _page_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queries, "MOST_AT_ONCE", request.param)
-    monkeypatch.setattr(sender, "MOST_LISTED", request.param * 2)
+    monkeypatch.setattr(queries, "MAX_BATCH_ROWS", request.param)
+    monkeypatch.setattr(sender, "MAX_LISTED_ROWS", request.param * 2)
 
 
 @pytest.mark.parametrize("sender", ["publisher", "relay later", "relay during an earlier hook"])

@@ -149,7 +149,7 @@ def test_pruning_error_does_not_fail_the_relay(
         publish("t", 1, group="group")
     table = worker()
 
-    assert (table.poll(), table.is_away) == (1, False)
+    assert (table.poll(), table.is_failing) == (1, False)
     assert vars(caplog.records[-1])["action"] == "prune_failed"
 
 
@@ -159,7 +159,7 @@ def test_unreachable_shard_blocks_only_its_own_rows(
     shard: int, configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     configure(SHARDS=2)
-    monkeypatch.setattr(sender, "MOST_LISTED", 4)
+    monkeypatch.setattr(sender, "MAX_LISTED_ROWS", 4)
     monkeypatch.setattr(sender, "MAX_GROUPS_PER_QUERY", 3)
     monkeypatch.setattr("groupqueue.outbox.relay.LONGEST_LOOK_SECONDS", 60)
     blocked, healthy = groups_on(shard), groups_on(1 - shard)[0]
@@ -237,7 +237,7 @@ def test_queue_names_are_case_sensitive(settings: Any) -> None:
 @on_servers
 @pytest.mark.usefixtures("database")
 def test_commit_times_are_recorded_and_sorted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queries, "MOST_AT_ONCE", 2)
+    monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 2)
     with unsent(), transaction.atomic():
         for hours in (5, 3, 2, 1):
             publish_earlier(hours, delay=hours * HOUR, dedup_key="é" * 40 * hours)

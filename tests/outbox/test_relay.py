@@ -20,7 +20,7 @@ def test_a_worker_sends_what_was_left_and_forgets_what_is_over(
 ) -> None:
     worker = TableRelay("default", "default", "worker", get_transport())
     with monkeypatch.context() as patch:
-        patch.setattr(sender, "MOST_PAGES_AFTER_COMMIT", 0)
+        patch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)
         identifier = publish("t", 1, group="group")
 
     worker.poll()

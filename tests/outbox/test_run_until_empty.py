@@ -30,7 +30,7 @@ def handled(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_what_a_large_commit_or_a_full_group_leaves_in_the_outbox_is_handled(
     configure: Configure, handled: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queries, "MOST_AT_ONCE", 2)
+    monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 2)
     for options in ({}, {"MAX_GROUP_DEPTH": 1}):
         configure(**options)
         handled.clear()

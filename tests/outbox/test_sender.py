@@ -110,8 +110,8 @@ def test_a_full_group_and_a_conflict_hold_up_nobody_else(configure: Configure) -
 
 @pytest.mark.usefixtures("configure")
 def test_many_leftover_rows_drain_page_by_page_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queries, "MOST_AT_ONCE", 7)
-    monkeypatch.setattr(sender, "MOST_PAGES_AFTER_COMMIT", 0)  # left to the workers
+    monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 7)
+    monkeypatch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)  # left to the workers
     publish_many([Outgoing("t", number, group=f"g-{number % 3}") for number in range(50)])
 
     assert relay() == 50
