@@ -1,4 +1,4 @@
-"""How operations reach a server: scripts, clients, connections."""
+"""Run queue operations on Redis: script loading, clients and connections."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> Any:
-    # `connections` loads the driver, which takes as long as half of Django. So it is loaded when a
-    # process first talks to a server, and not by `manage.py migrate`.
+    # `connections` imports redis-py, which takes about half as long as importing Django. Load it on
+    # first use, so that commands such as `migrate` don't pay for it.
     if name != "connections":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     import groupqueue.transport.connections  # noqa: PLC0415

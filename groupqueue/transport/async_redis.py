@@ -1,4 +1,4 @@
-"""How are operations performed on a Redis or Valkey server, by coroutines?"""
+"""The asynchronous transport for Redis and Valkey."""
 
 from __future__ import annotations
 
@@ -19,51 +19,62 @@ from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rates import NO_RATES, Rates
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport import validators
-from groupqueue.transport.base import Transport, operands, raw_envelope
-from groupqueue.transport.driver.client_conversion import async_twin
-from groupqueue.transport.driver.clients import connection_limit, own_async_client
+from groupqueue.transport.base import Transport, eval_arguments, raw_envelope
+from groupqueue.transport.driver.client_conversion import to_async_client
+from groupqueue.transport.driver.clients import clone_async_client, connection_limit
 from groupqueue.transport.driver.clusters import (
-    MOST_REDIRECTIONS,
-    NO_AGREEMENT,
-    SLOTS,
+    CLUSTER_SLOTS,
+    MAX_REDIRECTS,
+    TOO_MANY_REDIRECTS,
     Address,
     Cluster,
-    Search,
+    PrimarySearch,
 )
 from groupqueue.transport.driver.nodes import AsyncNode
 from groupqueue.transport.driver.replication import Command, Confirmation, Unconfirmed
-from groupqueue.transport.errors import ANY, NO_SCRIPT, NotReached, of_publishing, translated
-from groupqueue.transport.retry import REFUSALS
+from groupqueue.transport.errors import (
+    DRIVER_ERRORS,
+    NO_SCRIPT,
+    NotReached,
+    as_publish_error,
+    translate_error,
+)
+from groupqueue.transport.retry import PUBLISH_REJECTIONS
 
 T = TypeVar("T")
 
-# Kept after a fork: collected, they would close themselves by way of the parent's event loop.
-_of_the_parents: list[object] = []
+# Connections inherited through a fork. Garbage collection would close them through the parent's
+# event loop, so they are kept referenced.
+_inherited_connections: list[object] = []
 
 
 class AsyncRedisTransport(Transport[AsyncNode]):
-    """The same as RedisTransport, for `async` code and a `redis.asyncio.Redis` client."""
+    """Async version of `RedisTransport`.
 
-    # Begun with the first connection, in the event loop that it belongs to.
+    It takes the same arguments, except that `client` is a `redis.asyncio.Redis`. Its connections
+    are closed when the event loop shuts down.
+    """
+
+    # Started on first use, in the event loop that owns the connections.
     _closing: AsyncGenerator[None, None] | None = None
-    # For each node; what the caller's client allows.
-    _most_connections = 0
+    # The limit per node, taken from the caller's client.
+    _max_connections = 0
 
     @property
     def client(self) -> redis.asyncio.Redis:
-        """A plain client of the server; in a cluster see `client_of`."""
+        """A redis-py client for the server. In a cluster, use `client_of()` instead."""
         forks.check()
-        return self._first.client
+        return self._default_node.client
 
     async def client_of(self, prefix: str) -> redis.asyncio.Redis:
-        """See RedisTransport.client_of."""
-        await self._close_with_this_loop()
+        """Async version of `RedisTransport.client_of()`."""
+        await self._register_shutdown_hook()
         if (cluster := self.cluster) is None:
-            return self._first.client
-        return self._node(cluster, await self._primary(cluster, prefix, anew=True)).client
+            return self._default_node.client
+        return self._node(cluster, await self._primary(cluster, prefix, refresh=True)).client
 
     async def publish(self, group: str, payload: bytes, priority: int = 0) -> str:
-        """See RedisTransport.publish."""
+        """Async version of `RedisTransport.publish()`."""
         envelope = raw_envelope(group, payload, priority)
         await self.publish_envelopes([envelope])
         return envelope.id
@@ -71,37 +82,37 @@ class AsyncRedisTransport(Transport[AsyncNode]):
     async def publish_envelopes(
         self, envelopes: Sequence[Envelope], *, prefix: str = "", route: Sequence[str] = ()
     ) -> calls.Duplicates:
-        """See RedisTransport.publish_envelopes."""
-        name, sequence = self._numbers.next_call()
+        """Async version of `RedisTransport.publish_envelopes()`."""
+        name, sequence = self._sequences.acquire()
         try:
             duplicates = await self.perform(
                 self._publish_call(envelopes, name, sequence, prefix, route)
             )
-        except REFUSALS:
-            self._numbers.answered(name, sequence)
+        except PUBLISH_REJECTIONS:
+            self._sequences.release(name, sequence)
             raise
         except Unconfirmed as error:
-            self._numbers.answered(name, sequence)
-            raise error.of_publishing(envelopes) from None
+            self._sequences.release(name, sequence)
+            raise error.as_publish_error(envelopes) from None
         except ServerUnavailable as error:
-            raise of_publishing(error) from error
-        self._numbers.answered(name, sequence)
+            raise as_publish_error(error) from error
+        self._sequences.release(name, sequence)
         return duplicates
 
     async def claim(self, worker_id: str, visibility: float, min_priority: int = 0) -> Lease | None:
-        """See RedisTransport.claim."""
+        """Async version of `RedisTransport.claim()`."""
         return await self.perform(self._claim_call(worker_id, visibility, min_priority))
 
     async def ack(self, lease: Lease) -> int:
-        """See RedisTransport.ack."""
+        """Async version of `RedisTransport.ack()`."""
         return await self.perform(self._ack_call(lease))
 
     async def nack(self, lease: Lease, delay: float = 0, *, error: str = "") -> int:
-        """See RedisTransport.nack."""
+        """Async version of `RedisTransport.nack()`."""
         return await self.perform(self._nack_call(lease, delay, error))
 
     async def settle(self, settlement: Settlement) -> int:
-        """See RedisTransport.settle."""
+        """Async version of `RedisTransport.settle()`."""
         return await self.perform(self._settle_call(settlement))
 
     async def turn(
@@ -119,7 +130,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         decode_leases: bool = True,
         hands: int | None = None,
     ) -> Turned:
-        """See RedisTransport.turn."""
+        """Async version of `RedisTransport.turn()`."""
         flow = self._turn_flow(
             worker_id,
             settlements,
@@ -138,7 +149,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
     async def renew(
         self, leases: Sequence[Lease], visibility: float, *, prefix: str = ""
     ) -> list[Lease]:
-        """See RedisTransport.renew."""
+        """Async version of `RedisTransport.renew()`."""
         return [
             lost
             for call in self._renew_calls(leases, visibility, prefix)
@@ -154,7 +165,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         is_dead: bool = False,
         prefix: str = "",
     ) -> int:
-        """See RedisTransport.recover."""
+        """Async version of `RedisTransport.recover()`."""
         validators.check_recovery(worker_id, after_token, upto_turn)
         released, cursor = 0, "0"
         while True:
@@ -175,39 +186,52 @@ class AsyncRedisTransport(Transport[AsyncNode]):
     async def wait_for_hint(
         self, timeout_seconds: float, *, min_priority: int = 0, prefix: str = ""
     ) -> bool:
-        """See RedisTransport.wait_for_hint."""
+        """Async version of `RedisTransport.wait_for_hint()`."""
         if calls.validate_min_priority(min_priority):
             flow = self._poll_flow(timeout_seconds, min_priority, prefix)
             return await arun_flow(flow, self._attempt, asyncio.sleep)
         try:
             command = self._wait_command(timeout_seconds, prefix)
             return await self._execute(prefix or self.prefix, command) is not None
-        except ANY as error:
-            raise translated(error) from error
+        except DRIVER_ERRORS as error:
+            raise translate_error(error) from error
 
     async def perform(self, call: ScriptCall[T]) -> T:
-        """See RedisTransport.perform."""
-        began = time.monotonic()
+        """Async version of `RedisTransport.perform()`."""
+        started_at = time.monotonic()
         try:
             return await self._attempt(call)
         except ServerUnavailable as error:
-            return await arun_flow(self._repeated(call, error, began), self._attempt, asyncio.sleep)
+            return await arun_flow(
+                self._retry_flow(call, error, started_at), self._attempt, asyncio.sleep
+            )
 
     async def perform_within(self, call: ScriptCall[T], seconds: float) -> T:
-        """Perform a call without failover patience; raise ServerUnavailable after `seconds`."""
-        began = time.monotonic()
+        """Perform a call with a timeout, without waiting for a failover.
+
+        Args:
+            call: The script call to run.
+            seconds: The timeout.
+
+        Returns:
+            The decoded reply.
+
+        Raises:
+            ServerUnavailable: If Redis cannot be reached or does not respond in time.
+        """
+        started_at = time.monotonic()
         try:
             async with asyncio.timeout(seconds):
                 return await self.perform(replace(call, patient=False))
         except TimeoutError as error:
             address = self.node_of(call.prefix)
             if self.cluster and address:
-                self.cluster.note_failure(address, error)
-            self._record_error(address, call.prefix, error, began)
-            raise ServerUnavailable(f"Redis did not answer within {seconds:g} seconds") from error
+                self.cluster.record_failure(address, error)
+            self._record_error(address, call.prefix, error, started_at)
+            raise ServerUnavailable(f"Redis did not respond within {seconds:g} seconds") from error
 
     async def close(self) -> None:
-        """See RedisTransport.close."""
+        """Async version of `RedisTransport.close()`."""
         forks.check()
         closing, self._closing = self._closing, None
         if closing:
@@ -217,17 +241,17 @@ class AsyncRedisTransport(Transport[AsyncNode]):
 
     async def _disconnect(self) -> None:
         forks.check()
-        for node in (self._first, *self._nodes.values()):
+        for node in (self._default_node, *self._nodes.values()):
             await node.close()
 
-    async def _close_with_this_loop(self) -> None:
+    async def _register_shutdown_hook(self) -> None:
         forks.check()
         if self._closing is None:
-            self._closing = self._until_the_loop_ends()
+            self._closing = self._disconnect_on_shutdown()
             await anext(self._closing)
 
-    async def _until_the_loop_ends(self) -> AsyncGenerator[None, None]:
-        """Close the connections when the event loop ends, as it then closes its generators."""
+    async def _disconnect_on_shutdown(self) -> AsyncGenerator[None, None]:
+        """Disconnect on event loop shutdown, which closes all async generators."""
         try:
             yield
         finally:
@@ -235,33 +259,37 @@ class AsyncRedisTransport(Transport[AsyncNode]):
             await self._disconnect()
 
     def _new_node(self, client: Any) -> AsyncNode:
-        own = own_async_client(
-            async_twin(client) if self.cluster else client, patient=self._patient
+        clone = clone_async_client(
+            to_async_client(client) if self.cluster else client, patient=self._patient
         )
-        self._most_connections = self._most_connections or connection_limit(client)
-        return AsyncNode(own, self._most_connections, in_cluster=bool(self.cluster))
+        self._max_connections = self._max_connections or connection_limit(client)
+        return AsyncNode(clone, self._max_connections, in_cluster=bool(self.cluster))
 
     async def _attempt(self, call: ScriptCall[T]) -> T:
         return call.decode(await self._evaluate(call))
 
     async def _evaluate(self, call: ScriptCall[Any]) -> Any:
-        script, rest, confirmation = self._script(call), operands(call), self._confirmation(call)
+        script, args, confirmation = (
+            self._script(call),
+            eval_arguments(call),
+            self._confirmation(call),
+        )
         if self._health.outages:
             self._reject_frozen_server(call)
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             try:
-                command = ("EVALSHA", script.sha, *rest)
+                command = ("EVALSHA", script.sha, *args)
                 result = await self._execute(call.prefix, command, confirmation)
             except NO_SCRIPT:
-                command = ("EVAL", script.source, *rest)
+                command = ("EVAL", script.source, *args)
                 result = await self._execute(call.prefix, command, confirmation)
         except Unconfirmed:
             self._health.record_success(self.node_of(call.prefix))
             raise
-        except ANY as error:
-            self._record_error(None, call.prefix, error, began)
-            raise translated(error) from error
+        except DRIVER_ERRORS as error:
+            self._record_error(None, call.prefix, error, started_at)
+            raise translate_error(error) from error
         if self._health.outages:
             self._health.record_success(None)
         return result
@@ -269,35 +297,35 @@ class AsyncRedisTransport(Transport[AsyncNode]):
     async def _execute(
         self, prefix: str, command: Command, confirmation: Confirmation | None = None
     ) -> Any:
-        await self._close_with_this_loop()
+        await self._register_shutdown_hook()
         if (cluster := self.cluster) is None:
-            async with self._first.free_connection:
-                return await self._first.ask(command, confirmation)
-        for _ in range(MOST_REDIRECTIONS):
+            async with self._default_node.semaphore:
+                return await self._default_node.execute(command, confirmation)
+        for _ in range(MAX_REDIRECTS):
             address = await self._primary(cluster, prefix)
             node = self._node(cluster, address)
-            async with node.free_connection:
+            async with node.semaphore:
                 self._reject_frozen_node(address)
-                with self._visiting(cluster, address, prefix):
-                    return await node.ask(command, confirmation)
-        raise NotReached(NO_AGREEMENT)
+                with self._track_command(cluster, address, prefix):
+                    return await node.execute(command, confirmation)
+        raise NotReached(TOO_MANY_REDIRECTS)
 
-    async def _primary(self, cluster: Cluster, prefix: str, *, anew: bool = False) -> Address:
-        """Return where a shard is; ask the cluster if that is in doubt."""
-        if address := cluster.trusted_primary(prefix, anew=anew):
+    async def _primary(self, cluster: Cluster, prefix: str, *, refresh: bool = False) -> Address:
+        """Return the address of a shard's primary, refreshing the slot map if necessary."""
+        if address := cluster.cached_primary(prefix, refresh=refresh):
             return address
-        search = Search(cluster, prefix, self._health.is_frozen)
+        search = PrimarySearch(cluster, prefix, self._health.is_frozen)
         for address, quick in search:
             node = self._node(cluster, address, quick=quick)
-            with self._asking(search, address, quick=quick):
-                async with node.free_connection:
-                    cluster.learn(address, await node.ask(SLOTS))
-        for node in self._departed(cluster):
+            with self._track_query(search, address, quick=quick):
+                async with node.semaphore:
+                    cluster.update_slots(address, await node.execute(CLUSTER_SLOTS))
+        for node in self._removed_nodes(cluster):
             await node.close_idle()
         return search.result()
 
     def begin_anew_after_fork(self) -> None:
-        """See Transport.begin_anew_after_fork."""
-        _of_the_parents.append((self._first, self._nodes, self._closing))
+        """Replace the connections inherited from the parent process."""
+        _inherited_connections.append((self._default_node, self._nodes, self._closing))
         self._closing = None
         super().begin_anew_after_fork()

@@ -1,4 +1,4 @@
-"""What do the executors for threads and for coroutines share: the shard, calls, call numbers?"""
+"""State and logic shared by the sync and async transports."""
 
 from __future__ import annotations
 
@@ -22,22 +22,28 @@ from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavail
 from groupqueue.transport import scripts, validators
 from groupqueue.transport.driver import replication
 from groupqueue.transport.driver.clients import MAX_WAIT_SECONDS, has_sentinels, is_fake
-from groupqueue.transport.driver.clusters import Address, Cluster, Search, cluster_of, shown
-from groupqueue.transport.driver.interrupt_safety import without_numbers
+from groupqueue.transport.driver.clusters import (
+    Address,
+    Cluster,
+    PrimarySearch,
+    format_address,
+    get_cluster,
+)
+from groupqueue.transport.driver.interrupt_safety import stringify_integers
 from groupqueue.transport.driver.node_health import Health
 from groupqueue.transport.driver.nodes import AsyncNode, Node
 from groupqueue.transport.driver.replication import Confirmation
-from groupqueue.transport.errors import ANY, ASK, NotReached, is_silence
-from groupqueue.transport.retry import pauses_until, pauses_within, repeated
+from groupqueue.transport.errors import ASK, DRIVER_ERRORS, NotReached, is_timeout
+from groupqueue.transport.retry import backoff_until, delays_within, retry_call
 
 T = TypeVar("T")
 N = TypeVar("N", bound=Node | AsyncNode)
 
-# A call whose reply was lost is repeated after these pauses, if repeating is harmless.
+# Delays between retries of an idempotent call whose reply was lost.
 RETRY_DELAYS_SECONDS = (0.0, 0.05, 0.2, 0.5)
-# A server that only falls silent is not asked again after this time.
-REPEAT_WITHIN_SECONDS = 3.0
-# Once calls have waited this long for a node, impatient ones are retried without pauses.
+# No retry starts after this long, which bounds the wait for a server that keeps timing out.
+RETRY_WINDOW_SECONDS = 3.0
+# Once calls have waited this long for a node, fail-fast calls are retried without delay.
 BRIEF_OUTAGE_SECONDS = 0.7
 # How long the search for a primary waits for one node before it tries the next.
 DISCOVERY_TIMEOUT_SECONDS = 0.25
@@ -46,12 +52,12 @@ POLL_SECONDS = 0.05
 # Workers send these from one thread per shard, and skipping one could cost a lease.
 _LEASE_SCRIPTS = frozenset({"renew", "turn", "recover"})
 
-# Every transport of this process.
+# All transports in this process, so that they can be reset after a fork.
 _transports: weakref.WeakSet[Transport[Any]] = weakref.WeakSet()
 
 
 class Transport(ABC, Generic[N]):
-    """What both executors share: the shard, the scripts, the publishers' names."""
+    """Base class of `RedisTransport` and `AsyncRedisTransport`."""
 
     def __init__(
         self,
@@ -65,43 +71,33 @@ class Transport(ABC, Generic[N]):
         confirm: int = 0,
         health: Health | None = None,
     ) -> None:
-        """`client` says where the server or the cluster is; nothing is connected to yet.
-
-        `arrival`: where a new group queues up, "fair" (last) or "front". `max_group_depth` bounds
-        what may wait in one group; 0 does not.
-
-        In a cluster and with Sentinel, calls wait `failover_patience` seconds for a primary.
-        `patient=False` gives up within two seconds when the server does not answer.
-
-        A publish raises NotConfirmed unless `confirm` replicas have it. Transports with the same
-        `health` share what they learn about unavailable nodes.
-        """
+        """Set up the transport without connecting. See `RedisTransport` for the arguments."""
         forks.check()
         self._patient = patient
-        self._given_client = client
-        self.cluster = cluster_of(client)
+        self._source_client = client
+        self.cluster = get_cluster(client)
         self._health = health or Health()
         self._nodes: dict[tuple[Address, bool], N] = {}
-        self._first = self._new_node(
+        self._default_node = self._new_node(
             self.cluster.client_at(self.cluster.seeds[0]) if self.cluster else client
         )
-        """The one server; of a cluster it only shows what connections are like."""
+        """The standalone server. In a cluster, it is only used to read connection options."""
         validators.check_shard(prefix, arrival, max_group_depth)
         validators.check_failover(failover_patience, confirm)
         self.prefix = prefix
         self._arrival = arrival
         self._max_group_depth = max_group_depth
-        self._shebang = not is_fake(self._first.client)
+        self._shebang = not is_fake(self._default_node.client)
         self.confirm = confirm if self._shebang else 0  # fakeredis has no replicas
-        fails_over = self.cluster or has_sentinels(self._first.client)
-        self._patience_seconds = failover_patience if fails_over else 0
-        self._numbers = CallNumbers()
+        has_failover = self.cluster or has_sentinels(self._default_node.client)
+        self._failover_timeout_seconds = failover_patience if has_failover else 0
+        self._sequences = PublisherSequences()
         _transports.add(self)
 
     @property
     def connection_options(self) -> Mapping[str, Any]:
-        """What each connection is opened with, such as `username`."""
-        options: Mapping[str, Any] = self._first.client.connection_pool.connection_kwargs
+        """The options passed to each connection, such as `username`."""
+        options: Mapping[str, Any] = self._default_node.client.connection_pool.connection_kwargs
         return options
 
     def node_of(self, prefix: str) -> Address | None:
@@ -109,13 +105,13 @@ class Transport(ABC, Generic[N]):
         return self.cluster.primary(prefix) if self.cluster else None
 
     def begin_anew_after_fork(self) -> None:
-        """Leave the parent's connections to it, and a lock that one of its threads held."""
-        self._numbers.reset()
-        self._first, self._nodes = self._new_node(self._first.client), {}
+        """Replace the connections and locks inherited from the parent process."""
+        self._sequences.reset()
+        self._default_node, self._nodes = self._new_node(self._default_node.client), {}
 
     @abstractmethod
     def _new_node(self, client: Any) -> N:
-        """Return connections of our own to where a client leads."""
+        """Return a node with its own connection pool for the client's server."""
 
     def _node(self, cluster: Cluster, address: Address, *, quick: bool = False) -> N:
         """Return the connections to a node; `quick` ones have the short discovery timeout."""
@@ -129,53 +125,57 @@ class Transport(ABC, Generic[N]):
             )
         return self._nodes.setdefault((address, quick), node)
 
-    def _departed(self, cluster: Cluster) -> list[N]:
-        """Return the nodes that are part of the cluster no more."""
+    def _removed_nodes(self, cluster: Cluster) -> list[N]:
+        """Return the nodes that have left the cluster."""
         nodes = self._nodes.copy()
         return [node for (address, _), node in nodes.items() if address not in cluster.addresses]
 
     @contextmanager
-    def _visiting(self, cluster: Cluster, address: Address, prefix: str) -> Iterator[None]:
-        """Like Cluster.visiting, and record the node's health."""
-        began = time.monotonic()
-        with cluster.visiting(address, prefix):
+    def _track_command(self, cluster: Cluster, address: Address, prefix: str) -> Iterator[None]:
+        """Wrap `Cluster.track_command()` to also record the node's health."""
+        started_at = time.monotonic()
+        with cluster.track_command(address, prefix):
             try:
                 yield
             except ASK:  # Only this slot is unavailable, not the node.
                 self._health.record_success(address)
                 raise
-            except ANY as error:
-                self._record_error(address, prefix, error, began)
+            except DRIVER_ERRORS as error:
+                self._record_error(address, prefix, error, started_at)
                 raise
             self._health.record_success(address)
 
     @contextmanager
-    def _asking(self, search: Search, address: Address, *, quick: bool) -> Iterator[None]:
-        """Like Search.asking, and record a full timeout."""
-        began = time.monotonic()
-        with search.asking(address):
+    def _track_query(
+        self, search: PrimarySearch, address: Address, *, quick: bool
+    ) -> Iterator[None]:
+        """Wrap `PrimarySearch.track_query()` to also record full-length timeouts."""
+        started_at = time.monotonic()
+        with search.track_query(address):
             try:
                 yield
-            except ANY as error:
+            except DRIVER_ERRORS as error:
                 if not quick:
-                    self._record_error(address, self.prefix, error, began)
+                    self._record_error(address, self.prefix, error, started_at)
                 raise
 
     def _record_error(
-        self, address: Address | None, prefix: str, error: Exception, began: float
+        self, address: Address | None, prefix: str, error: Exception, started_at: float
     ) -> None:
-        if not is_silence(error):
+        if not is_timeout(error):
             return
         if self.cluster is None:
-            outage = self._health.record_timeout(None, began, self._given_client, prefix)
+            outage = self._health.record_timeout(None, started_at, self._source_client, prefix)
             outage.trial_shards.setdefault(self.prefix, prefix)
         elif address:
-            self._health.record_timeout(address, began, self.cluster.client_at(address), prefix)
+            self._health.record_timeout(
+                address, started_at, self.cluster.client_at(address), prefix
+            )
 
     def _reject_frozen_node(self, address: Address) -> None:
         if self._health.outages and self._health.is_frozen(address):
             raise NotReached(
-                f"Redis is not available: node {shown(address)} does not answer"
+                f"Redis is not available: node {format_address(address)} is not responding"
             ) from TimeoutError()
 
     def _reject_frozen_server(self, call: ScriptCall[Any]) -> None:
@@ -186,10 +186,12 @@ class Transport(ABC, Generic[N]):
         if not self._patient:  # Pages and metrics try one shard, so they are never out of date.
             should_reject = outage.trial_shards.setdefault(self.prefix, call.prefix) != call.prefix
         else:
-            should_reject = not call.patient or 0 < self._patience_seconds <= outage.waited_seconds
+            should_reject = (
+                not call.patient or 0 < self._failover_timeout_seconds <= outage.waited_seconds
+            )
         if should_reject:
             raise NotReached(
-                "Redis is not available: the server does not answer"
+                "Redis is not available: the server is not responding"
             ) from TimeoutError()
 
     def _script(self, call: ScriptCall[Any]) -> scripts.Script:
@@ -209,30 +211,32 @@ class Transport(ABC, Generic[N]):
             patient=patient,
         )
 
-    def _repeated(self, call: ScriptCall[T], error: ServerUnavailable, began: float) -> Flow[T]:
-        """Return what follows a call's first attempt, which began then and has failed."""
-        outage = self._health.record_wait(self.node_of(call.prefix), began)
-        pauses: Iterable[float] = ()
+    def _retry_flow(
+        self, call: ScriptCall[T], error: ServerUnavailable, started_at: float
+    ) -> Flow[T]:
+        """Return a flow that retries a call whose first attempt failed."""
+        outage = self._health.record_wait(self.node_of(call.prefix), started_at)
+        delays: Iterable[float] = ()
         limit_seconds = math.inf
-        if self._patient and call.patient and self._patience_seconds:
-            limit_seconds = self._patience_seconds
-            pauses = pauses_until(began + limit_seconds)
+        if self._patient and call.patient and self._failover_timeout_seconds:
+            limit_seconds = self._failover_timeout_seconds
+            delays = backoff_until(started_at + limit_seconds)
         elif (
-            self._patient and call.repeatable and (call.patient or not is_silence(error.__cause__))
+            self._patient and call.repeatable and (call.patient or not is_timeout(error.__cause__))
         ):
-            pauses = pauses_within(RETRY_DELAYS_SECONDS, REPEAT_WITHIN_SECONDS)
+            delays = delays_within(RETRY_DELAYS_SECONDS, RETRY_WINDOW_SECONDS)
             if not call.patient and outage.waited_seconds >= BRIEF_OUTAGE_SECONDS:
-                pauses = (0.0,)
-        return repeated(call, error, self._limit_pauses(call.prefix, pauses, limit_seconds))
+                delays = (0.0,)
+        return retry_call(call, error, self._limit_delays(call.prefix, delays, limit_seconds))
 
-    def _limit_pauses(
-        self, prefix: str, pauses: Iterable[float], limit_seconds: float
+    def _limit_delays(
+        self, prefix: str, delays: Iterable[float], limit_seconds: float
     ) -> Iterator[float]:
-        """Yield pauses until all calls together have waited that long for the shard's node."""
-        for pause_seconds in pauses:
-            began = time.monotonic()
-            yield pause_seconds
-            outage = self._health.record_wait(self.node_of(prefix), began)
+        """Yield delays until the total wait for the node, across all calls, reaches the limit."""
+        for delay_seconds in delays:
+            started_at = time.monotonic()
+            yield delay_seconds
+            outage = self._health.record_wait(self.node_of(prefix), started_at)
             if outage.waited_seconds >= limit_seconds:
                 return
 
@@ -248,7 +252,7 @@ class Transport(ABC, Generic[N]):
 
     def _wait_command(self, timeout_seconds: float, prefix: str = "") -> tuple[str, str, str]:
         validators.check_timeout(timeout_seconds)
-        # The wait ends well before the socket's own timeout, and 0 would mean for ever.
+        # Stay well below the socket timeout, and avoid 0, which would block forever.
         bounded = min(max(timeout_seconds, 0.001), MAX_WAIT_SECONDS)
         return "BLPOP", f"{prefix or self.prefix}:wake", f"{bounded:.3f}"
 
@@ -313,11 +317,11 @@ class Transport(ABC, Generic[N]):
                 raise InvalidArgument("pass either free_threads or its alias hands, not both")
             options["free_threads"] = hands
         options["visibility_ms"] = calls.to_milliseconds(visibility, "visibility", positive=True)
-        turned: Turned = yield calls.turn(self.prefix, worker_id, settlements, want, **options)
-        while turned.is_joining:
-            later = yield calls.turn(self.prefix, worker_id, [], want, **options)
-            turned = later._replace(settled=turned.settled)
-        return turned
+        result: Turned = yield calls.turn(self.prefix, worker_id, settlements, want, **options)
+        while result.is_joining:
+            next_result = yield calls.turn(self.prefix, worker_id, [], want, **options)
+            result = next_result._replace(settled=result.settled)
+        return result
 
     def _poll_flow(
         self,
@@ -326,7 +330,7 @@ class Transport(ABC, Generic[N]):
         prefix: str,
         should_continue: Callable[[], bool] | None = None,
     ) -> Flow[bool]:
-        """Poll for a due group from `min_tier` up, without consuming other workers' hints."""
+        """Poll for a due group in `min_tier` or above, without consuming wake-up signals."""
         validators.check_timeout(timeout_seconds)
         deadline = time.monotonic() + min(timeout_seconds, MAX_WAIT_SECONDS)
         poll = calls.turn(
@@ -341,33 +345,30 @@ class Transport(ABC, Generic[N]):
 
 
 def raw_envelope(group: str, payload: bytes, priority: int) -> Envelope:
-    """Return bytes of the caller's own making, checked and ready to be sent."""
+    """Validate a message with an already encoded payload, and wrap it in an envelope."""
     if not isinstance(payload, bytes):
-        raise InvalidMessage(f"a transport's payload is bytes, not {type(payload).__name__}")
+        raise InvalidMessage(f"payload must be bytes, got {type(payload).__name__}")
     return Envelope(new_id(), validate_group(group), priority_to_tier(priority), payload)
 
 
-def operands(call: ScriptCall[Any]) -> list[str | bytes]:
-    """Return what follows a script's name in the command that calls it."""
+def eval_arguments(call: ScriptCall[Any]) -> list[str | bytes]:
+    """Return the key count, keys and arguments for EVAL or EVALSHA."""
     keys = call.keys
-    return [str(len(keys)), *keys, *without_numbers(call.arguments)]
+    return [str(len(keys)), *keys, *stringify_integers(call.arguments)]
 
 
 @forks.after_fork
-def _begin_anew_after_fork() -> None:
+def _reset_after_fork() -> None:
     for transport in list(_transports):
         transport.begin_anew_after_fork()
 
 
-# Call numbers -----------------------------------------------------------------------------
+class PublisherSequences:
+    """A pool of publisher names and sequence numbers, which let the server detect retries.
 
-
-class CallNumbers:
-    """The names under which calls are numbered, so that a repetition is recognised.
-
-    A name has one call under way at a time. A call that ended without an answer keeps
-    its name out of use: its command may still arrive. So does a fork: parent and
-    child must not count under one name.
+    Each name is used by one call at a time. If a call gets no reply, its name is never reused,
+    because the command may still arrive. Names are also discarded after a fork, so that parent and
+    child don't share a sequence.
     """
 
     def __init__(self) -> None:
@@ -377,8 +378,8 @@ class CallNumbers:
         """Stop using the current names; called in a forked child."""
         self._free.clear()
 
-    def next_call(self) -> tuple[str, int]:
-        """Return a publisher's name and the number of its next call."""
+    def acquire(self) -> tuple[str, int]:
+        """Return an unused publisher name and its next sequence number."""
         forks.check()
         try:
             name, sequence = self._free.pop()
@@ -386,6 +387,6 @@ class CallNumbers:
             return new_id(), 1
         return name, sequence + 1
 
-    def answered(self, name: str, sequence: int) -> None:
-        """Put the name back into use."""
+    def release(self, name: str, sequence: int) -> None:
+        """Return a name to the pool after its call has received a reply."""
         self._free.append((name, sequence))

@@ -1,4 +1,4 @@
-"""How is a Redis that others use rid of what tests have left there?"""
+"""Delete the keys that test runs leave on a shared Redis server."""
 
 from __future__ import annotations
 
@@ -12,35 +12,35 @@ import redis
 
 from groupqueue import conf, key_isolation
 from groupqueue.transport import connections
-from groupqueue.transport.driver.clients import own_client
+from groupqueue.transport.driver.clients import clone_client
 from groupqueue.transport.driver.clusters import Cluster
-from groupqueue.transport.errors import ANY
+from groupqueue.transport.errors import DRIVER_ERRORS
 from groupqueue.transport.redis import RedisTransport
 
-# How long it may take in a database with many millions of keys.
-LONGEST_SECONDS = 10.0
+# Limits the scan of a database with millions of keys.
+SCAN_TIMEOUT_SECONDS = 10.0
 
 
 def clear() -> None:
-    """Delete the keys of this run from the servers that it has used, and those of killed runs.
+    """Delete the keys of this test run, and of killed runs, from the servers that it used.
 
-    A parallel process of a run leaves to the first one what that one finds by its settings. Raises
-    nothing: the tests are over, and have their result.
+    In a parallel run, the main process cleans up the servers named in the settings. Errors are
+    ignored, so that they don't affect the test result.
     """
     if key_isolation.is_parallel():
         with contextlib.suppress(Exception):
-            _clear_what_only_this_process_reaches()
+            _clear_overridden_servers()
         return
     with contextlib.suppress(Exception):
-        _use_what_other_processes_used(key_isolation.recorded_servers())
+        _register_servers(key_isolation.recorded_servers())
     for (_, prefix), client in list(connections.used_in_tests.items()):
         with contextlib.suppress(Exception):
             _clear(client, prefix)
     key_isolation.clear_recorded_servers()
 
 
-def _clear_what_only_this_process_reaches() -> None:
-    """Delete what tests have published while they had settings of their own."""
+def _clear_overridden_servers() -> None:
+    """Clean up the servers that this process only used through overridden settings."""
     for queue in conf.configured_queues():
         prefix = conf.get_config(queue).prefix.partition(":")[0]
         connections.used_in_tests.pop((connections.location(queue), prefix), None)
@@ -48,11 +48,11 @@ def _clear_what_only_this_process_reaches() -> None:
         _clear(client, prefix)
 
 
-def _use_what_other_processes_used(places: set[str]) -> None:
+def _register_servers(locations: set[str]) -> None:
     for queue in conf.configured_queues():
         with contextlib.suppress(Exception):
-            if connections.location(queue) in places:
-                connections.new_transport(queue).close()  # This notes it in `used_in_tests`.
+            if connections.location(queue) in locations:
+                connections.new_transport(queue).close()  # Adds the server to `used_in_tests`.
 
 
 def _clear(client: redis.Redis | Cluster, prefix: str) -> None:
@@ -60,32 +60,34 @@ def _clear(client: redis.Redis | Cluster, prefix: str) -> None:
         _clear_server(client, prefix)
         return
     with contextlib.closing(RedisTransport(client, prefix, patient=False)) as transport:
-        transport.client_of(prefix)  # This asks for all primaries.
+        transport.client_of(prefix)  # Refreshes the slot map.
     for address in client.primaries():
-        with contextlib.suppress(*ANY):
+        with contextlib.suppress(*DRIVER_ERRORS):
             _clear_server(client.client_at(address), prefix)
 
 
 def _clear_server(client: redis.Redis, prefix: str) -> None:
-    own = own_client(client, patient=False)
+    clone = clone_client(client, patient=False)
     try:
-        for keys in _left(own, prefix):
-            # Shard by shard: a node of a cluster takes the keys of one slot at a time.
-            for _, of_shard in itertools.groupby(sorted(keys), lambda key: key.partition(b"}")[0]):
-                own.unlink(*of_shard)
+        for keys in _scan_stale_keys(clone, prefix):
+            # Delete one shard at a time, because a cluster rejects cross-slot commands.
+            for _, shard_keys in itertools.groupby(
+                sorted(keys), lambda key: key.partition(b"}")[0]
+            ):
+                clone.unlink(*shard_keys)
     finally:
-        own.connection_pool.disconnect()
+        clone.connection_pool.disconnect()
 
 
-def _left(client: Any, prefix: str) -> Iterator[list[bytes]]:
-    """Find keys that may go, a page at a time."""
-    until = time.monotonic() + LONGEST_SECONDS
+def _scan_stale_keys(client: Any, prefix: str) -> Iterator[list[bytes]]:
+    """Yield the keys of finished test runs, one page at a time."""
+    deadline = time.monotonic() + SCAN_TIMEOUT_SECONDS
     cursor = None
-    while cursor != 0 and time.monotonic() < until:
+    while cursor != 0 and time.monotonic() < deadline:
         cursor, keys = client.scan(cursor or 0, match=f"{prefix}:test-*", count=5000)
-        if gone := [key for key in keys if key_isolation.is_finished_run(_run_of(key))]:
-            yield gone
+        if stale := [key for key in keys if key_isolation.is_finished_run(_parse_run_id(key))]:
+            yield stale
 
 
-def _run_of(key: bytes) -> str:
+def _parse_run_id(key: bytes) -> str:
     return key.decode(errors="replace").split(":")[1]

@@ -1,4 +1,4 @@
-"""Which server a queue lives on: its setting CONNECTION becomes a client, once per process."""
+"""Create transports from the CONNECTION setting and cache them per process."""
 
 from __future__ import annotations
 
@@ -15,21 +15,26 @@ from django.utils.module_loading import import_string
 from groupqueue import conf, forks, key_isolation
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from groupqueue.transport.driver.client_conversion import async_twin, is_async, kind_of, sync_twin
+from groupqueue.transport.driver.client_conversion import (
+    get_type_name,
+    is_async,
+    to_async_client,
+    to_sync_client,
+)
 from groupqueue.transport.driver.clients import is_fake
-from groupqueue.transport.driver.clusters import Cluster, cluster_of, shown
+from groupqueue.transport.driver.clusters import Cluster, format_address, get_cluster
 from groupqueue.transport.driver.node_health import Health
 from groupqueue.transport.driver.urls import (
     CLUSTER_SCHEMES,
     SCHEMES,
     cluster_from_url,
     from_url,
-    refuse_broken,
-    with_known_options,
+    validate_options,
+    validate_url,
 )
 from groupqueue.transport.embedded import parse_embedded_url
 from groupqueue.transport.embedded.connections import embedded_client
-from groupqueue.transport.errors import ANY, of_searching
+from groupqueue.transport.errors import DRIVER_ERRORS, translate_discovery_error
 from groupqueue.transport.redis import RedisTransport
 
 _EMBEDDED_SCHEME = "embedded://"
@@ -38,67 +43,84 @@ _lock = threading.Lock()
 _transports: dict[str, RedisTransport] = {}
 # One per event loop: a connection belongs to the loop it was opened in, and keeps it alive.
 _async_transports: dict[asyncio.AbstractEventLoop, dict[str, AsyncRedisTransport]] = {}
-# Those of former settings, which only their own event loop can close.
-_former: list[tuple[asyncio.AbstractEventLoop, AsyncRedisTransport]] = []
-_closing: set[asyncio.Task[None]] = set()
-# All transports of a queue share what is known of its cluster.
+# Transports created before the settings changed. Only their own event loop can close them.
+_stale_transports: list[tuple[asyncio.AbstractEventLoop, AsyncRedisTransport]] = []
+_close_tasks: set[asyncio.Task[None]] = set()
+# All transports of a queue share one slot map.
 _clusters: dict[str, Cluster] = {}
-# Queues with the same CONNECTION share what is known of its outages.
+# Queues with the same CONNECTION share their outage state.
 _health: dict[str | int, Health] = {}
 used_in_tests: dict[tuple[str, str], redis.Redis | Cluster] = {}
-"""A client of each server that tests have used in this process, by its place and the PREFIX."""
+"""A client for each server that tests have used in this process, by location and PREFIX."""
 
 
 def get_transport(queue: str = "default") -> RedisTransport:
-    """Return this process's transport of a queue; raises UnknownQueue."""
+    """Return the process-wide transport for a queue.
+
+    Args:
+        queue: Name of the queue.
+
+    Raises:
+        UnknownQueue: If the queue is not configured.
+    """
     transport = _transports.get(queue)
     if transport is None:
-        made = new_transport(queue)
+        created = new_transport(queue)
         with _get_lock():
-            transport = _transports.setdefault(queue, made)
+            transport = _transports.setdefault(queue, created)
     return transport
 
 
 def get_async_transport(queue: str = "default") -> AsyncRedisTransport:
-    """Return the running event loop's transport of a queue; raises UnknownQueue."""
+    """Return the async transport for a queue in the running event loop.
+
+    Args:
+        queue: Name of the queue.
+
+    Raises:
+        UnknownQueue: If the queue is not configured.
+    """
     loop = asyncio.get_running_loop()
     with _get_lock():
         if loop not in _async_transports:
-            _forget_closed_loops()
-        of_loop = _async_transports.setdefault(loop, {})
-    if queue not in of_loop:
-        if _former:
-            _closing.add(closing := loop.create_task(_close_former()))
-            closing.add_done_callback(_closing.discard)
+            _drop_closed_loops()
+        by_queue = _async_transports.setdefault(loop, {})
+    if queue not in by_queue:
+        if _stale_transports:
+            _close_tasks.add(task := loop.create_task(_close_stale_transports()))
+            task.add_done_callback(_close_tasks.discard)
         config = conf.get_config(queue)
-        client = _noted_client(config)
-        twin = client if isinstance(client, Cluster) else async_twin(client)
-        of_loop[queue] = AsyncRedisTransport(twin, config.prefix, **_options(config))
-    return of_loop[queue]
+        client = _get_tracked_client(config)
+        async_client = client if isinstance(client, Cluster) else to_async_client(client)
+        by_queue[queue] = AsyncRedisTransport(async_client, config.prefix, **_options(config))
+    return by_queue[queue]
 
 
 def close() -> None:
-    """Close this process's connections to all queues' servers; the next call opens new ones.
+    """Close this process's Redis connections for all queues. They reopen on the next call.
 
-    Calls that are under way in other threads fail. Those of `async` code are closed by `aclose`.
+    Calls in progress in other threads fail. Use `aclose()` to close async connections.
     """
     for transport in list(_transports.values()):
         transport.close()
 
 
 async def aclose() -> None:
-    """Close the running event loop's connections to all queues' servers, as its end does, too."""
-    await _close_former()
+    """Close the running event loop's Redis connections for all queues.
+
+    This also happens automatically when the loop shuts down.
+    """
+    await _close_stale_transports()
     for transport in list(_async_transports.get(asyncio.get_running_loop(), {}).values()):
         await transport.close()
 
 
-async def _close_former() -> None:
-    """Close what former settings have left in the running event loop."""
+async def _close_stale_transports() -> None:
+    """Close this event loop's transports that predate a settings change."""
     loop = asyncio.get_running_loop()
     with _get_lock():
-        transports = [transport for of_loop, transport in _former if of_loop is loop]
-        _former[:] = [entry for entry in _former if entry[0] is not loop]
+        transports = [transport for owner, transport in _stale_transports if owner is loop]
+        _stale_transports[:] = [entry for entry in _stale_transports if entry[0] is not loop]
     for transport in transports:
         await transport.close()
 
@@ -106,26 +128,30 @@ async def _close_former() -> None:
 def new_transport(queue: str, *, patient: bool = True) -> RedisTransport:
     """Return a transport with connections that no other transport uses."""
     config = conf.get_config(queue)
-    return RedisTransport(_noted_client(config), config.prefix, patient=patient, **_options(config))
+    return RedisTransport(
+        _get_tracked_client(config), config.prefix, patient=patient, **_options(config)
+    )
 
 
 def location(queue: str) -> str:
-    """Return where the queue lives, for people: never with a password in it."""
-    return _place(_client(conf.get_config(queue)))
+    """Return the URL of a queue's server for display, without credentials."""
+    return _format_location(_get_client(conf.get_config(queue)))
 
 
 def shares_cache_database(queue: str, alias: str) -> bool:
-    """Say whether the queue lives in the database that a cache of the project uses."""
-    places = [
-        _place(from_url(url, f"CACHES[{alias!r}]['LOCATION']", db=options.get("db") or 0))
+    """Return whether a queue uses the same Redis database as the cache `alias`."""
+    cache_urls = [
+        _format_location(from_url(url, f"CACHES[{alias!r}]['LOCATION']", db=options.get("db") or 0))
         for url, options in conf.cache_locations(alias)
         if url.startswith(SCHEMES)
     ]
-    return bool(places) and _comparable(location(queue)) in map(_comparable, places)
+    return bool(cache_urls) and _normalize_location(location(queue)) in map(
+        _normalize_location, cache_urls
+    )
 
 
 def check_url(url: str, path: str) -> None:
-    """Raise ConfigurationError naming the path unless the URL is one that can be connected to."""
+    """Raise ConfigurationError if `url` is invalid. `path` names the setting in the message."""
     (cluster_from_url if url.startswith(CLUSTER_SCHEMES) else from_url)(url, path)
 
 
@@ -140,11 +166,11 @@ def _options(config: conf.QueueConfig) -> dict[str, Any]:
     }
 
 
-def _forget_closed_loops() -> None:
-    """Let go of transports whose loop has ended, as each `async_to_sync` ends one."""
+def _drop_closed_loops() -> None:
+    """Drop the transports of closed loops. Each `async_to_sync()` call can leave one behind."""
     for loop in [loop for loop in _async_transports if loop.is_closed()]:
         del _async_transports[loop]
-    _former[:] = [entry for entry in _former if not entry[0].is_closed()]
+    _stale_transports[:] = [entry for entry in _stale_transports if not entry[0].is_closed()]
 
 
 @conf.on_reset
@@ -156,20 +182,20 @@ def reset_transports() -> None:
         _clusters.clear()
         while _health:
             _health.popitem()[1].outages.clear()  # Stops the probes.
-        _former.extend(
+        _stale_transports.extend(
             (loop, transport)
-            for loop, of_loop in _async_transports.items()
-            for transport in of_loop.values()
+            for loop, by_queue in _async_transports.items()
+            for transport in by_queue.values()
         )
         _async_transports.clear()
     for transport in dropped:
         transport.close()
 
 
-def _place(client: redis.Redis | Cluster) -> str:
+def _format_location(client: redis.Redis | Cluster) -> str:
     if isinstance(client, Cluster):
-        scheme = _place(client.model).partition(":")[0]
-        return f"{scheme}+cluster://{','.join(map(shown, client.seeds))}"
+        scheme = _format_location(client.template).partition(":")[0]
+        return f"{scheme}+cluster://{','.join(map(format_address, client.seeds))}"
     pool = client.connection_pool
     kwargs = pool.connection_kwargs
     if "path" in kwargs:
@@ -179,21 +205,21 @@ def _place(client: redis.Redis | Cluster) -> str:
     return f"{scheme}://{host}:{port}/{kwargs.get('db') or 0}"
 
 
-def _comparable(place: str) -> str:
-    return place.replace("//localhost:", "//127.0.0.1:")
+def _normalize_location(url: str) -> str:
+    return url.replace("//localhost:", "//127.0.0.1:")
 
 
-def _noted_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
-    """Return a client of the queue's server, where tests may leave messages from now on."""
-    client = _client(config)
+def _get_tracked_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
+    """Return the queue's client. During tests, also record its server for cleanup."""
+    client = _get_client(config)
     run = key_isolation.current()
     if run and run in config.prefix and (isinstance(client, Cluster) or not is_fake(client)):
-        used_in_tests[_place(client), config.prefix.partition(":")[0]] = client
-        key_isolation.record_server(_place(client))
+        used_in_tests[_format_location(client), config.prefix.partition(":")[0]] = client
+        key_isolation.record_server(_format_location(client))
     return client
 
 
-def _client(config: conf.QueueConfig) -> redis.Redis | Cluster:
+def _get_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
     client = _clusters.get(config.name) or _new_client(config)
     return _clusters.setdefault(config.name, client) if isinstance(client, Cluster) else client
 
@@ -220,35 +246,37 @@ def _new_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
 def _from_callable(connection: object, path: str) -> redis.Redis | Cluster:
     try:
         client: Any = connection() if callable(connection) else connection
-    except ANY as error:
-        raise of_searching(error) from error
-    if cluster := cluster_of(client):
+    except DRIVER_ERRORS as error:
+        raise translate_discovery_error(error) from error
+    if cluster := get_cluster(client):
         return cluster
     if is_async(client) is None:
-        raise ConfigurationError(f"{path} must lead to a redis.Redis client, not {kind_of(client)}")
-    return sync_twin(client)
+        raise ConfigurationError(
+            f"{path} must resolve to a redis.Redis client, got {get_type_name(client)}"
+        )
+    return to_sync_client(client)
 
 
 def _from_django_redis(alias: str, path: str) -> redis.Redis:
     try:
-        from django_redis import get_redis_connection  # noqa: PLC0415 - an extra
+        from django_redis import get_redis_connection  # noqa: PLC0415 - optional dependency
     except ImportError as error:
         raise ConfigurationError(
-            f"{path} names the cache {alias!r}, which takes django-redis: "
-            "pip install 'groupqueue[django-redis]', or give a redis:// URL"
+            f"{path} names the cache {alias!r}, which requires django-redis: "
+            "pip install 'groupqueue[django-redis]', or use a redis:// URL"
         ) from error
     for url, _ in conf.cache_locations(alias):
         if url.startswith(SCHEMES):
-            refuse_broken(url, f"CACHES[{alias!r}]['LOCATION']")
+            validate_url(url, f"CACHES[{alias!r}]['LOCATION']")
     try:
-        return with_known_options(get_redis_connection(alias))
+        return validate_options(get_redis_connection(alias))
     except (InvalidCacheBackendError, NotImplementedError) as error:
         raise ConfigurationError(
             f"{path} names the cache {alias!r}, which is not a django-redis cache in CACHES"
         ) from error
     except (ImproperlyConfigured, ValueError, TypeError, redis.RedisError) as error:
         raise ConfigurationError(
-            f"CACHES[{alias!r}], which is {path}, leads to no server: {error}"
+            f"CACHES[{alias!r}], used by {path}, is misconfigured: {error}"
         ) from None
 
 
@@ -259,6 +287,6 @@ def _get_lock() -> threading.Lock:
 
 @forks.after_fork
 def _unlock_after_fork() -> None:
-    """Have a lock of one's own: another thread may have held the parent's at the fork."""
-    global _lock  # noqa: PLW0603 - a lock cannot be told that its holder is gone
+    """Replace the lock, which another thread may have held at the time of the fork."""
+    global _lock  # noqa: PLW0603
     _lock = threading.Lock()

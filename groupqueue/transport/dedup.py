@@ -1,6 +1,6 @@
-"""What does a queue remember of messages and files that were published?
+"""Look up dedup keys, and store checkpoints for publishing from files.
 
-All of these raise ServerUnavailable or another error of the server.
+These functions raise ServerUnavailable if Redis cannot be reached.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from groupqueue.conf import get_config
 from groupqueue.core.calls import encode_name, run_flow
 from groupqueue.core.messages import Outgoing
 from groupqueue.transport.connections import get_transport
-from groupqueue.transport.errors import ANY, translated
+from groupqueue.transport.errors import DRIVER_ERRORS, translate_error
 
-# A note is the dedup key of no message: it has zeros in place of an id.
+# A checkpoint is stored as a dedup key, with zeros in place of the message id.
 _NO_MESSAGE = "0" * 32
 
 
@@ -23,36 +23,36 @@ def count_duplicates(queue: str, messages: Sequence[Outgoing]) -> int:
     """Return how many of these messages have a dedup key that is in use."""
     shards = get_config(queue).shards
     layout = run_flow(shards.learn(), get_transport(queue).perform, time.sleep)
-    shards.refuse_while_changing("comparing with what was published")
+    shards.refuse_while_changing("checking for duplicates")
     names: dict[int, list[str]] = {}
-    for each in messages:
-        if key := each.dedup_key:
-            # See parse_message in lua/publish/_append.lua; a message has one of the two at most.
-            both = (key, f"{key}\udcff{each.group or ''}")
-            names.setdefault(layout.shard_of(each.group or key), []).extend(both)
-    return sum(len(_values(queue, those, shard)) for shard, those in names.items())
+    for message in messages:
+        if key := message.dedup_key:
+            # See parse_message in lua/publish/_append.lua; at most one of the two keys exists.
+            candidates = (key, f"{key}\udcff{message.group or ''}")
+            names.setdefault(layout.shard_of(message.group or key), []).extend(candidates)
+    return sum(len(_get_values(queue, keys, shard)) for shard, keys in names.items())
 
 
 def save_checkpoint(queue: str, name: str, text: str, *, seconds: float) -> None:
-    """Remember a short text for a while."""
-    transport, kept_ms = get_transport(queue), max(1, round(seconds * 1000))
+    """Store a checkpoint that expires after `seconds`."""
+    transport, ttl_ms = get_transport(queue), max(1, round(seconds * 1000))
     try:
         client = transport.client_of(transport.prefix)
-        client.set(f"{transport.prefix}:dedup:{name}", _NO_MESSAGE + text, px=kept_ms)
-    except ANY as error:
-        raise translated(error) from error
+        client.set(f"{transport.prefix}:dedup:{name}", _NO_MESSAGE + text, px=ttl_ms)
+    except DRIVER_ERRORS as error:
+        raise translate_error(error) from error
 
 
 def get_checkpoints(queue: str, names: Sequence[str]) -> list[str]:
-    """Return the texts that are remembered under any of these names."""
-    return [value.decode().removeprefix(_NO_MESSAGE) for value in _values(queue, names)]
+    """Return the checkpoints stored under any of these names."""
+    return [value.decode().removeprefix(_NO_MESSAGE) for value in _get_values(queue, names)]
 
 
-def _values(queue: str, names: Sequence[str], shard: int = 0) -> list[bytes]:
+def _get_values(queue: str, names: Sequence[str], shard: int = 0) -> list[bytes]:
     prefix = get_config(queue).shards.prefix(shard)
     keys = [encode_name(f"{prefix}:dedup:{name}") for name in names]
     try:
-        found: Any = get_transport(queue).client_of(prefix).mget(keys) if keys else []
-    except ANY as error:
-        raise translated(error) from error
-    return [value for value in found if value is not None]
+        values: Any = get_transport(queue).client_of(prefix).mget(keys) if keys else []
+    except DRIVER_ERRORS as error:
+        raise translate_error(error) from error
+    return [value for value in values if value is not None]

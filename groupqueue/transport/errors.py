@@ -1,4 +1,4 @@
-"""How a driver's or a server's error becomes one of ours: translated once, at the edge."""
+"""Translate redis-py errors into groupqueue exceptions."""
 
 from __future__ import annotations
 
@@ -14,148 +14,149 @@ from groupqueue.exceptions import (
     WrongKeyType,
 )
 
-ANY = (driver.RedisError, driver.RedisClusterException, OSError)
+DRIVER_ERRORS = (driver.RedisError, driver.RedisClusterException, OSError)
 NO_PERMISSION = driver.NoPermissionError
 NO_SCRIPT = driver.NoScriptError
-# A server that serves, and refuses this: by its users' rules, or as it does not have the command.
-NOT_TOLD = driver.ResponseError
-# What a demoted primary answers; one of a cluster names the node that it takes for the new one.
+# The server is available but rejected the command, for example as unknown or not permitted.
+RESPONSE_ERROR = driver.ResponseError
+# Errors from a demoted primary. In a cluster, it redirects to the new primary.
 READ_ONLY = (driver.ReadOnlyError, driver.MovedError)
 
-# What a node of a cluster says of a slot that is another node's, and of one that it hands over.
+# Cluster redirects for a slot that belongs to another node, and for one that is being migrated.
 MOVED, ASK = driver.MovedError, driver.AskError
-# A note on errors of connections, which show by nothing else that they come before any command.
+# An exception note that marks connection errors raised before any command was sent.
 NOTHING_SENT = "The connection was being opened."
 
-# What the server answers instead of doing anything.
-_NOT_DONE = (
+# Errors that guarantee that the command was not executed.
+_NOT_EXECUTED = (
     driver.BusyLoadingError,
     driver.ReadOnlyError,
     driver.TryAgainError,
     driver.ClusterDownError,
     driver.MasterDownError,
 )
-# With a lost connection it is not known whether the command was carried out.
-_UNAVAILABLE = (driver.ConnectionError, driver.TimeoutError, OSError, *_NOT_DONE)
-_UNAVAILABLE_WORDS = ("BUSY ", "MISCONF ", "NOREPLICAS ", "UNBLOCKED ", "READONLY ", "LOADING ")
+# After a lost connection, the command may or may not have been executed.
+_UNAVAILABLE = (driver.ConnectionError, driver.TimeoutError, OSError, *_NOT_EXECUTED)
+_UNAVAILABLE_PREFIXES = ("BUSY ", "MISCONF ", "NOREPLICAS ", "UNBLOCKED ", "READONLY ", "LOADING ")
 
 
-# What a node of a cluster says to a command for keys that are not its own, and to a script that
-# comes upon one.
-_ELSEWHERE: dict[type[Exception], str] = {
+# Cluster errors for keys that belong to another node.
+_WRONG_NODE_CODES: dict[type[Exception], str] = {
     driver.MovedError: "MOVED",
     driver.AskError: "ASK",
     driver.ClusterCrossSlotError: "CROSSSLOT",
 }
-# What a script is told of a command that its user may not send: by Redis 7.0, and by later servers.
+# ACL errors inside a script, as worded by Redis 7.0 and by later versions.
 _FORBIDDEN_IN_SCRIPT = ("user executing the script can't", "ACL failure in script")
-_ELSEWHERE_IN_SCRIPT = (
+_WRONG_NODE_IN_SCRIPT = (
     "non local key in a cluster node",
     "keys that do not hash to the same slot",
 )
 
-# What the server says before a script has begun.
-REFUSED = (ServerOutOfMemory, ServerRefused, ServerUnsupported, WrongKeyType)
+# Errors raised before a script has written anything.
+SERVER_REJECTIONS = (ServerOutOfMemory, ServerRefused, ServerUnsupported, WrongKeyType)
 
 
 class NotReached(ServerUnavailable):
-    """Redis cannot be reached, or is not ready, so that nothing was done."""
+    """Redis is unreachable or not ready, and the command was definitely not executed."""
 
 
 class NoCredentials(driver.ConnectionError):
-    """A credential provider has none, so that no connection can be opened."""
+    """The credential provider failed, so no connection could be opened."""
 
 
-def translated(error: Exception) -> GroupQueueError:
-    """Return our error for the driver's; use it as `raise translated(e) from e`."""
+def translate_error(error: Exception) -> GroupQueueError:
+    """Return the groupqueue exception for a redis-py error."""
     text = str(error)
     if isinstance(error, NoCredentials):
         return NotReached(text)
     if "WRONGKEY " in text or "WRONGTYPE " in text:
         return WrongKeyType(
-            f"a key holds a value of another type; nothing was written: {text}. "
-            "Find out who writes under the queue's prefix, then delete or rename the key"
+            f"a key holds a value of the wrong type; nothing was written: {text}. "
+            "Check what else writes under the queue's prefix, then delete or rename the key"
         )
     if isinstance(error, driver.OutOfMemoryError) or "OOM " in text or " OOM" in text:
         return ServerOutOfMemory(f"Redis has reached maxmemory: {text}")
     if "unexpected symbol near '#'" in text:
         return ServerUnsupported(
-            "the server is too old to know a script's flags: groupqueue needs Redis 7.0 or"
-            " Valkey 7.2, or newer"
+            "the server does not support script flags: groupqueue needs Redis 7.0 or"
+            " Valkey 7.2 or newer"
         )
-    # Wrong credentials are a connection's error to the driver, but waiting does not help.
-    is_refused = isinstance(error, driver.AuthenticationError | driver.AuthorizationError)
-    is_away = isinstance(error, _UNAVAILABLE) or text.startswith(_UNAVAILABLE_WORDS)
-    if is_away and not is_refused:
-        unavailable = NotReached if _is_undone(error) else ServerUnavailable
-        return unavailable(f"Redis is not available: {text}")
-    return parse_routing_error(text) or ServerRefused(f"{_refusal(error)}: {text}")
+    # redis-py treats invalid credentials as a connection error, but retrying won't help.
+    is_auth_error = isinstance(error, driver.AuthenticationError | driver.AuthorizationError)
+    is_unavailable = isinstance(error, _UNAVAILABLE) or text.startswith(_UNAVAILABLE_PREFIXES)
+    if is_unavailable and not is_auth_error:
+        error_class = NotReached if _was_not_executed(error) else ServerUnavailable
+        return error_class(f"Redis is not available: {text}")
+    return parse_routing_error(text) or ServerRefused(f"{_describe_rejection(error)}: {text}")
 
 
-def of_searching(error: Exception) -> GroupQueueError:
-    """Return our error for one that came while a server was looked for, before any call."""
-    # A project's RedisCluster asks the nodes while it is made.
-    if isinstance(error, driver.RedisClusterException) and isinstance(error.__cause__, ANY):
+def translate_discovery_error(error: Exception) -> GroupQueueError:
+    """Translate an error raised during server discovery, before the call was sent."""
+    # RedisCluster queries the nodes in its constructor and wraps their errors.
+    if isinstance(error, driver.RedisClusterException) and isinstance(
+        error.__cause__, DRIVER_ERRORS
+    ):
         error = error.__cause__
-    ours = translated(error)
-    return NotReached(*ours.args) if isinstance(ours, ServerUnavailable) else ours
+    result = translate_error(error)
+    return NotReached(*result.args) if isinstance(result, ServerUnavailable) else result
 
 
-def is_silence(error: BaseException | None) -> bool:
-    """Say whether the caller has waited for the server in vain."""
+def is_timeout(error: BaseException | None) -> bool:
+    """Return whether an error is a timeout."""
     return isinstance(error, driver.TimeoutError | TimeoutError)
 
 
-def after_both(earlier: ServerUnavailable, later: ServerUnavailable) -> ServerUnavailable:
-    """Return what is known after two attempts: the later one's error, if need be less sure."""
+def combine_errors(earlier: ServerUnavailable, later: ServerUnavailable) -> ServerUnavailable:
+    """Return the later of two attempts' errors. It is NotReached only if both were."""
     if isinstance(later, NotReached) and not isinstance(earlier, NotReached):
-        unsure = ServerUnavailable(*later.args)
-        unsure.__cause__ = later.__cause__
-        return unsure
+        combined = ServerUnavailable(*later.args)
+        combined.__cause__ = later.__cause__
+        return combined
     return later
 
 
-def of_repetition(earlier: ServerUnavailable, refusal: GroupQueueError) -> GroupQueueError:
-    """Return what is known when a call is repeated and refused: that the repetition did nothing.
+def rejected_retry_error(earlier: ServerUnavailable, rejection: GroupQueueError) -> GroupQueueError:
+    """Return the error to raise when the server rejects a retry.
 
-    What was sent before without an answer may have been carried out all the same.
+    The retry had no effect, but an earlier attempt that got no reply may have been executed.
     """
     if isinstance(earlier, NotReached):
-        return refusal
-    unsure = ServerUnavailable(f"no answer, and then a refusal of the same call ({refusal})")
-    unsure.__cause__ = refusal
-    return unsure
+        return rejection
+    combined = ServerUnavailable(f"the call got no reply, and its retry was rejected ({rejection})")
+    combined.__cause__ = rejection
+    return combined
 
 
-def of_publishing(error: ServerUnavailable) -> ServerUnavailable:
-    """Return the error of a publish, which says what became of the messages."""
+def as_publish_error(error: ServerUnavailable) -> ServerUnavailable:
+    """Return an error that also says whether the messages may have been stored."""
     if isinstance(error, NotReached):
         return ServerUnavailable(f"{error}; nothing was stored")
     return ServerUnavailable(f"{error}; it is not known whether the messages were stored")
 
 
-def _is_undone(error: Exception) -> bool:
-    """Say whether a command to a server that is not available has surely had no effect."""
+def _was_not_executed(error: Exception) -> bool:
+    """Return whether the error guarantees that the command had no effect."""
     return (
-        isinstance(error, _NOT_DONE)
-        or str(error).startswith(_UNAVAILABLE_WORDS)
-        # Sentinel's connections make a lost connection of a demoted primary's refusal.
+        isinstance(error, _NOT_EXECUTED)
+        or str(error).startswith(_UNAVAILABLE_PREFIXES)
+        # Sentinel connections turn a demoted primary's READONLY reply into a ConnectionError.
         or isinstance(error.__context__, driver.ReadOnlyError)
         or NOTHING_SENT in getattr(error, "__notes__", ())
     )
 
 
-def _refusal(error: Exception) -> str:
+def _describe_rejection(error: Exception) -> str:
     if isinstance(error, driver.AuthenticationError | driver.AuthorizationError):
-        return "Redis refuses the credentials in CONNECTION, or wants some"
+        return "Redis authentication failed; check the credentials in CONNECTION"
     if isinstance(error, driver.NoPermissionError) or any(
-        said in str(error) for said in _FORBIDDEN_IN_SCRIPT
+        phrase in str(error) for phrase in _FORBIDDEN_IN_SCRIPT
     ):
-        return "the Redis user may not do this; see its ACL rules"
-    word = _ELSEWHERE.get(type(error))
-    if word or any(said in str(error) for said in _ELSEWHERE_IN_SCRIPT):
+        return "permission denied; check the Redis user's ACL rules"
+    code = _WRONG_NODE_CODES.get(type(error))
+    if code or any(phrase in str(error) for phrase in _WRONG_NODE_IN_SCRIPT):
         return (
-            "the server is part of a cluster, and not all keys of the queue are on it: write"
-            f" redis+cluster:// or rediss+cluster:// in CONNECTION. It said {word or 'this'}"
+            "the server is part of a cluster and does not hold all of the queue's keys: use"
+            f" redis+cluster:// or rediss+cluster:// in CONNECTION. {code or 'Script'} error"
         )
-    return "Redis refused the command"
+    return "Redis rejected the command"

@@ -1,4 +1,4 @@
-"""How are operations performed on a Redis or Valkey server, by threads?"""
+"""The synchronous transport for Redis and Valkey."""
 
 from __future__ import annotations
 
@@ -18,51 +18,90 @@ from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rates import NO_RATES, Rates
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport import validators
-from groupqueue.transport.base import Transport, operands, raw_envelope
-from groupqueue.transport.driver.clients import SOCKET_TIMEOUT_SECONDS, own_client
+from groupqueue.transport.base import Transport, eval_arguments, raw_envelope
+from groupqueue.transport.driver.clients import SOCKET_TIMEOUT_SECONDS, clone_client
 from groupqueue.transport.driver.clusters import (
-    MOST_REDIRECTIONS,
-    NO_AGREEMENT,
-    SLOTS,
+    CLUSTER_SLOTS,
+    MAX_REDIRECTS,
+    TOO_MANY_REDIRECTS,
     Address,
     Cluster,
-    Search,
+    PrimarySearch,
 )
 from groupqueue.transport.driver.nodes import Node
 from groupqueue.transport.driver.replication import Command, Unconfirmed
-from groupqueue.transport.errors import ANY, NO_SCRIPT, NotReached, of_publishing, translated
-from groupqueue.transport.retry import REFUSALS
+from groupqueue.transport.errors import (
+    DRIVER_ERRORS,
+    NO_SCRIPT,
+    NotReached,
+    as_publish_error,
+    translate_error,
+)
+from groupqueue.transport.retry import PUBLISH_REJECTIONS
 
 T = TypeVar("T")
 
 
 class RedisTransport(Transport[Node]):
-    """One shard of a queue on a server: `RedisTransport(redis.Redis(), "gq:{default:0}")`.
+    """Low-level access to one shard of a queue.
 
-    The client tells where the server is; connections are the transport's own. Safe to
-    share between threads. Times are seconds, payloads bytes.
+    A transport is thread-safe and connects on first use. Durations are in seconds and payloads are
+    bytes. Its methods raise `InvalidArgument` for invalid arguments, and `ServerUnavailable` if
+    Redis cannot be reached.
+
+    Example::
+
+        transport = RedisTransport(redis.Redis(), "gq:{default:0}")
+        transport.publish("order-1", b"payload")
+        lease = transport.claim("worker-1", visibility=30)
+        transport.ack(lease)
+
+    Args:
+        client: A client for the server or cluster. The transport copies its options and opens its
+            own connections.
+        prefix: Key prefix of the shard.
+        arrival: Where a new group enters the ready set, `"fair"` (last) or `"front"`.
+        max_group_depth: Maximum number of messages in a group, or 0 for no limit.
+        patient: If False, fail within two seconds when the server doesn't respond.
+        failover_patience: How long calls wait for a new primary with Redis Cluster or Sentinel.
+        confirm: Number of replicas that must acknowledge each publish.
+        health: Outage state to share with other transports.
     """
 
     @property
     def client(self) -> redis.Redis:
-        """A plain client of the server that has the transport's own shard."""
+        """A redis-py client for the server that holds this transport's shard."""
         return self.client_of(self.prefix)
 
     def client_of(self, prefix: str) -> redis.Redis:
-        """Return a plain client of a shard's primary, the same one for shards on the same node.
+        """Return a redis-py client for a shard's primary.
 
-        It follows no failover. Raises ServerUnavailable when a cluster cannot be asked.
+        Shards on the same node share a client. It doesn't follow cluster failovers.
+
+        Args:
+            prefix: Key prefix of the shard.
         """
         forks.check()
         if (cluster := self.cluster) is None:
-            return self._first.client
-        return self._node(cluster, self._primary(cluster, prefix, anew=True)).client
+            return self._default_node.client
+        return self._node(cluster, self._primary(cluster, prefix, refresh=True)).client
 
     def publish(self, group: str, payload: bytes, priority: int = 0) -> str:
-        """Append one message to a group; return its id.
+        """Append a message to a group.
 
-        The tier 0..4 holds when the group is new; other integers are clamped. Raises
-        InvalidMessage, ServerOutOfMemory or ServerUnavailable.
+        Args:
+            group: Name of the group.
+            payload: The encoded message.
+            priority: The group's tier, clamped to the range 0 to 4. Only applies to a new group.
+
+        Returns:
+            The message id.
+
+        Raises:
+            InvalidMessage: If the group, payload or priority is invalid.
+            GroupFull: If the group has reached `max_group_depth`.
+            NotConfirmed: If fewer than `confirm` replicas acknowledged the message.
+            ServerOutOfMemory: If Redis has reached `maxmemory`.
         """
         envelope = raw_envelope(group, payload, priority)
         self.publish_envelopes([envelope])
@@ -71,47 +110,90 @@ class RedisTransport(Transport[Node]):
     def publish_envelopes(
         self, envelopes: Sequence[Envelope], *, prefix: str = "", route: Sequence[str] = ()
     ) -> calls.Duplicates:
-        """Store messages, all of them or none: up to 1,000, or 500 if any has options.
+        """Publish several messages atomically.
 
-        Returns the first ids of those that were duplicates and left out, by their place
-        in the sequence. Raises DedupConflict and GroupFull. `prefix` and `route` lead to another
-        shard of the queue, see core.router.
+        Args:
+            envelopes: Up to 1,000 messages, or 500 if any of them has options.
+            prefix: Key prefix of the shard. Defaults to the transport's.
+            route: Routing keys that the shard checks against its layout. See `core.router`.
+
+        Returns:
+            A mapping from the index of each skipped duplicate to the id of the original message.
+
+        Raises:
+            DedupConflict: If a dedup key is in use for different content.
+            GroupFull: If a group would exceed `max_group_depth`.
+            NotConfirmed: If fewer than `confirm` replicas acknowledged the messages.
         """
-        name, sequence = self._numbers.next_call()
+        name, sequence = self._sequences.acquire()
         try:
             duplicates = self.perform(self._publish_call(envelopes, name, sequence, prefix, route))
-        except REFUSALS:
-            self._numbers.answered(name, sequence)
+        except PUBLISH_REJECTIONS:
+            self._sequences.release(name, sequence)
             raise
         except Unconfirmed as error:
-            self._numbers.answered(name, sequence)
-            raise error.of_publishing(envelopes) from None
+            self._sequences.release(name, sequence)
+            raise error.as_publish_error(envelopes) from None
         except ServerUnavailable as error:
-            raise of_publishing(error) from error
-        self._numbers.answered(name, sequence)
+            raise as_publish_error(error) from error
+        self._sequences.release(name, sequence)
         return duplicates
 
     def claim(self, worker_id: str, visibility: float, min_priority: int = 0) -> Lease | None:
-        """Lease the head of the group that has waited longest, or return None.
+        """Lease the first message of the group that has waited longest.
 
-        Only tiers from min_priority up are looked at. The lease ends by itself after
-        `visibility` seconds.
+        Args:
+            worker_id: Unique name of the worker.
+            visibility: Seconds until the lease expires.
+            min_priority: The lowest tier to claim from.
+
+        Returns:
+            The lease, or None if no group is due.
         """
         return self.perform(self._claim_call(worker_id, visibility, min_priority))
 
     def ack(self, lease: Lease) -> int:
-        """Finish the message; return how many are left in its group. Raises StaleLease."""
+        """Acknowledge a message and remove it from its group.
+
+        Args:
+            lease: The lease returned by `claim()`.
+
+        Returns:
+            The number of messages left in the group.
+
+        Raises:
+            StaleLease: If the lease is no longer valid.
+        """
         return self.perform(self._ack_call(lease))
 
     def nack(self, lease: Lease, delay: float = 0, *, error: str = "") -> int:
-        """Give the message back after a failure, to be tried again after `delay` seconds.
+        """Record a failed delivery and schedule a retry.
 
-        Raises StaleLease.
+        Args:
+            lease: The lease returned by `claim()`.
+            delay: Seconds until the message is delivered again.
+            error: A description of the failure.
+
+        Returns:
+            The number of messages left in the group.
+
+        Raises:
+            StaleLease: If the lease is no longer valid.
         """
         return self.perform(self._nack_call(lease, delay, error))
 
     def settle(self, settlement: Settlement) -> int:
-        """End one delivery in any way; return the messages left. Raises StaleLease."""
+        """Settle a delivery with any outcome.
+
+        Args:
+            settlement: The lease and its outcome, such as `Settlement.ack(lease)`.
+
+        Returns:
+            The number of messages left in the group.
+
+        Raises:
+            StaleLease: If the lease is no longer valid.
+        """
         return self.perform(self._settle_call(settlement))
 
     def turn(
@@ -129,14 +211,31 @@ class RedisTransport(Transport[Node]):
         decode_leases: bool = True,
         hands: int | None = None,
     ) -> Turned:
-        """Settle what is finished and claim up to `want` groups, in one round trip.
+        """Settle finished deliveries and claim new groups in one round trip.
 
-        It takes more when over a thousand scheduled messages are due: they join their groups first.
+        More round trips are needed if over 1,000 scheduled messages are due, because they are moved
+        to their groups first.
 
-        After ServerUnavailable the turn may have happened, or may still: `recover` hands back
-        what it claimed, and given the turn's `number` keeps it from claiming later.
+        Args:
+            worker_id: Unique name of the worker.
+            settlements: The deliveries to settle.
+            want: Maximum number of groups to claim.
+            visibility: Seconds until the new leases expire.
+            free_threads: How many groups can be handled immediately. Defaults to `want`. Half of
+                the due groups beyond that are left for other workers.
+            preference: Which tiers to claim from, and which to prefer.
+            batch: Maximum number of messages per lease.
+            number: Sequence number of this call, for use with `recover()`, or 0 for none.
+            rates: Rate limits to apply unless an operator has overridden them.
+            decode_leases: If False, return raw rows instead of leases.
+            hands: Alias of `free_threads`.
 
-        See core.calls.turn for the options. `hands` is an alias of `free_threads`.
+        Returns:
+            The result of each settlement, and the new leases.
+
+        Raises:
+            ServerUnavailable: If there was no reply. The call may have run, or may still run. Use
+                `recover()` to release its leases and to stop it from claiming later.
         """
         flow = self._turn_flow(
             worker_id,
@@ -154,7 +253,16 @@ class RedisTransport(Transport[Node]):
         return run_flow(flow, self.perform, time.sleep)
 
     def renew(self, leases: Sequence[Lease], visibility: float, *, prefix: str = "") -> list[Lease]:
-        """Let leases last `visibility` seconds from now; return those that are lost."""
+        """Extend leases.
+
+        Args:
+            leases: The leases to extend.
+            visibility: Seconds from now until they expire.
+            prefix: Key prefix of the shard. Defaults to the transport's.
+
+        Returns:
+            The leases that were lost and could not be extended.
+        """
         return [
             lost
             for call in self._renew_calls(leases, visibility, prefix)
@@ -170,10 +278,18 @@ class RedisTransport(Transport[Node]):
         is_dead: bool = False,
         prefix: str = "",
     ) -> int:
-        """Hand back the worker's leases with later tokens than the last one it knows.
+        """Release the leases that a worker holds after a lost reply or a crash.
 
-        Its turns with numbers up to `upto_turn` claim nothing when they come after this. If the
-        worker `is_dead`, the deliveries count as crashes.
+        Args:
+            worker_id: Name of the worker.
+            after_token: The last fencing token that the worker received. Only leases with a higher
+                token are released.
+            upto_turn: Delayed `turn()` calls with a `number` up to this one will claim nothing.
+            is_dead: Whether to count the deliveries as crashes.
+            prefix: Key prefix of the shard. Defaults to the transport's.
+
+        Returns:
+            The number of leases released.
         """
         validators.check_recovery(worker_id, after_token, upto_turn)
         released, cursor = 0, "0"
@@ -200,143 +316,170 @@ class RedisTransport(Transport[Node]):
         goes_on: Callable[[], bool] | None = None,
         prefix: str = "",
     ) -> bool:
-        """Wait until a publish or another worker hints at work; False after the timeout.
+        """Block until a publisher or another worker sends a wake-up signal.
 
-        Hints carry no tier, so with `min_priority` this polls for a due group of that tier or above
-        instead. Where `breaks_off`, the wait also ends soon after `goes_on` returns False.
+        Args:
+            timeout_seconds: Maximum time to wait, capped at 2.5 seconds.
+            min_priority: If set, poll for a due group in this tier or above instead, because
+                wake-up signals have no tier.
+            goes_on: Called periodically. The wait ends early if it returns False, provided that
+                `breaks_off` is true.
+            prefix: Key prefix of the shard. Defaults to the transport's.
+
+        Returns:
+            True if there may be work, or False if the wait timed out or was interrupted.
         """
         if calls.validate_min_priority(min_priority):
             flow = self._poll_flow(timeout_seconds, min_priority, prefix, goes_on)
             return run_flow(flow, self._attempt, time.sleep)
         command = self._wait_command(timeout_seconds, prefix)
-        longest = float(command[-1]) + SOCKET_TIMEOUT_SECONDS
+        read_timeout = float(command[-1]) + SOCKET_TIMEOUT_SECONDS
         try:
-            hint = self._execute(prefix or self.prefix, Node.wait, command, longest, goes_on)
-        except ANY as error:
-            raise translated(error) from error
-        return hint is not None
+            wakeup = self._execute(prefix or self.prefix, Node.wait, command, read_timeout, goes_on)
+        except DRIVER_ERRORS as error:
+            raise translate_error(error) from error
+        return wakeup is not None
 
     @property
     def breaks_off(self) -> bool:
-        """Whether a wait for hints can be broken off."""
-        return self._first.direct is not None
+        """Whether `wait_for_hint()` can be interrupted by its `goes_on` callback."""
+        return self._default_node.direct is not None
 
     def perform(self, call: ScriptCall[T]) -> T:
-        """Send a call and decode its reply; repeat it when a reply was lost, if harmless.
+        """Run a script call, waiting out a failover and retrying when that is safe.
 
-        It waits for the end of a failover. Raises OutcomeUnknown when a repeated settlement finds
-        the lease gone.
+        Args:
+            call: A call built by `groupqueue.core.calls`.
+
+        Returns:
+            The decoded reply.
+
+        Raises:
+            OutcomeUnknown: If a settlement is retried after a lost reply and its lease is gone.
         """
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             return self._attempt(call)
         except ServerUnavailable as error:
-            return run_flow(self._repeated(call, error, began), self._attempt, time.sleep)
+            return run_flow(self._retry_flow(call, error, started_at), self._attempt, time.sleep)
 
     def begin(self, call: ScriptCall[T]) -> Callable[[], T]:
-        """Send a call; what is returned waits for its reply, decodes it, and raises any error.
+        """Send a script call without waiting for its reply.
 
-        So the caller can do something else while the server is at it. Nothing is repeated, and no
-        failover is waited for.
+        Unlike `perform()`, this neither retries nor waits for a failover.
+
+        Args:
+            call: A call built by `groupqueue.core.calls`.
+
+        Returns:
+            A function that waits for the reply and decodes it. Any error is raised by that
+                function.
         """
         if self._confirmation(call):
             return partial(self._attempt, call)
         try:
-            reply = self._begin(call.prefix, ("EVALSHA", self._script(call).sha, *operands(call)))
-        except (*ANY, GroupQueueError) as error:  # an embedded server that does not start is ours
-            reply = partial(_fail, error)
+            reply = self._begin(
+                call.prefix, ("EVALSHA", self._script(call).sha, *eval_arguments(call))
+            )
+        except (
+            *DRIVER_ERRORS,
+            GroupQueueError,
+        ) as error:  # The latter if the embedded server fails to start.
+            reply = partial(_raise, error)
         return lambda: call.decode(self._evaluate(call, reply))
 
     def close(self) -> None:
         """Close the connections; the transport opens new ones if it is used again."""
         forks.check()
-        for node in (self._first, *self._nodes.values()):
+        for node in (self._default_node, *self._nodes.values()):
             node.close()
 
     def close_idle(self) -> None:
         """Close the connections that no call is using."""
         forks.check()
-        for node in (self._first, *self._nodes.values()):
+        for node in (self._default_node, *self._nodes.values()):
             node.close_idle()
 
     def _new_node(self, client: Any) -> Node:
-        return Node(own_client(client, patient=self._patient), in_cluster=bool(self.cluster))
+        return Node(clone_client(client, patient=self._patient), in_cluster=bool(self.cluster))
 
     def _attempt(self, call: ScriptCall[T]) -> T:
         return call.decode(self._evaluate(call))
 
     def _evaluate(self, call: ScriptCall[Any], reply: Callable[[], Any] | None = None) -> Any:
-        """Return the server's reply to a script; `reply` gives that to what was sent before."""
+        """Run a script and return its raw reply. Pass `reply` if the call was already sent."""
         script, confirmation = self._script(call), self._confirmation(call)
         if self._health.outages and not reply:
             self._reject_frozen_server(call)
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             try:
                 if reply:
                     result = reply()
                 else:
-                    command = ("EVALSHA", script.sha, *operands(call))
-                    result = self._execute(call.prefix, Node.ask, command, confirmation)
+                    command = ("EVALSHA", script.sha, *eval_arguments(call))
+                    result = self._execute(call.prefix, Node.execute, command, confirmation)
             except NO_SCRIPT:
-                command = ("EVAL", script.source, *operands(call))
-                result = self._execute(call.prefix, Node.ask, command, confirmation)
+                command = ("EVAL", script.source, *eval_arguments(call))
+                result = self._execute(call.prefix, Node.execute, command, confirmation)
         except Unconfirmed:
             self._health.record_success(self.node_of(call.prefix))
             raise
-        except ANY as error:
-            self._record_error(None, call.prefix, error, began)
-            raise translated(error) from error
+        except DRIVER_ERRORS as error:
+            self._record_error(None, call.prefix, error, started_at)
+            raise translate_error(error) from error
         if self._health.outages:
             self._health.record_success(None)
         return result
 
-    def _execute(self, prefix: str, method: Callable[..., Any], *given: Any) -> Any:
-        """Call a method of the node that has a shard."""
+    def _execute(self, prefix: str, method: Callable[..., Any], *args: Any) -> Any:
+        """Call a `Node` method on a shard's primary, following MOVED redirects."""
         forks.check()
         if (cluster := self.cluster) is None:
-            return method(self._first, *given)
-        for _ in range(MOST_REDIRECTIONS):
+            return method(self._default_node, *args)
+        for _ in range(MAX_REDIRECTS):
             address = self._primary(cluster, prefix)
             self._reject_frozen_node(address)
-            with self._visiting(cluster, address, prefix):
-                return method(self._node(cluster, address), *given)
-        raise NotReached(NO_AGREEMENT)
+            with self._track_command(cluster, address, prefix):
+                return method(self._node(cluster, address), *args)
+        raise NotReached(TOO_MANY_REDIRECTS)
 
     def _begin(self, prefix: str, command: Command) -> Callable[[], Any]:
-        """Send a command to the node that has a shard; what is returned gives the reply."""
+        """Send a command to a shard's primary, and return a function that waits for the reply."""
         forks.check()
         if (cluster := self.cluster) is None:
-            return self._first.begin(command)
+            return self._default_node.begin(command)
         address = self._primary(cluster, prefix)
         self._reject_frozen_node(address)
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             reply = self._node(cluster, address).begin(command)
-        except ANY as error:
-            cluster.note_failure(address, error)
-            self._record_error(address, prefix, error, began)
+        except DRIVER_ERRORS as error:
+            cluster.record_failure(address, error)
+            self._record_error(address, prefix, error, started_at)
             raise
 
         def finish() -> Any:
-            with self._visiting(cluster, address, prefix):
+            with self._track_command(cluster, address, prefix):
                 return reply()
-            return self._execute(prefix, Node.ask, command)
+            return self._execute(prefix, Node.execute, command)
 
         return finish
 
-    def _primary(self, cluster: Cluster, prefix: str, *, anew: bool = False) -> Address:
-        """Return where a shard is; ask the cluster if that is in doubt."""
-        if address := cluster.trusted_primary(prefix, anew=anew):
+    def _primary(self, cluster: Cluster, prefix: str, *, refresh: bool = False) -> Address:
+        """Return the address of a shard's primary, refreshing the slot map if necessary."""
+        if address := cluster.cached_primary(prefix, refresh=refresh):
             return address
-        search = Search(cluster, prefix, self._health.is_frozen)
+        search = PrimarySearch(cluster, prefix, self._health.is_frozen)
         for address, quick in search:
-            with self._asking(search, address, quick=quick):
-                cluster.learn(address, self._node(cluster, address, quick=quick).ask(SLOTS))
-        for node in self._departed(cluster):
+            with self._track_query(search, address, quick=quick):
+                cluster.update_slots(
+                    address, self._node(cluster, address, quick=quick).execute(CLUSTER_SLOTS)
+                )
+        for node in self._removed_nodes(cluster):
             node.close_idle()
         return search.result()
 
 
-def _fail(error: Exception) -> Any:
+def _raise(error: Exception) -> Any:
     raise error

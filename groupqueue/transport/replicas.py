@@ -19,7 +19,7 @@ from groupqueue.transport.driver import replication
 from groupqueue.transport.driver.clients import has_sentinels, is_fake
 from groupqueue.transport.driver.clusters import Address
 from groupqueue.transport.driver.sentinels import SentinelMonitor
-from groupqueue.transport.errors import ANY, NOT_TOLD, translated
+from groupqueue.transport.errors import DRIVER_ERRORS, RESPONSE_ERROR, translate_error
 from groupqueue.transport.redis import RedisTransport
 
 T = TypeVar("T")
@@ -48,7 +48,7 @@ class ReplicaWaiter:
         """Return whether a shard has a replica, connected or not, or CONFIRM requires one.
 
         Raises:
-            ReplicasUnavailable: If the server refuses to say.
+            ReplicasUnavailable: If the server rejects the query.
             ServerUnavailable: If the server or all Sentinels cannot be reached.
         """
         if self._transport.confirm:
@@ -61,11 +61,11 @@ class ReplicaWaiter:
             if node not in self._is_replicated:
                 self._is_replicated[node] = self._discover(client)
             return self._is_replicated[node]
-        except NOT_TOLD as error:
+        except RESPONSE_ERROR as error:
             message = f"cannot determine whether {prefix} has replicas: {error}"
             raise ReplicasUnavailable(message) from error
-        except ANY as error:
-            raise translated(error) from error
+        except DRIVER_ERRORS as error:
+            raise translate_error(error) from error
 
     def perform(self, call: ScriptCall[T]) -> T:
         """Perform a repeatable call. If it requires any replica, wait for all that are online.
@@ -119,7 +119,7 @@ class ReplicaWaiter:
             return True
         previous, self._epoch = self._epoch, self._sentinels.stable_epoch()
         if self._epoch is not None and self._epoch != previous:
-            self._transport.close_idle()  # Open connections may lead to the former primary.
+            self._transport.close_idle()  # Open connections may point to the former primary.
         return self._epoch is not None and self._epoch == previous
 
     def _count_online(self, prefix: str) -> int:
@@ -133,7 +133,7 @@ class ReplicaWaiter:
     def _recount(self, prefix: str, *, minimum: int) -> None:
         node = self._transport.node_of(prefix)
         # On an error the last count stays, and the next call waits for the failover.
-        with suppress(ServerUnavailable, *ANY):
+        with suppress(ServerUnavailable, *DRIVER_ERRORS):
             info = _replication_info(self._transport.client_of(prefix))
             replicas = [info[name] for name in info if re.fullmatch(r"slave\d+", name)]
             online = sum(replica.get("state") == "online" for replica in replicas)
@@ -148,7 +148,7 @@ def _replication_info(client: redis.Redis) -> Any:
 def _primary_knows_replica(client: redis.Redis, *info_fields: str) -> bool:
     try:
         info = _replication_info(client)
-    except NOT_TOLD:  # INFO is an optional permission.
+    except RESPONSE_ERROR:  # INFO is an optional permission.
         return bool(client.wait(1, replication.WAIT_MS))
     return any(info.get(field) for field in info_fields)
 
@@ -157,7 +157,7 @@ def _cluster_knows_replica(client: redis.Redis) -> bool:
     try:
         # Unlike CLUSTER SLOTS, this lists replicas that have failed or never synced.
         reply = client.execute_command("CLUSTER", "NODES")
-    except NOT_TOLD:
+    except RESPONSE_ERROR:
         # A primary keeps its backlog for an hour, by default, after the last replica has left.
         return _primary_knows_replica(client, "connected_slaves", "repl_backlog_active")
     nodes = [line.split()[:4] for line in reply.splitlines() if line]
@@ -169,6 +169,6 @@ def _cluster_knows_replica(client: redis.Redis) -> bool:
     }
     if any(primary_id in own_ids for *_, primary_id in nodes):
         return True
-    with suppress(NOT_TOLD):  # A new replica connects before gossip announces it.
+    with suppress(RESPONSE_ERROR):  # A new replica connects before gossip announces it.
         return bool(_replication_info(client).get("connected_slaves"))
     return False

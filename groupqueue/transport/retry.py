@@ -1,4 +1,4 @@
-"""What follows a call that found its server unavailable? Decided here for both executors."""
+"""Retry calls that failed because Redis was unavailable. Shared by both transports."""
 
 from __future__ import annotations
 
@@ -19,70 +19,79 @@ from groupqueue.exceptions import (
     StaleLease,
     WrongShards,
 )
-from groupqueue.transport.errors import REFUSED, NotReached, after_both, of_repetition
+from groupqueue.transport.errors import (
+    SERVER_REJECTIONS,
+    NotReached,
+    combine_errors,
+    rejected_retry_error,
+)
 
 T = TypeVar("T")
 
-# A publish that was refused in so many words was answered.
-REFUSALS = (DedupConflict, GroupFull, MessagesMigrating, WrongShards)
+# Errors that a publish script returns as its reply, so the outcome is known.
+PUBLISH_REJECTIONS = (DedupConflict, GroupFull, MessagesMigrating, WrongShards)
 
-SHORTEST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.02, 0.4
+MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.02, 0.4
 
 
-def repeated(call: ScriptCall[T], error: ServerUnavailable, pauses: Iterable[float]) -> Flow[T]:
-    """Send a call again after each pause, while it is repeatable or has surely done nothing.
+def retry_call(call: ScriptCall[T], error: ServerUnavailable, delays: Iterable[float]) -> Flow[T]:
+    """Retry a call after each delay, provided that it is idempotent or was never executed.
 
-    Raises what is known of all attempts together.
+    The final error reflects all attempts, including any whose outcome is unknown.
     """
-    for pause_seconds in pauses:
-        is_undone = isinstance(error, NotReached)
-        if not (call.repeatable or is_undone):
+    for delay_seconds in delays:
+        never_executed = isinstance(error, NotReached)
+        if not (call.repeatable or never_executed):
             break
-        yield pause_seconds
+        yield delay_seconds
         try:
             return cast(T, (yield call))
-        except ServerUnavailable as again:
-            error = after_both(error, again)
+        except ServerUnavailable as retry_error:
+            error = combine_errors(error, retry_error)
         except StaleLease as stale:
-            if is_undone:
+            if never_executed:
                 raise
             raise OutcomeUnknown(stale.lease) from stale
-        except REFUSED as refusal:
-            raise of_repetition(error, refusal) from refusal
-        except REFUSALS as refusal:
-            if is_undone or not _is_numbered(call) or (yield from _is_final(call, error, refusal)):
+        except SERVER_REJECTIONS as rejection:
+            raise rejected_retry_error(error, rejection) from rejection
+        except PUBLISH_REJECTIONS as rejection:
+            if (
+                never_executed
+                or not _has_sequence_number(call)
+                or (yield from _confirm_rejection(call, error, rejection))
+            ):
                 raise
     raise error
 
 
-def pauses_within(pauses: Iterable[float], seconds: float) -> Iterator[float]:
-    """Give these pauses, but no further one after so many seconds."""
-    until = time.monotonic() + seconds
-    for pause_seconds in pauses:
-        yield pause_seconds
-        if time.monotonic() >= until:
+def delays_within(delays: Iterable[float], seconds: float) -> Iterator[float]:
+    """Yield the given delays until `seconds` have passed."""
+    deadline = time.monotonic() + seconds
+    for delay_seconds in delays:
+        yield delay_seconds
+        if time.monotonic() >= deadline:
             return
 
 
-def pauses_until(until: float) -> Iterator[float]:
-    """Give growing pauses up to a moment; uneven ones, or all callers would return at once."""
+def backoff_until(deadline: float) -> Iterator[float]:
+    """Yield exponential delays until the deadline, with jitter to spread out the retries."""
     yield 0.0
-    longest = SHORTEST_PAUSE_SECONDS
-    while (left := until - time.monotonic()) > 0:
-        yield min(left, random.SystemRandom().uniform(longest / 2, longest))
-        longest = min(2 * longest, LONGEST_PAUSE_SECONDS)
+    max_delay = MIN_BACKOFF_SECONDS
+    while (remaining := deadline - time.monotonic()) > 0:
+        yield min(remaining, random.SystemRandom().uniform(max_delay / 2, max_delay))
+        max_delay = min(2 * max_delay, MAX_BACKOFF_SECONDS)
 
 
-def _is_numbered(call: ScriptCall[Any]) -> bool:
-    """Say whether a call is a publisher's; rows of an outbox are known by their ids instead."""
+def _has_sequence_number(call: ScriptCall[Any]) -> bool:
+    """Return whether a call has a sequence number. Outbox rows are deduplicated by id instead."""
     return call.script in ("publish", "publish_with") and not str(call.arguments[0]).startswith("@")
 
 
-def _is_final(
-    call: ScriptCall[Any], error: ServerUnavailable, refusal: GroupQueueError
+def _confirm_rejection(
+    call: ScriptCall[Any], error: ServerUnavailable, rejection: GroupQueueError
 ) -> Flow[bool]:
-    """Say whether a refused publish stays so, though an earlier attempt may be on its way."""
+    """Block any earlier attempt still in flight, and return whether the rejection stands."""
     try:
         return bool((yield calls.consume_sequence_number(call)))
     except GroupQueueError:
-        raise of_repetition(error, refusal) from refusal
+        raise rejected_retry_error(error, rejection) from rejection

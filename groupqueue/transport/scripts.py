@@ -1,4 +1,4 @@
-"""How the Lua files become scripts that a server runs."""
+"""Load Lua scripts and expand their includes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,13 @@ if fault then return redis.error_reply("ARGUMENTS " .. fault) end
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """One script as sent: its source and the SHA1 that EVALSHA names it by."""
+    """An assembled Lua script.
+
+    Attributes:
+        name: Name of the script, without its directory or extension.
+        source: The source to send with EVAL.
+        sha: The SHA1 digest to send with EVALSHA.
+    """
 
     name: str
     source: str
@@ -31,9 +37,15 @@ class Script:
 
 @cache
 def load(name: str, *, shebang: bool = True) -> Script:
-    """Read `lua/<area>/<name>.lua` with its includes; the first line declares its flags.
+    """Assemble the script `lua/<area>/<name>.lua`.
 
-    `shebang=False` leaves that line out, for servers that do not know it (fakeredis).
+    Args:
+        name: Name of the script, such as `"publish"`.
+        shebang: Whether to add the `#!lua` line that declares the script's flags. fakeredis doesn't
+            support it.
+
+    Returns:
+        The script with its includes expanded and its comments removed.
 
     Raises:
         FileNotFoundError: If there is no script with this name.
@@ -45,7 +57,7 @@ def load(name: str, *, shebang: bool = True) -> Script:
     flags = _FLAGS.search(script.text)
     if flags is None:
         raise ValueError(f"{script.file} has no FLAGS line in its header")
-    body = _expanded(script, seen=set(), path=())
+    body = _expand_includes(script, seen=set(), path=())
     source = _without_comments(body)
     if shebang:
         source = f"#!lua flags={flags[1]}\n{source}" if flags[1] else f"#!lua\n{source}"
@@ -53,9 +65,12 @@ def load(name: str, *, shebang: bool = True) -> Script:
 
 
 def exported() -> str:
-    """Return `publish` for other programs, with the checks that our own calls get in Python."""
+    """Return the source of the `publish` script for use from other languages.
+
+    It includes the argument validation that groupqueue otherwise performs in Python.
+    """
     shebang, _, body = load("publish").source.partition("\n")
-    checks = _expanded(_Source(__file__, _CHECKS), seen=set(), path=())
+    checks = _expand_includes(_Source(__file__, _CHECKS), seen=set(), path=())
     return f"{shebang}\n{_without_comments(checks)}{body}"
 
 
@@ -110,11 +125,11 @@ def _register(sources: dict[str, _Source], kind: str, name: str, source: _Source
     sources[name] = source
 
 
-def _expanded(source: _Source, *, seen: set[str], path: tuple[str, ...]) -> str:
-    """Put each include in place of its first mention; a circle is an error.
+def _expand_includes(source: _Source, *, seen: set[str], path: tuple[str, ...]) -> str:
+    """Expand each include at its first occurrence. Circular includes are an error.
 
-    A server runs the whole text for each call, and each function in it costs. A lazy include
-    defines its functions when it is called: what it includes itself is for it alone.
+    Redis evaluates every function definition on every call. A lazy include defers that cost until
+    it is called, and its own includes are only visible inside it.
     """
     if invalid := _INVALID_DIRECTIVE.search(source.text):
         raise ValueError(f"{source.file} has an invalid directive: {invalid[0]!r}")
@@ -132,18 +147,18 @@ def _expanded(source: _Source, *, seen: set[str], path: tuple[str, ...]) -> str:
             )
         seen.add(name)
         inner = seen if kind == "include" else set(seen)
-        body = _expanded(section, seen=inner, path=(*path, name))
-        return body if kind == "include" else _lazily(name, body)
+        body = _expand_includes(section, seen=inner, path=(*path, name))
+        return body if kind == "include" else _wrap_lazy(name, body)
 
     return _INCLUDE.sub(replacement, source.text)
 
 
-def _lazily(name: str, body: str) -> str:
+def _wrap_lazy(name: str, body: str) -> str:
     inner = "".join(f"  {line}\n" for line in body.splitlines())
     return f"local function {name}(...)\n{inner}  return {name}(...)\nend\n"
 
 
 def _without_comments(text: str) -> str:
-    """Drop comment lines and blank ones: a server keeps every script's text in memory."""
+    """Remove comments and blank lines, because Redis keeps each script's source in memory."""
     lines = (line for line in text.splitlines() if line.strip())
     return "\n".join(line for line in lines if not line.lstrip().startswith("--")) + "\n"

@@ -12,7 +12,7 @@ from groupqueue.core.calls import ScriptCall
 from groupqueue.core.topology import MAX_SHARDS
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.connections import new_transport
-from groupqueue.transport.driver.clusters import Address, shown
+from groupqueue.transport.driver.clusters import Address, format_address
 from groupqueue.transport.errors import ASK
 from groupqueue.transport.redis import RedisTransport
 
@@ -38,7 +38,10 @@ def get_placement(queue: str) -> Placement | None:
     primaries = sorted(cluster.primaries())
     in_use = range(shards.layout.in_use)
     return Placement(
-        {shown(node): [shard for shard in in_use if owners[shard] == node] for node in primaries},
+        {
+            format_address(node): [shard for shard in in_use if owners[shard] == node]
+            for node in primaries
+        },
         _shards_needed(owners, primaries),
     )
 

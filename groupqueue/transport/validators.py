@@ -1,4 +1,4 @@
-"""What may a caller hand to a transport? Wrong arguments are named before anything is sent."""
+"""Validate a transport's arguments before anything is sent."""
 
 from __future__ import annotations
 
@@ -15,84 +15,86 @@ ARRIVALS = ("fair", "front")
 
 
 def check_shard(prefix: object, arrival: object, max_group_depth: object) -> None:
-    """Raise InvalidArgument unless these can be a shard's."""
+    """Raise InvalidArgument if a shard option is invalid."""
     if not isinstance(prefix, str) or not prefix:
-        raise InvalidArgument(f"prefix must be a text like 'gq:{{default:0}}', not {prefix!r}")
+        raise InvalidArgument(f"prefix must be a string such as 'gq:{{default:0}}', got {prefix!r}")
     if arrival not in ARRIVALS:
-        raise InvalidArgument(f"arrival must be 'fair' or 'front', not {arrival!r}")
+        raise InvalidArgument(f"arrival must be 'fair' or 'front', got {arrival!r}")
     if type(max_group_depth) is not int or max_group_depth < 0:
         raise InvalidArgument(
-            f"max_group_depth must be an integer from 0 up, not {max_group_depth!r}"
+            f"max_group_depth must be a non-negative integer, got {max_group_depth!r}"
         )
 
 
 def check_failover(patience: Any, confirm: object) -> None:
-    """Raise InvalidArgument unless a transport can go by these in a failover."""
+    """Raise InvalidArgument if a failover option is invalid."""
     if type(patience) not in (int, float) or not 0 <= patience <= MAX_FAILOVER_SECONDS:
         raise InvalidArgument(
-            f"failover_patience must be 0 to {MAX_FAILOVER_SECONDS} seconds, not {patience!r}"
+            f"failover_patience must be from 0 to {MAX_FAILOVER_SECONDS} seconds, got {patience!r}"
         )
     check_number(confirm, "confirm")
 
 
 def check_worker_id(worker_id: object) -> None:
-    """Raise InvalidArgument unless leases can be held under that name."""
-    # Numbers are sent as text, so that a process id will do.
+    """Raise InvalidArgument if the worker id is empty or has the wrong type."""
+    # Integers are accepted so that a process id can be used.
     if not isinstance(worker_id, str | bytes | int) or worker_id in ("", b""):
         raise InvalidArgument(
-            "worker_id must be a text that no other worker has, such as 'worker-1': it says who"
-            f" holds a lease; not {worker_id!r}"
+            f"worker_id must be a unique, non-empty string such as 'worker-1', got {worker_id!r}"
         )
 
 
 def check_lease(lease: object) -> None:
-    """Raise InvalidArgument for anything but a lease."""
+    """Raise InvalidArgument if the value is not a Lease."""
     if not isinstance(lease, Lease):
-        why = ": claim returns None when no group is due" if lease is None else ""
+        hint = ": claim() returns None when no group is due" if lease is None else ""
         raise InvalidArgument(
-            f"lease must be a Lease, as claim returns it, not {_shown(lease)}{why}"
+            f"lease must be a Lease returned by claim(), got {_describe_type(lease)}{hint}"
         )
 
 
 def check_settlement(settlement: object) -> None:
-    """Raise InvalidArgument for anything but a settlement."""
+    """Raise InvalidArgument if the value is not a Settlement."""
     if not isinstance(settlement, Settlement):
         raise InvalidArgument(
-            "a settlement is made by Settlement.ack(lease), retry, release, dead or halt; it is not"
-            f" {_shown(settlement)}"
+            "settlement must be a Settlement, such as Settlement.ack(lease), got"
+            f" {_describe_type(settlement)}"
         )
 
 
-def check_list(items: object, kind: type, name: str) -> None:
-    """Raise InvalidArgument for anything but a list, or the like, of such things."""
-    if not isinstance(items, Sequence) or isinstance(items, kind):  # a Lease is a tuple, too
-        raise InvalidArgument(f"{name} must be a list of {kind.__name__}s, not {_shown(items)}")
+def check_list(items: object, item_type: type, name: str) -> None:
+    """Raise InvalidArgument if `items` is not a sequence of `item_type`."""
+    if not isinstance(items, Sequence) or isinstance(items, item_type):  # a Lease is a tuple, too
+        raise InvalidArgument(
+            f"{name} must be a list of {item_type.__name__}s, got {_describe_type(items)}"
+        )
     for index, item in enumerate(items):
-        if not isinstance(item, kind):
+        if not isinstance(item, item_type):
             raise InvalidArgument(
-                f"{name} must be a list of {kind.__name__}s: {name}[{index}] is {_shown(item)}"
+                f"{name} must be a list of {item_type.__name__}s,"
+                f" got {_describe_type(item)} at {name}[{index}]"
             )
 
 
 def check_number(number: object, name: str) -> None:
-    """Raise InvalidArgument for anything but an integer from 0 up."""
+    """Raise InvalidArgument if the value is not a non-negative integer."""
     if type(number) is not int or number < 0:
-        raise InvalidArgument(f"{name} must be an integer from 0 up, not {number!r}")
+        raise InvalidArgument(f"{name} must be a non-negative integer, got {number!r}")
 
 
 def check_recovery(worker_id: object, after_token: object, upto_turn: object) -> None:
-    """Raise InvalidArgument unless a worker's leases can be handed back by these."""
+    """Raise InvalidArgument if an argument of `recover()` is invalid."""
     check_worker_id(worker_id)
     check_number(after_token, "after_token")
     check_number(upto_turn, "upto_turn")
 
 
 def check_timeout(seconds: object) -> None:
-    """Raise InvalidArgument for anything but a number of seconds; below 0 it is over at once."""
+    """Raise InvalidArgument if the timeout is not a number. Negative values are allowed."""
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or math.isnan(seconds):
-        raise InvalidArgument(f"timeout_seconds must be a number of seconds, not {seconds!r}")
+        raise InvalidArgument(f"timeout_seconds must be a number of seconds, got {seconds!r}")
 
 
-def _shown(thing: Any) -> str:
-    """Name a thing without its content: a lease has a payload in it."""
-    return "None" if thing is None else f"a {type(thing).__name__}"
+def _describe_type(value: Any) -> str:
+    """Describe a value by its type only, because it may contain a payload."""
+    return "None" if value is None else type(value).__name__

@@ -81,7 +81,7 @@ def proxy(server: Server) -> Iterator[Proxy]:
 def instant_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have lost calls repeated at once, and as often on a slow machine as on a fast one."""
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", (0.0,) * 4)
-    monkeypatch.setattr("groupqueue.transport.base.REPEAT_WITHIN_SECONDS", ONE_HOUR)
+    monkeypatch.setattr("groupqueue.transport.base.RETRY_WINDOW_SECONDS", ONE_HOUR)
 
 
 @pytest.fixture

@@ -167,7 +167,7 @@ def is_in_use(directory: Path) -> bool:
 def is_gone(directory: Path) -> bool:
     """Return whether neither server nor keeper is left."""
     answer = daemon.probe(embedded.socket_path(directory))
-    return answer is daemon.PingResult.ABSENT and not daemon.is_kept(directory)
+    return answer is daemon.PingResult.ABSENT and not daemon.is_running(directory)
 
 
 def wait_until_gone(directory: Path) -> None:
@@ -214,11 +214,11 @@ def test_a_server_whose_keeper_was_killed_gets_a_keeper_again(directory):
     embedded.ensure_running(directory)
     ask(directory, "SET", "kept", "yes")
     os.kill(keeper_pid(directory), signal.SIGKILL)
-    wait_until(lambda: not daemon.is_kept(directory), "the keeper has ended")
+    wait_until(lambda: not daemon.is_running(directory), "the keeper has ended")
 
     embedded.ensure_running(directory)
 
-    assert daemon.is_kept(directory)
+    assert daemon.is_running(directory)
     assert ask(directory, "GET", "kept") == b"yes"
 
 
@@ -293,7 +293,7 @@ def test_a_removed_socket_comes_back_with_the_data(directory):
     embedded.ensure_running(directory)
 
     assert ask(directory, "GET", "kept") == b"yes"
-    assert daemon.is_kept(directory)
+    assert daemon.is_running(directory)
 
 
 def test_a_server_whose_directory_was_removed_makes_way_for_the_next_one(directory):

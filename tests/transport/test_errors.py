@@ -13,10 +13,10 @@ from groupqueue.exceptions import (
 from groupqueue.transport.errors import (
     ANY,
     NotReached,
-    after_both,
-    of_publishing,
-    of_repetition,
-    translated,
+    as_publish_error,
+    combine_errors,
+    rejected_retry_error,
+    translate_error,
 )
 
 UNAVAILABLE = [
@@ -67,7 +67,7 @@ def test_an_error_of_the_driver_becomes_ours_and_keeps_its_text():
         (WRONG_TYPE, WrongKeyType),
     ):
         for error in errors:
-            ours = translated(error)
+            ours = translate_error(error)
             assert (type(ours), str(error) in str(ours)) == (expected, True), error
             assert isinstance(error, ANY)
 
@@ -79,17 +79,23 @@ def test_a_user_without_a_permission_is_sent_to_its_rules():
         "ACL failure in script: User shop has no permissions to run the 'xadd' command",
     ]:
         kind = driver.NoPermissionError if said.startswith("this") else driver.ResponseError
-        assert "the Redis user may not do this; see its ACL rules" in str(translated(kind(said)))
+        assert "the Redis user may not do this; see its ACL rules" in str(
+            translate_error(kind(said))
+        )
 
 
 def test_a_publish_is_only_undone_for_sure_when_no_attempt_can_have_arrived():
     lost, refused = ServerUnavailable("the reply was lost"), NotReached("no server there")
 
-    undone = of_publishing(after_both(refused, refused))
-    unknown = [after_both(lost, refused), after_both(refused, lost), after_both(lost, lost)]
+    undone = as_publish_error(combine_errors(refused, refused))
+    unknown = [
+        combine_errors(lost, refused),
+        combine_errors(refused, lost),
+        combine_errors(lost, lost),
+    ]
 
     assert str(undone) == "no server there; nothing was stored"
-    for error in map(of_publishing, unknown):
+    for error in map(as_publish_error, unknown):
         assert str(error).endswith("; it is not known whether the messages were stored")
     assert str(unknown[0]) == "no server there"
 
@@ -98,8 +104,8 @@ def test_a_refused_repetition_says_nothing_of_a_call_that_was_not_answered():
     lost, refused = ServerUnavailable("the reply was lost"), NotReached("no server there")
     refusal = ServerOutOfMemory("maxmemory")
 
-    assert of_repetition(refused, refusal) is refusal
-    unknown = of_repetition(lost, refusal)
+    assert rejected_retry_error(refused, refusal) is refusal
+    unknown = rejected_retry_error(lost, refusal)
     assert type(unknown) is ServerUnavailable
     assert str(unknown) == "no answer, and then a refusal of the same call (maxmemory)"
     assert unknown.__cause__ is refusal

@@ -1,4 +1,4 @@
-"""What may the Redis user of a queue not do that groupqueue needs?"""
+"""Check that a queue's Redis user has the ACL permissions that groupqueue needs."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 
 from groupqueue.transport.redis import RedisTransport
 
-# Every command that groupqueue sends or its scripts call, as one complete example: asked
-# about one whose arguments are missing, a server may read beyond them and crash.
+# A complete example of every command that groupqueue or its scripts send. The arguments are
+# required: checking a command without them can make the server read out of bounds and crash.
 EXAMPLES = (
     "BLPOP KEY 0",
     "DEL KEY",
@@ -61,53 +61,52 @@ EXAMPLES = (
 _SLOTS = "cluster|slots"
 COMMANDS = tuple(example.split()[0].lower() for example in EXAMPLES)
 
-# Asks and does nothing. Servers before Redis 7.0, which are too old, cannot be asked, and
-# neither can fakeredis. A command that the server does not have, as it was renamed, is an
-# error to it, and as good as refused.
-_ASK = """
-local refused = {}
+# Checks permissions without running the commands. `acl_check_cmd` is not available in fakeredis or
+# before Redis 7.0. It raises an error for a renamed command, which counts as denied.
+_CHECK_SCRIPT = """
+local denied = {}
 for index, example in ipairs(redis.acl_check_cmd and ARGV or {}) do
   local words = {}
   for word in string.gmatch(example, "%S+") do
     words[#words + 1] = word == "KEY" and KEYS[1] .. ":permissions" or word
   end
   local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(words))
-  if not (is_known and is_allowed) then refused[#refused + 1] = string.lower(words[1]) end
+  if not (is_known and is_allowed) then denied[#denied + 1] = string.lower(words[1]) end
 end
-return refused
+return denied
 """
 
 
-def needed_commands(transport: RedisTransport) -> list[str]:
+def required_commands(transport: RedisTransport) -> list[str]:
     """Return all commands that a transport's user needs, as ACL rules name them."""
-    return [*COMMANDS, *(name for name, _ in _further(transport))]
+    return [*COMMANDS, *(name for name, _ in _extra_commands(transport))]
 
 
-def refused_commands(transport: RedisTransport, prefix: str = "") -> list[str]:
-    """Return the commands that the user needs and may not send for a shard's keys, in small
-    letters.
+def denied_commands(transport: RedisTransport, prefix: str = "") -> list[str]:
+    """Return the lowercase names of required commands that are denied for a shard's keys.
 
-    Raises the driver's NoPermissionError when the user may not even ask.
+    Raises:
+        redis.exceptions.NoPermissionError: If the user is not allowed to run the check itself.
     """
     prefix = prefix or transport.prefix
-    examples = [*EXAMPLES, *(example for _, example in _further(transport))]
-    refused: list[bytes] = transport.client_of(prefix).eval(_ASK, 1, prefix, *examples)
-    names = [_SLOTS if name == b"cluster" else name.decode() for name in refused]
-    # Without INFO there is only less to know. The driver sends PING for health checks alone.
+    examples = [*EXAMPLES, *(example for _, example in _extra_commands(transport))]
+    denied: list[bytes] = transport.client_of(prefix).eval(_CHECK_SCRIPT, 1, prefix, *examples)
+    names = [_SLOTS if name == b"cluster" else name.decode() for name in denied]
+    # INFO is only used for diagnostics, and redis-py only sends PING for health checks.
     checks_health = transport.connection_options.get("health_check_interval")
-    dispensable = ["info"] if checks_health else ["info", "ping"]
-    return [name for name in names if name not in dispensable]
+    optional = ["info"] if checks_health else ["info", "ping"]
+    return [name for name in names if name not in optional]
 
 
 def acl_rule(transport: RedisTransport, commands: Sequence[str]) -> str:
-    """Return the command that permits these commands to the transport's user."""
+    """Return an ACL SETUSER command that grants `commands` to the transport's user."""
     user = transport.connection_options.get("username") or "default"
     prefix = transport.prefix.partition(":")[0]
     return f"ACL SETUSER {user} ~{prefix}:* " + " ".join(f"+{command}" for command in commands)
 
 
-def _further(transport: RedisTransport) -> Iterator[tuple[str, str]]:
-    """Give name and example of the commands that only some transports send."""
+def _extra_commands(transport: RedisTransport) -> Iterator[tuple[str, str]]:
+    """Yield the name and an example of each command that depends on the configuration."""
     if transport.cluster:
         yield _SLOTS, "CLUSTER SLOTS"
     if transport.confirm:

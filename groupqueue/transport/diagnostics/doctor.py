@@ -1,5 +1,4 @@
-"""What `doctor` asks a queue's server beyond what a worker must know before it starts:
-clock, memory and the version of the queue's layout."""
+"""Server checks for `doctor`: the preflight checks, plus clock, memory and schema version."""
 
 from __future__ import annotations
 
@@ -21,14 +20,16 @@ from groupqueue.transport.redis import RedisTransport
 
 Clock = Callable[[], float]
 
-MOST_CLOCK_SECONDS = 5.0
-MOST_MEMORY_SHARE = 0.8
+MAX_CLOCK_SKEW_SECONDS = 5.0
+MAX_MEMORY_RATIO = 0.8
 
 
 def check_queue(queue: str, *, clock: Clock = time.time) -> list[Finding]:
-    """Ask the queue's server and return all that an operator should know of it.
+    """Run all checks on a queue's servers and return the findings.
 
-    Raises ServerUnavailable or ServerRefused when it does not answer.
+    Raises:
+        ServerUnavailable: If no server can be reached.
+        ServerRefused: If the server rejects the connection.
     """
     transport = new_transport(queue, patient=False)
     try:
@@ -40,89 +41,96 @@ def check_queue(queue: str, *, clock: Clock = time.time) -> list[Finding]:
 def check_transport(
     transport: RedisTransport, prefixes: Sequence[str] = (), *, clock: Clock = time.time
 ) -> list[Finding]:
-    """The same for a transport at hand and these shards, or its own."""
-    examine = partial(_of_server, clock=clock, names_shards=len(prefixes) > 1)
-    return preflight.of_each_server(transport, prefixes, examine)
+    """Run all checks on the given shards, or on the transport's shard by default."""
+    check = partial(_check_server, clock=clock, show_shard=len(prefixes) > 1)
+    return preflight.check_each_server(transport, prefixes, check)
 
 
-def _of_server(
-    transport: RedisTransport, prefixes: Sequence[str], *, clock: Clock, names_shards: bool
+def _check_server(
+    transport: RedisTransport, prefixes: Sequence[str], *, clock: Clock, show_shard: bool
 ) -> list[Finding]:
-    found = preflight.of_server(transport, prefixes)
-    if any(finding.id == "permissions" for finding in found):
-        return found  # It may not be asked further.
+    findings = preflight.check_server(transport, prefixes)
+    if any(finding.id == "permissions" for finding in findings):
+        return findings  # The remaining checks could be denied too.
     client = transport.client_of(prefixes[0])
 
-    def first(judge: Callable[[redis.Redis, str], Finding | None]) -> Finding | None:
-        """Tell of one shard: the server's others would say the same."""
+    def first_finding(check: Callable[[redis.Redis, str], Finding | None]) -> Finding | None:
+        """Return the first finding only, since the server's other shards would repeat it."""
         for prefix in prefixes:
-            if finding := judge(client, prefix):
-                where = f"shard {prefix}: " if names_shards else ""
-                return finding._replace(text=where + finding.text)
+            if finding := check(client, prefix):
+                label = f"shard {prefix}: " if show_shard else ""
+                return finding._replace(text=label + finding.text)
         return None
 
-    further = (_clock(client, clock), first(_clock_back), _memory(client), first(_schema))
-    return [*found, *(finding for finding in further if finding is not None)]
+    extra = (
+        _check_clock_skew(client, clock),
+        first_finding(_check_clock_rollback),
+        _check_memory(client),
+        first_finding(_check_schema),
+    )
+    return [*findings, *(finding for finding in extra if finding is not None)]
 
 
-def _clock(client: redis.Redis, clock: Clock) -> Finding | None:
+def _check_clock_skew(client: redis.Redis, clock: Clock) -> Finding | None:
     before = clock()
     seconds, microseconds = client.time()
     after = clock()
-    there = seconds + microseconds / 1_000_000
-    # However long the answer took, the server's clock was read in between.
-    apart = there - before if there < before else max(0.0, there - after)
-    if abs(apart) <= MOST_CLOCK_SECONDS:
+    server_time = seconds + microseconds / 1_000_000
+    # The server read its clock between `before` and `after`, so latency doesn't count as skew.
+    skew = server_time - before if server_time < before else max(0.0, server_time - after)
+    if abs(skew) <= MAX_CLOCK_SKEW_SECONDS:
         return None
-    way = "ahead of" if apart > 0 else "behind"
+    direction = "ahead of" if skew > 0 else "behind"
     return Finding(
         "clock",
         "warning",
-        f"the server's clock is {abs(apart):.0f} seconds {way} this machine's",
-        "Have both follow a time server: what is given as eta is due by the server's clock.",
+        f"the server's clock is {abs(skew):.0f} seconds {direction} this machine's",
+        "Synchronise both clocks with NTP. A message's eta is compared with the server's clock.",
     )
 
 
-def _clock_back(client: redis.Redis, prefix: str) -> Finding | None:
+def _check_clock_rollback(client: redis.Redis, prefix: str) -> Finding | None:
     fence = ShardKeys(prefix).named("fence")
     if client.type(fence) != b"string":
         return None
-    last: Any = client.get(fence)  # bytes: the client is ours
-    seconds = clock_rollback_seconds(last or b"", client.time()[0] * 1000)
+    last_token: Any = client.get(fence)  # Always bytes: decode_responses is off.
+    seconds = clock_rollback_seconds(last_token or b"", client.time()[0] * 1000)
     if not seconds:
         return None
     return Finding(
         "clock-back",
         "warning",
-        f"the server's clock went back and is {seconds:.0f} seconds behind its last lease",
-        "What was due goes on with the next claim; scheduled messages are due by the new time.",
+        f"the server's clock moved backwards and is {seconds:.0f} seconds behind its last lease",
+        "Messages that were already due are delivered on the next claim. Scheduled messages"
+        " follow the new time.",
     )
 
 
-def _memory(client: redis.Redis) -> Finding | None:
-    info: Any = preflight.told(client, "memory")[0]
-    used, most = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
-    if not most or used <= most * MOST_MEMORY_SHARE:
+def _check_memory(client: redis.Redis) -> Finding | None:
+    info: Any = preflight.read_info(client, "memory")[0]
+    used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
+    if not limit or used <= limit * MAX_MEMORY_RATIO:
         return None
     return Finding(
         "memory",
         "warning",
-        f"{used / most:.0%} of maxmemory is used; at 100% publishing is refused",
-        "Raise maxmemory, or see which groups, dead letters or other data take it.",
+        f"{used / limit:.0%} of maxmemory is used; publishing will fail at 100%",
+        "Increase maxmemory, or check which groups, dead letters or other keys use the memory.",
     )
 
 
-def _schema(client: redis.Redis, prefix: str) -> Finding | None:
+def _check_schema(client: redis.Redis, prefix: str) -> Finding | None:
     meta = ShardKeys(prefix).named("meta")
     if client.type(meta) != b"hash":
-        return None  # No worker was there yet; a wrong type is the audit's finding.
-    field: Any = client.hget(meta, "schema")  # bytes: the client is ours
-    noted = (field or b"0").decode(errors="replace")
-    if noted.isdecimal() and int(noted) <= SCHEMA_VERSION:
+        return None  # No worker has run yet. A wrong type is reported by the integrity check.
+    field: Any = client.hget(meta, "schema")  # Always bytes: decode_responses is off.
+    version = (field or b"0").decode(errors="replace")
+    if version.isdecimal() and int(version) <= SCHEMA_VERSION:
         return None
     return Finding(
         "schema",
         "error",
-        f"the queue's data has layout {noted!r}; this version of groupqueue knows {SCHEMA_VERSION}",
-        "Upgrade groupqueue here, as it has been where the layout was written.",
+        f"the queue's data has schema version {version!r}, but this release of groupqueue only"
+        f" supports versions up to {SCHEMA_VERSION}",
+        "Upgrade groupqueue on this machine to the release that wrote the data.",
     )

@@ -1,4 +1,4 @@
-"""Whether a server can be trusted with a queue: permissions, version, eviction, persistence."""
+"""Check a server's permissions, version, eviction policy, persistence and replication."""
 
 from __future__ import annotations
 
@@ -11,16 +11,23 @@ import redis
 from groupqueue import conf
 from groupqueue.exceptions import ServerRefused
 from groupqueue.transport.connections import new_transport
-from groupqueue.transport.diagnostics.acl import acl_rule, needed_commands, refused_commands
-from groupqueue.transport.driver.clusters import shown
-from groupqueue.transport.errors import ANY, ASK, NO_PERMISSION, NOT_TOLD, NotReached, translated
+from groupqueue.transport.diagnostics.acl import acl_rule, denied_commands, required_commands
+from groupqueue.transport.driver.clusters import format_address
+from groupqueue.transport.errors import (
+    ASK,
+    DRIVER_ERRORS,
+    NO_PERMISSION,
+    RESPONSE_ERROR,
+    NotReached,
+    translate_error,
+)
 from groupqueue.transport.redis import RedisTransport
 
-OLDEST_REDIS, OLDEST_VALKEY = (7, 0), (7, 2)
+MIN_REDIS_VERSION, MIN_VALKEY_VERSION = (7, 0), (7, 2)
 
 Info = Mapping[str, object]
-# What INFO tells in which field, and how it should be.
-_TOLD = {
+# Maps each INFO field to its label and the requirement that it is used to check.
+_INFO_FIELDS = {
     "redis_version": ("version", "it is Redis 7.0, Valkey 7.2 or newer"),
     "maxmemory_policy": ("eviction policy", "maxmemory-policy is noeviction"),
     "aof_enabled": ("persistence", "its data survives a crash"),
@@ -29,7 +36,7 @@ _TOLD = {
 
 
 class Finding(NamedTuple):
-    """One thing about a server that an operator should know."""
+    """A problem found by a check, with a hint on how to fix it."""
 
     id: str
     level: Literal["error", "warning"]
@@ -37,13 +44,15 @@ class Finding(NamedTuple):
     hint: str
 
 
-Examine = Callable[[RedisTransport, Sequence[str]], list[Finding]]
+ServerCheck = Callable[[RedisTransport, Sequence[str]], list[Finding]]
 
 
 def check_queue(queue: str) -> list[Finding]:
-    """Ask each server that has a shard of the queue, and return what is wrong.
+    """Check every server that holds a shard of the queue, and return the findings.
 
-    Raises ServerUnavailable or ServerRefused when none answers.
+    Raises:
+        ServerUnavailable: If no server can be reached.
+        ServerRefused: If the server rejects the connection.
     """
     transport = new_transport(queue, patient=False)
     try:
@@ -53,64 +62,71 @@ def check_queue(queue: str) -> list[Finding]:
 
 
 def check_transport(transport: RedisTransport, prefixes: Sequence[str] = ()) -> list[Finding]:
-    """The same for a transport at hand and these shards, or its own."""
-    return of_each_server(transport, prefixes, of_server)
+    """Check the servers of the given shards, or of the transport's shard by default."""
+    return check_each_server(transport, prefixes, check_server)
 
 
-def of_each_server(
-    transport: RedisTransport, prefixes: Sequence[str], examine: Examine
+def check_each_server(
+    transport: RedisTransport, prefixes: Sequence[str], check: ServerCheck
 ) -> list[Finding]:
-    """Examine each server once, given its shards; findings in a cluster name their node.
+    """Call `check` once per server with its shards. In a cluster, findings name their node.
 
-    A node that does not answer is a finding as long as another does.
+    An unreachable node is reported as a finding, unless all nodes are unreachable.
     """
     try:
-        by_client = _by_client(transport, prefixes or [transport.prefix])
+        by_client = _group_by_client(transport, prefixes or [transport.prefix])
     except ServerRefused as error:
         if isinstance(error.__cause__, NO_PERMISSION):
-            return [_refused_altogether(transport, error.__cause__)]
+            return [_access_denied_finding(transport, error.__cause__)]
         raise
-    found, failures = [], 0
-    for client, its_prefixes in by_client.items():
+    findings, failures = [], 0
+    for client, node_prefixes in by_client.items():
         try:
-            of_node = examine(transport, its_prefixes)
-        except ANY as error:
+            node_findings = check(transport, node_prefixes)
+        except DRIVER_ERRORS as error:
             failures += 1
-            ours = translated(error)
+            node_error = translate_error(error)
             if transport.cluster and isinstance(error, ASK):
-                ours = NotReached(f"a slot is moving to another node: {error}")
+                node_error = NotReached(f"a slot is moving to another node: {error}")
             if failures == len(by_client):
-                raise ours from error
-            hint = "Look at the node, then check again."
-            of_node = [Finding("no-answer", "warning", f"it could not be checked: {ours}", hint)]
-        where = f"node {_address(client)}: " if transport.cluster else ""
-        found += [finding._replace(text=where + finding.text) for finding in of_node]
-    return found
+                raise node_error from error
+            hint = "Make sure that the node is running, then run the check again."
+            node_findings = [
+                Finding("no-answer", "warning", f"could not be checked: {node_error}", hint)
+            ]
+        label = f"node {_address(client)}: " if transport.cluster else ""
+        findings += [finding._replace(text=label + finding.text) for finding in node_findings]
+    return findings
 
 
-def of_server(transport: RedisTransport, prefixes: Sequence[str]) -> list[Finding]:
-    """Return what is wrong with the server of these shards; raises the driver's errors."""
+def check_server(transport: RedisTransport, prefixes: Sequence[str]) -> list[Finding]:
+    """Check the server that holds these shards. redis-py errors are not translated."""
     for prefix in prefixes:
-        if (permissions := _permissions(transport, prefix)) is not None:
-            return [permissions]  # Nothing works without them, perhaps not even to ask on.
-    info, refusal = told(transport.client_of(prefixes[0]))
-    found = [
-        _unknown(transport, info, refusal),
-        *(judge(info) for judge in (_version, _eviction, _persistence, _role)),
-        _replicas(info, transport.confirm),
+        if (permissions := _check_permissions(transport, prefix)) is not None:
+            return [permissions]  # The remaining checks could be denied too.
+    info, info_error = read_info(transport.client_of(prefixes[0]))
+    findings = [
+        _check_missing_info(transport, info, info_error),
+        *(
+            check(info)
+            for check in (_check_version, _check_eviction, _check_persistence, _check_role)
+        ),
+        _check_replicas(info, transport.confirm),
     ]
-    return [finding for finding in found if finding is not None]
+    return [finding for finding in findings if finding is not None]
 
 
-def told(client: redis.Redis, *sections: str) -> tuple[Info, str]:
-    """Return what INFO tells, and why it tells nothing: some services do not let it be asked."""
+def read_info(client: redis.Redis, *sections: str) -> tuple[Info, str]:
+    """Return the INFO reply and an error message, if any. Some managed services disable INFO."""
     try:
         return client.info(*sections), ""
-    except NOT_TOLD as error:
+    except RESPONSE_ERROR as error:
         return {}, str(error) or type(error).__name__
 
 
-def _by_client(transport: RedisTransport, prefixes: Sequence[str]) -> dict[redis.Redis, list[str]]:
+def _group_by_client(
+    transport: RedisTransport, prefixes: Sequence[str]
+) -> dict[redis.Redis, list[str]]:
     by_client: dict[redis.Redis, list[str]] = {}
     for prefix in prefixes:
         by_client.setdefault(transport.client_of(prefix), []).append(prefix)
@@ -119,104 +135,105 @@ def _by_client(transport: RedisTransport, prefixes: Sequence[str]) -> dict[redis
 
 def _address(client: redis.Redis) -> str:
     options = client.connection_pool.connection_kwargs
-    return shown((options["host"], options["port"]))
+    return format_address((options["host"], options["port"]))
 
 
-def _permissions(transport: RedisTransport, prefix: str) -> Finding | None:
+def _check_permissions(transport: RedisTransport, prefix: str) -> Finding | None:
     try:
-        refused = refused_commands(transport, prefix)
+        denied = denied_commands(transport, prefix)
     except NO_PERMISSION as error:
-        return _refused_altogether(transport, error)
-    text = f"the Redis user may not send {', '.join(refused)} for the keys {prefix}:*"
-    return _to_permit(transport, text, refused) if refused else None
+        return _access_denied_finding(transport, error)
+    text = f"the Redis user is not allowed to run {', '.join(denied)} on the keys {prefix}:*"
+    return _permissions_finding(transport, text, denied) if denied else None
 
 
-def _refused_altogether(transport: RedisTransport, error: Exception) -> Finding:
-    # Perhaps even the choice of the database, which needs one more.
-    needed = needed_commands(transport) + ([] if transport.cluster else ["select"])
-    return _to_permit(transport, f"the Redis user is refused: {error}", needed)
+def _access_denied_finding(transport: RedisTransport, error: Exception) -> Finding:
+    # The denied command may have been SELECT, so include it in the rule.
+    required = required_commands(transport) + ([] if transport.cluster else ["select"])
+    return _permissions_finding(transport, f"the Redis user was denied access: {error}", required)
 
 
-def _to_permit(transport: RedisTransport, text: str, needed: Sequence[str]) -> Finding:
+def _permissions_finding(transport: RedisTransport, text: str, required: Sequence[str]) -> Finding:
     return Finding(
         "permissions",
         "error",
         text,
-        f"Let it: {acl_rule(transport, needed)}. A script that may not go on stops half way.",
+        f"Grant the permissions with: {acl_rule(transport, required)}. Otherwise a script can fail"
+        " partway through.",
     )
 
 
-def _unknown(transport: RedisTransport, info: Info, refusal: str) -> Finding | None:
-    unknown = [_TOLD[field] for field in _TOLD if field not in info]
+def _check_missing_info(transport: RedisTransport, info: Info, info_error: str) -> Finding | None:
+    unknown = [_INFO_FIELDS[field] for field in _INFO_FIELDS if field not in info]
     if not unknown:
         return None
-    facts, wishes = (_listed(words) for words in zip(*unknown, strict=True))
-    why = f"the server does not answer INFO ({refusal})" if refusal else "INFO leaves that out"
-    is_forbidden = "permission" in refusal
-    remedy = f"Let it be asked: {acl_rule(transport, ['info'])}. Or see" if is_forbidden else "See"
+    labels, requirements = (_join_words(words) for words in zip(*unknown, strict=True))
+    reason = f"INFO failed ({info_error})" if info_error else "not reported by INFO"
+    is_forbidden = "permission" in info_error
+    fix = f"Allow INFO with: {acl_rule(transport, ['info'])}. Or check" if is_forbidden else "Check"
     return Finding(
         "not-known",
         "warning",
-        f"the server's {facts} cannot be told: {why}",
-        f"{remedy} for yourself that {wishes}.",
+        f"could not determine the server's {labels}: {reason}",
+        f"{fix} manually that {requirements}.",
     )
 
 
-def _listed(words: Sequence[str]) -> str:
+def _join_words(words: Sequence[str]) -> str:
     *others, last = words
     return f"{', '.join(others)} and {last}" if others else last
 
 
-def _version(info: Info) -> Finding | None:
+def _check_version(info: Info) -> Finding | None:
     if "redis_version" not in info and "valkey_version" not in info:
         return None
-    name, oldest, text = "Redis", OLDEST_REDIS, str(info.get("redis_version"))
+    name, minimum, text = "Redis", MIN_REDIS_VERSION, str(info.get("redis_version"))
     if "valkey_version" in info:
-        name, oldest, text = "Valkey", OLDEST_VALKEY, str(info["valkey_version"])
+        name, minimum, text = "Valkey", MIN_VALKEY_VERSION, str(info["valkey_version"])
     numbers = tuple(int(part) for part in re.findall(r"\d+", text)[:2])
-    if numbers >= oldest:
+    if numbers >= minimum:
         return None
-    wanted = ".".join(map(str, oldest))
+    required = ".".join(map(str, minimum))
     return Finding(
         "old-server",
         "error",
-        f"the server is {name} {text}; groupqueue needs {name} {wanted} or newer",
+        f"the server is {name} {text}; groupqueue needs {name} {required} or newer",
         "Upgrade the server, or point CONNECTION at a newer one.",
     )
 
 
-def _eviction(info: Info) -> Finding | None:
+def _check_eviction(info: Info) -> Finding | None:
     policy = str(info.get("maxmemory_policy", "noeviction"))
     if policy == "noeviction":
         return None
-    harm = "Redis throws messages away"
+    consequence = "Redis evicts messages"
     if policy.startswith("volatile-"):
-        harm = (
-            "Redis throws away keys that expire. No message does, but leases do, and notes of what"
-            " was published: messages may be delivered again, or be stored twice"
+        consequence = (
+            "Redis evicts keys that have a TTL. Messages have none, but leases and deduplication"
+            " records do, so messages may be redelivered or stored twice"
         )
     return Finding(
         "eviction",
         "error",
-        f"maxmemory-policy is {policy}: when memory runs out, {harm}",
-        "Set maxmemory-policy to noeviction, or give the queue a server of its own. ElastiCache has"
-        " volatile-lru by default, and other policies in parameter groups of your own.",
+        f"maxmemory-policy is {policy}: when memory runs out, {consequence}",
+        "Set maxmemory-policy to noeviction, or use a dedicated server for the queue. ElastiCache"
+        " defaults to volatile-lru; change it in a custom parameter group.",
     )
 
 
-def _persistence(info: Info) -> Finding | None:
+def _check_persistence(info: Info) -> Finding | None:
     if int(str(info.get("aof_enabled", 1))):
         return None
     return Finding(
         "no-append-only-file",
         "warning",
-        "the append-only file is off: a crash of the server loses what was published and "
-        "settled since the last snapshot, or everything where it makes none",
+        "the append-only file is disabled: a server crash loses all changes since the last "
+        "snapshot, or all data if snapshots are disabled too",
         "Set appendonly to yes; appendfsync everysec loses at most a second.",
     )
 
 
-def _replicas(info: Info, confirm: int) -> Finding | None:
+def _check_replicas(info: Info, confirm: int) -> Finding | None:
     # A replica that is still syncing is connected, but doesn't count for WAIT.
     syncing = sum(
         name.startswith("slave") and isinstance(value, dict) and value.get("state") != "online"
@@ -228,13 +245,13 @@ def _replicas(info: Info, confirm: int) -> Finding | None:
     return Finding(
         "few-replicas",
         "warning",
-        f"CONFIRM is {confirm}, and {online} replicas are online ({syncing} still syncing): each"
-        " publish waits, and raises NotConfirmed",
-        "Add replicas, at best one more than CONFIRM, or lower CONFIRM.",
+        f"CONFIRM is {confirm}, but {online} replicas are online ({syncing} still syncing): every"
+        " publish will time out and raise NotConfirmed",
+        "Add replicas, ideally one more than CONFIRM, or lower CONFIRM.",
     )
 
 
-def _role(info: Info) -> Finding | None:
+def _check_role(info: Info) -> Finding | None:
     if info.get("role", "master") == "master":
         return None
     return Finding(

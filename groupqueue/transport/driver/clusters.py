@@ -1,8 +1,8 @@
-"""Which node of a cluster has a shard, and what does each answer or error teach about that?
+"""Track which cluster node serves each shard.
 
-Nothing here does I/O: both executors ask, and tell what they have met. The driver's own client for
-clusters is not used. It follows ASK, and so would run a script on the half of a shard that has
-moved, and it sends a script again whose reply is late.
+This module does no I/O: the transports send the commands and report the results. redis-py's cluster
+client is not used, because it follows ASK redirects, which would run a script on a partly migrated
+shard, and because it resends a script after a timeout.
 """
 
 from __future__ import annotations
@@ -18,76 +18,85 @@ import redis
 from redis.crc import key_slot
 
 from groupqueue.exceptions import GroupQueueError, ServerRefused, ServerUnavailable
-from groupqueue.transport.driver.client_conversion import OF_THE_POOL, is_cluster, node_twin
+from groupqueue.transport.driver.client_conversion import (
+    POOL_OPTION_PREFIXES,
+    is_cluster,
+    to_node_client,
+)
 from groupqueue.transport.errors import (
-    ANY,
     ASK,
+    DRIVER_ERRORS,
     MOVED,
     NotReached,
-    is_silence,
-    of_searching,
-    translated,
+    is_timeout,
+    translate_discovery_error,
+    translate_error,
 )
 
 Address = tuple[str, int]
 
-SLOTS = ("CLUSTER", "SLOTS")
-# Nodes that have not agreed yet send a call to and fro.
-MOST_REDIRECTIONS = 5
-NO_AGREEMENT = "Redis is not available: the nodes of the cluster disagree on which has the shard"
-# However many calls wait for a new primary, a process asks for it only so often.
-LOOK_EVERY_SECONDS = 0.1
-# After so long, the nodes that have not been asked are left to the next search.
-SEARCH_SECONDS = 1.0
+CLUSTER_SLOTS = ("CLUSTER", "SLOTS")
+# Nodes with inconsistent slot maps can redirect a call back and forth.
+MAX_REDIRECTS = 5
+TOO_MANY_REDIRECTS = "Redis is not available: the cluster nodes disagree on the shard's owner"
+# The minimum time between slot map refreshes, however many calls are waiting for a new primary.
+REFRESH_INTERVAL_SECONDS = 0.1
+# After this long, the remaining nodes are left for the next search.
+SEARCH_TIMEOUT_SECONDS = 1.0
 
 
 class Cluster:
-    """Where a cluster is, and what is known of its slots.
+    """A cluster's node addresses and cached slot map.
 
-    Transports, threads and event loops share it without a lock: a node refuses a call for a slot
-    that it does not have, so outdated knowledge costs a round trip and nothing else.
+    Transports, threads and event loops share it without a lock. A node rejects calls for slots that
+    it doesn't own, so a stale map only costs a round trip.
     """
 
     def __init__(
         self,
-        model: redis.Redis,
+        template: redis.Redis,
         seeds: Sequence[Address],
         remap: Callable[[Address], Address] | None = None,
     ) -> None:
-        """`model` has the options of all connections; `seeds` are the nodes to begin with.
+        """Start with an empty slot map.
 
-        `remap` turns an address that the cluster announces into one that leads there from here.
+        Args:
+            template: A client whose connection options are used for every node.
+            seeds: The startup nodes.
+            remap: Translates an address announced by the cluster into one reachable from here.
         """
-        self.model = model
+        self.template = template
         self.seeds = tuple(seeds)
         self.addresses = frozenset(seeds)
-        """All nodes that can be asked, replicas too."""
+        """All known nodes, including replicas."""
         self._remap = remap
         self._ranges: list[tuple[range, Address | None]] = []
         self._primaries: dict[str, Address | None] = {}
         self._failed_at: dict[Address, float] = {}
-        """The nodes that have not answered since they failed."""
-        self._looked_at = -math.inf
+        """The time of each node's last failure, until the node responds again."""
+        self._refreshed_at = -math.inf
 
     def client_at(self, address: Address) -> redis.Redis:
-        """Return a client of one node."""
-        pool = self.model.connection_pool
+        """Return a client for a single node."""
+        pool = self.template.connection_pool
         kwargs = {**pool.connection_kwargs, "host": address[0], "port": address[1]}
-        kwargs = {name: kwargs[name] for name in kwargs if not name.startswith(OF_THE_POOL)}
+        kwargs = {
+            name: kwargs[name] for name in kwargs if not name.startswith(POOL_OPTION_PREFIXES)
+        }
         return redis.Redis(connection_pool=redis.ConnectionPool(pool.connection_class, **kwargs))
 
-    def trusted_primary(self, prefix: str, *, anew: bool = False) -> Address | None:
-        """Return where a shard's calls go; None if the caller is to make a `Search` first."""
+    def cached_primary(self, prefix: str, *, refresh: bool = False) -> Address | None:
+        """Return a shard's cached primary, or None if the slot map should be refreshed first."""
         primary = self.primary(prefix)
-        if anew or primary is None or primary in self._failed_at:
+        if refresh or primary is None or primary in self._failed_at:
             now = time.monotonic()
-            if now - self._looked_at >= LOOK_EVERY_SECONDS:
-                self._looked_at = now
+            if now - self._refreshed_at >= REFRESH_INTERVAL_SECONDS:
+                self._refreshed_at = now
                 return None
         return primary
 
     def primary(self, prefix: str) -> Address | None:
-        """Return the node that was last said to have a shard."""
+        """Return a shard's last known primary."""
         primaries = self._primaries
         if prefix not in primaries:
             slot = key_slot(prefix.encode())
@@ -95,63 +104,68 @@ class Cluster:
         return primaries.get(prefix)
 
     def primaries(self) -> set[Address]:
-        """Return the nodes that were last said to have slots."""
+        """Return all known primaries that own slots."""
         return {address for _, address in self._ranges if address}
 
     def has_unknown_endpoint(self, prefix: str) -> bool:
         """Return whether the shard's primary was announced without an address."""
         return self.primary(prefix) is None and prefix in self._primaries
 
-    def informants(self) -> list[Address]:
-        """Return all nodes in the order to ask them: by chance, but the latest to fail last."""
+    def discovery_order(self) -> list[Address]:
+        """Return all nodes in random order, with the most recently failed ones last."""
         shuffled = random.SystemRandom().sample(list(self.addresses), len(self.addresses))
         return sorted(shuffled, key=lambda address: self._failed_at.get(address, -math.inf))
 
-    def learn(self, asked: Address, reply: Any) -> None:
-        """Take a node's answer to SLOTS for the truth, unless the node is part of no cluster."""
+    def update_slots(self, source: Address, reply: Any) -> None:
+        """Replace the slot map with a CLUSTER SLOTS reply, unless the reply is empty."""
         ranges, addresses = [], set(self.seeds)
         for first, last, *nodes in reply:
-            found = [self._announced(asked, (host or b"").decode(), at) for host, at, *_ in nodes]
-            ranges.append((range(first, last + 1), found[0]))
-            addresses.update(filter(None, found))
+            endpoints = [
+                self._resolve_endpoint(source, (host or b"").decode(), port)
+                for host, port, *_ in nodes
+            ]
+            ranges.append((range(first, last + 1), endpoints[0]))
+            addresses.update(filter(None, endpoints))
         if ranges:
             self._ranges, self._primaries, self.addresses = ranges, {}, frozenset(addresses)
 
-    def note_failure(self, address: Address, error: Exception) -> None:
-        """Have others asked about the shards of a node that is away, until it answers again."""
-        if isinstance(translated(error), ServerUnavailable):
+    def record_failure(self, address: Address, error: Exception) -> None:
+        """Mark a node as unavailable, so that calls to its shards refresh the slot map."""
+        if isinstance(translate_error(error), ServerUnavailable):
             self._failed_at[address] = time.monotonic()
 
     @contextmanager
-    def visiting(self, address: Address, prefix: str) -> Iterator[None]:
-        """Learn from a command to a node. MOVED is swallowed: the caller sends it once more."""
+    def track_command(self, address: Address, prefix: str) -> Iterator[None]:
+        """Record the outcome of a command. MOVED is suppressed, and the caller must resend."""
         try:
             yield
-        except MOVED as moved:  # First: to the driver it is a kind of ASK.
-            primary = self._primaries[prefix] = self._announced(address, moved.host, moved.port)
+        except MOVED as moved:  # Must come first: MovedError is a subclass of AskError.
+            primary = self._primaries[prefix] = self._resolve_endpoint(
+                address, moved.host, moved.port
+            )
             if primary and primary not in self.addresses:
-                self._failed_at[primary] = -math.inf  # A search is to find its replicas, too.
+                self._failed_at[primary] = -math.inf  # Force a refresh to discover its replicas.
         except ASK as error:
-            # Neither node has the whole shard. This one says MOVED when the other has.
+            # Neither node has the whole shard. This one replies MOVED once the migration ends.
             text = f"Redis is not available: the slot of {prefix} is moving to another node"
             raise NotReached(text) from error
-        except ANY as error:
-            self.note_failure(address, error)
+        except DRIVER_ERRORS as error:
+            self.record_failure(address, error)
             raise
         else:
             self._failed_at.pop(address, None)
 
-    def _announced(self, by: Address, host: str, port: int) -> Address | None:
-        # "?" is an unknown node. Only an empty endpoint means the host that was asked.
+    def _resolve_endpoint(self, source: Address, host: str, port: int) -> Address | None:
+        # "?" is an unknown node. Only an empty endpoint means the host that was queried.
         if host == "?":
             return None
-        address = (host.strip("[]") or by[0], port)
+        address = (host.strip("[]") or source[0], port)
         host, port = self._remap(address) if self._remap else address
         return host, int(port)
 
 
-class Search:
-    """One search for a shard's primary: iterating gives the nodes to ask, until one has told."""
+class PrimarySearch:
+    """A search for a shard's primary. Iterating yields nodes to query until it is found."""
 
     def __init__(self, cluster: Cluster, prefix: str, is_frozen: Callable[[Address], bool]) -> None:
         self._cluster = cluster
@@ -160,17 +174,17 @@ class Search:
         self._error: Exception | None = None
 
     def __iter__(self) -> Iterator[tuple[Address, bool]]:
-        """Yield each node to ask, and whether to use the short discovery timeout."""
-        nodes = [node for node in self._cluster.informants() if not self._is_frozen(node)]
+        """Yield each node to query, and whether to use the short discovery timeout."""
+        nodes = [node for node in self._cluster.discovery_order() if not self._is_frozen(node)]
         if not nodes:
-            self._error = redis.TimeoutError("no node of the cluster responds")
-        deadline, is_quick = time.monotonic() + SEARCH_SECONDS, len(nodes) > 1
+            self._error = redis.TimeoutError("no cluster node is responding")
+        deadline, is_quick = time.monotonic() + SEARCH_TIMEOUT_SECONDS, len(nodes) > 1
         slow_node = None
         for address in nodes:
             yield address, is_quick
             if self._error is None and self._cluster.primary(self._prefix):
                 return
-            if is_quick and is_silence(self._error):
+            if is_quick and is_timeout(self._error):
                 slow_node = slow_node or address
             if time.monotonic() >= deadline:
                 break
@@ -178,22 +192,22 @@ class Search:
             yield slow_node, False
 
     @contextmanager
-    def asking(self, address: Address) -> Iterator[None]:
-        """Let the search go on if a node does not tell."""
+    def track_query(self, address: Address) -> Iterator[None]:
+        """Record and suppress a node's error, so that the search continues with the next."""
         self._error = None
         try:
-            with self._cluster.visiting(address, self._prefix):
+            with self._cluster.track_command(address, self._prefix):
                 yield
-        except ANY as error:
+        except DRIVER_ERRORS as error:
             self._error = error
 
     def result(self) -> Address:
-        """Return the primary, or else the last one known; raises NotReached and ServerRefused."""
+        """Return the last known primary. Raise NotReached or ServerRefused if there is none."""
         if primary := self._cluster.primary(self._prefix):
             return primary
-        raise self._failure() from self._error
+        raise self._build_error() from self._error
 
-    def _failure(self) -> GroupQueueError:
+    def _build_error(self) -> GroupQueueError:
         if self._cluster.has_unknown_endpoint(self._prefix):
             return NotReached(
                 f"Redis is not available: the primary of {self._prefix} has the unknown endpoint"
@@ -201,30 +215,31 @@ class Search:
                 " cluster-preferred-endpoint-type"
             )
         if self._error is None:
-            return NotReached(f"Redis is not available: no node has the slot of {self._prefix}")
+            return NotReached(f"Redis is not available: no node serves the slot of {self._prefix}")
         if "cluster support disabled" in str(self._error):
             return ServerRefused(
-                "the server is not part of a cluster: write redis:// or rediss:// in CONNECTION"
+                "the server is not part of a cluster: use redis:// or rediss:// in CONNECTION"
             )
-        return of_searching(self._error)
+        return translate_discovery_error(self._error)
 
 
-def cluster_of(client: Any) -> Cluster | None:
-    """Return the cluster that a driver's RedisCluster leads to; None for other clients."""
+def get_cluster(client: Any) -> Cluster | None:
+    """Return a `Cluster` for a RedisCluster client, or None for any other client."""
     if isinstance(client, Cluster):
         return client
     if not is_cluster(client):
         return None
     manager = client.nodes_manager
-    # The manager replaces the nodes that it was given, whose names may outlast all addresses.
+    # Prefer the configured startup nodes. The manager replaces them with announced addresses, which
+    # may change while the configured host names stay valid.
     nodes = getattr(client, "startup_nodes", None) or manager.startup_nodes.values()
     seeds = sorted({(node.host, int(node.port)) for node in nodes})
-    cluster = Cluster(node_twin(client), seeds, manager.address_remap)
+    cluster = Cluster(to_node_client(client), seeds, manager.address_remap)
     cluster.addresses |= {(node.host, int(node.port)) for node in client.get_nodes()}
     return cluster
 
 
-def shown(address: Address) -> str:
-    """Return an address as a URL has it."""
+def format_address(address: Address) -> str:
+    """Format an address as host:port, with brackets around an IPv6 host."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

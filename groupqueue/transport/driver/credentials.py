@@ -1,8 +1,8 @@
-"""How does a connection get other credentials before the server cuts it off for the old ones?
+"""Rotate expiring credentials before the server closes the connections that use them.
 
-Some credentials end, such as the tokens of cloud providers, and a credential provider always knows
-the newest. It is asked once in a while. A connection that was opened with older ones is opened anew
-before its next command, which `resynchronising` sees to.
+The credential provider is polled periodically, for example for a cloud provider's tokens. A
+connection opened with outdated credentials reconnects before its next command; see
+`interrupt_safety`.
 """
 
 from __future__ import annotations
@@ -17,114 +17,114 @@ from redis import CredentialProvider
 
 from groupqueue.transport.errors import NoCredentials
 
-# Tokens last for a quarter of an hour or longer, and are replaced a good while before their end.
-ASK_AGAIN_SECONDS = 60.0
+# Tokens are valid for at least 15 minutes, and providers replace them well before they expire.
+REFRESH_INTERVAL_SECONDS = 60.0
 
 
-class InThread(CredentialProvider):
-    """The credential provider of a sync client, for coroutines."""
+class ThreadedProvider(CredentialProvider):
+    """Adapts a sync credential provider for async connections."""
 
     def __init__(self, provider: Any) -> None:
         self._provider = provider
 
     def get_credentials(self) -> Any:
-        """Return username and password, or the password alone."""
+        """Return the username and password, or only the password."""
         return self._provider.get_credentials()
 
     async def get_credentials_async(self) -> Any:
-        """The same; the event loop does not wait for a provider that asks a service."""
+        """Call the provider in a thread, so that network I/O doesn't block the event loop."""
         if type(self._provider).get_credentials is CredentialProvider.get_credentials:
-            return await self._provider.get_credentials_async()  # It has no other.
+            return await self._provider.get_credentials_async()  # The provider is async-only.
         return await asyncio.to_thread(self._provider.get_credentials)
 
 
-class NewestCredentials(CredentialProvider):
-    """A project's credential provider, which the connections of one transport share."""
+class SharedCredentials(CredentialProvider):
+    """Wraps a project's credential provider. Shared by all connections of a transport."""
 
     def __init__(self, provider: Any) -> None:
         self._provider = provider
-        self._ask_again_at = time.monotonic() + ASK_AGAIN_SECONDS
-        self.noted_at = 0.0
-        self.noted: Any = None
+        self._next_refresh_at = time.monotonic() + REFRESH_INTERVAL_SECONDS
+        self.updated_at = 0.0
+        self.latest: Any = None
 
     def get_credentials(self) -> Any:
-        """Ask the provider; an error of its own becomes one of the driver's."""
-        with _explained():
+        """Call the provider, raising NoCredentials if it fails."""
+        with _wrap_provider_errors():
             return self._provider.get_credentials()
 
     async def get_credentials_async(self) -> Any:
-        """The same for coroutines."""
-        ask: Any = getattr(self._provider, "get_credentials_async", None)
-        # The driver's own method only calls the other one, and valkey-py has none.
-        if getattr(ask, "__func__", None) in (None, CredentialProvider.get_credentials_async):
-            ask = InThread(self._provider).get_credentials_async
-        with _explained():
-            return await ask()
+        """Async version of `get_credentials()`."""
+        getter: Any = getattr(self._provider, "get_credentials_async", None)
+        # redis-py's default implementation calls the blocking method, and valkey-py has none.
+        if getattr(getter, "__func__", None) in (None, CredentialProvider.get_credentials_async):
+            getter = ThreadedProvider(self._provider).get_credentials_async
+        with _wrap_provider_errors():
+            return await getter()
 
-    def is_to_ask(self) -> bool:
-        """Say whether the caller is to look for newer ones; others then need not."""
+    def claim_refresh(self) -> bool:
+        """Return True, to a single caller, when it is time to poll the provider again."""
         now = time.monotonic()
-        if now < self._ask_again_at:
+        if now < self._next_refresh_at:
             return False
-        self._ask_again_at = now + ASK_AGAIN_SECONDS
+        self._next_refresh_at = now + REFRESH_INTERVAL_SECONDS
         return True
 
-    def note(self, credentials: Any) -> None:
-        """Keep what the provider said last."""
-        self.noted, self.noted_at = credentials, time.monotonic()
+    def update(self, credentials: Any) -> None:
+        """Store the provider's latest credentials."""
+        self.latest, self.updated_at = credentials, time.monotonic()
 
 
 class ConnectionCredentials(CredentialProvider):
-    """The credentials that one connection was opened with, and whether there are newer ones."""
+    """Tracks the credentials that a connection was opened with."""
 
-    def __init__(self, newest: NewestCredentials) -> None:
-        self._newest = newest
+    def __init__(self, shared: SharedCredentials) -> None:
+        self._shared = shared
         self._used: Any = None
         self._used_at = float("inf")
 
     def get_credentials(self) -> Any:
         """Return credentials for opening the connection."""
-        self._use(self._newest.get_credentials())
+        self._use(self._shared.get_credentials())
         return self._used
 
     async def get_credentials_async(self) -> Any:
-        """The same for coroutines."""
-        self._use(await self._newest.get_credentials_async())
+        """Async version of `get_credentials()`."""
+        self._use(await self._shared.get_credentials_async())
         return self._used
 
-    def are_old(self) -> bool:
-        """Say whether the provider has had others since the connection was opened."""
-        if self._used is not None and self._newest.is_to_ask():
-            # Without an answer the old ones have to do; they may be good for a while.
+    def is_outdated(self) -> bool:
+        """Return whether the credentials have changed since the connection was opened."""
+        if self._used is not None and self._shared.claim_refresh():
+            # If the provider fails, keep the current credentials, which may still be valid.
             with suppress(NoCredentials):
-                self._newest.note(self._newest.get_credentials())
-        return self._are_replaced()
+                self._shared.update(self._shared.get_credentials())
+        return self._is_superseded()
 
-    async def are_old_async(self) -> bool:
-        """The same for coroutines."""
-        if self._used is not None and self._newest.is_to_ask():
+    async def is_outdated_async(self) -> bool:
+        """Async version of `is_outdated()`."""
+        if self._used is not None and self._shared.claim_refresh():
             with suppress(NoCredentials):
-                self._newest.note(await self._newest.get_credentials_async())
-        return self._are_replaced()
+                self._shared.update(await self._shared.get_credentials_async())
+        return self._is_superseded()
 
     def _use(self, credentials: Any) -> None:
         self._used, self._used_at = credentials, time.monotonic()
 
-    def _are_replaced(self) -> bool:
-        # Some providers make new ones each time: what was noted before is not newer.
-        return self._newest.noted_at > self._used_at and self._newest.noted != self._used
+    def _is_superseded(self) -> bool:
+        # Some providers return a new token on every call, so different doesn't imply newer.
+        return self._shared.updated_at > self._used_at and self._shared.latest != self._used
 
 
-def credentials_of(connection: Any) -> ConnectionCredentials | None:
-    """Return the credentials of a connection of ours; None when they never change."""
+def get_connection_credentials(connection: Any) -> ConnectionCredentials | None:
+    """Return a connection's credential tracker, or None if its credentials are static."""
     provider = getattr(connection, "credential_provider", None)
-    if isinstance(provider, NewestCredentials):
+    if isinstance(provider, SharedCredentials):
         provider = connection.credential_provider = ConnectionCredentials(provider)
     return provider if isinstance(provider, ConnectionCredentials) else None
 
 
 @contextmanager
-def _explained() -> Iterator[None]:
+def _wrap_provider_errors() -> Iterator[None]:
     try:
         yield
     except Exception as error:

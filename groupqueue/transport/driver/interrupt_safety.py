@@ -1,10 +1,9 @@
-"""How does a call that is broken off anywhere leave nothing behind for the next caller?
+"""Keep pooled connections safe to reuse after an interrupted call.
 
-A signal handler may raise between any two steps of a call, and a coroutine may be
-cancelled while it waits. The driver closes the connection in most such places, not in all:
-an unread reply would answer the next caller's command, and an unfinished handshake would
-let it write into another database. Such a connection is opened anew for the next caller, and so
-is one whose credentials have been replaced.
+A signal handler can raise at any point, and a coroutine can be cancelled at any await. redis-py
+closes the connection in most of these cases, but not all. The next caller could then read a stale
+reply or, after an incomplete handshake, write to the wrong database. Such connections are reopened
+before reuse, as are connections with outdated credentials.
 """
 
 from __future__ import annotations
@@ -18,53 +17,53 @@ from redis.exceptions import ConnectionError as DriverConnectionError
 from redis.exceptions import ResponseError
 from redis.exceptions import TimeoutError as DriverTimeoutError
 
-from groupqueue.transport.driver.credentials import credentials_of
-from groupqueue.transport.errors import ANY, NOTHING_SENT
+from groupqueue.transport.driver.credentials import get_connection_credentials
+from groupqueue.transport.errors import DRIVER_ERRORS, NOTHING_SENT
 
 
 @functools.cache
-def resynchronising(connection_class: type) -> type:
-    """Return the connection class with a memory of what it has not finished."""
-    if issubclass(connection_class, _Resynchronising | _AsyncResynchronising):
+def make_interrupt_safe(connection_class: type) -> type:
+    """Return a subclass of `connection_class` that reconnects after an interrupted call."""
+    if issubclass(connection_class, _InterruptSafeMixin | _AsyncInterruptSafeMixin):
         return connection_class
     is_async = issubclass(connection_class, redis.asyncio.connection.AbstractConnection)
-    memory = _AsyncResynchronising if is_async else _Resynchronising
-    return type(connection_class.__name__, (memory, connection_class), {})
+    mixin = _AsyncInterruptSafeMixin if is_async else _InterruptSafeMixin
+    return type(connection_class.__name__, (mixin, connection_class), {})
 
 
-# What the classes below are mixed into.
+# Stands in for the connection class, so that the mixins pass type checking.
 _Connection: Any = object
 
 
-class _Resynchronising(_Connection):  # type: ignore[misc]
-    """A connection that is opened anew when its last user did not read to the end.
+class _InterruptSafeMixin(_Connection):  # type: ignore[misc]
+    """Reconnects if the previous caller left a handshake or a reply unfinished.
 
-    It notes what is under way before it begins, so that no step, not even the clean-up
-    after an interruption, has to run for the next user to be safe.
+    Each operation is counted before it starts, so safety doesn't depend on any cleanup code running
+    after an interruption.
     """
 
     _unfinished = 0
 
     def connect(self) -> None:
         """Open the connection; the pool calls this whenever it hands one out."""
-        credentials = credentials_of(self)
-        if self._unfinished or (credentials and credentials.are_old()):
+        credentials = get_connection_credentials(self)
+        if self._unfinished or (credentials and credentials.is_outdated()):
             self.disconnect()
         self._unfinished = 1
         try:
             super().connect()
-        except ANY as error:
+        except DRIVER_ERRORS as error:
             error.add_note(NOTHING_SENT)
             raise
         self._unfinished = 0
 
     def send_command(self, *args: Any, **kwargs: Any) -> None:
-        """Send a command, for which a reply is due from now on."""
+        """Send a command and count its reply as pending."""
         self._unfinished += 1
-        super().send_command(*without_numbers(args), **kwargs)
+        super().send_command(*stringify_integers(args), **kwargs)
 
     def make_ready(self) -> None:
-        """Prepare for a command what has lain idle: the server may have closed it meanwhile."""
+        """Prepare an idle connection for use, reconnecting if the server has closed it."""
         self.connect()
         try:
             if not self.can_read():
@@ -75,12 +74,12 @@ class _Resynchronising(_Connection):  # type: ignore[misc]
         self.connect()
 
     def send_packed(self, packed: Any) -> None:
-        """Send a command that is packed already, for which a reply is due from now on."""
+        """Send an already packed command and count its reply as pending."""
         self._unfinished += 1
         self.send_packed_command(packed)
 
     def read_response(self, *args: Any, **kwargs: Any) -> Any:
-        """Read a reply; an error of the server's is one too."""
+        """Read a pending reply. An error response also counts as a reply."""
         try:
             reply = super().read_response(*args, **kwargs)
         except ResponseError:
@@ -90,31 +89,28 @@ class _Resynchronising(_Connection):  # type: ignore[misc]
         return reply
 
 
-class _AsyncResynchronising(_Connection):  # type: ignore[misc]
-    """The same for `async` connections."""
+class _AsyncInterruptSafeMixin(_Connection):  # type: ignore[misc]
+    """Async version of `_InterruptSafeMixin`."""
 
     _unfinished = 0
 
     async def connect(self) -> None:
-        """See _Resynchronising.connect."""
-        credentials = credentials_of(self)
-        if self._unfinished or (credentials and await credentials.are_old_async()):
+        credentials = get_connection_credentials(self)
+        if self._unfinished or (credentials and await credentials.is_outdated_async()):
             await self.disconnect(nowait=True)
         self._unfinished = 1
         try:
             await super().connect()
-        except ANY as error:
+        except DRIVER_ERRORS as error:
             error.add_note(NOTHING_SENT)
             raise
         self._unfinished = 0
 
     async def send_command(self, *args: Any, **kwargs: Any) -> None:
-        """See _Resynchronising.send_command."""
         self._unfinished += 1
         await super().send_command(*args, **kwargs)
 
     async def read_response(self, *args: Any, **kwargs: Any) -> Any:
-        """See _Resynchronising.read_response."""
         try:
             reply = await super().read_response(*args, **kwargs)
         except ResponseError:
@@ -124,6 +120,6 @@ class _AsyncResynchronising(_Connection):  # type: ignore[misc]
         return reply
 
 
-def without_numbers(args: Iterable[Any]) -> list[Any]:
-    """Write numbers out: hiredis crashes when a signal handler raises while it does that."""
+def stringify_integers(args: Iterable[Any]) -> list[Any]:
+    """Convert integers to strings. hiredis crashes if a signal handler raises while it does so."""
     return [str(arg) if isinstance(arg, int) else arg for arg in args]

@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from groupqueue.transport.driver.client_conversion import sync_twin
-from groupqueue.transport.driver.clients import own_client, pools
+from groupqueue.transport.driver.client_conversion import to_sync_client
+from groupqueue.transport.driver.clients import clone_client, pools
 from groupqueue.transport.driver.clusters import Address
-from groupqueue.transport.errors import ANY, is_silence
+from groupqueue.transport.errors import DRIVER_ERRORS, is_timeout
 
 # After this long without a failed call, the next failure is treated as a new outage.
 OUTAGE_EXPIRY_SECONDS = 300.0
@@ -21,7 +21,7 @@ PROBE_PAUSE_SECONDS = 0.05
 
 @dataclass
 class Outage:
-    """What is known about a node since its last successful call."""
+    """The state of a node that has been failing since its last successful call."""
 
     failed_at: float
     waited_seconds: float = 0.0
@@ -38,7 +38,7 @@ class Outage:
 
 
 class Health:
-    """The current outages of one CONNECTION, by node address; outside a cluster that is None.
+    """The current outages of one CONNECTION, by node address (None outside a cluster).
 
     Threads and event loops share it without a lock. A race costs at most an extra wait or probe.
     """
@@ -104,11 +104,11 @@ class Health:
 
 def _responds(client: Any, prefix: str) -> bool:
     """Return False after a timeout; other errors are raised."""
-    probe = own_client(sync_twin(client))
+    probe = clone_client(to_sync_client(client))
     try:
         probe.eval("return 1", 1, prefix)  # Unlike PING, this blocks during CLIENT PAUSE WRITE.
-    except ANY as error:
-        if is_silence(error):
+    except DRIVER_ERRORS as error:
+        if is_timeout(error):
             return False
         raise
     finally:

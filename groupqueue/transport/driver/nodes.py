@@ -1,6 +1,6 @@
-"""How does a command reach one server? A transport has a node for each server that it has met.
+"""Send commands to a single server. A transport has one node object per server.
 
-All methods raise the driver's errors.
+Errors from redis-py are not translated here.
 """
 
 from __future__ import annotations
@@ -25,65 +25,71 @@ from groupqueue.transport.driver.clients import (
     pools,
 )
 from groupqueue.transport.driver.replication import Command, Confirmation, Unconfirmed
-from groupqueue.transport.errors import ANY, NOT_TOLD, READ_ONLY
+from groupqueue.transport.errors import DRIVER_ERRORS, READ_ONLY, RESPONSE_ERROR
 
-# The server may be a primary no more, and the next connection may lead to the new one. That is not
-# so in a cluster, where an address stands for one node.
-_DEMOTED = (*READ_ONLY, Unconfirmed)
+# After these errors the server may have been demoted, and reconnecting may reach the new primary.
+# This doesn't apply in a cluster, where an address always refers to the same node.
+_DEMOTION_ERRORS = (*READ_ONLY, Unconfirmed)
 
-# After SENTINEL FAILOVER the former primary takes writes for ten seconds more, all of which are
-# lost. The driver asks Sentinel for new connections alone.
-ASK_SENTINEL_SECONDS = 1.0
-# Sentinels that do not answer are not to slow down calls to a primary that does.
-WITHOUT_SENTINEL_SECONDS = 30.0
+# After SENTINEL FAILOVER, the old primary accepts writes for another ten seconds and then loses
+# them. redis-py only queries Sentinel when it connects, so poll it as well.
+SENTINEL_POLL_SECONDS = 1.0
+# Back off from unresponsive Sentinels, so that they don't slow down calls to a healthy primary.
+SENTINEL_BACKOFF_SECONDS = 30.0
 
 pack: Any = None
-with contextlib.suppress(ImportError):  # an extra
+with contextlib.suppress(ImportError):  # Optional dependency.
     from hiredis import pack_command as pack
 
-# With these the driver does something when a connection goes back to its pool.
-_NEEDS_THE_POOL = ("event_dispatcher",)
-# Methods that the driver does not promise to keep, and what they are called with here.
-_UNPROMISED = {"can_read": (0.1,), "pack_command": ("PING",), "send_packed_command": (b"",)}
-# A wait that is to be broken off ends by then.
-ASK_SECONDS = 0.1
+# These options rely on connections being released to their pool.
+_POOL_DEPENDENT_OPTIONS = ("event_dispatcher",)
+# Undocumented redis-py methods used here, with sample arguments to check their signatures.
+_UNDOCUMENTED_METHODS = {
+    "can_read": (0.1,),
+    "pack_command": ("PING",),
+    "send_packed_command": (b"",),
+}
+# How often a blocking wait checks whether it should stop.
+INTERRUPT_POLL_SECONDS = 0.1
 
 
 class Node:
-    """The connections to one server, for threads."""
+    """Sync connections to one server."""
 
     def __init__(self, client: redis.Redis, *, in_cluster: bool = False) -> None:
         self.client = client
-        self._sentinels = _Sentinels(client) if has_sentinels(client) else None
+        self._sentinels = _SentinelPoller(client) if has_sentinels(client) else None
         self.direct = direct_connections(client)
-        self._reasons_to_leave = () if in_cluster else _DEMOTED
+        self._reconnect_errors = () if in_cluster else _DEMOTION_ERRORS
 
-    def ask(self, command: Command, confirmation: Confirmation | None = None) -> Any:
+    def execute(self, command: Command, confirmation: Confirmation | None = None) -> Any:
         """Send a command and return the reply."""
-        if self._sentinels and self._sentinels.are_to_ask():
-            with self._sentinels.asking() as pool:
+        if self._sentinels and self._sentinels.is_due():
+            with self._sentinels.poll() as pool:
                 pool.get_master_address()
         if confirmation:
             commands = confirmation.commands(command)
-            return self._receive(confirmation.reply, self._outcomes(commands))
+            return self._receive(confirmation.reply, self._execute_pipeline(commands))
         if self.direct:
-            return self._receive(self.direct.ask, command)
+            return self._receive(self.direct.execute, command)
         return self._receive(self.client.execute_command, *command)
 
     def begin(self, command: Command) -> Callable[[], Any]:
-        """Send a command where that can be done by itself; what is returned gives the reply."""
+        """Return a function that gets a command's reply. If possible, send the command now."""
         if not self.direct:
-            return partial(self.ask, command)
+            return partial(self.execute, command)
         return partial(self._receive, self.direct.begin(command))
 
-    def wait(self, command: Command, seconds: float, goes_on: Callable[[], bool] | None) -> Any:
-        """Send a command that blocks; see DirectConnections.wait."""
-        if goes_on is None or self.direct is None:
-            return self.ask(command)
-        return self._receive(self.direct.wait, command, seconds, goes_on)
+    def wait(
+        self, command: Command, seconds: float, should_continue: Callable[[], bool] | None
+    ) -> Any:
+        """Run a blocking command. See `DirectConnections.wait()`."""
+        if should_continue is None or self.direct is None:
+            return self.execute(command)
+        return self._receive(self.direct.wait, command, seconds, should_continue)
 
     def close_idle(self) -> None:
-        """Close the connections that no call uses now."""
+        """Close the connections that are not in use."""
         self.client.connection_pool.disconnect(inuse_connections=False)
         if self.direct:
             self.direct.disconnect()
@@ -93,152 +99,154 @@ class Node:
         for pool in pools(self.client):
             pool.disconnect()
 
-    def _receive(self, ask: Callable[..., Any], *arguments: Any) -> Any:
+    def _receive(self, function: Callable[..., Any], *arguments: Any) -> Any:
         try:
-            return ask(*arguments)
-        except self._reasons_to_leave:
+            return function(*arguments)
+        except self._reconnect_errors:
             self.close_idle()
             raise
 
-    def _outcomes(self, commands: Sequence[Command]) -> list[Any]:
-        """Send commands by one connection; return their replies and errors, as far as it lasts."""
+    def _execute_pipeline(self, commands: Sequence[Command]) -> list[Any]:
+        """Pipeline commands and return their replies or errors, up to any connection error."""
         pool: Any = self.client.connection_pool
-        connection, outcomes = pool.get_connection(), []
+        connection, replies = pool.get_connection(), []
         try:
             for command in commands:
                 connection.send_command(*command, check_health=command is commands[0])
             for _ in commands:
                 try:
-                    outcomes.append(connection.read_response())
-                except NOT_TOLD as error:
-                    outcomes.append(error)
-        except ANY as error:
-            outcomes.append(error)
+                    replies.append(connection.read_response())
+                except RESPONSE_ERROR as error:
+                    replies.append(error)
+        except DRIVER_ERRORS as error:
+            replies.append(error)
         finally:
             pool.release(connection)
-        return outcomes
+        return replies
 
 
 class AsyncNode:
-    """The same for coroutines."""
+    """Async connections to one server."""
 
     def __init__(
-        self, client: redis.asyncio.Redis, most_connections: int, *, in_cluster: bool = False
+        self, client: redis.asyncio.Redis, max_connections: int, *, in_cluster: bool = False
     ) -> None:
         self.client = client
-        self._sentinels = _Sentinels(client) if has_sentinels(client) else None
-        self.free_connection = asyncio.Semaphore(most_connections)
-        """To be held while asking. A call waits for it however long; the time that the server may
-        take begins after that."""
-        self._reasons_to_leave = () if in_cluster else _DEMOTED
+        self._sentinels = _SentinelPoller(client) if has_sentinels(client) else None
+        self.semaphore = asyncio.Semaphore(max_connections)
+        """Must be held during a command. Waiting for it doesn't count towards the timeout."""
+        self._reconnect_errors = () if in_cluster else _DEMOTION_ERRORS
 
-    async def ask(self, command: Command, confirmation: Confirmation | None = None) -> Any:
-        """See Node.ask."""
-        if self._sentinels and self._sentinels.are_to_ask():
-            with self._sentinels.asking() as pool:
+    async def execute(self, command: Command, confirmation: Confirmation | None = None) -> Any:
+        """Send a command and return the reply."""
+        if self._sentinels and self._sentinels.is_due():
+            with self._sentinels.poll() as pool:
                 await pool.get_master_address()
         try:
             if confirmation:
-                return confirmation.reply(await self._outcomes(confirmation.commands(command)))
+                return confirmation.reply(
+                    await self._execute_pipeline(confirmation.commands(command))
+                )
             return await self.client.execute_command(*command)
-        except self._reasons_to_leave:
+        except self._reconnect_errors:
             await self.close_idle()
             raise
 
     async def close_idle(self) -> None:
-        """See Node.close_idle."""
-        with suppress(*ANY):
+        """Close the connections that are not in use."""
+        with suppress(*DRIVER_ERRORS):
             await self.client.connection_pool.disconnect(inuse_connections=False)
 
     async def close(self) -> None:
-        """See Node.close."""
+        """Close all connections."""
         for pool in pools(self.client):
-            with suppress(*ANY):  # It is over, also where the server does not answer.
+            with suppress(
+                *DRIVER_ERRORS
+            ):  # The connection is closed even if the server is unresponsive.
                 await pool.disconnect()
 
-    async def _outcomes(self, commands: Sequence[Command]) -> list[Any]:
+    async def _execute_pipeline(self, commands: Sequence[Command]) -> list[Any]:
         pool: Any = self.client.connection_pool
-        connection, outcomes = await pool.get_connection(), []
+        connection, replies = await pool.get_connection(), []
         try:
             for command in commands:
                 await connection.send_command(*command, check_health=command is commands[0])
             for _ in commands:
                 try:
-                    outcomes.append(await connection.read_response())
-                except NOT_TOLD as error:
-                    outcomes.append(error)
-        except ANY as error:
-            outcomes.append(error)
+                    replies.append(await connection.read_response())
+                except RESPONSE_ERROR as error:
+                    replies.append(error)
+        except DRIVER_ERRORS as error:
+            replies.append(error)
         finally:
             await pool.release(connection)
-        return outcomes
+        return replies
 
 
-class _Sentinels:
-    """When a pool is to ask for its primary again; told of another, it leaves the former one."""
+class _SentinelPoller:
+    """Schedules Sentinel lookups. The pool disconnects when a lookup finds a new primary."""
 
     def __init__(self, client: redis.Redis | redis.asyncio.Redis) -> None:
         self._pool = client.connection_pool
-        self._ask_at = time.monotonic() + ASK_SENTINEL_SECONDS
+        self._next_poll_at = time.monotonic() + SENTINEL_POLL_SECONDS
 
-    def are_to_ask(self) -> bool:
-        return time.monotonic() >= self._ask_at
+    def is_due(self) -> bool:
+        return time.monotonic() >= self._next_poll_at
 
     @contextmanager
-    def asking(self) -> Iterator[Any]:
-        began = time.monotonic()
-        self._ask_at = began + WITHOUT_SENTINEL_SECONDS  # Other calls go on meanwhile.
-        pause_seconds = ASK_SENTINEL_SECONDS
+    def poll(self) -> Iterator[Any]:
+        started_at = time.monotonic()
+        self._next_poll_at = started_at + SENTINEL_BACKOFF_SECONDS  # Other calls skip the lookup.
+        delay_seconds = SENTINEL_POLL_SECONDS
         try:
             yield self._pool
-        except ANY:
-            if time.monotonic() - began >= FAIL_FAST_TIMEOUT_SECONDS:
-                pause_seconds = WITHOUT_SENTINEL_SECONDS
-        self._ask_at = time.monotonic() + pause_seconds
-
-
-# Direct use of connections ----------------------------------------------------------------
-#
-# The driver's way for any command, through its pool and its retries, costs the client more than all
-# the rest of a small call. So connections of the driver's, which open, authenticate and read as
-# ever, are kept here for the next command.
+        except DRIVER_ERRORS:
+            if time.monotonic() - started_at >= FAIL_FAST_TIMEOUT_SECONDS:
+                delay_seconds = SENTINEL_BACKOFF_SECONDS
+        self._next_poll_at = time.monotonic() + delay_seconds
 
 
 class DirectConnections:
-    """The connections of a transport: a call takes a free one, or one more from the pool."""
+    """A lightweight free list of connections, taken from a redis-py pool as needed.
+
+    For a small call, redis-py's pool and retry logic cost more than all other client-side work.
+    This class bypasses them, but still uses redis-py to connect, authenticate and parse replies.
+    """
 
     def __init__(self, pool: redis.ConnectionPool) -> None:
         self._pool = pool
         self._free: deque[Any] = deque()
 
-    def ask(self, command: Sequence[str | bytes]) -> Any:
-        """Send a command and return the reply; raises the driver's errors."""
-        return self._received(self._sent(command))
+    def execute(self, command: Sequence[str | bytes]) -> Any:
+        """Send a command and return the reply."""
+        return self._read_reply(self._send(command))
 
     def begin(self, command: Sequence[str | bytes]) -> Callable[[], Any]:
-        """Send a command; what is returned waits for the reply. Both raise the driver's errors."""
-        return partial(self._received, self._sent(command))
+        """Send a command and return a function that waits for its reply."""
+        return partial(self._read_reply, self._send(command))
 
     def wait(
-        self, command: Sequence[str | bytes], seconds: float, goes_on: Callable[[], bool]
+        self, command: Sequence[str | bytes], seconds: float, should_continue: Callable[[], bool]
     ) -> Any:
-        """Send a command that blocks and return the reply, which has to come within so long;
-        None as soon as `goes_on`, asked ten times a second, says no. Raises the driver's errors."""
-        connection, until = self._sent(command), time.monotonic() + seconds
+        """Run a blocking command and return its reply, timing out after `seconds`.
+
+        Return None as soon as `should_continue`, which is polled ten times a second, returns False.
+        """
+        connection, deadline = self._send(command), time.monotonic() + seconds
         try:
-            while not connection.can_read(ASK_SECONDS):
-                is_late = time.monotonic() >= until
-                if is_late or not goes_on():
-                    connection.disconnect()  # the server is not to answer any more
-                    if is_late:
-                        raise redis.TimeoutError("the end of a wait is overdue")
+            while not connection.can_read(INTERRUPT_POLL_SECONDS):
+                timed_out = time.monotonic() >= deadline
+                if timed_out or not should_continue():
+                    connection.disconnect()  # Cancels the command on the server.
+                    if timed_out:
+                        raise redis.TimeoutError("timed out waiting for a blocking command")
                     return None
             return connection.read_response()
         finally:
             self._free.append(connection)
 
     def disconnect(self) -> None:
-        """Let each connection that is free now be opened anew when it is used again."""
+        """Close the idle connections. They reconnect on their next use."""
         for _ in range(len(self._free)):
             try:
                 connection = self._free.popleft()
@@ -247,9 +255,9 @@ class DirectConnections:
             connection.disconnect()
             self._free.append(connection)
 
-    def _sent(self, command: Sequence[str | bytes]) -> Any:
-        """Send a command; return the connection that its reply will come by."""
-        connection = self._take()
+    def _send(self, command: Sequence[str | bytes]) -> Any:
+        """Send a command and return the connection to read its reply from."""
+        connection = self._acquire()
         try:
             packed = (pack(tuple(command)),) if pack else connection.pack_command(*command)
             connection.send_packed(packed)
@@ -258,14 +266,14 @@ class DirectConnections:
             raise
         return connection
 
-    def _received(self, connection: Any) -> Any:
+    def _read_reply(self, connection: Any) -> Any:
         try:
             return connection.read_response()
         finally:
             self._free.append(connection)
 
-    def _take(self) -> Any:
-        """Return a connection for the caller alone, until it is put among the free ones again."""
+    def _acquire(self) -> Any:
+        """Return a connection for exclusive use. The caller must put it back in `_free`."""
         try:
             connection = self._free.pop()
         except IndexError:
@@ -279,19 +287,18 @@ class DirectConnections:
 
 
 def direct_connections(client: redis.Redis) -> DirectConnections | None:
-    """Return direct connections to where a client of ours leads; None where only the driver's own
-    way is sure to work: it is slower, and right."""
+    """Return direct connections for a client, or None if it isn't safe to bypass its pool."""
     pool = client.connection_pool
     is_plain = type(pool) is redis.ConnectionPool and not is_fake(client)
-    if not is_plain or any(pool.connection_kwargs.get(name) for name in _NEEDS_THE_POOL):
+    if not is_plain or any(pool.connection_kwargs.get(name) for name in _POOL_DEPENDENT_OPTIONS):
         return None
-    return DirectConnections(pool) if _is_as_known(pool.connection_class) else None
+    return DirectConnections(pool) if _is_compatible(pool.connection_class) else None
 
 
-def _is_as_known(connection_class: type) -> bool:
-    """Say whether the driver's connections still have the methods that it does not promise."""
+def _is_compatible(connection_class: type) -> bool:
+    """Return whether the undocumented methods still exist with compatible signatures."""
     try:
-        for name, arguments in _UNPROMISED.items():
+        for name, arguments in _UNDOCUMENTED_METHODS.items():
             inspect.signature(getattr(connection_class, name)).bind(None, *arguments)
     except (AttributeError, TypeError):
         return False

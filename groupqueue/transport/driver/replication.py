@@ -1,4 +1,4 @@
-"""How does a caller learn that replicas have what a script has stored? The setting CONFIRM."""
+"""Wait for replicas to acknowledge a script's writes, as required by the CONFIRM setting."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from groupqueue.core.calls import ScriptCall
 from groupqueue.core.messages import Envelope
 from groupqueue.core.replication_timeout import lagging_nodes
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
-from groupqueue.transport.errors import ASK, translated
+from groupqueue.transport.errors import ASK, translate_error
 
 Command = Sequence[str | bytes]
 
 SCRIPTS = frozenset({"publish", "publish_with", "pack", "unpack", "layout"})
-"""Those whose loss loses messages. A lost settlement only has a message delivered again."""
+"""Scripts whose writes must be replicated. A lost settlement only causes a redelivery."""
 
-# Both are well below the time after which a server counts as gone.
+# Both are well below the corresponding socket timeout.
 WAIT_MS = 2000
-IMPATIENT_WAIT_MS = 500
-# For the other nodes of a commit in which one has timed out. Enough for a healthy replica.
+FAIL_FAST_WAIT_MS = 500
+# Used for a commit's remaining nodes after one has timed out. Enough for a healthy replica.
 SHORT_WAIT_MS = 100
 
-# WAIT covers the stream of replication up to its connection's last write. A script that finds its
-# work done, by an earlier attempt or another process, writes nothing, and WAIT would vouch for
-# nothing. So this writes, and leaves no key.
-_WRITE = """#!lua flags=allow-oom
+# WAIT only covers the replication stream up to the connection's last write. A script writes nothing
+# if an earlier attempt or another process already did its work, and WAIT would then guarantee
+# nothing. This script forces a write without leaving a key behind.
+_DUMMY_WRITE = """#!lua flags=allow-oom
 local key = KEYS[1] .. ":confirming"
 redis.call("SET", key, "")
 return redis.call("DEL", key)
@@ -35,23 +35,23 @@ return redis.call("DEL", key)
 
 
 class Unconfirmed(NotConfirmed):
-    """A call has been carried out, and has a result, but too few replicas are known to have it."""
+    """A call succeeded on the primary, but too few replicas acknowledged it."""
 
     def __init__(self, reason: str, result: Any) -> None:
         super().__init__(reason)
         self.result = result
 
     def __str__(self) -> str:
-        return f"CONFIRM is not met: {self.reason}; what the call has written may be lost"
+        return f"CONFIRM was not satisfied: {self.reason}; the write may be lost in a failover"
 
-    def of_publishing(self, envelopes: Sequence[Envelope]) -> NotConfirmed:
-        """Return the error of a publish, with the ids that it would have returned."""
-        ids = [self.result.get(number, each.id) for number, each in enumerate(envelopes)]
+    def as_publish_error(self, envelopes: Sequence[Envelope]) -> NotConfirmed:
+        """Return a NotConfirmed error with the ids that the publish would have returned."""
+        ids = [self.result.get(index, envelope.id) for index, envelope in enumerate(envelopes)]
         return NotConfirmed(self.reason, ids)
 
 
 class Confirmation:
-    """What follows one call's script on its connection, and what the replies come to."""
+    """Builds the commands that confirm a call's replication, and checks their replies."""
 
     def __init__(
         self, call: ScriptCall[Any], replicas: int, node: Callable[[], Hashable], *, patient: bool
@@ -59,41 +59,43 @@ class Confirmation:
         """`node` identifies the shard's current primary, which a redirection may change."""
         self._call = call
         self._replicas = replicas
-        self._wait_ms = WAIT_MS if patient else IMPATIENT_WAIT_MS
+        self._wait_ms = WAIT_MS if patient else FAIL_FAST_WAIT_MS
         self._node = node
-        # A call that names its own number of replicas always waits in full.
+        # A call with an explicit replica count always uses the full timeout.
         self._lagging = None if call.replicas else lagging_nodes.get()
         if self._lagging:
             self._wait_ms = SHORT_WAIT_MS
 
     def commands(self, script: Command) -> list[Command]:
-        """Return all that is sent, in one round trip."""
+        """Return the commands to send in one round trip."""
         if self._lagging and self._node() in self._lagging:
             return [script]
-        write = ("EVAL", _WRITE, "1", self._call.prefix)
+        write = ("EVAL", _DUMMY_WRITE, "1", self._call.prefix)
         return [script, write, ("WAIT", str(self._replicas), str(self._wait_ms))]
 
-    def reply(self, outcomes: Sequence[Any]) -> Any:
+    def reply(self, replies: Sequence[Any]) -> Any:
         """Return the script's reply, given the reply or the error of each command.
 
         Raises the script's error, or Unconfirmed.
         """
-        reply, *later = outcomes
-        error = next((each for each in later if isinstance(each, Exception)), None)
+        reply, *rest = replies
+        error = next((item for item in rest if isinstance(item, Exception)), None)
         # Even after NOSCRIPT or a rejection, so that the retry doesn't wait a second time.
-        if self._lagging is not None and later and error is None and later[-1] < self._replicas:
+        if self._lagging is not None and rest and error is None and rest[-1] < self._replicas:
             self._lagging.add(self._node())
         if isinstance(reply, Exception):
             raise reply
-        if not later:
-            reason = f"fewer than {self._replicas} replicas answered in time"
+        if not rest:
+            reason = f"fewer than {self._replicas} replicas acknowledged in time"
         elif error is None:
-            if later[-1] >= self._replicas:
+            if rest[-1] >= self._replicas:
                 return reply
-            reason = f"{later[-1]} of {self._replicas} replicas answered within {self._wait_ms} ms"
-        elif isinstance(error, ASK) or isinstance(translated(error), ServerUnavailable):
-            # As after a lost reply: only a repetition shows whether the next primary has it.
-            raise redis.ConnectionError(f"no answer about the replicas: {error}") from error
+            reason = (
+                f"{rest[-1]} of {self._replicas} replicas acknowledged within {self._wait_ms} ms"
+            )
+        elif isinstance(error, ASK) or isinstance(translate_error(error), ServerUnavailable):
+            # Treat this as a lost reply: only a retry shows whether a new primary has the write.
+            raise redis.ConnectionError(f"no reply to WAIT: {error}") from error
         else:
-            reason = f"the replicas could not be asked ({error})"
+            reason = f"could not wait for replicas ({error})"
         raise Unconfirmed(reason, self._call.decode(reply))

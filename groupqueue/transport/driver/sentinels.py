@@ -1,4 +1,4 @@
-"""Ask the Sentinels about a primary's replicas and failovers."""
+"""Query the Sentinels for a primary's replicas and failovers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import redis
 
-from groupqueue.transport.errors import ANY, NotReached, is_silence
+from groupqueue.transport.errors import DRIVER_ERRORS, NotReached, is_timeout
 
 SKIP_AFTER_TIMEOUT_SECONDS = 60.0
 
@@ -44,8 +44,8 @@ class SentinelMonitor:
                 continue
             try:
                 states.append(sentinel.sentinel_masters()[self._pool.service_name])
-            except (KeyError, *ANY) as error:
-                if is_silence(error):
+            except (KeyError, *DRIVER_ERRORS) as error:
+                if is_timeout(error):
                     retry_at = time.monotonic() + SKIP_AFTER_TIMEOUT_SECONDS
                     self._skipped_until[id(sentinel)] = retry_at
         if not states:

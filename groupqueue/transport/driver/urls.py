@@ -1,4 +1,4 @@
-"""Where does a URL lead? A wrong one is refused without showing it: it may have a password."""
+"""Parse and validate Redis URLs. Errors never include the URL, which may contain a password."""
 
 from __future__ import annotations
 
@@ -23,78 +23,85 @@ _HOST = re.compile(
 
 
 def cluster_from_url(url: str, path: str) -> Cluster:
-    """Return the cluster of `redis+cluster://user:password@host:port,host:port?option=value`.
+    """Parse `redis+cluster://user:password@host:port,host:port?option=value`.
 
-    Raises ConfigurationError naming the path.
+    Raises:
+        ConfigurationError: If the URL is invalid. `path` names the setting in the message.
     """
     scheme, _, rest = url.partition("+cluster://")
     authority = re.split(r"[/?#]", rest, maxsplit=1)[0]
     user, at, hosts = authority.rpartition("@")
     tail = rest.removeprefix(authority)
-    if "@" in tail and not at:  # What stands for hosts here is the beginning of a password.
-        raise ConfigurationError(f"{path} is no valid Redis URL: it has an @ behind its hosts")
+    if "@" in tail and not at:  # `hosts` is really the start of an unescaped password.
+        raise ConfigurationError(f"{path} is not a valid Redis URL: unexpected @ after the hosts")
     if re.search(r"@.*,", user):
-        raise ConfigurationError(f"{path} must name user and password once, before the first host")
-    seeds = [_seed(host, number, path) for number, host in enumerate(hosts.split(","), start=1)]
+        raise ConfigurationError(
+            f"{path} must specify credentials only once, before the first host"
+        )
+    seeds = [
+        _parse_host(host, number, path) for number, host in enumerate(hosts.split(","), start=1)
+    ]
     if scheme == "redis" and re.search(r"[?&]ssl_", tail):
-        raise ConfigurationError(f"{path} has options of TLS, which take rediss+cluster://")
-    model = from_url(f"{scheme}://{user}{at}node{tail}", path)
-    if model.connection_pool.connection_kwargs.get("db"):
-        raise ConfigurationError(f"{path} names a database; on a cluster queues are in database 0")
-    return Cluster(model, seeds)
+        raise ConfigurationError(f"{path} has TLS options, which require rediss+cluster://")
+    template = from_url(f"{scheme}://{user}{at}node{tail}", path)
+    if template.connection_pool.connection_kwargs.get("db"):
+        raise ConfigurationError(
+            f"{path} selects a database, but queues on a cluster must use database 0"
+        )
+    return Cluster(template, seeds)
 
 
 def from_url(url: str, path: str, **options: Any) -> redis.Redis:
-    """Return a client of one server; raises ConfigurationError naming the path."""
-    refuse_broken(url, path)
+    """Return a client for a standalone server. Raise ConfigurationError if `url` is invalid."""
+    validate_url(url, path)
     try:
-        return with_known_options(redis.Redis.from_url(url, **options))
+        return validate_options(redis.Redis.from_url(url, **options))
     except (ValueError, TypeError, redis.RedisError) as error:
-        raise ConfigurationError(f"{path} is no valid Redis URL: {error}") from None
+        raise ConfigurationError(f"{path} is not a valid Redis URL: {error}") from None
 
 
-def with_known_options(client: redis.Redis) -> redis.Redis:
-    """Return the client; raise TypeError and its like for options that no connection knows."""
+def validate_options(client: redis.Redis) -> redis.Redis:
+    """Return the client after checking that its connection class accepts its options."""
     pool = client.connection_pool
     if type(pool) is redis.ConnectionPool:
         pool.connection_class(**pool.connection_kwargs)
     return client
 
 
-def refuse_broken(url: str, path: str) -> None:
-    """Raise ConfigurationError for a URL that falls apart in the wrong places.
+def validate_url(url: str, path: str) -> None:
+    """Raise ConfigurationError if a URL is malformed.
 
-    A password whose characters were not escaped makes it so, and nothing of it may be
-    shown: not by the driver's errors, and not as the port of a wrong host.
+    An unescaped password can be misparsed as another part of the URL. Rejecting it here keeps it
+    out of redis-py's error messages and out of displayed addresses.
     """
     reason = ""
     try:
         parts = urlsplit(url)
     except ValueError:
-        reason = "it cannot be taken apart"
+        reason = "it cannot be parsed"
     else:
         try:
             _ = parts.port
         except ValueError:
-            reason = "its port is no port's number"
-        # The driver would take another path for database 0, and leave the others out.
+            reason = "the port must be a number up to 65535"
+        # redis-py would silently use database 0 for an invalid path, and ignore the other mistakes.
         if parts.scheme != "unix" and not re.fullmatch(r"/?\d*/?", parts.path):
-            reason = "its path is no database's number"
+            reason = "the path must be a database number"
         elif "," in parts.netloc.rpartition("@")[2]:
-            reason = "several hosts take redis+cluster:// or rediss+cluster://"
+            reason = "multiple hosts require redis+cluster:// or rediss+cluster://"
         elif "#" in url:
-            reason = "it has a # in it"
+            reason = "# must be escaped as %23"
         elif parts.query and not all("=" in option for option in parts.query.split("&")):
-            reason = "what follows its ? is not name=value"
+            reason = "query parameters must have the form name=value"
     if reason:
-        raise ConfigurationError(f"{path} is no valid Redis URL: {reason}") from None
+        raise ConfigurationError(f"{path} is not a valid Redis URL: {reason}") from None
 
 
-def _seed(host: str, number: int, path: str) -> Address:
-    found = _HOST.fullmatch(host)
-    if found and (port := int(found["port"] or _DEFAULT_PORT)) in _PORTS:
-        return found["ipv6"] or found["name"], port
+def _parse_host(host: str, number: int, path: str) -> Address:
+    match = _HOST.fullmatch(host)
+    if match and (port := int(match["port"] or _DEFAULT_PORT)) in _PORTS:
+        return match["ipv6"] or match["name"], port
     raise ConfigurationError(
-        f"{path} is no valid Redis URL: host number {number} is not written as name, name:port or"
-        " [IPv6 address]:port, with commas alone between hosts"
+        f"{path} is not a valid Redis URL: host number {number} must be name, name:port or"
+        " [IPv6 address]:port, and hosts must be separated by commas only"
     )

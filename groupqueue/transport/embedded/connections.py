@@ -1,4 +1,4 @@
-"""How does a client of an embedded server come to a server that runs, each time it connects?"""
+"""Connection classes that start the embedded server on demand."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from groupqueue.transport.errors import NotReached
 
 
 def embedded_client(directory: Path) -> redis.Redis:
-    """Return a client of the server of `directory`, which its first connection starts."""
+    """Return a client for the server in `directory`. The first connection starts the server."""
     directory = directory.expanduser().resolve()
     try:
         path = socket_path(directory)
     except ServerUnavailable:
-        path = directory  # The first connection says why there can be none.
+        path = directory  # The error is raised again on the first connection attempt.
     pool = redis.ConnectionPool(
         connection_class=EmbeddedConnection, path=str(path), directory=directory
     )
     return redis.Redis(connection_pool=pool)
 
 
-def _bring_up(directory: Path) -> None:
-    """Have the server run; raise NotReached with the reason, as nothing has been sent yet."""
+def _ensure_server(directory: Path) -> None:
+    """Start the server if needed. Failures raise NotReached, since nothing has been sent."""
     try:
         ensure_running(directory)
     except ServerUnavailable as error:
@@ -36,7 +36,7 @@ def _bring_up(directory: Path) -> None:
 
 
 class EmbeddedConnection(redis.UnixDomainSocketConnection):
-    """A connection that brings the server up, or back, before it opens its socket."""
+    """A connection that starts or restarts the server before connecting."""
 
     _is_open = False
 
@@ -47,7 +47,7 @@ class EmbeddedConnection(redis.UnixDomainSocketConnection):
     def connect(self) -> None:
         """Open the connection if it is not open; the pool calls this whenever it hands one out."""
         if not self._is_open:
-            _bring_up(self._directory)
+            _ensure_server(self._directory)
         super().connect()  # type: ignore[no-untyped-call]
         self._is_open = True
 
@@ -58,7 +58,7 @@ class EmbeddedConnection(redis.UnixDomainSocketConnection):
 
 
 class AsyncEmbeddedConnection(redis.asyncio.UnixDomainSocketConnection):
-    """The same for `async` clients; the event loop does not wait for the server's start."""
+    """Async version of `EmbeddedConnection`. It starts the server in a thread."""
 
     def __init__(self, *, directory: Path, **kwargs: Any) -> None:
         super().__init__(**kwargs)
@@ -67,5 +67,5 @@ class AsyncEmbeddedConnection(redis.asyncio.UnixDomainSocketConnection):
     async def connect(self) -> None:
         """Open the connection if it is not open."""
         if not self.is_connected:
-            await asyncio.to_thread(_bring_up, self._directory)
+            await asyncio.to_thread(_ensure_server, self._directory)
         await super().connect()  # type: ignore[no-untyped-call]

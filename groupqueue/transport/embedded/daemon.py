@@ -1,13 +1,15 @@
-"""Who starts the embedded server, and stops it when no process uses it any more?
+"""The daemon that starts the embedded server and stops it when it is no longer in use.
 
-One keeper per data directory does, as a daemon of its own. Every process that uses the server
-holds a shared lock on `users.lock`; the keeper waits for the exclusive one, which the kernel
-grants when the last user has left, however it left. When the server dies, the keeper goes too: the
-next process that connects starts both. The keeper is run as a script and imports the standard
-library alone, so that it starts fast and does not depend on the project's settings.
+There is one daemon per data directory. Every process that uses the server holds a shared lock on
+`users.lock`. The daemon waits for an exclusive lock, which the kernel grants once the last of them
+has exited. If the server dies, the daemon exits too, and the next connection restarts both.
+
+This file runs as a script and only imports the standard library, so that it starts quickly and
+doesn't depend on the project's settings.
 
 Usage: daemon.py <data directory> <socket> <server binary>
-It returns 0 when the server answers; else it says why on stderr and returns 1.
+
+Exits with status 0 once the server responds. Otherwise, prints the error and exits with status 1.
 """
 
 from __future__ import annotations
@@ -30,26 +32,26 @@ READY_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 30.0
 POLL_SECONDS = 0.02
 SOCKET_CHECK_SECONDS = 1.0
-# A server that starts makes its socket first, in no time.
-CHECKS_WITHOUT_SOCKET_TOLERATED = 2
+# A server creates its socket almost immediately on startup.
+MAX_MISSED_SOCKET_CHECKS = 2
 MAX_LOG_BYTES = 8 * 1024 * 1024
 READY = b"ready"
 
 
 class PingResult(enum.Enum):
-    """How a server socket reacts to PING."""
+    """The state of a server, according to its response to PING."""
 
     ABSENT = "absent"
     LOADING = "loading"
     SERVING = "serving"
 
 
-class KeeperError(Exception):
-    """The server cannot be brought up."""
+class StartupError(Exception):
+    """The server could not be started."""
 
 
 def probe(socket_path: Path) -> PingResult:
-    """Return how the server at `socket_path` answers; a busy one counts as serving."""
+    """Ping the server at `socket_path`. A busy server counts as serving."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(1.0)
         try:
@@ -71,7 +73,7 @@ def open_lock(path: Path) -> int:
 
 
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:
-    """Take the lock if that needs no waiting; return whether it is held now."""
+    """Try to acquire a lock without blocking, and return whether that succeeded."""
     try:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -79,8 +81,8 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     return True
 
 
-def is_kept(directory: Path) -> bool:
-    """Return whether a living keeper looks after the directory."""
+def is_running(directory: Path) -> bool:
+    """Return whether a daemon is running for the directory."""
     descriptor = open_lock(directory / "keeper.lock")
     try:
         return not try_lock(descriptor, shared=True)
@@ -89,51 +91,51 @@ def is_kept(directory: Path) -> bool:
 
 
 class Server:
-    """The server's process: started, watched, stopped."""
+    """Starts, monitors and stops the server process."""
 
     def __init__(self, directory: Path, socket_path: Path, binary: Path) -> None:
         self._directory = directory
         self._socket_path = socket_path
         self._binary = binary
         self._log_path = directory / "valkey.log"
-        # The server inherits this lock: while one runs on the data, with or
-        # without its keeper, no second one can.
+        # The server inherits this lock, so no second server can use the data even if the daemon
+        # dies.
         self._lock = open_lock(directory / "server.lock")
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start the server and return when it answers; raise KeeperError when it does not."""
-        self._end_orphan()
+        """Start the server and wait until it responds. Raise StartupError if it doesn't."""
+        self._stop_orphan()
         process = self._process = self._spawn()
         deadline = time.monotonic() + READY_TIMEOUT_SECONDS
-        while (answer := probe(self._socket_path)) is not PingResult.SERVING:
+        while (state := probe(self._socket_path)) is not PingResult.SERVING:
             if process.poll() is not None:
-                raise KeeperError(f"the server ended at once.\n{self._last_words()}")
+                raise StartupError(f"the server exited during startup.\n{self._read_log_tail()}")
             if time.monotonic() > deadline:
-                if answer is PingResult.LOADING:
+                if state is PingResult.LOADING:
                     return  # Stopping it would only make the next start load again.
-                raise KeeperError(f"the server does not answer on {self._socket_path}")
+                raise StartupError(f"the server is not responding on {self._socket_path}")
             time.sleep(POLL_SECONDS)
 
     def wait_until_lost(self) -> None:
-        """Return when the server has died, or cannot be found any more as its socket is gone."""
+        """Block until the server exits, or its socket or data directory is deleted."""
         process, missed = self._process, 0
-        while process and missed <= CHECKS_WITHOUT_SOCKET_TOLERATED and self._has_its_directory():
+        while process and missed <= MAX_MISSED_SOCKET_CHECKS and self._is_directory_intact():
             with suppress(subprocess.TimeoutExpired):
                 process.wait(SOCKET_CHECK_SECONDS)
                 return
             missed = 0 if self._socket_path.exists() else missed + 1
 
     def stop(self) -> None:
-        """Stop the server, if it runs, and return when it is gone."""
+        """Stop the server if it is running, and wait for it to exit."""
         process = self._process
         if process is None:
             return
-        if self._has_its_directory():
+        if self._is_directory_intact():
             process.terminate()
         else:
-            # There is no data to save, and on its way out it would remove the socket of the
-            # server that has taken its place.
+            # There is no data to save, and a clean shutdown would remove the socket of the server
+            # that replaced this one.
             process.kill()
         try:
             process.wait(STOP_TIMEOUT_SECONDS)
@@ -141,13 +143,13 @@ class Server:
             process.kill()
             process.wait()
 
-    def _has_its_directory(self) -> bool:
-        """Return whether the data directory is still the one that the keeper began with."""
+    def _is_directory_intact(self) -> bool:
+        """Return whether the data directory has been neither deleted nor replaced."""
         try:
-            found, held = (self._directory / "server.lock").stat(), os.fstat(self._lock)
+            current, original = (self._directory / "server.lock").stat(), os.fstat(self._lock)
         except OSError:
             return False
-        return (found.st_dev, found.st_ino) == (held.st_dev, held.st_ino)
+        return (current.st_dev, current.st_ino) == (original.st_dev, original.st_ino)
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         with self._log_path.open("ab") as log:
@@ -163,8 +165,8 @@ class Server:
                 pass_fds=(self._lock,),
             )
 
-    def _end_orphan(self) -> None:
-        """End the server of a keeper that was killed, so that its data has one owner."""
+    def _stop_orphan(self) -> None:
+        """Shut down a server left behind by a killed daemon."""
         deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
         while not try_lock(self._lock):
             with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
@@ -172,20 +174,20 @@ class Server:
                 connection.connect(str(self._socket_path))
                 connection.sendall(b"SHUTDOWN\r\n")
             if time.monotonic() > deadline:
-                raise KeeperError(
-                    f"another server still uses {self._directory}: end it"
+                raise StartupError(
+                    f"another server still uses {self._directory}: stop it"
                     f" (see {self._log_path} for its pid) and try again"
                 )
             time.sleep(POLL_SECONDS)
 
-    def _last_words(self) -> str:
+    def _read_log_tail(self) -> str:
         with self._log_path.open("rb") as log:
             log.seek(self._log_offset)
             return log.read()[-2000:].decode(errors="replace").strip()
 
 
 def server_options(directory: Path, socket_path: Path) -> list[str]:
-    """Return the command line that makes the server private, durable and unforgetful."""
+    """Return the arguments for a server with persistence, no TCP port and no eviction."""
     options = {
         "port": "0",
         "unixsocket": str(socket_path),
@@ -197,58 +199,57 @@ def server_options(directory: Path, socket_path: Path) -> list[str]:
         "maxmemory-policy": "noeviction",
         "daemonize": "no",
         "logfile": "",
-        # The environment may name a locale that this machine lacks; the
-        # server would refuse to start.
+        # The server fails to start if the environment names a locale that is not installed.
         "locale-collate": "C",
     }
     return [word for name, value in options.items() for word in (f"--{name}", value)]
 
 
-def keep(
+def supervise(
     directory: Path, socket_path: Path, binary: Path, report_ready: Callable[[], None]
 ) -> None:
-    """Be the keeper until the last user has left; return at once when there is one already."""
-    keeper_lock = _become_keeper(directory, socket_path)
-    if keeper_lock is None:
+    """Run the server until its last user exits. Return early if another daemon is running."""
+    daemon_lock = _acquire_daemon_lock(directory, socket_path)
+    if daemon_lock is None:
         report_ready()
         return
     users_lock = open_lock(directory / "users.lock")
     server = Server(directory, socket_path, binary)
 
-    is_leaving = threading.Event()
+    is_stopping = threading.Event()
 
-    def leave_when_lost() -> None:
+    def exit_when_lost() -> None:
         server.wait_until_lost()
-        if not is_leaving.is_set():
+        if not is_stopping.is_set():
             os.kill(os.getpid(), signal.SIGTERM)
 
     try:
         server.start()
         report_ready()
-        threading.Thread(target=leave_when_lost, daemon=True).start()
+        threading.Thread(target=exit_when_lost, daemon=True).start()
         fcntl.flock(users_lock, fcntl.LOCK_EX)
     finally:
-        is_leaving.set()
-        # A newcomer waits for users.lock, held until this process ends: it
-        # cannot meet the server on its way out.
+        is_stopping.set()
+        # New users block on users.lock until this process exits, so they never connect to a server
+        # that is shutting down.
         server.stop()
-    # A keeper that is being replaced leaves the socket's directory to its successor: it was
-    # terminated above, or its data directory was deleted and created again.
+    # Leave the socket directory to the next daemon if this one is being replaced, either because it
+    # was terminated above or because its data directory was recreated.
     is_replaced = os.fstat(users_lock).st_nlink == 0 and directory.exists()
     if socket_path.parent != directory and not is_replaced:
-        with suppress(OSError):  # It is not empty, so another server's as well.
+        with suppress(OSError):  # Not empty, so another server is using it.
             socket_path.parent.rmdir()
 
 
-def _become_keeper(directory: Path, socket_path: Path) -> int | None:
-    """Return the keeper's lock, or None when another keeper's server answers."""
+def _acquire_daemon_lock(directory: Path, socket_path: Path) -> int | None:
+    """Return the daemon lock, or None if another daemon's server is responding."""
     descriptor = open_lock(directory / "keeper.lock")
     deadline = time.monotonic() + READY_TIMEOUT_SECONDS
     while not try_lock(descriptor):
         if probe(socket_path) is PingResult.SERVING:
             return None
         if time.monotonic() > deadline:
-            raise KeeperError(f"its server does not come up; {directory / 'valkey.log'} says why")
+            raise StartupError(f"timed out waiting for the server; see {directory / 'valkey.log'}")
         time.sleep(POLL_SECONDS)
     os.ftruncate(descriptor, 0)
     os.write(descriptor, f"{os.getpid()}\n".encode())
@@ -256,7 +257,7 @@ def _become_keeper(directory: Path, socket_path: Path) -> int | None:
 
 
 def main(arguments: list[str]) -> int:
-    """Fork the keeper, wait for its report, and return the exit status."""
+    """Fork the daemon, wait for its startup result, and return the exit status."""
     directory, socket_path, binary = map(Path, arguments)
     report_reader, report_writer = os.pipe()
     if os.fork() == 0:
@@ -267,7 +268,7 @@ def main(arguments: list[str]) -> int:
         message = report.read()
     if message == READY:
         return 0
-    reason = message.decode(errors="replace") or "the keeper ended before its server was up"
+    reason = message.decode(errors="replace") or "the daemon exited before the server started"
     sys.stderr.write(reason)
     return 1
 
@@ -283,8 +284,8 @@ def _run_as_daemon(
             report.close()
 
         try:
-            keep(directory, socket_path, binary, report_ready)
-        except (KeeperError, OSError) as error:
+            supervise(directory, socket_path, binary, report_ready)
+        except (StartupError, OSError) as error:
             if not report.closed:
                 report.write(str(error).encode(errors="replace"))
             sys.exit(1)
@@ -292,7 +293,7 @@ def _run_as_daemon(
 
 
 def _detach(log_path: Path) -> None:
-    """Leave the starter's session, terminal, folder, signals and streams behind."""
+    """Detach from the parent's session, working directory, signals and standard streams."""
     os.setsid()
     os.chdir("/")
     os.umask(0o077)

@@ -12,7 +12,7 @@ import redis
 
 from groupqueue.exceptions import ServerRefused, ServerUnavailable
 from groupqueue.transport.diagnostics import doctor
-from groupqueue.transport.diagnostics.acl import COMMANDS, EXAMPLES, refused_commands
+from groupqueue.transport.diagnostics.acl import COMMANDS, EXAMPLES, denied_commands
 from groupqueue.transport.diagnostics.preflight import Finding, check_queue, check_transport
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Kind, Server, available_kinds, free_port, start_server
@@ -230,7 +230,7 @@ def test_a_command_that_the_server_has_under_another_name_is_found(kind: Kind, t
 def test_fakeredis_cannot_be_asked_and_has_no_users():
     transport = RedisTransport(fakeredis.FakeRedis(), "gq:{default:0}")
 
-    assert refused_commands(transport) == []
+    assert denied_commands(transport) == []
 
 
 def test_permission_is_asked_for_every_command_of_the_scripts_by_a_complete_example(

@@ -23,7 +23,7 @@ from groupqueue.exceptions import ConfigurationError, InvalidArgument
 from groupqueue.transport import connections
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_async_transport, get_transport, location
-from groupqueue.transport.driver.client_conversion import async_twin, sync_twin
+from groupqueue.transport.driver.client_conversion import to_async_client, to_sync_client
 from groupqueue.transport.redis import RedisTransport
 from tests.sentinel import NAME, sentinel
 from tests.servers import Server
@@ -129,14 +129,14 @@ async def test_what_would_be_lost_on_the_way_is_refused_by_name(settings: Any):
     prepared = redis.Redis(redis_connect_func=lambda connection: connection.on_connect())
     old = valkey.Valkey(valkey_connect_func=lambda connection: connection.on_connect())
     for client, translate, named in (
-        (checked, async_twin, "ssl_validate_ocsp, which async connections of redis-py do not"),
-        (prepared, async_twin, "redis_connect_func"),
-        (old, sync_twin, "valkey_connect_func, which sync connections"),
+        (checked, to_async_client, "ssl_validate_ocsp, which async connections of redis-py do not"),
+        (prepared, to_async_client, "redis_connect_func"),
+        (old, to_sync_client, "valkey_connect_func, which sync connections"),
     ):
         with row(named), pytest.raises(InvalidArgument, match=named):
             translate(client)
     for client in (checked, prepared):
-        assert sync_twin(client) is client
+        assert to_sync_client(client) is client
 
     settings.GROUPQUEUE = {"default": {"CONNECTION": lambda: 5}}
     with pytest.raises(ConfigurationError, match=r"must lead to a redis\.Redis client, not int"):

@@ -14,8 +14,8 @@ import redis.sentinel
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.driver import clients
-from groupqueue.transport.driver.client_conversion import async_twin
-from groupqueue.transport.driver.clients import own_client
+from groupqueue.transport.driver.client_conversion import to_async_client
+from groupqueue.transport.driver.clients import clone_client
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server
 from tests.transport.conftest import MODES
@@ -104,8 +104,8 @@ async def test_a_client_that_cannot_be_served_is_refused_by_name():
         (lambda client: RedisTransport(client, "q"), redis.asyncio.Redis(), r"redis\.Redis"),
         (lambda client: AsyncRedisTransport(client, "q"), redis.Redis(), "asyncio"),
         (lambda client: RedisTransport(client, "q"), "redis://localhost", "not str"),
-        (async_twin, redis.Redis(connection_pool=own_connections), "AsyncRedisTransport"),
-        (own_client, with_own_pool, "OwnPool"),
+        (to_async_client, redis.Redis(connection_pool=own_connections), "AsyncRedisTransport"),
+        (clone_client, with_own_pool, "OwnPool"),
     ):
         with row(named), pytest.raises(InvalidArgument, match=named):
             serve(client)
@@ -113,7 +113,7 @@ async def test_a_client_that_cannot_be_served_is_refused_by_name():
 
 def test_a_sentinels_client_leads_to_a_pool_that_asks_the_sentinel():
     sentinel = redis.sentinel.Sentinel([("127.0.0.1", 1)])
-    ours = own_client(sentinel.master_for("primary", db=3))
+    ours = clone_client(sentinel.master_for("primary", db=3))
 
     pool = ours.connection_pool
     assert isinstance(pool, redis.sentinel.SentinelConnectionPool)
@@ -130,7 +130,7 @@ async def test_an_async_client_leads_to_the_same_server():
         redis.Redis(unix_socket_path="/tmp/x.sock", db=2),
         redis.Redis.from_url("rediss://here:7/1", ssl_cert_reqs="none"),
     ):
-        twin = async_twin(client)
+        twin = to_async_client(client)
 
         mine, theirs = (
             twin.connection_pool.connection_kwargs,
@@ -146,7 +146,7 @@ async def test_an_async_client_leads_to_the_same_server():
 def test_a_timeout_is_never_shorter_than_a_wait_or_longer_than_patience():
     for given in (None, 0.1, 600):
         for patient in (True, False):
-            ours = own_client(redis.Redis(socket_timeout=given), patient=patient)
+            ours = clone_client(redis.Redis(socket_timeout=given), patient=patient)
             timeout = ours.connection_pool.connection_kwargs["socket_timeout"]
             assert timeout > clients.MAX_WAIT_SECONDS if patient else timeout < 1
 

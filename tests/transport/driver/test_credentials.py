@@ -14,8 +14,8 @@ import redis.asyncio
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.driver import credentials
-from groupqueue.transport.driver.clients import own_async_client, own_client
-from groupqueue.transport.driver.credentials import InThread, NewestCredentials
+from groupqueue.transport.driver.clients import clone_async_client, clone_client
+from groupqueue.transport.driver.credentials import SharedCredentials, ThreadedProvider
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server
 from tests.transport.conftest import MODES
@@ -85,7 +85,7 @@ async def test_a_connection_is_opened_anew_once_there_are_new_credentials(
     [first] = connection_ids(raw_client)
 
     # It is not asked all the time, and the same credentials change nothing.
-    clock[0] += credentials.ASK_AGAIN_SECONDS
+    clock[0] += credentials.REFRESH_INTERVAL_SECONDS
     for _ in range(3):
         await transport.publish("group", b"2")
     assert (connection_ids(raw_client), tokens.asked) == ([first], 2)
@@ -93,7 +93,7 @@ async def test_a_connection_is_opened_anew_once_there_are_new_credentials(
     tokens.token = "second"
     await transport.publish("group", b"3")
     assert connection_ids(raw_client) == [first]
-    clock[0] += credentials.ASK_AGAIN_SECONDS
+    clock[0] += credentials.REFRESH_INTERVAL_SECONDS
     assert await transport.wait_for_hint(0.01) is True
     [second] = connection_ids(raw_client)
     assert second != first
@@ -112,7 +112,7 @@ async def test_a_token_that_is_new_each_time_is_no_reason_to_open_anew_each_time
         for _ in range(5):
             await transport.publish("group", b"1")
             seen.update(connection_ids(raw_client))
-        clock[0] += credentials.ASK_AGAIN_SECONDS
+        clock[0] += credentials.REFRESH_INTERVAL_SECONDS
     await transport.close()
 
     assert len(seen) == 3
@@ -124,7 +124,7 @@ async def test_a_provider_that_fails_ends_no_connection_and_opens_none(
     transport, tokens = transport
     await transport.publish("group", b"1")
     tokens.failure = ValueError("no identity")
-    clock[0] += credentials.ASK_AGAIN_SECONDS
+    clock[0] += credentials.REFRESH_INTERVAL_SECONDS
     await transport.publish("group", b"2")
 
     if isinstance(transport, AsyncRedisTransport):
@@ -148,9 +148,9 @@ async def test_a_provider_for_coroutines_is_awaited():
     class Awaited(redis.CredentialProvider):
         get_credentials_async = Both.get_credentials_async
 
-    assert await NewestCredentials(Both()).get_credentials_async() == (USER, "awaited")
-    assert await InThread(Awaited()).get_credentials_async() == (USER, "awaited")
-    assert await NewestCredentials(Tokens()).get_credentials_async() == (USER, "first")
+    assert await SharedCredentials(Both()).get_credentials_async() == (USER, "awaited")
+    assert await ThreadedProvider(Awaited()).get_credentials_async() == (USER, "awaited")
+    assert await SharedCredentials(Tokens()).get_credentials_async() == (USER, "first")
 
 
 # Keepalive ------------------------------------------------------------------------------------
@@ -163,15 +163,15 @@ async def test_a_tcp_connection_is_kept_alive_unless_that_was_decided(default_se
         ({"socket_keepalive": True, "socket_keepalive_options": {socket.TCP_KEEPIDLE: 77}}, 77),
         ({"socket_keepalive": False}, 0),
     ):
-        ours = own_client(redis.Redis(port=port, **options))
+        ours = clone_client(redis.Redis(port=port, **options))
         connection: Any = ours.connection_pool.get_connection()
-        twin = own_async_client(redis.asyncio.Redis(port=port, **options))
+        twin = clone_async_client(redis.asyncio.Redis(port=port, **options))
         async_connection: Any = await twin.connection_pool.get_connection()
         sockets = connection._sock, async_connection._writer.get_extra_info("socket")
         with row(options):
             for found in sockets:
-                is_kept = found.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-                assert bool(is_kept) == bool(idle_seconds)
+                is_running = found.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+                assert bool(is_running) == bool(idle_seconds)
                 if idle_seconds:
                     idle = found.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
                     assert idle == idle_seconds

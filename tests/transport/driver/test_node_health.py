@@ -21,7 +21,7 @@ from groupqueue.transport import base, connections
 from groupqueue.transport.base import raw_envelope
 from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.driver import clients, node_health, replication
-from groupqueue.transport.driver.clusters import Search
+from groupqueue.transport.driver.clusters import PrimarySearch
 from groupqueue.transport.driver.urls import cluster_from_url
 from tests.clusters import HOST, Cluster, running_cluster, send_command
 from tests.sentinel import NAME, sentinel
@@ -214,19 +214,23 @@ async def test_a_frozen_seed_does_not_fail_the_first_call(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", DEADLINE_SECONDS)
-    monkeypatch.setattr("groupqueue.transport.driver.clusters.SEARCH_SECONDS", DEADLINE_SECONDS / 2)
+    monkeypatch.setattr(
+        "groupqueue.transport.driver.clusters.SEARCH_TIMEOUT_SECONDS", DEADLINE_SECONDS / 2
+    )
     seed, other = cluster.nodes
     prefix = shards_on(cluster, other)[0]
     transport = connect(f"{cluster.url},{HOST}:{other.port}")
     # The healthy node is listed repeatedly, as a slow machine may miss the discovery timeout.
-    transport.cluster.informants = lambda: [(HOST, seed.port), *[(HOST, other.port)] * 100]
+    transport.cluster.discovery_order = lambda: [(HOST, seed.port), *[(HOST, other.port)] * 100]
 
     with frozen(seed):
         assert await done(transport.perform, calls.relay(prefix))
 
 
 def test_discovery_falls_back_to_the_normal_timeout():
-    search = Search(cluster_from_url("redis+cluster://a,b", "URL"), "gq:{a:0}", lambda _: False)
+    search = PrimarySearch(
+        cluster_from_url("redis+cluster://a,b", "URL"), "gq:{a:0}", lambda _: False
+    )
     timeouts = []
     for address, is_quick in search:
         timeouts.append("short" if is_quick else "normal")

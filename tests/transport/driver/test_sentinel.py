@@ -25,8 +25,8 @@ async def test_publishers_leave_a_former_primary_that_still_serves_and_wait_for_
     queue_prefix: str,
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr("groupqueue.transport.driver.nodes.ASK_SENTINEL_SECONDS", 0)
-    monkeypatch.setattr("groupqueue.transport.driver.nodes.WITHOUT_SENTINEL_SECONDS", 0)
+    monkeypatch.setattr("groupqueue.transport.driver.nodes.SENTINEL_POLL_SECONDS", 0)
+    monkeypatch.setattr("groupqueue.transport.driver.nodes.SENTINEL_BACKOFF_SECONDS", 0)
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
     key, waiting = f"{queue_prefix}:q:group", threading.Semaphore(0)
 
