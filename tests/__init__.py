@@ -1,1 +1,1 @@
-"""The proof that groupqueue keeps its promises, against real servers."""
+"""The test suite. Most tests run against real Redis or Valkey servers."""

@@ -1,4 +1,4 @@
-"""How does a test get a real cluster on loopback, move its slots, and have replicas take over?"""
+"""Run a local Redis Cluster, migrate its slots and trigger failovers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HOST = "127.0.0.1"
 
 
 def send_command(server: Server, *command: object) -> Any:
-    """Send a server one command; return its reply as it comes."""
+    """Send a command and return the raw reply."""
     connection = redis.Connection(HOST, server.port, protocol=2, socket_timeout=DEADLINE_SECONDS)
     try:
         connection.send_command(*command)
@@ -28,7 +28,7 @@ def send_command(server: Server, *command: object) -> Any:
 
 
 def is_in_sync(replica: Server) -> bool:
-    """Say whether a server is a replica that has its primary's data."""
+    """Return whether a replica has finished syncing with its primary."""
     return b"master_link_status:up" in send_command(replica, "INFO", "replication")
 
 
@@ -42,7 +42,7 @@ def running_cluster(
     node_timeout_ms: int = 60_000,
     extra_args: Sequence[str] = (),
 ) -> Iterator[Cluster]:
-    """Run a cluster with so many replicas of each primary; its start takes two seconds or three."""
+    """Run a cluster with `replicas` replicas per primary. Startup takes two to three seconds."""
     cluster = Cluster()
     try:
         for number in range(primaries * (1 + replicas)):
@@ -56,30 +56,32 @@ def running_cluster(
                 "repl-diskless-sync-delay": 0,
                 "repl-ping-replica-period": 1,
             }
-            words = [word for name, value in options.items() for word in (f"--{name}", str(value))]
-            home = directory / f"node-{number}"
-            cluster.nodes.append(start_server(kind, home, extra_args=[*words, *extra_args]))
+            args = [arg for name, value in options.items() for arg in (f"--{name}", str(value))]
+            node_directory = directory / f"node-{number}"
+            cluster.nodes.append(
+                start_server(kind, node_directory, extra_args=[*args, *extra_args])
+            )
         cluster.form(primaries)
         yield cluster
     finally:
-        for node in (*cluster.nodes, *cluster.away):
+        for node in (*cluster.nodes, *cluster.offline):
             node.kill()
 
 
 class Cluster:
-    """The nodes of a cluster, and what an operator or bad luck does to a shard's."""
+    """A running cluster, with methods for maintenance operations and fault injection."""
 
     def __init__(self) -> None:
         self.nodes: list[Server] = []
-        self.away: list[Server] = []
+        self.offline: list[Server] = []
 
     @property
     def url(self) -> str:
-        """A CONNECTION that names one node: the others have to be found."""
+        """A CONNECTION URL with a single seed node, so that the others must be discovered."""
         return f"redis+cluster://{HOST}:{self.nodes[0].port}"
 
     def form(self, primaries: int) -> None:
-        """Share the slots out over the first nodes, and let the others replicate them."""
+        """Assign the slots to the first `primaries` nodes and make the rest their replicas."""
         for number, node in enumerate(self.nodes):
             send_command(node, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
             if number < primaries:
@@ -88,53 +90,55 @@ class Cluster:
         for node, other in itertools.permutations(self.nodes, 2):
             bus = send_command(other, "CONFIG", "GET", "cluster-port")[1]
             send_command(node, "CLUSTER", "MEET", HOST, other.port, bus)
-        names = [_name(node) for node in self.nodes]
+        node_ids = [_node_id(node) for node in self.nodes]
         wait_until(
             lambda: all(
-                n in send_command(node, "CLUSTER", "NODES") for node in self.nodes for n in names
+                n in send_command(node, "CLUSTER", "NODES") for node in self.nodes for n in node_ids
             ),
-            "the nodes to know each other",
+            "the nodes to discover each other",
         )
         for number, node in enumerate(self.nodes[primaries:]):
-            send_command(node, "CLUSTER", "REPLICATE", names[number % primaries])
+            send_command(node, "CLUSTER", "REPLICATE", node_ids[number % primaries])
         self.wait_until_stable()
 
     def wait_until_stable(self) -> None:
-        """Return once all nodes serve and agree on slots and replicas."""
+        """Wait until all nodes are healthy and agree on the topology."""
 
-        def is_settled() -> bool:
-            views = [_view(node) for node in self.nodes]
-            listed = {port for _, primary, replicas in views[0] for port in (primary, *replicas)}
+        def is_stable() -> bool:
+            slot_maps = [_slot_map(node) for node in self.nodes]
+            listed = {
+                port for _, primary, replicas in slot_maps[0] for port in (primary, *replicas)
+            }
             return (
-                all(view == views[0] for view in views)
+                all(slot_map == slot_maps[0] for slot_map in slot_maps)
                 and listed >= {node.port for node in self.nodes}
                 and all(b"state:ok" in send_command(node, "CLUSTER", "INFO") for node in self.nodes)
                 and all(map(is_in_sync, set(self.nodes) - set(self.primaries())))
             )
 
-        wait_until(is_settled, "the cluster to be of one mind")
+        wait_until(is_stable, "the cluster to converge")
 
     def primaries(self) -> list[Server]:
-        """Return the nodes that take themselves for primaries."""
+        """Return the nodes that report the primary role."""
         return [node for node in self.nodes if send_command(node, "ROLE")[0] == b"master"]
 
     def get_primary(self, prefix: str) -> Server:
-        """Return the node that has a shard."""
-        return self._nodes_of(prefix)[0]
+        """Return the primary that serves a shard."""
+        return self._get_nodes(prefix)[0]
 
     def get_replica(self, prefix: str) -> Server:
-        """Return a replica of it."""
-        return self._nodes_of(prefix)[1]
+        """Return a replica of a shard's primary."""
+        return self._get_nodes(prefix)[1]
 
     @contextlib.contextmanager
     def moving(self, prefix: str) -> Iterator[None]:
-        """Move a shard's slot key by key; within the block half of its keys have moved."""
-        slot, (source, target) = key_slot(prefix.encode()), self._way(prefix)
-        send_command(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", _name(source))
-        send_command(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", _name(target))
+        """Migrate a shard's slot key by key. The block runs with half of the keys migrated."""
+        slot, (source, target) = key_slot(prefix.encode()), self._pick_source_and_target(prefix)
+        send_command(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", _node_id(source))
+        send_command(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", _node_id(target))
 
-        def move(most: int) -> bool:
-            if keys := send_command(source, "CLUSTER", "GETKEYSINSLOT", slot, most):
+        def move(count: int) -> bool:
+            if keys := send_command(source, "CLUSTER", "GETKEYSINSLOT", slot, count):
                 send_command(source, "MIGRATE", HOST, target.port, "", 0, 60_000, "KEYS", *keys)
             return bool(keys)
 
@@ -145,68 +149,77 @@ class Cluster:
             while move(10):
                 pass
             for node in dict.fromkeys((target, source, *self.primaries())):
-                send_command(node, "CLUSTER", "SETSLOT", slot, "NODE", _name(target))
+                send_command(node, "CLUSTER", "SETSLOT", slot, "NODE", _node_id(target))
             self.wait_until_stable()
 
     @property
     def moves_atomically(self) -> bool:
-        """Whether the servers can move a slot as a whole."""
-        return self._knows("cluster|migrateslots") or self._knows("cluster|migration")
+        """Whether the servers support atomic slot migration."""
+        return self._supports("cluster|migrateslots") or self._supports("cluster|migration")
 
     def move_atomically(self, prefix: str) -> None:
-        """Move a shard's slot as a whole."""
-        slot, (source, target) = key_slot(prefix.encode()), self._way(prefix)
-        if self._knows("cluster|migrateslots"):
+        """Migrate a shard's slot atomically."""
+        slot, (source, target) = key_slot(prefix.encode()), self._pick_source_and_target(prefix)
+        if self._supports("cluster|migrateslots"):
             send_command(
-                source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", _name(target)
+                source,
+                "CLUSTER",
+                "MIGRATESLOTS",
+                "SLOTSRANGE",
+                slot,
+                slot,
+                "NODE",
+                _node_id(target),
             )
         else:
             send_command(target, "CLUSTER", "MIGRATION", "IMPORT", slot, slot)
         self.wait_for_new_primary(prefix, source)
 
-    def fail_over(self, prefix: str, *how: str) -> None:
-        """Have a replica take over from a shard's primary; `how` is such as TAKEOVER."""
-        former = self.get_primary(prefix)
-        send_command(self.get_replica(prefix), "CLUSTER", "FAILOVER", *how)
-        self.wait_for_new_primary(prefix, former)
+    def fail_over(self, prefix: str, *options: str) -> None:
+        """Promote a shard's replica, passing `options` such as TAKEOVER to CLUSTER FAILOVER."""
+        previous = self.get_primary(prefix)
+        send_command(self.get_replica(prefix), "CLUSTER", "FAILOVER", *options)
+        self.wait_for_new_primary(prefix, previous)
 
     @contextlib.contextmanager
     def without(self, node: Server, *, hangs: bool = False) -> Iterator[None]:
-        """Kill a node, or let it hang; it comes back after the block."""
+        """Kill or suspend a node for the duration of the block."""
         self.nodes.remove(node)
-        self.away.append(node)
+        self.offline.append(node)
         (node.pause if hangs else node.kill)()
         yield
         (node.resume if hangs else node.start)()
-        self.away.remove(node)
+        self.offline.remove(node)
         self.nodes.append(node)
         self.wait_until_stable()
 
-    def wait_for_new_primary(self, prefix: str, former: Server) -> None:
-        """Return once all nodes know that a shard has left its former primary."""
-        wait_until(lambda: self.get_primary(prefix) is not former, f"another primary of {prefix}")
+    def wait_for_new_primary(self, prefix: str, previous: Server) -> None:
+        """Wait until all nodes agree that a shard has a new primary."""
+        wait_until(lambda: self.get_primary(prefix) is not previous, f"another primary of {prefix}")
         self.wait_until_stable()
 
-    def _nodes_of(self, prefix: str) -> list[Server]:
+    def _get_nodes(self, prefix: str) -> list[Server]:
         slot = key_slot(prefix.encode())
-        by_port = {node.port: node for node in (*self.nodes, *self.away)}
-        [ports] = [(first, *rest) for slots, first, rest in _view(self.nodes[0]) if slot in slots]
+        by_port = {node.port: node for node in (*self.nodes, *self.offline)}
+        [ports] = [
+            (first, *rest) for slots, first, rest in _slot_map(self.nodes[0]) if slot in slots
+        ]
         return [by_port[port] for port in ports]
 
-    def _way(self, prefix: str) -> tuple[Server, Server]:
+    def _pick_source_and_target(self, prefix: str) -> tuple[Server, Server]:
         source = self.get_primary(prefix)
         return source, next(node for node in self.primaries() if node is not source)
 
-    def _knows(self, command: str) -> bool:
+    def _supports(self, command: str) -> bool:
         return send_command(self.nodes[0], "COMMAND", "INFO", command) != [None]
 
 
-def _name(node: Server) -> bytes:
+def _node_id(node: Server) -> bytes:
     return send_command(node, "CLUSTER", "MYID")
 
 
-def _view(node: Server) -> set[tuple[range, int, frozenset[int]]]:
-    """Return slots, and the ports of their primary and its replicas, as a node sees them."""
+def _slot_map(node: Server) -> set[tuple[range, int, frozenset[int]]]:
+    """Return a node's view of the slot ranges, with their primary and replica ports."""
     return {
         (range(first, last + 1), primary[1], frozenset(replica[1] for replica in replicas))
         for first, last, primary, *replicas in send_command(node, "CLUSTER", "SLOTS")

@@ -1,7 +1,7 @@
-"""Which servers and clients may a test ask for?
+"""Shared fixtures for Redis servers and clients.
 
-`server` is each kind of server in turn, `own_server` one to hurt,
-`default_server` the one that the settings name.
+`server` is parametrised over the server kinds, `own_server` is a private server for fault
+injection, and `default_server` is the one configured in the test settings.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from tests.servers import (
 
 
 class Servers:
-    """The servers that the whole suite shares, each started when first asked for."""
+    """The servers shared by the whole suite, started on first use."""
 
     def __init__(self, directory: Path, default_url: str) -> None:
         self._directory = directory
         self._default_url = default_url
         self._started: dict[Kind, Server] = {}
         self.default_kind = available_kinds()[0]
-        """That of the server which the settings name."""
+        """The kind of server used by the test settings."""
 
     def get(self, kind: Kind) -> Server:
         """Return the shared server of this kind."""
@@ -53,21 +53,20 @@ class Servers:
                 client.flushall()
 
     def stop(self) -> None:
-        """End them all."""
         while self._started:
             self._started.popitem()[1].stop()
 
 
 _servers = pytest.StashKey[Servers]()
-# Of few and slow tests: last, they would leave all but one process idle.
+# Run these slow suites first. At the end, they would leave all but one xdist worker idle.
 SLOW = ("tests/proof/", "tests/worker/", "tests/demo/", "tests/benchmarks/", "tests/model/")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Start the server that the settings name: any test may use Django's API."""
+    """Start the default server, which any test may reach through the settings."""
     from tests import settings
 
-    # Jobs in a shell's background ignore Ctrl-C, and so does all that they start.
+    # Background shell jobs ignore SIGINT, and their subprocesses would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     settings.DIRECTORY.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -85,14 +84,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what is marked unless it is asked for; begin with what takes a while."""
-    asked_for = config.option.markexpr
-    unwanted = [name for name in ("long", "browser") if name not in asked_for]
-    if ALL and "long" in unwanted:
-        unwanted.remove("long")
-    left_out = {item for item in items if any(map(item.get_closest_marker, unwanted))}
-    config.hook.pytest_deselected(items=list(left_out))
-    items[:] = [item for item in items if item not in left_out]
+    """Deselect long and browser tests unless requested, and run slow tests first."""
+    mark_expression = config.option.markexpr
+    excluded_marks = [name for name in ("long", "browser") if name not in mark_expression]
+    if ALL and "long" in excluded_marks:
+        excluded_marks.remove("long")
+    deselected = {item for item in items if any(map(item.get_closest_marker, excluded_marks))}
+    config.hook.pytest_deselected(items=list(deselected))
+    items[:] = [item for item in items if item not in deselected]
     with_long_tests = {item.path for item in items if item.get_closest_marker("long")}
     items.sort(
         key=lambda item: (item.path not in with_long_tests, not item.nodeid.startswith(SLOW))
@@ -123,19 +122,19 @@ def _restore_signal_handlers() -> Iterator[None]:
 
 @pytest.fixture(params=available_kinds())
 def server(servers: Servers, request: pytest.FixtureRequest) -> Server:
-    """Each kind of server that this machine has; shared, so leave it running."""
+    """Each available kind of server. It is shared, so tests must leave it running."""
     return servers.get(request.param)
 
 
 @pytest.fixture
 def default_server(servers: Servers) -> Server:
-    """The server that the settings name; shared, so leave it running."""
+    """The server in the test settings. It is shared, so tests must leave it running."""
     return servers.get(servers.default_kind)
 
 
 @pytest.fixture(params=available_kinds())
 def own_server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Server]:
-    """A server for one test alone, which may pause, kill and restart it."""
+    """A private server that the test may pause, kill and restart."""
     server = start_server(request.param, tmp_path / "own-server")
     try:
         yield server
@@ -145,19 +144,19 @@ def own_server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Serve
 
 @pytest.fixture
 def redis_client(server: Server) -> Iterator[redis.Redis]:
-    """A client of `server`, emptied, which never repeats a command."""
+    """A client for `server`, with an empty database and retries disabled."""
     yield from _client(server)
 
 
 @pytest.fixture
 def default_client(default_server: Server) -> Iterator[redis.Redis]:
-    """A client of `default_server`, emptied."""
+    """A client for `default_server`, with an empty database."""
     yield from _client(default_server)
 
 
 @pytest.fixture
 async def async_redis_client(server: Server) -> AsyncIterator[redis.asyncio.Redis]:
-    """An async client of `server`, emptied, which never repeats a command."""
+    """An async client for `server`, with an empty database and retries disabled."""
     client = redis.asyncio.Redis.from_url(server.url, retry=None)
     try:
         await client.flushdb()

@@ -1,4 +1,4 @@
-"""Which database servers do the tests start themselves? Each ends with the process that asked."""
+"""Start temporary database servers that stop when the calling process exits."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.servers import free_port, guardian, wait_until
 
 
 def find_program(name: str) -> str | None:
-    """Return where a server's program is, also outside the PATH of an ordinary user."""
-    places = [*os.get_exec_path(), "/usr/sbin", *Path("/usr/lib/postgresql").glob("*/bin")]
-    default = os.pathsep.join(map(str, places))
+    """Find a server executable, including in directories that aren't usually on PATH."""
+    directories = [*os.get_exec_path(), "/usr/sbin", *Path("/usr/lib/postgresql").glob("*/bin")]
+    default = os.pathsep.join(map(str, directories))
     return shutil.which(name, path=os.environ.get("GROUPQUEUE_TEST_DATABASE_PATH", default))
 
 
@@ -31,7 +31,7 @@ def start_postgresql() -> str:
 
 
 def start_mysql(server: str) -> int:
-    """Start this program of MariaDB or MySQL, where root has no password; return its port."""
+    """Start a MariaDB or MySQL executable with a passwordless root user; return its port."""
     directory, port = _directory(), free_port()
     options = ["--no-defaults", f"--datadir={directory}/data", *_as_user("root")]
     if b"MariaDB" in subprocess.check_output([server, "--version"]):
@@ -46,7 +46,7 @@ def start_mysql(server: str) -> int:
 
 
 def start_pgbouncer(target: str) -> int:
-    """Start PgBouncer, which gives each transaction another connection; return its port."""
+    """Start PgBouncer in round-robin transaction mode; return its port."""
     settings, port = _directory() / "pgbouncer.ini", free_port()
     settings.write_text(
         f"[databases]\n* = {target}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
@@ -73,9 +73,9 @@ def _serve(command: list[str], port: int) -> None:
     atexit.register(process.wait)
     atexit.register(process.kill)
 
-    def listens() -> bool:
-        assert process.poll() is None, f"{command} has ended"
+    def is_listening() -> bool:
+        assert process.poll() is None, f"{command} exited during startup"
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    wait_until(listens, command[0], seconds=120)
+    wait_until(is_listening, command[0], seconds=120)

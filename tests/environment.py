@@ -1,4 +1,4 @@
-"""On what does the suite run? Prints a line that says so; the server asked for must be there."""
+"""Print a one-line summary of the test environment."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ MISSING = "missing: "
 
 
 def main(kind: str) -> None:
-    """Print what this environment is made of, or what is missing of it."""
-    [known] = [each for each in KINDS if each == kind]
+    """Print the installed versions, or an error if the requested server is missing."""
+    [server_kind] = [candidate for candidate in KINDS if candidate == kind]
     try:
-        server_program(known)
+        server_program(server_kind)
     except FileNotFoundError as error:
         sys.stdout.write(f"{MISSING}{error}\n")
         return

@@ -1,4 +1,4 @@
-"""What would have gone to which server? A transport that notes it instead."""
+"""Fake transports that record published messages instead of sending them."""
 
 from __future__ import annotations
 
@@ -13,34 +13,34 @@ from groupqueue.core.messages import Envelope
 
 
 class Recorder:
-    """Stands for the transports of all queues, and keeps each script call."""
+    """Records the publish calls of all queues."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, list[Envelope]]] = []
         self.awaited = 0
-        """How many of the calls were made by an async transport."""
+        """The number of calls made through an async transport."""
         self.errors: dict[str, Exception] = {}
-        """What a queue's transport raises from now on."""
+        """Errors to raise on every call, by queue."""
         self.error_at_call: dict[int, Exception] = {}
-        """What the call with this index raises."""
+        """Errors to raise once, by call index."""
 
     @property
     def payloads(self) -> list[list[Any]]:
         """The payloads of each call."""
-        return [payloads_of(envelopes) for _, envelopes in self.calls]
+        return [decode_payloads(envelopes) for _, envelopes in self.calls]
 
     @property
     def all_payloads(self) -> list[Any]:
-        """The payloads of all calls in a row."""
+        """The payloads of all calls as a flat list."""
         return [payload for payloads in self.payloads for payload in payloads]
 
     @property
     def payloads_by_queue(self) -> list[tuple[str, list[Any]]]:
         """The queue and payloads of each call."""
-        return [(queue, payloads_of(envelopes)) for queue, envelopes in self.calls]
+        return [(queue, decode_payloads(envelopes)) for queue, envelopes in self.calls]
 
     def perform(self, queue: str, envelopes: Sequence[Envelope]) -> None:
-        """Note a call, or fail as the test asked for."""
+        """Record a call, or raise the configured error."""
         error = self.error_at_call.pop(len(self.calls), None) or self.errors.get(queue)
         if error is not None:
             raise error
@@ -48,32 +48,30 @@ class Recorder:
 
 
 class Transport:
-    """One queue's transport."""
+    """A fake sync transport that never reports duplicates."""
 
     def __init__(self, recorder: Recorder, queue: str) -> None:
         self._recorder = recorder
         self._queue = queue
 
     def publish_envelopes(self, envelopes: Sequence[Envelope], **_shard: object) -> dict[int, str]:
-        """Note the call; there are no duplicates."""
         self._recorder.perform(self._queue, envelopes)
         return {}
 
 
 class AsyncTransport(Transport):
-    """One queue's transport, for coroutines."""
+    """A fake async transport that never reports duplicates."""
 
     async def publish_envelopes(
         self, envelopes: Sequence[Envelope], **_shard: object
     ) -> dict[int, str]:  # type: ignore[override]
-        """Note the call; there are no duplicates."""
         self._recorder.awaited += 1
         self._recorder.perform(self._queue, envelopes)
         return {}
 
 
 def recording(monkeypatch: pytest.MonkeyPatch) -> Recorder:
-    """Have publishing talk to a recorder."""
+    """Replace the publishing transports with fakes, and return their recorder."""
     recorder = Recorder()
     monkeypatch.setattr(publishing, "get_transport", lambda queue: Transport(recorder, queue))
     monkeypatch.setattr(
@@ -82,6 +80,5 @@ def recording(monkeypatch: pytest.MonkeyPatch) -> Recorder:
     return recorder
 
 
-def payloads_of(envelopes: Sequence[Envelope]) -> list[Any]:
-    """Return what the envelopes' bodies say."""
+def decode_payloads(envelopes: Sequence[Envelope]) -> list[Any]:
     return [JSONCodec().decode(envelope.body).payload for envelope in envelopes]

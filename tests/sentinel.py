@@ -1,4 +1,4 @@
-"""How does a test get a Sentinel that knows where a server is?"""
+"""Run a Redis Sentinel that monitors a test server."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NAME = "primary"
 
 @contextmanager
 def sentinel(server: Server, directory: Path) -> Iterator[int]:
-    """Run a Sentinel that calls the server `primary`; give its port."""
+    """Run a Sentinel that monitors the server under the name `primary`, and yield its port."""
     directory.mkdir(parents=True)
     port = free_port()
     configuration = directory / "sentinel.conf"
@@ -35,7 +35,7 @@ def sentinel(server: Server, directory: Path) -> Iterator[int]:
         )
     guardian.watch(process.pid)
     try:
-        wait_until(lambda: _knows_primary(port), f"the Sentinel on port {port}")
+        wait_until(lambda: _is_primary_up(port), f"the Sentinel on port {port}")
         yield port
     finally:
         process.kill()
@@ -43,10 +43,10 @@ def sentinel(server: Server, directory: Path) -> Iterator[int]:
         guardian.unwatch(process.pid)
 
 
-def _knows_primary(port: int) -> bool:
+def _is_primary_up(port: int) -> bool:
     try:
         with redis.Redis("127.0.0.1", port, retry=None) as client:
-            [found] = client.sentinel_masters().values()
-            return bool(found["is_master"]) and not found["is_sdown"]
+            [primary] = client.sentinel_masters().values()
+            return bool(primary["is_master"]) and not primary["is_sdown"]
     except (redis.ConnectionError, redis.TimeoutError):
         return False

@@ -1,8 +1,7 @@
-"""With which settings does the suite run Django?
+"""Django settings for the test suite.
 
-The server and the database are named here, before anything starts, and handed
-to child processes in the environment; `conftest.py` starts the one, makes the
-folder of the other, and removes both.
+The server URL and the database directory are chosen at import time and passed to subprocesses
+through the environment. `conftest.py` creates and removes both.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from pathlib import Path
 
 from tests.servers import free_port
 
-# Each process of pytest-xdist has a server and a folder of its own.
+# Each pytest-xdist worker has its own server and directory.
 PART = os.environ.get("PYTEST_XDIST_WORKER", "").upper()
 if f"GROUPQUEUE_TEST_URL{PART}" not in os.environ:
     os.environ[f"GROUPQUEUE_TEST_URL{PART}"] = f"redis://127.0.0.1:{free_port()}/0"
@@ -27,10 +26,10 @@ DIRECTORY = Path(
     )
 )
 
-# The servers are the suite's own, and its tests know the names of the keys.
+# Disable key isolation: the servers are private, and tests rely on exact key names.
 os.environ["GROUPQUEUE_TEST_RUN"] = ""
 
-SECRET_KEY = "of no use outside the suite"
+SECRET_KEY = "insecure-test-key"
 DEBUG = False
 ALLOWED_HOSTS = ["testserver", "127.0.0.1"]
 USE_TZ = True
@@ -74,8 +73,7 @@ TEMPLATES = [
     },
 ]
 
-# A file, and the same one for tests and for the commands they start: several
-# threads and processes see each other's commits.
+# Tests and their subprocesses share one file, so that they see each other's commits.
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",
@@ -91,6 +89,6 @@ DATABASES = {
 
 GROUPQUEUE = {"default": {"CONNECTION": SERVER_URL}}
 
-# Django has the framework from 6.0 on, and django-tasks before that.
+# The Tasks framework requires Django 6.0+ or the django-tasks backport.
 if find_spec("django.tasks") or find_spec("django_tasks"):
     TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend", "QUEUES": []}}

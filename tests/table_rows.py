@@ -1,4 +1,4 @@
-"""At which row of its table did a test fail?"""
+"""Identify the failing case in table-driven tests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def row(*values: object) -> Iterator[None]:
-    """Name the row in the report of whatever fails within."""
+    """Add the row's values as a note to any exception raised in the block."""
     try:
         yield
     except BaseException as error:

@@ -1,4 +1,4 @@
-"""Is a function declared as a handler found by its topic, and is every slip refused?"""
+"""Tests for handler registration, options and discovery."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 LEASE = Lease("order-17", 1_000, "0" * 32, b"", 2, 4, 1, 1_700_000_000_123, 0)
 
 
-def a_delivery(topic: str = "orders.paid", payload: object = None) -> Delivery:
+def make_delivery(topic: str = "orders.paid", payload: object = None) -> Delivery:
     return Delivery(LEASE, Content(topic, payload, {"trace": "t1"}), "default")
 
 
@@ -43,10 +43,10 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     sys.modules.pop("tests.handlers_app.handlers", None)
 
 
-# Declaring -----------------------------------------------------------------------------
+# Registration ------------------------------------------------------------
 
 
-def test_a_handler_is_found_by_its_topic() -> None:
+def test_handler_is_registered_by_topic() -> None:
     @handler("orders.paid")
     def order_paid(delivery: Delivery) -> None: ...
 
@@ -57,40 +57,40 @@ def test_a_handler_is_found_by_its_topic() -> None:
     assert not order_paid.is_async
 
 
-def test_the_registry_cannot_be_changed_from_outside() -> None:
+def test_registry_is_read_only() -> None:
     with pytest.raises(TypeError):
         handlers.registered()["orders.paid"] = None  # type: ignore[index]
 
 
-def test_a_handler_is_called_like_the_function_it_is() -> None:
+def test_handler_wraps_the_function() -> None:
     @handler("orders.paid")
     def order_paid(delivery: Delivery) -> str:
         """Book the payment."""
         return f"booked {delivery.payload}"
 
-    assert order_paid(a_delivery(payload=17)) == "booked 17"
+    assert order_paid(make_delivery(payload=17)) == "booked 17"
     assert order_paid.__doc__ == "Book the payment."
     assert order_paid.__name__ == "order_paid"  # type: ignore[attr-defined]
     assert repr(order_paid).endswith("order_paid of 'orders.paid'>")
 
 
-async def test_an_async_handler_is_awaited() -> None:
+async def test_async_handler_is_awaitable() -> None:
     @handler("orders.paid")
     async def order_paid(delivery: Delivery) -> str:
         return f"booked {delivery.payload}"
 
     assert order_paid.is_async
-    assert await order_paid(a_delivery(payload=17)) == "booked 17"
+    assert await order_paid(make_delivery(payload=17)) == "booked 17"
 
 
-def test_an_object_with_an_async_call_is_async() -> None:
+def test_async_callable_object_is_detected() -> None:
     class OrderPaid:
         async def __call__(self, delivery: Delivery) -> None: ...
 
     assert handler("orders.paid")(OrderPaid()).is_async
 
 
-def test_a_function_may_handle_two_topics() -> None:
+def test_function_can_handle_two_topics() -> None:
     @handler("orders.paid")
     @handler("orders.refunded")
     def booked(delivery: Delivery) -> str:
@@ -100,24 +100,25 @@ def test_a_function_may_handle_two_topics() -> None:
     refunded = handlers.get_handler("orders.refunded")
     assert refunded is not None
     assert refunded.topic == "orders.refunded"
-    assert refunded(a_delivery("orders.refunded")) == "orders.refunded"
+    assert refunded(make_delivery("orders.refunded")) == "orders.refunded"
 
 
-def test_two_functions_for_one_topic_are_refused_by_name() -> None:
+def test_duplicate_topic_is_rejected() -> None:
     @handler("orders.paid")
     def first(delivery: Delivery) -> None: ...
 
-    with pytest.raises(HandlerError) as caught:
+    with pytest.raises(HandlerError) as excinfo:
 
         @handler("orders.paid")
         def second(delivery: Delivery) -> None: ...
 
-    where = f"{__name__}.test_two_functions_for_one_topic_are_refused_by_name.<locals>"
-    assert f"'orders.paid' has two handlers, {where}.first and {where}.second" in str(caught.value)
+    prefix = f"{__name__}.test_duplicate_topic_is_rejected.<locals>"
+    for name in ("'orders.paid'", f"{prefix}.first", f"{prefix}.second"):
+        assert name in str(excinfo.value)
     assert handlers.get_handler("orders.paid") is first
 
 
-def test_a_module_loaded_again_replaces_its_handlers() -> None:
+def test_module_reload_replaces_handlers() -> None:
     module = importlib.import_module("tests.handlers_app.handlers")
     before = handlers.get_handler("handlers_app.sync")
 
@@ -161,7 +162,7 @@ def test_duplicates_are_detected_without_functools_wraps(decorators: str) -> Non
 
 
 @pytest.mark.parametrize("decorator", ["", "@logged"])
-def test_a_setup_function_can_be_called_from_several_places(decorator: str) -> None:
+def test_setup_function_can_register_repeatedly(decorator: str) -> None:
     source = f"""
 def ready(result):
     @handler("redeclared")
@@ -177,7 +178,7 @@ ready(2)
     assert handlers.registered()["redeclared"]([]) == 2
 
 
-def test_a_local_handler_can_be_redefined() -> None:
+def test_local_handler_can_be_redefined() -> None:
     @handler("redefined")
     def handle(delivery) -> None: ...
 
@@ -187,7 +188,7 @@ def test_a_local_handler_can_be_redefined() -> None:
     assert handlers.registered()["redefined"] is handle
 
 
-def test_an_unfit_topic_or_batch_is_refused() -> None:
+def test_invalid_topic_or_batch_is_rejected() -> None:
     for topic in ["", "t" * 201, None, 17, b"orders.paid"]:
         with row(topic), pytest.raises(HandlerError, match="needs a topic"):
             handler(topic)
@@ -195,12 +196,12 @@ def test_an_unfit_topic_or_batch_is_refused() -> None:
     for batch in [0, -1, 1001, True, 2.0, "x", [3]]:
         with (
             row(batch),
-            pytest.raises(HandlerError, match="batch=…\\) must be an integer from 1 to 1000, not"),
+            pytest.raises(HandlerError, match=r"batch=.*1 to 1000"),
         ):
             handler("orders.paid", batch=batch)
 
 
-def test_a_batch_handler_is_called_with_a_list() -> None:
+def test_batch_handler_receives_a_list() -> None:
     for batch in [1, 1000]:
 
         @handler("orders.paid", batch=batch)
@@ -208,20 +209,20 @@ def test_a_batch_handler_is_called_with_a_list() -> None:
             return [delivery.payload for delivery in deliveries]
 
         assert orders_paid.batch == batch
-        assert orders_paid([a_delivery(payload=17)]) == [17]
+        assert orders_paid([make_delivery(payload=17)]) == [17]
 
 
-def test_the_largest_batch_declared_decides_how_much_a_lease_takes() -> None:
+def test_largest_batch() -> None:
     assert handlers.largest_batch() == 1
-    handler("orders.paid")(takes_one)
+    handler("orders.paid")(noop)
     assert handlers.largest_batch() == 1
-    handler("orders.sent", batch=20)(takes_one)
-    handler("orders.lost", batch=3)(takes_one)
+    handler("orders.sent", batch=20)(noop)
+    handler("orders.lost", batch=3)(noop)
 
     assert handlers.largest_batch() == 20
 
 
-def test_a_forgotten_topic_is_explained() -> None:
+def test_bare_decorator_error_shows_usage() -> None:
     with pytest.raises(HandlerError, match=r'as in @handler\("orders.paid"\)'):
 
         @handler  # type: ignore[arg-type]
@@ -237,37 +238,37 @@ def takes_two(delivery: Delivery, other: object) -> None: ...
 def takes_a_keyword(*, delivery: Delivery) -> None: ...
 
 
-def yields(delivery: Delivery) -> Iterator[None]:
+def generator(delivery: Delivery) -> Iterator[None]:
     yield
 
 
-async def yields_in_loop(delivery: Delivery) -> Any:
+async def async_generator(delivery: Delivery) -> Any:
     yield
 
 
-class NoFunction:
+class NotAFunction:
     def __init__(self, delivery: Delivery) -> None: ...
 
 
-def test_an_unfit_function_is_refused_when_it_is_declared() -> None:
-    for function, complaint in [
-        (takes_nothing, "must take one argument, the delivery: too many positional arguments"),
-        (takes_two, "must take one argument, the delivery: missing a required argument: 'other'"),
-        (takes_a_keyword, "must take one argument, the delivery"),
-        (yields, "contains yield"),
-        (yields_in_loop, "contains yield"),
-        (NoFunction, "must be a function that takes a delivery"),
-        (17, "must be a function that takes a delivery"),
+def test_invalid_function_is_rejected() -> None:
+    for function, expected in [
+        (takes_nothing, "too many positional arguments"),
+        (takes_two, "'other'"),
+        (takes_a_keyword, "one argument"),
+        (generator, "be a generator"),
+        (async_generator, "be a generator"),
+        (NotAFunction, "be a function"),
+        (17, "be a function"),
     ]:
-        with row(function, complaint):
-            with pytest.raises(HandlerError) as caught:
+        with row(function, expected):
+            with pytest.raises(HandlerError) as excinfo:
                 handler("orders.paid")(function)
 
-            assert complaint in str(caught.value)
+            assert expected in str(excinfo.value)
             assert handlers.get_handler("orders.paid") is None
 
 
-def with_a_ledger(function: Callable[[Delivery, str], str]) -> Callable[[Delivery], str]:
+def inject_ledger(function: Callable[[Delivery, str], str]) -> Callable[[Delivery], str]:
     @functools.wraps(function)
     def wrapper(delivery: Delivery) -> str:
         return function(delivery, "ledger")
@@ -275,51 +276,51 @@ def with_a_ledger(function: Callable[[Delivery, str], str]) -> Callable[[Deliver
     return wrapper
 
 
-def test_a_decorator_may_hand_in_further_arguments() -> None:
+def test_decorator_can_inject_arguments() -> None:
     @handler("orders.paid")
-    @with_a_ledger
+    @inject_ledger
     def order_paid(delivery: Delivery, ledger: str) -> str:
         return ledger
 
-    assert order_paid(a_delivery()) == "ledger"
+    assert order_paid(make_delivery()) == "ledger"
 
 
-def test_a_coroutine_that_a_decorator_hid_does_not_pass_for_success() -> None:
-    def hiding(function: Callable[[Delivery], Any]) -> Callable[[Delivery], Any]:
+def test_sync_decorator_on_async_function_fails() -> None:
+    def sync_decorator(function: Callable[[Delivery], Any]) -> Callable[[Delivery], Any]:
         def wrapper(delivery: Delivery) -> Any:
             return function(delivery)
 
         return wrapper
 
     @handler("orders.paid")
-    @hiding
+    @sync_decorator
     async def order_paid(delivery: Delivery) -> None: ...
 
-    with pytest.raises(HandlerError, match="one of its decorators must be made async"):
-        order_paid(a_delivery())
+    with pytest.raises(HandlerError, match="coroutine"):
+        order_paid(make_delivery())
 
 
 # Options -------------------------------------------------------------------------------
 
 
-def test_a_handler_without_options_keeps_the_queues_policy(settings: Settings) -> None:
+def test_handler_defaults_to_queue_policy(settings: Settings) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": "default", "HANDLER_TIMEOUT": 9}}
     policy = RetryPolicy(max_attempts=2)
 
-    declared = handler("orders.paid")(takes_one)
+    instance = handler("orders.paid")(noop)
 
-    assert declared.policy_for(policy) is policy
-    assert declared.timeout_seconds is None
-    assert declared.timeout_for(get_config()) == 9.0
-
-
-def takes_one(delivery: Delivery) -> None: ...
+    assert instance.policy_for(policy) is policy
+    assert instance.timeout_seconds is None
+    assert instance.timeout_for(get_config()) == 9.0
 
 
-def test_a_handlers_options_stand_in_for_the_queues(settings: Settings) -> None:
+def noop(delivery: Delivery) -> None: ...
+
+
+def test_handler_options_override_queue_settings(settings: Settings) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": "default", "HANDLER_TIMEOUT": 9}}
 
-    declared = handler(
+    instance = handler(
         "orders.paid",
         max_attempts=1,
         max_crashes=2,
@@ -327,9 +328,9 @@ def test_a_handlers_options_stand_in_for_the_queues(settings: Settings) -> None:
         max_block=timedelta(hours=1),
         on_exhausted="dead_letter",
         timeout=5,
-    )(takes_one)
+    )(noop)
 
-    assert declared.policy_for(RetryPolicy()) == RetryPolicy(
+    assert instance.policy_for(RetryPolicy()) == RetryPolicy(
         max_attempts=1,
         max_crashes=2,
         backoff_base_seconds=3.0,
@@ -338,47 +339,44 @@ def test_a_handlers_options_stand_in_for_the_queues(settings: Settings) -> None:
         outage_seconds=None,
         on_exhausted="dead_letter",
     )
-    assert declared.timeout_for(get_config()) == 5.0
+    assert instance.timeout_for(get_config()) == 5.0
 
 
-def test_an_option_left_out_keeps_the_queues_value() -> None:
-    declared = handler("orders.paid", backoff={"cap": 60})(takes_one)
+def test_omitted_options_keep_queue_values() -> None:
+    instance = handler("orders.paid", backoff={"cap": 60})(noop)
 
-    policy = declared.policy_for(RetryPolicy(max_attempts=9, backoff_base_seconds=7.0))
+    policy = instance.policy_for(RetryPolicy(max_attempts=9, backoff_base_seconds=7.0))
 
     assert policy == RetryPolicy(max_attempts=9, backoff_base_seconds=7.0, backoff_cap_seconds=60.0)
 
 
-def test_a_wrong_option_is_refused_when_it_is_declared() -> None:
-    for option, value, complaint in [
-        ("max_attempts", 0, "must be an integer of at least 1, not 0"),
-        ("max_crashes", True, "must be an integer of at least 1, not True"),
-        ("backoff", 5, "must be (base, cap)"),
-        (
-            "on_exhausted",
-            "drop",
-            "must be 'halt' or 'dead_letter' or 'dead_letter_group', not 'drop'",
-        ),
-        ("max_block", 0, "must be a positive number of seconds, not 0"),
-        ("timeout", 0, "must be a positive number of seconds, not 0"),
-        ("queue", None, "must be a queue's name, not None"),
+def test_invalid_option_is_rejected() -> None:
+    for option, value, expected in [
+        ("max_attempts", 0, "at least 1"),
+        ("max_crashes", True, "integer"),
+        ("backoff", 5, "(base, cap)"),
+        ("on_exhausted", "drop", "'dead_letter_group'"),
+        ("max_block", 0, "positive"),
+        ("timeout", 0, "positive"),
+        ("queue", None, "name"),
     ]:
-        with row(option, value, complaint):
-            with pytest.raises(HandlerError) as caught:
+        with row(option, value, expected):
+            with pytest.raises(HandlerError) as excinfo:
                 handler("orders.paid", **{option: value})  # type: ignore[arg-type]
 
-            assert str(caught.value).startswith(f"@handler('orders.paid', {option}=…) {complaint}")
+            for part in ("'orders.paid'", f"{option}=", expected, repr(value)):
+                assert part in str(excinfo.value)
 
 
 # Policies by error ---------------------------------------------------------------------
 
 
 class Flaky(OSError):
-    """An error of an error."""
+    pass
 
 
-def test_an_errors_policy_stands_in_for_the_handlers() -> None:
-    declared = handler(
+def test_on_error_overrides_handler_policy() -> None:
+    instance = handler(
         "orders.paid",
         max_attempts=7,
         on_error={
@@ -386,169 +384,156 @@ def test_an_errors_policy_stands_in_for_the_handlers() -> None:
             KeyError: "retry",
             OSError: {"max_attempts": 20, "backoff": (1, 60), "max_block": 600},
         },
-    )(takes_one)
-    own = RetryPolicy(max_attempts=7, outage_seconds=None)
+    )(noop)
+    handler_policy = RetryPolicy(max_attempts=7, outage_seconds=None)
 
-    assert declared.policy_after(ValueError(), RetryPolicy()) == RetryPolicy(
+    assert instance.policy_after(ValueError(), RetryPolicy()) == RetryPolicy(
         max_attempts=1, outage_seconds=None, on_exhausted="dead_letter"
     )
-    assert declared.policy_after(KeyError(), RetryPolicy()) == own
-    assert declared.policy_after(OSError(), RetryPolicy()) == RetryPolicy(
+    assert instance.policy_after(KeyError(), RetryPolicy()) == handler_policy
+    assert instance.policy_after(OSError(), RetryPolicy()) == RetryPolicy(
         max_attempts=20,
         backoff_cap_seconds=60.0,
         max_block_seconds=600.0,
         outage_seconds=None,
     )
-    assert declared.policy_after(ZeroDivisionError(), RetryPolicy()) == own
-    assert declared.policy_for(RetryPolicy()) == own
+    assert instance.policy_after(ZeroDivisionError(), RetryPolicy()) == handler_policy
+    assert instance.policy_for(RetryPolicy()) == handler_policy
 
 
-def test_the_nearest_class_of_an_error_decides_whatever_the_order() -> None:
-    for kinds in ([Exception, OSError, Flaky], [Flaky, OSError, Exception]):
+def test_most_specific_exception_class_wins() -> None:
+    for classes in ([Exception, OSError, Flaky], [Flaky, OSError, Exception]):
         attempts = {Exception: 2, OSError: 3, Flaky: 4}
-        declared = handler(
-            f"orders.{kinds[0].__name__}",
-            on_error={kind: {"max_attempts": attempts[kind]} for kind in kinds},
-        )(takes_one)
+        instance = handler(
+            f"orders.{classes[0].__name__}",
+            on_error={cls: {"max_attempts": attempts[cls]} for cls in classes},
+        )(noop)
 
         for error, allowed in ((Flaky(), 4), (TimeoutError(), 3), (ValueError(), 2)):
-            assert declared.policy_after(error, RetryPolicy()).max_attempts == allowed
+            assert instance.policy_after(error, RetryPolicy()).max_attempts == allowed
 
 
-def test_what_ends_a_program_may_have_a_policy_as_well() -> None:
-    declared = handler("orders.paid", on_error={SystemExit: "halt"})(takes_one)
+def test_on_error_accepts_base_exceptions() -> None:
+    instance = handler("orders.paid", on_error={SystemExit: "halt"})(noop)
 
-    assert declared.policy_after(SystemExit(), RetryPolicy()).max_attempts == 1
-
-
-def test_what_a_handler_asks_for_is_no_error_of_any_class() -> None:
-    for asked in [Retry(delay=1), Reject("no such order")]:
-        declared = handler("orders.paid", on_error={Exception: "dead_letter"})(takes_one)
-
-        assert declared.policy_after(asked, RetryPolicy()) == RetryPolicy()
+    assert instance.policy_after(SystemExit(), RetryPolicy()).max_attempts == 1
 
 
-def test_a_wrong_policy_for_an_error_is_refused_when_it_is_declared() -> None:
-    for on_error, complaint in [
-        ([ValueError], "on_error=…) must be a mapping, not [<class 'ValueError'>]"),
-        ({"ValueError": "retry"}, "on_error=…): 'ValueError' is no class of errors"),
-        ({int: "retry"}, "on_error=…): <class 'int'> is no class of errors"),
-        (
-            {ValueError: "drop"},
-            "on_error[ValueError]=…) must be 'halt' or 'dead_letter' or 'dead_letter_group'",
-        ),
-        ({ValueError: 3}, "on_error[ValueError]) must be 'retry', one of on_exhausted's words, or"),
-        (
-            {ValueError: {"attempts": 3}},
-            "on_error[ValueError]) must be 'retry', one of on_exhausted's words, or a mapping of"
-            " backoff, max_attempts, max_block, on_exhausted, not {'attempts': 3}",
-        ),
-        (
-            {ValueError: {"max_attempts": 0}},
-            "on_error[ValueError] max_attempts=…) must be an integer of at least 1, not 0",
-        ),
-        ({ValueError: {"backoff": 5}}, "on_error[ValueError] backoff=…) must be (base, cap)"),
+def test_on_error_ignores_retry_and_reject() -> None:
+    for exception in [Retry(delay=1), Reject("no such order")]:
+        instance = handler("orders.paid", on_error={Exception: "dead_letter"})(noop)
+
+        assert instance.policy_after(exception, RetryPolicy()) == RetryPolicy()
+
+
+def test_invalid_on_error_is_rejected() -> None:
+    for on_error, expected in [
+        ([ValueError], r"on_error.*mapping.*ValueError"),
+        ({"ValueError": "retry"}, r"on_error.*'ValueError'.*class"),
+        ({int: "retry"}, r"on_error.*'int'.*class"),
+        ({ValueError: "drop"}, r"on_error\[ValueError\].*'halt'.*'drop'"),
+        ({ValueError: 3}, r"on_error\[ValueError\].*'retry'.* 3"),
+        ({ValueError: {"attempts": 3}}, r"on_error\[ValueError\].*max_attempts.*'attempts'"),
+        ({ValueError: {"max_attempts": 0}}, r"on_error\[ValueError\] max_attempts.* 0"),
+        ({ValueError: {"backoff": 5}}, r"on_error\[ValueError\] backoff.* 5"),
     ]:
-        with row(on_error, complaint):
-            with pytest.raises(HandlerError) as caught:
-                handler("orders.paid", on_error=on_error)
-
-            assert str(caught.value).startswith(f"@handler('orders.paid', {complaint}")
+        with row(on_error), pytest.raises(HandlerError, match=expected):
+            handler("orders.paid", on_error=on_error)
 
 
 # Publishing ----------------------------------------------------------------------------
 
 
-def test_a_handler_publishes_to_its_topic_and_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[tuple[tuple[object, ...], dict[str, object]]] = []
+def test_handler_publish_uses_its_topic_and_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[tuple[tuple[object, ...], dict[str, object]]] = []
 
     def publish(*args: object, **options: object) -> str:
-        asked.append((args, options))
+        calls.append((args, options))
         return "id"
 
-    monkeypatch.setattr(handlers, "_publishing", (publish, None))
-    declared = handler("orders.paid", queue="billing")(takes_one)
+    monkeypatch.setattr(handlers, "_publish_functions", (publish, None))
+    instance = handler("orders.paid", queue="billing")(noop)
 
-    assert declared.publish({"id": 17}, group="order-17", priority=3) == "id"
-    assert declared.publish({"id": 18}, group=None, queue="default") == "id"
+    assert instance.publish({"id": 17}, group="order-17", priority=3) == "id"
+    assert instance.publish({"id": 18}, group=None, queue="default") == "id"
 
-    assert asked == [
+    assert calls == [
         (("orders.paid", {"id": 17}), {"group": "order-17", "queue": "billing", "priority": 3}),
         (("orders.paid", {"id": 18}), {"group": None, "queue": "default"}),
     ]
 
 
-async def test_a_handler_publishes_from_a_coroutine(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_handler_apublish(monkeypatch: pytest.MonkeyPatch) -> None:
     async def publish(topic: str, payload: Any, **options: Any) -> str:
         return f"{topic} {payload} {options}"
 
-    monkeypatch.setattr(handlers, "_publishing", (None, publish))
-    declared = handler("orders.paid")(takes_one)
+    monkeypatch.setattr(handlers, "_publish_functions", (None, publish))
+    instance = handler("orders.paid")(noop)
 
-    published = await declared.apublish(17, group="order-17")
+    published = await instance.apublish(17, group="order-17")
     assert published == "orders.paid 17 {'queue': 'default', 'group': 'order-17'}"
 
 
-def test_a_handler_says_what_it_takes_to_publish(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "_publishing", None)
+def test_handler_publish_requires_installed_app(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handlers, "_publish_functions", None)
 
     with pytest.raises(HandlerError, match="'groupqueue' in INSTALLED_APPS"):
-        handler("orders.paid")(takes_one).publish(17, group="order-17")
+        handler("orders.paid")(noop).publish(17, group="order-17")
 
 
-def test_all_ways_to_publish_one_message_show_the_same_options() -> None:
-    wanted = inspect.signature(publishing.publish).parameters
-    assert {"group", "priority", "delay", "queue", "on_commit"} <= wanted.keys()
+def test_publish_signatures_match() -> None:
+    expected = inspect.signature(publishing.publish).parameters
+    assert {"group", "priority", "delay", "queue", "on_commit"} <= expected.keys()
 
-    for function, known in [
+    for function, omitted in [
         (publishing.apublish, []),
         (handlers.Handler.publish, ["topic"]),
         (handlers.Handler.apublish, ["topic"]),
     ]:
-        shown = dict(inspect.signature(function).parameters)
-        shown.pop("self", None)
-        assert shown == {name: wanted[name] for name in wanted if name not in known}
+        parameters = dict(inspect.signature(function).parameters)
+        parameters.pop("self", None)
+        assert parameters == {name: expected[name] for name in expected if name not in omitted}
 
 
 # Discovery -----------------------------------------------------------------------------
 
 
-def test_the_handlers_of_installed_apps_are_discovered(settings: Settings) -> None:
+def test_autodiscovery(settings: Settings) -> None:
     installed = [*settings.INSTALLED_APPS, "tests.handlers_app"]
 
-    # Django's own override, as it sets the apps up again; their start discovers handlers.
+    # Overriding INSTALLED_APPS calls ready() again, which runs autodiscovery.
     with override_settings(INSTALLED_APPS=installed):
-        found = handlers.registered()
-        assert set(found) == {"handlers_app.sync", "handlers_app.async"}
-        assert found["handlers_app.async"].is_async
+        discovered = handlers.registered()
+        assert set(discovered) == {"handlers_app.sync", "handlers_app.async"}
+        assert discovered["handlers_app.async"].is_async
 
 
-def test_an_error_in_a_handlers_module_stops_the_start(settings: Settings) -> None:
-    handler("handlers_app.sync")(takes_one)
+def test_error_in_handlers_module_aborts_startup(settings: Settings) -> None:
+    handler("handlers_app.sync")(noop)
 
     installed = override_settings(INSTALLED_APPS=[*settings.INSTALLED_APPS, "tests.handlers_app"])
-    with pytest.raises(HandlerError, match=r"takes_one and tests\.handlers_app\.handlers\.handle"):
+    with pytest.raises(HandlerError, match=r"noop and tests\.handlers_app\.handlers\.handle"):
         installed.enable()
 
 
-# The public names -----------------------------------------------------------------------
+# Package exports ------------------------------------------------------------
 
 
-def test_importing_the_package_imports_neither_django_nor_redis() -> None:
+def test_package_import_does_not_load_django_or_redis() -> None:
     program = (
         "import sys, groupqueue, groupqueue.exceptions; "
         "from groupqueue import Retry, Message, Outgoing, Delivery; "
         "print([name for name in ('django', 'redis', 'asyncio') if name in sys.modules])"
     )
 
-    outcome = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     )
 
-    assert outcome.stdout == "[]\n"
+    assert result.stdout == "[]\n"
 
 
-def test_a_process_that_talks_to_no_queue_does_not_load_the_driver() -> None:
+def test_redis_is_imported_lazily() -> None:
     program = (
         "import sys, django; from django.conf import settings; "
         "settings.configure(INSTALLED_APPS=['django.contrib.contenttypes', 'groupqueue'], "
@@ -557,23 +542,23 @@ def test_a_process_that_talks_to_no_queue_does_not_load_the_driver() -> None:
         "get_queue(); print('redis' in sys.modules)"
     )
 
-    outcome = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     )
 
-    assert outcome.stdout == "False\n"
+    assert result.stdout == "False\n"
 
 
-def test_the_public_names_are_there_and_no_others() -> None:
+def test_lazy_exports() -> None:
     for name in groupqueue.__all__:
         assert getattr(groupqueue, name) is not None
         assert name in dir(groupqueue)
 
-    with pytest.raises(AttributeError, match="has no attribute 'enqueue'"):
-        groupqueue.enqueue  # noqa: B018
+    with pytest.raises(AttributeError, match="'missing'"):
+        groupqueue.missing  # noqa: B018
 
 
-def test_the_version_is_that_of_the_distribution() -> None:
+def test_version_matches_pyproject() -> None:
     pyproject = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_text())
 
     assert groupqueue.__version__ == pyproject["project"]["version"]

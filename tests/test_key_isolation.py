@@ -1,4 +1,4 @@
-"""Are tests of a project kept away from messages that are not theirs?"""
+"""Tests for the isolation of a project's test keys from its live messages."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ import redis
 from groupqueue import conf, get_queue, key_isolation, publish
 from groupqueue.transport import cleanup, connections
 from tests.markdown import ROOT
-from tests.servers import Server
+from tests.servers import Server, free_port
 
 SETTINGS = """
-SECRET_KEY = "of no use outside the test"
+SECRET_KEY = "insecure-test-key"
 INSTALLED_APPS = ["groupqueue", "shop"]
 GROUPQUEUE = {{"default": {{"CONNECTION": "{url}"}}}}
 TEST_RUNNER = "shop.running.WithoutChecks"
 """
-# Some projects leave the checks out, and some have a program of their own in place of manage.py.
-RUNNING = """
+# Covers projects that skip the system checks, and those that run tests without manage.py.
+RUNNER = """
 from django.test.runner import DiscoverRunner
 
 
@@ -57,41 +57,41 @@ from django.test import SimpleTestCase, override_settings
 from groupqueue import get_queue, publish
 
 queue = get_queue()
-publish("note", "while it was imported", group="test")
+publish("note", "at import time", group="test")
 
 
-def note_prefix():
+def record_prefix():
     with open("prefixes", "a") as prefixes:
         print(queue.prefix, file=prefixes)
 
 
 class EarlyTests(SimpleTestCase):
-    def test_a_worker_that_it_starts_handles_its_message(self):
+    def test_worker_subprocess_shares_the_prefix(self):
         worker = [sys.executable, "-m", "django", "run_group_workers", "--max-messages", "1"]
         with subprocess.Popen(worker) as started:
             publish("note", "in a test", group="test")
             self.assertEqual(started.wait(), 0)
         with open("handled") as handled:
             self.assertEqual(handled.read(), "in a test\\n")
-        note_prefix()
+        record_prefix()
 
 
 class FirstTests(SimpleTestCase):
     def test_publishing(self):
-        publish("note", "and left", group="test")
-        note_prefix()
+        publish("note", "leftover", group="test")
+        record_prefix()
 
 
 class SecondTests(FirstTests):
     def test_publishing_with_other_settings(self):
-        there = dict(settings.GROUPQUEUE["default"], PREFIX="other")
-        with override_settings(GROUPQUEUE={"default": there}):
-            publish("note", "and left there", group="test")
+        options = dict(settings.GROUPQUEUE["default"], PREFIX="other")
+        with override_settings(GROUPQUEUE={"default": options}):
+            publish("note", "leftover", group="test")
 """
 
 
 class Project:
-    """A project whose tests use the suite's server as if it were that of a running site."""
+    """A sample project whose tests share a Redis server with its live site."""
 
     def __init__(self, directory: Path, url: str) -> None:
         self.directory = directory
@@ -99,11 +99,11 @@ class Project:
         (directory / "shop" / "__init__.py").touch()
         (directory / "shop" / "handlers.py").write_text(HANDLERS)
         (directory / "shop" / "tests.py").write_text(TESTS)
-        (directory / "shop" / "running.py").write_text(RUNNING)
+        (directory / "shop" / "running.py").write_text(RUNNER)
         (directory / "mysite.py").write_text(SETTINGS.format(url=url))
 
     def test(self, *command: str) -> set[str]:
-        """Run its tests; return which prefixes they had."""
+        """Run the project's tests and return the key prefixes they used."""
         environment = os.environ | {
             "PYTHONPATH": f"{self.directory}{os.pathsep}{ROOT}",
             "DJANGO_SETTINGS_MODULE": "mysite",
@@ -130,34 +130,35 @@ def project(tmp_path: Path, default_server: Server) -> Project:
 
 
 @pytest.fixture
-def _run_of_tests(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Let this process be the first of a run, as it is in other projects."""
+def _isolated_run(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Enable key isolation with this process as the main process of the run."""
     monkeypatch.delenv(key_isolation.VARIABLE)
-    monkeypatch.setattr(key_isolation, "_name", None)
+    monkeypatch.setattr(key_isolation, "_run_name", None)
     key_isolation.begin()
     yield
     monkeypatch.undo()
     conf.reset()
 
 
-def test_only_an_empty_variable_gives_the_sites_messages_to_tests(
+def test_only_an_empty_variable_disables_isolation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for value, begins in {"1": "test-", "test": "test-", "": ""}.items():
-        monkeypatch.setattr(key_isolation, "_name", None)
+    for value, prefix in {"1": "test-", "test": "test-", "": ""}.items():
+        monkeypatch.setattr(key_isolation, "_run_name", None)
         monkeypatch.setenv(key_isolation.VARIABLE, value)
         key_isolation.begin()
-        assert key_isolation.current()[:5] == begins, value
+        assert key_isolation.current()[:5] == prefix, value
 
 
-@pytest.mark.usefixtures("_run_of_tests")
-def test_a_server_that_is_gone_when_tests_end_is_left_alone(
+@pytest.mark.usefixtures("_isolated_run")
+def test_cleanup_ignores_unreachable_servers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    gone, place = redis.Redis(port=1), "redis://127.0.0.1:1/0"
-    key_isolation.record_server(place)
-    monkeypatch.setattr(connections, "used_in_tests", {(place, "gq"): gone})
-    assert key_isolation.recorded_servers() == {place}
+    port = free_port()
+    client, url = redis.Redis("127.0.0.1", port), f"redis://127.0.0.1:{port}/0"
+    key_isolation.record_server(url)
+    monkeypatch.setattr(connections, "used_in_tests", {(url, "gq"): client})
+    assert key_isolation.recorded_servers() == {url}
 
     cleanup.clear()
 
@@ -177,30 +178,30 @@ PLUGINS = ("-p", "xdist.plugin", "-p", "pytest_django.plugin", "-p", "groupqueue
             marks=pytest.mark.long,
         ),
     ],
-    ids=["django", "a program of its own", "pytest"],
+    ids=["django", "custom-runner", "pytest"],
 )
-def test_parallel_tests_have_messages_of_their_own_and_leave_none(
+def test_parallel_runs_are_isolated_and_cleaned_up(
     project: Project, default_client: redis.Redis, command: tuple[str, ...]
 ) -> None:
-    publish("note", "the site's", group="site")
-    # What killed runs have left goes as well. Another may still go on, here or elsewhere.
-    long_ago, killed, here, elsewhere = (
+    publish("note", "live", group="site")
+    # Keys of killed runs are deleted too, but not those of active local or remote runs.
+    expired, killed, local, remote = (
         f"test-{number}-{os.urandom(4).hex()}" for number in (10**9, *range(10**10 - 3, 10**10))
     )
-    for run in (long_ago, killed, here, elsewhere):
+    for run in (expired, killed, local, remote):
         default_client.set(f"gq:{run}:{{default:0}}:prio", "")
-    notes = {run: Path(tempfile.gettempdir()) / f"groupqueue-{run}" for run in (killed, here)}
-    notes[killed].touch()
-    with notes[here].open("w") as held:
-        fcntl.flock(held, fcntl.LOCK_SH)
+    run_files = {run: Path(tempfile.gettempdir()) / f"groupqueue-{run}" for run in (killed, local)}
+    run_files[killed].touch()
+    with run_files[local].open("w") as locked_file:
+        fcntl.flock(locked_file, fcntl.LOCK_SH)
         prefixes = project.test(*command)
-    for left in notes.values():
-        left.unlink()
+    for path in run_files.values():
+        path.unlink()
 
     assert len(prefixes) == 2
     assert all(prefix.startswith("gq:test-") for prefix in prefixes)
     assert {key.decode().split(":")[1] for key in default_client.keys("*test-*")} == {
-        here,
-        elsewhere,
+        local,
+        remote,
     }
-    assert [message.payload for message in get_queue().peek("site").messages] == ["the site's"]
+    assert [message.payload for message in get_queue().peek("site").messages] == ["live"]

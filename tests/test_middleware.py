@@ -1,4 +1,4 @@
-"""What does middleware see and change, in a worker's code and where messages are published?"""
+"""Tests for middleware and the OpenTelemetry and structlog integrations."""
 
 from __future__ import annotations
 
@@ -42,62 +42,59 @@ from tests.markdown import DOCS, ROOT, blocks
 if TYPE_CHECKING:
     from pytest_django import Settings
 
-seen: list[Any] = []
+events: list[Any] = []
 
 
 @pytest.fixture(autouse=True)
-def on_a_server(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An empty server, and nothing seen yet."""
-    seen.clear()
-    # Where there is a batch handler, leases are larger: other tests would see it.
+def reset_state(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> None:
+    events.clear()
+    # A batch handler increases the lease size, so keep it out of the global registry.
     monkeypatch.setattr(handlers, "_handlers", dict(handlers._handlers))
-    handler("middleware.batch", batch=5)(do_many)
+    handler("middleware.batch", batch=5)(handle_batch)
 
 
 def install(settings: Settings, *middleware: object) -> None:
-    """Give the default queue this middleware."""
+    """Set the default queue's middleware."""
     queue = settings.GROUPQUEUE["default"] | {"MIDDLEWARE": middleware, "MAX_ATTEMPTS": 2}
     queue["BACKOFF"] = (3600, 3600)  # No retry may become due during a test.
     settings.GROUPQUEUE = settings.GROUPQUEUE | {"default": queue}
 
 
-class Witness:
-    """Notes what happens, and under which name."""
+class TracingMiddleware:
+    """Records when it is entered and exited."""
 
     def __init__(self, name: str = "witness") -> None:
         self.name = name
 
     def publishing(self, message: Outgoing, queue: str) -> Mapping[str, str]:
-        """Add a header with what the message had before, and one of its own."""
+        """Add a shared header, and one that shows the message this middleware received."""
         return {"last": self.name, self.name: f"{queue} {message.topic} {message.headers}"}
 
     @contextlib.contextmanager
     def handling(self, call: Call) -> Iterator[None]:
-        """Note that it is entered and left."""
-        seen.append(("enter", self.name, call.outcome))
+        events.append(("enter", self.name, call.outcome))
         yield
-        seen.append(("leave", self.name, call.outcome))
+        events.append(("leave", self.name, call.outcome))
 
 
-class Endings:
-    """Notes how calls end."""
+class OutcomeRecorder:
+    """Records the outcome of each call."""
 
     @contextlib.contextmanager
     def handling(self, call: Call) -> Iterator[None]:
-        """Note all that is known of the end."""
         yield
         error = type(call.error).__name__ if call.error else None
         wait = None if call.retry_seconds is None else call.retry_seconds > 0
-        seen.append((call.delivery.payload, call.outcome, call.done, error, wait, call.reason))
+        events.append((call.delivery.payload, call.outcome, call.done, error, wait, call.reason))
 
 
 ERRORS = {"fail": KeyError, "reject": Reject, "retry": Retry}
 
 
 @handler("middleware.do")
-def do(delivery: Delivery) -> None:
-    """Do what the message says."""
-    seen.append("handled")
+def handle(delivery: Delivery) -> None:
+    """Succeed, snooze or fail, depending on the payload."""
+    events.append("handled")
     if delivery.payload == "snooze" and delivery.deliveries == 1:
         raise Snooze(60)
     if delivery.payload in ERRORS:
@@ -105,31 +102,30 @@ def do(delivery: Delivery) -> None:
 
 
 @handler("middleware.ado")
-async def ado(delivery: Delivery) -> None:
-    """Do the same on an event loop."""
-    do.function(delivery)
+async def handle_async(delivery: Delivery) -> None:
+    handle.function(delivery)
 
 
-def do_many(deliveries: list[Delivery]) -> None:
-    """Finish the first one, and fail with the second."""
+def handle_batch(deliveries: list[Delivery]) -> None:
+    """Acknowledge the first delivery, then fail."""
     deliveries[0].acknowledge()
     raise KeyError
 
 
 @handler("middleware.look")
-def look(delivery: Delivery) -> None:
-    """Tell of the headers, the baggage of OpenTelemetry and the fields of structlog."""
-    seen.append((dict(delivery.headers), baggage.get_baggage("tenant"), get_contextvars()))
+def record_context(delivery: Delivery) -> None:
+    """Record the headers, the OpenTelemetry baggage and the structlog fields."""
+    events.append((dict(delivery.headers), baggage.get_baggage("tenant"), get_contextvars()))
 
 
 @pytest.mark.parametrize("topic", ["middleware.do", "middleware.ado"])
-def test_the_first_middleware_is_the_outermost(settings: Settings, topic: str) -> None:
-    install(settings, Witness("outer"), Witness("inner"))
+def test_first_middleware_is_outermost(settings: Settings, topic: str) -> None:
+    install(settings, TracingMiddleware("outer"), TracingMiddleware("inner"))
     publish(topic, "succeed", group="g")
 
     run_until_empty()
 
-    assert seen == [
+    assert events == [
         ("enter", "outer", None),
         ("enter", "inner", None),
         "handled",
@@ -138,28 +134,28 @@ def test_the_first_middleware_is_the_outermost(settings: Settings, topic: str) -
     ]
 
 
-def test_middleware_sees_how_each_call_ended(settings: Settings) -> None:
-    install(settings, Endings)
+def test_middleware_sees_call_outcomes(settings: Settings) -> None:
+    install(settings, OutcomeRecorder)
     for topic in ("middleware.do", "middleware.ado"):
-        for wish in ("succeed", "snooze", "retry", "fail", "reject"):
-            publish(topic, wish, group=f"{topic}-{wish}")
+        for action in ("succeed", "snooze", "retry", "fail", "reject"):
+            publish(topic, action, group=f"{topic}-{action}")
     publish_many([Outgoing("middleware.batch", n, group="batch") for n in range(3)])
 
     run_until_empty(raise_errors=False)
 
-    of_one = [
+    single = [
         ("succeed", "handled", 1, None, None, ""),
         ("snooze", "snoozed", 0, "Snooze", True, ""),
         ("retry", "retried", 0, "Retry", True, ""),
         ("fail", "retried", 0, "KeyError", True, ""),
         ("reject", "exhausted", 0, "Reject", None, "rejected"),
     ]
-    of_a_batch = (1, "retried", 1, "KeyError", True, "")
-    assert [ending for ending in seen if ending != "handled"] == [*of_one, *of_one, of_a_batch]
+    batch = (1, "retried", 1, "KeyError", True, "")
+    assert [event for event in events if event != "handled"] == [*single, *single, batch]
 
 
-def test_every_way_to_publish_adds_the_headers(settings: Settings) -> None:
-    install(settings, Witness("outer"), Witness("inner"))
+def test_all_publish_functions_add_headers(settings: Settings) -> None:
+    install(settings, TracingMiddleware("outer"), TracingMiddleware("inner"))
     message = Outgoing("middleware.do", None, group="g", headers={"last": "own"})
     options: dict[str, Any] = {"group": "g", "headers": message.headers}
 
@@ -172,46 +168,46 @@ def test_every_way_to_publish_adds_the_headers(settings: Settings) -> None:
     inner = "default middleware.do {'last': 'own'}"
     outer = f"default middleware.do { {'last': 'inner', 'inner': inner} }"
     headers = {"last": "outer", "inner": inner, "outer": outer}
-    assert [each.headers for each in published] == [headers] * 4
+    assert [captured.headers for captured in published] == [headers] * 4
     assert message.headers == {"last": "own"}
 
 
 class Broken:
-    """Fails wherever it can, in the way that it was made for."""
+    """Middleware that fails at the given stage."""
 
-    def __init__(self, where: str, error: BaseException | None = None) -> None:
-        self.where = where
+    def __init__(self, stage: str, error: BaseException | None = None) -> None:
+        self.stage = stage
         self.error = error or ValueError("broken")
 
     def publishing(self, message: Outgoing, queue: str) -> Any:
-        """Raise the error, or return what are no headers."""
-        if self.where == "publishing":
+        """Raise the error or return invalid headers."""
+        if self.stage == "publishing":
             raise self.error
-        return {"of wrong type": 17} if self.where == "headers" else None
+        return {"invalid": 17} if self.stage == "headers" else None
 
     @contextlib.contextmanager
     def handling(self, call: Call) -> Iterator[None]:
         """Raise the error before or after the call."""
-        if self.where == "before":
+        if self.stage == "before":
             raise self.error
         yield
-        if self.where == "after":
+        if self.stage == "after":
             raise self.error
 
 
-def test_middleware_that_raises_changes_nothing_and_is_logged(
+def test_middleware_errors_are_logged_and_ignored(
     settings: Settings, caplog: pytest.LogCaptureFixture
 ) -> None:
-    broken = [Broken(where) for where in ("publishing", "headers", "before", "after")]
-    install(settings, *broken, Broken("after", SystemExit()), Endings)
+    broken = [Broken(stage) for stage in ("publishing", "headers", "before", "after")]
+    install(settings, *broken, Broken("after", SystemExit()), OutcomeRecorder)
     publish("middleware.do", "succeed", group="a", headers={"own": 1})
     publish("middleware.do", "fail", group="b")
 
-    ran = run_until_empty(raise_errors=False)
+    result = run_until_empty(raise_errors=False)
 
-    assert ran.processed == 1
-    assert [type(failure.error) for failure in ran.failures] == [KeyError]
-    assert [each[:2] for each in seen if each != "handled"] == [
+    assert result.processed == 1
+    assert [type(failure.error) for failure in result.failures] == [KeyError]
+    assert [event[:2] for event in events if event != "handled"] == [
         ("succeed", "handled"),
         ("fail", "retried"),
     ]
@@ -219,7 +215,7 @@ def test_middleware_that_raises_changes_nothing_and_is_logged(
     assert all("required = True" in message for message in caplog.messages)
 
 
-def test_the_example_of_the_page_takes_a_request_id_to_the_handler(
+def test_documented_request_id_example(
     settings: Settings, caplog: pytest.LogCaptureFixture
 ) -> None:
     example, *_ = blocks((DOCS / "how-to/middleware.md").read_text(), "python")
@@ -242,14 +238,14 @@ def test_the_example_of_the_page_takes_a_request_id_to_the_handler(
 
 @pytest.fixture
 def spans(settings: Settings) -> InMemorySpanExporter:
-    """The spans that have ended, with OpenTelemetry's middleware installed."""
+    """Install the OpenTelemetry middleware and collect its spans."""
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     install(settings, OpenTelemetryMiddleware(provider))
     return exporter
 
 
-def test_a_trace_leads_from_the_publisher_to_each_attempt(spans: InMemorySpanExporter) -> None:
+def test_each_attempt_continues_the_publisher_trace(spans: InMemorySpanExporter) -> None:
     publish("middleware.do", "fail", group="g")
 
     run_until_empty(raise_errors=False, advance_parked=True)
@@ -270,24 +266,24 @@ def test_a_trace_leads_from_the_publisher_to_each_attempt(spans: InMemorySpanExp
 
 
 def ids(spans: Iterable[Any]) -> list[int]:
-    """Return the ids of spans, or of those that links lead to."""
+    """Return the span ids of spans or links."""
     return [span.context.span_id for span in spans]
 
 
-def test_a_handler_finds_the_baggage_of_the_publisher(spans: InMemorySpanExporter) -> None:
+def test_baggage_reaches_the_handler(spans: InMemorySpanExporter) -> None:
     token = context.attach(baggage.set_baggage("tenant", "acme"))
     publish("middleware.look", None, group="g")
     context.detach(token)
 
     run_until_empty()
 
-    [(headers, tenant, _)] = seen
+    [(headers, tenant, _)] = events
     assert set(headers) == {"traceparent", "baggage"}
     assert tenant == "acme"
     assert spans.get_finished_spans()[-1].status.is_unset
 
 
-def test_a_batch_has_a_trace_of_its_own_linked_to_each_message(
+def test_batch_starts_a_new_trace_with_links(
     spans: InMemorySpanExporter,
 ) -> None:
     publish_many([Outgoing("middleware.batch", n, group="g") for n in range(3)])
@@ -303,15 +299,15 @@ def test_a_batch_has_a_trace_of_its_own_linked_to_each_message(
 # structlog ----------------------------------------------------------------------------------------
 
 
-def test_structlog_has_the_fields_of_a_message_during_its_call(settings: Settings) -> None:
+def test_structlog_fields_are_bound_during_the_call(settings: Settings) -> None:
     install(settings, "groupqueue.integrations.structlog.StructlogMiddleware")
-    identifier = publish("middleware.look", None, group="g")
+    message_id = publish("middleware.look", None, group="g")
 
     run_until_empty()
 
-    [(_, _, fields)] = seen
+    [(_, _, fields)] = events
     assert fields == {
-        "message_id": identifier,
+        "message_id": message_id,
         "group": "g",
         "topic": "middleware.look",
         "queue": "default",
@@ -320,10 +316,10 @@ def test_structlog_has_the_fields_of_a_message_during_its_call(settings: Setting
     assert get_contextvars() == {}
 
 
-# Without any of them ------------------------------------------------------------------------------
+# Lazy imports ------------------------------------------------------------
 
 
-def test_nothing_is_imported_that_is_not_used() -> None:
+def test_unused_integrations_are_not_imported() -> None:
     program = """
 import sys
 import django
@@ -333,8 +329,8 @@ print([name for name in sys.modules if name.startswith("groupqueue.integrations"
 """
     environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.settings"}
 
-    printed = subprocess.check_output(
+    output = subprocess.check_output(
         [sys.executable, "-c", program], cwd=ROOT, env=environment, text=True
     )
 
-    assert printed == "['groupqueue.integrations']\n"
+    assert output == "['groupqueue.integrations']\n"

@@ -59,7 +59,7 @@ def install(settings: Settings, *middleware: object) -> None:
 
 
 class Probe:
-    """Records its calls, and raises each of `errors` once at the step that is its key."""
+    """Records its calls. `errors` maps a step to an exception that is raised once."""
 
     def __init__(self, errors: dict[object, BaseException] | None = None, **options: Any) -> None:
         vars(self).update(options)
@@ -110,9 +110,9 @@ def test_error_on_exit_redelivers_the_whole_call(settings, handled) -> None:
     install(settings, outer, Probe({"exit": error}, required=True))
     publish_many([Outgoing("t", n, group="g") for n in (1, 2)])
 
-    ran = run_until_empty(raise_errors=False, advance_parked=True)
+    result = run_until_empty(raise_errors=False, advance_parked=True)
 
-    assert [failure.error for failure in ran.failures] == [error]
+    assert [failure.error for failure in result.failures] == [error]
     assert [n for call in handled for n in call.payloads] == [1, 2, 1, 2]
     assert outer.outcomes[:2] == ["retried", "handled"]
 
@@ -163,7 +163,7 @@ def test_apublish_uses_the_database_thread_on_request(settings, uses_database) -
 def test_batches_do_not_mix_partitions(settings, handled) -> None:
     install(settings, Probe(partition_headers=["a"]), Probe(partition_headers=["b"]))
     headers: list[Any] = [{"a": 1}, {"a": 1, "c": 1}, {"a": True}, {"a": None}, {}, {}, {"b": []}]
-    publish_many([Outgoing("t", n, group="g", headers=given) for n, given in enumerate(headers)])
+    publish_many([Outgoing("t", n, group="g", headers=values) for n, values in enumerate(headers)])
 
     run_until_empty()
 

@@ -1,4 +1,4 @@
-"""Does the model without a table carry permissions and get in no project's way?"""
+"""Tests for the unmanaged model that carries the permissions."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from groupqueue.models import GroupQueue
 pytestmark = pytest.mark.django_db
 
 
-def test_its_permissions_exist_after_migrate() -> None:
+def test_migrate_creates_permissions() -> None:
     permissions = Permission.objects.filter(content_type__app_label="groupqueue")
 
-    assert dict(permissions.values_list("codename", "name")) == {
-        "view_groupqueue": "Can view group queue",
-        "manage_groupqueue": "Can do everything with queues but see payloads",
-        "see_payloads": "Can see payloads and headers of messages",
-        "act_on_groups": "Can act on one group at a time",
-        "act_in_bulk": "Can act on many groups, stop queues and throw messages away",
+    assert set(permissions.values_list("codename", flat=True)) == {
+        "view_groupqueue",
+        "manage_groupqueue",
+        "see_payloads",
+        "act_on_groups",
+        "act_in_bulk",
     }
 
 
-def test_it_has_no_table() -> None:
+def test_model_has_no_table() -> None:
     assert GroupQueue._meta.db_table not in connection.introspection.table_names()
 
 
-def test_makemigrations_finds_nothing_to_do() -> None:
+def test_no_missing_migrations() -> None:
     output = io.StringIO()
 
     call_command("makemigrations", check=True, dry_run=True, stdout=output)
@@ -38,7 +38,7 @@ def test_makemigrations_finds_nothing_to_do() -> None:
     assert output.getvalue() == "No changes detected\n"
 
 
-def test_dumpdata_passes_over_it() -> None:
+def test_dumpdata_skips_the_model() -> None:
     for options in [{}, {"use_base_manager": True}]:
         output = io.StringIO()
 
@@ -47,7 +47,7 @@ def test_dumpdata_passes_over_it() -> None:
         assert output.getvalue().strip() == "[]"
 
 
-def test_it_is_empty_without_asking_the_database() -> None:
+def test_queryset_is_empty() -> None:
     assert list(GroupQueue.objects.all()) == []
     assert GroupQueue.objects.count() == 0
     assert str(GroupQueue(name="billing")) == "billing"

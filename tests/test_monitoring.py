@@ -1,4 +1,4 @@
-"""Does monitoring learn of all queues on the web side, and no other visitor?"""
+"""Tests for the statistics and metrics endpoints."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _token(settings: Settings, default_client: redis.Redis) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _patient_outbox_queries(monkeypatch: pytest.MonkeyPatch) -> None:
+def _long_outbox_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitoring, "OUTBOX_TIMEOUT_SECONDS", 60)
     monkeypatch.setattr(monitoring, "_outbox_queries", {})
 
@@ -54,28 +54,27 @@ def scrape(client: Client) -> dict[str, float]:
     return {name: float(value) for name, value in samples}
 
 
-def with_a_broken_queue(settings: Settings) -> None:
-    """Add a queue whose server does not answer."""
-    nowhere = {"CONNECTION": f"redis://127.0.0.1:{free_port()}/0"}
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"], "broken": nowhere}
+def add_unreachable_queue(settings: Settings) -> None:
+    unreachable = {"CONNECTION": f"redis://127.0.0.1:{free_port()}/0"}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"], "broken": unreachable}
 
 
-def test_the_token_opens_it_without_a_database(client: Client, settings: Settings) -> None:
-    for address in ("/queues/stats.json", "/queues/metrics"):
-        assert client.get(address, **TOKEN).status_code == HTTPStatus.OK
-        assert client.post(address, **TOKEN).status_code == HTTPStatus.METHOD_NOT_ALLOWED
+def test_token_grants_access_without_a_database(client: Client, settings: Settings) -> None:
+    for url in ("/queues/stats.json", "/queues/metrics"):
+        assert client.get(url, **TOKEN).status_code == HTTPStatus.OK
+        assert client.post(url, **TOKEN).status_code == HTTPStatus.METHOD_NOT_ALLOWED
         for wrong in ("Bearer sunlight", "Bearer", "Basic moonlight", "Bearer möndlicht", ""):
-            answer = client.get(address, headers={"Authorization": wrong})
-            assert answer.status_code == HTTPStatus.UNAUTHORIZED
-            assert answer.headers["WWW-Authenticate"] == "Bearer"
+            response = client.get(url, headers={"Authorization": wrong})
+            assert response.status_code == HTTPStatus.UNAUTHORIZED
+            assert response.headers["WWW-Authenticate"] == "Bearer"
     settings.GROUPQUEUE_MONITORING_TOKEN = None
-    for given in ("Bearer", "Bearer ", "Bearer None"):
-        answer = client.get("/queues/metrics", headers={"Authorization": given})
-        assert answer.status_code == HTTPStatus.UNAUTHORIZED
+    for header in ("Bearer", "Bearer ", "Bearer None"):
+        response = client.get("/queues/metrics", headers={"Authorization": header})
+        assert response.status_code == HTTPStatus.UNAUTHORIZED
 
 
 @pytest.mark.django_db
-def test_so_does_the_permission_to_look_at_queues(client: Client) -> None:
+def test_view_permission_grants_access(client: Client) -> None:
     user = User.objects.create_user("operator")
     client.force_login(user)
     assert client.get("/queues/stats.json").status_code == HTTPStatus.UNAUTHORIZED
@@ -85,42 +84,40 @@ def test_so_does_the_permission_to_look_at_queues(client: Client) -> None:
     assert client.get("/queues/stats.json").status_code == HTTPStatus.OK
 
 
-def test_stats_tell_of_each_queue_or_why_not(client: Client, settings: Settings) -> None:
-    with_a_broken_queue(settings)
+def test_stats_include_healthy_and_unreachable_queues(client: Client, settings: Settings) -> None:
+    add_unreachable_queue(settings)
     publish("note", {}, group="g", on_commit=False)
 
-    sound, broken = client.get("/queues/stats.json", **TOKEN).json()["queues"]
+    healthy, broken = client.get("/queues/stats.json", **TOKEN).json()["queues"]
 
-    assert (sound["queue"], sound["totals"]["messages"]) == ("default", 1)
-    assert len(sound["trend"]["minutes"]) == 60
+    assert (healthy["queue"], healthy["totals"]["messages"]) == ("default", 1)
+    assert len(healthy["trend"]["minutes"]) == 60
     assert (broken["queue"], set(broken)) == ("broken", {"queue", "error"})
 
 
 @pytest.mark.django_db(transaction=True)
-def test_dashboard_and_alarms_ask_for_metrics_that_there_are(
-    client: Client, settings: Settings
-) -> None:
+def test_dashboard_and_alerts_only_use_exported_metrics(client: Client, settings: Settings) -> None:
     configure(settings, OUTBOX=True, SHARDS=2)
     publish("note", {}, group="g", on_commit=False)
     transport = get_transport()
     transport.perform(calls.report(transport.prefix, [("note", TopicStats(handled=1))]))
-    told = {"longest": [("default", "note", 1)]}
-    worker = Health([SimpleNamespace(process="runs", status=told, is_done=True)])
+    status = {"longest": [("default", "note", 1)]}
+    worker = Health([SimpleNamespace(process="runs", status=status, is_done=True)])
     worker.add_metrics("default", "note", "handled=1")
     text = client.get("/queues/metrics", **TOKEN).content.decode() + worker_metrics(worker)
-    known = set(re.findall(r"^(groupqueue_\w+)", text, re.MULTILINE))
+    exported = set(re.findall(r"^(groupqueue_\w+)", text, re.MULTILINE))
 
     for name in ("alerts.yaml", "grafana.json"):
-        asked = re.findall(r"groupqueue_\w+", (DOCS / "deploy" / name).read_text())
-        assert set(asked) <= known, name
+        referenced = re.findall(r"groupqueue_\w+", (DOCS / "deploy" / name).read_text())
+        assert set(referenced) <= exported, name
 
 
 PROMTOOL = shutil.which("promtool") or shutil.which("promtool", path=Path(sys.executable).parent)
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not PROMTOOL, reason="scripts/promtool finds none for this system")
-def test_prometheus_understands_its_files(tmp_path: Path) -> None:
+@pytest.mark.skipif(not PROMTOOL, reason="promtool is not installed; see scripts/promtool")
+def test_prometheus_config_is_valid(tmp_path: Path) -> None:
     for name in ("alerts.yaml", "prometheus.yaml"):
         text = (DOCS / "deploy" / name).read_text()
         (tmp_path / name).write_text(text.replace("/etc/prometheus/groupqueue-token", "/dev/null"))
@@ -128,17 +125,17 @@ def test_prometheus_understands_its_files(tmp_path: Path) -> None:
     subprocess.run([PROMTOOL, "check", "config", tmp_path / "prometheus.yaml"], check=True)
 
 
-def test_metrics_tell_what_is_to_be_watched_and_no_groups(
+def test_metrics_report_queue_state_without_group_labels(
     client: Client, settings: Settings
 ) -> None:
-    with_a_broken_queue(settings)
+    add_unreachable_queue(settings)
     transport = get_transport()
     for group in ("tenant-1", "tenant-2", "tenant-3"):
         publish("note", {}, group=group, priority=2, on_commit=False)
     transport.settle(Settlement.halt(transport.claim("worker", 60), "max_attempts"))
     transport.settle(Settlement.dead(transport.claim("worker", 60), "why"))
-    figures = bin_durations([2.0]) + TopicStats(handled=1)
-    transport.perform(calls.report(transport.prefix, [('no"te', figures)]))
+    stats = bin_durations([2.0]) + TopicStats(handled=1)
+    transport.perform(calls.report(transport.prefix, [('no"te', stats)]))
 
     text = client.get("/queues/metrics", **TOKEN).content.decode()
 
@@ -179,7 +176,7 @@ def test_outbox_metrics_are_exported_while_redis_is_down(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_database_error_does_not_break_the_scrape(
+def test_database_error_does_not_break_the_scrape(
     client: Client, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:

@@ -1,4 +1,4 @@
-"""Is there each test that the noxfile has run at the corners of the matrix?"""
+"""Check that the smoke tests listed in the noxfile exist."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from pathlib import Path
 REPOSITORY = Path(__file__).parents[1]
 
 
-def _smoke() -> tuple[str, ...]:
-    """Return what `corners` runs; nox itself is not among what tests need."""
+def _get_smoke_tests() -> tuple[str, ...]:
+    """Read SMOKE from the noxfile's source, because nox may not be installed."""
     parsed = ast.parse((REPOSITORY / "noxfile.py").read_text())
-    [found] = [
+    [paths] = [
         ast.literal_eval(node.value)
         for node in parsed.body
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "SMOKE"
     ]
-    return tuple(found)
+    return tuple(paths)
 
 
-def test_what_runs_at_the_corners_is_there() -> None:
-    for name in _smoke():
+def test_smoke_tests_exist() -> None:
+    for name in _get_smoke_tests():
         path, _, test = name.partition("::")
         assert (REPOSITORY / path).exists()
         if test:

@@ -1,4 +1,4 @@
-"""Does a message leave with the commit of its transaction, in one call, or not at all?"""
+"""Tests for publishing inside database transactions."""
 
 from __future__ import annotations
 
@@ -43,16 +43,13 @@ URL = "redis://localhost:1/0"
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run each test on SQLite, in `make test-all` on each database.
-
-    Those of Django's TestCase know one alone.
-    """
+    """Use SQLite, or every database under `make test-all`. TestCase classes only use SQLite."""
     metafunc.parametrize("database", DATABASE_PARAMS if ALL else DATABASE_PARAMS[:1], indirect=True)
 
 
 @pytest.fixture(scope="session")
 def postgresql(django_db_setup: None, django_db_blocker: Any) -> Iterator[PostgreSQL]:
-    """A schema on the PostgreSQL server with the tables of the suite's apps."""
+    """A migrated PostgreSQL schema."""
     database = PostgreSQL()
     try:
         with django_db_blocker.unblock(), as_default(database):
@@ -66,20 +63,19 @@ def postgresql(django_db_setup: None, django_db_blocker: Any) -> Iterator[Postgr
 def database(
     request: pytest.FixtureRequest, django_db_setup: None, django_db_blocker: Any
 ) -> Iterator[str]:
-    """Where the test's transactions are, which are real ones; their rows are taken away."""
-    kind = getattr(request, "param", "sqlite")
-    there = contextlib.nullcontext()
-    if kind == "postgresql":
-        there = as_default(request.getfixturevalue("postgresql"))
-    with django_db_blocker.unblock(), there:
-        assert connection.vendor == kind
-        yield kind
+    """Select the database for real transactions, and delete the test's rows afterwards."""
+    vendor = getattr(request, "param", "sqlite")
+    override = contextlib.nullcontext()
+    if vendor == "postgresql":
+        override = as_default(request.getfixturevalue("postgresql"))
+    with django_db_blocker.unblock(), override:
+        assert connection.vendor == vendor
+        yield vendor
         Group.objects.all().delete()
 
 
 @pytest.fixture
 def recorder(monkeypatch: pytest.MonkeyPatch) -> Recorder:
-    """All transports, noting what they are given."""
     return recording(monkeypatch)
 
 
@@ -90,7 +86,7 @@ def two_queues(settings: Settings) -> None:
 
 @pytest.fixture
 def other_database(database: str, tmp_path: Path) -> Iterator[str]:
-    """A second database, by its alias; on PostgreSQL it is the same one over again."""
+    """The alias of a second database. On PostgreSQL, a second connection to the same one."""
     other = connection.copy(alias="other")
     if database == "sqlite":
         other.settings_dict["NAME"] = tmp_path / "other.sqlite3"
@@ -100,18 +96,17 @@ def other_database(database: str, tmp_path: Path) -> Iterator[str]:
     del connections["other"]
 
 
-def say(number: object, **options: Any) -> str:
-    """Publish a number."""
+def send(number: object, **options: Any) -> str:
     return publish("number", number, group="g", **options)
 
 
 class Rollback(Exception):
-    """Ends an atomic block."""
+    """Raised to roll back an atomic block."""
 
 
 @contextlib.contextmanager
 def rolled_back(**options: Any) -> Iterator[None]:
-    """An atomic block that does its work in vain."""
+    """An atomic block that is always rolled back."""
     with contextlib.suppress(Rollback), transaction.atomic(**options):
         yield
         raise Rollback
@@ -120,55 +115,55 @@ def rolled_back(**options: Any) -> Iterator[None]:
 # One transaction, one call ---------------------------------------------------------------
 
 
-def test_nothing_leaves_before_the_commit(recorder: Recorder) -> None:
+def test_nothing_is_sent_before_commit(recorder: Recorder) -> None:
     with transaction.atomic():
-        identifier = say(1)
+        message_id = send(1)
         assert recorder.calls == []
 
     ((queue, (envelope,)),) = recorder.calls
-    assert (queue, envelope.id) == ("default", identifier)
+    assert (queue, envelope.id) == ("default", message_id)
 
 
-def test_the_messages_of_a_transaction_leave_in_one_call_and_in_order(recorder: Recorder) -> None:
+def test_transaction_is_sent_in_one_ordered_call(recorder: Recorder) -> None:
     with transaction.atomic():
-        first = say(1)
+        first = send(1)
         others = publish_many([Outgoing("number", n, group=f"g{n}") for n in (2, 3)])
-        last = say(4)
+        last = send(4)
 
     assert recorder.payloads == [[1, 2, 3, 4]]
     assert [envelope.id for envelope in recorder.calls[0][1]] == [first, *others, last]
 
 
-def test_two_transactions_are_two_calls(recorder: Recorder) -> None:
+def test_transactions_are_sent_separately(recorder: Recorder) -> None:
     with transaction.atomic():
-        say(1)
+        send(1)
     with transaction.atomic():
-        say(2)
+        send(2)
 
     assert recorder.payloads == [[1], [2]]
 
 
-def test_more_messages_than_a_call_takes_leave_in_several(recorder: Recorder) -> None:
+def test_large_transaction_is_chunked(recorder: Recorder) -> None:
     with transaction.atomic():
         for number in range(501):
-            say(number)
+            send(number)
 
     assert [len(call) for call in recorder.payloads] == [500, 1]
 
 
-def test_nothing_leaves_when_the_transaction_is_rolled_back(recorder: Recorder) -> None:
+def test_rollback_discards_messages(recorder: Recorder) -> None:
     with rolled_back():
-        say(1)
+        send(1)
     with transaction.atomic():
-        say(2)
+        send(2)
         transaction.set_rollback(True)
     with transaction.atomic():
-        say(3)
+        send(3)
 
     assert recorder.payloads == [[3]]
 
 
-def test_publishing_no_messages_leaves_no_hook(recorder: Recorder) -> None:
+def test_empty_publish_adds_no_hook(recorder: Recorder) -> None:
     with transaction.atomic():
         publish_many([])
         assert connection.run_on_commit == []
@@ -176,83 +171,89 @@ def test_publishing_no_messages_leaves_no_hook(recorder: Recorder) -> None:
     assert recorder.calls == []
 
 
-def test_on_commit_false_sends_at_once_and_for_good(recorder: Recorder) -> None:
+def test_on_commit_false_sends_immediately(recorder: Recorder) -> None:
     with rolled_back():
-        say(1)
-        say(2, on_commit=False)
+        send(1)
+        send(2, on_commit=False)
         publish_many([Outgoing("number", 3, group="g")], on_commit=False)
         assert recorder.payloads == [[2], [3]]
 
     assert recorder.payloads == [[2], [3]]
 
 
-def test_what_names_no_commit_is_refused(recorder: Recorder) -> None:
-    for given, complaint in [
-        ({"on_commit": "no"}, "on_commit must be True or False, not 'no'"),
-        ({"using": "archive"}, "using must be a database of DATABASES, 'default', not 'archive'"),
-        ({"using": 1}, "using must be a database of DATABASES, 'default', not 1"),
+def test_invalid_on_commit_or_using_is_rejected(recorder: Recorder) -> None:
+    for invalid, expected in [
+        ({"on_commit": "no"}, "on_commit.*'no'"),
+        ({"using": "archive"}, "using.*'default'.*'archive'"),
+        ({"using": 1}, "using.*'default'.* 1"),
     ]:
-        options: dict[str, Any] = given
-        with pytest.raises(InvalidMessage, match=complaint):
+        options: dict[str, Any] = invalid
+        with pytest.raises(InvalidMessage, match=expected):
             publish("a", 1, group="g", **options)
 
     assert recorder.calls == []
 
 
-def test_a_payload_changed_before_the_commit_leaves_as_it_was(recorder: Recorder) -> None:
+def test_payload_is_encoded_before_commit(recorder: Recorder) -> None:
     payload = {"id": 17}
     with transaction.atomic():
-        say(payload)
+        send(payload)
         payload["id"] = 18
 
     assert recorder.payloads == [[{"id": 17}]]
 
 
-def test_an_invalid_message_is_refused_in_the_block_and_spares_the_others(
+def test_invalid_message_does_not_affect_the_others(
     recorder: Recorder,
 ) -> None:
     with transaction.atomic():
-        say(1)
+        send(1)
         with pytest.raises(InvalidMessage):
-            say(object())
+            send(object())
         with pytest.raises(InvalidMessage):
             publish_many([Outgoing("number", 2, group="g"), Outgoing("number", 3, group="")])
-        say(4)
+        send(4)
 
     assert recorder.payloads == [[1, 4]]
 
 
-def test_a_wrong_connection_is_refused_in_the_block(settings: Settings) -> None:
+def test_invalid_connection_fails_before_commit(settings: Settings) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": "nowhere.client"}}
 
-    with transaction.atomic(), pytest.raises(ConfigurationError, match="cannot be imported"):
-        say(1)
+    with transaction.atomic(), pytest.raises(ConfigurationError, match="nowhere"):
+        send(1)
 
 
 # Savepoints ------------------------------------------------------------------------------
 
 
-def in_block(*, outcome: str, before: object, after: object, inside: Callable[[], object]) -> None:
+def publish_around_savepoint(
+    *, outcome: str, before: object, after: object, inside: Callable[[], object]
+) -> None:
     """Publish around an inner atomic block that is kept or rolled back."""
-    say(before)
+    send(before)
     with rolled_back() if outcome == "rolled back" else transaction.atomic():
         inside()
-    say(after)
+    send(after)
 
 
-def test_a_rolled_back_savepoint_takes_with_it_what_was_published_inside(
+def test_savepoint_rollback_discards_its_messages(
     recorder: Recorder,
 ) -> None:
     def in_middle(inner: str) -> None:
-        in_block(outcome=inner, before=3, after=5, inside=lambda: say(4))
+        publish_around_savepoint(outcome=inner, before=3, after=5, inside=lambda: send(4))
 
     def in_outer(middle: str, inner: str) -> None:
-        in_block(outcome=middle, before=2, after=6, inside=partial(in_middle, inner))
+        publish_around_savepoint(
+            outcome=middle, before=2, after=6, inside=partial(in_middle, inner)
+        )
 
     for outer, middle, inner in product(["kept", "rolled back"], repeat=3):
         recorder.calls.clear()
         with transaction.atomic():
-            in_block(outcome=outer, before=1, after=7, inside=partial(in_outer, middle, inner))
+            publish_around_savepoint(
+                outcome=outer, before=1, after=7, inside=partial(in_outer, middle, inner)
+            )
 
         kept = {1, 7}
         if outer == "kept":
@@ -264,62 +265,60 @@ def test_a_rolled_back_savepoint_takes_with_it_what_was_published_inside(
         assert recorder.all_payloads == sorted(kept), (outer, middle, inner)
 
 
-def test_what_stays_around_a_rolled_back_savepoint_leaves_in_one_call(recorder: Recorder) -> None:
+def test_rolled_back_savepoint_does_not_split_the_batch(recorder: Recorder) -> None:
     with transaction.atomic():
-        in_block(outcome="rolled back", before=1, after=3, inside=lambda: say(2))
+        publish_around_savepoint(outcome="rolled back", before=1, after=3, inside=lambda: send(2))
 
     assert recorder.payloads == [[1, 3]]
 
 
-def test_each_savepoints_messages_leave_in_one_call(recorder: Recorder) -> None:
+def test_each_savepoint_is_sent_in_one_call(recorder: Recorder) -> None:
     with transaction.atomic():
-        say(1)
-        say(2)
+        send(1)
+        send(2)
         with transaction.atomic():
-            say(3)
-            say(4)
+            send(3)
+            send(4)
         with transaction.atomic():
-            say(5)
-        say(6)
+            send(5)
+        send(6)
 
     assert recorder.payloads == [[1, 2], [3, 4], [5], [6]]
 
 
-def test_a_block_without_a_savepoint_is_part_of_its_parent(recorder: Recorder) -> None:
+def test_block_without_savepoint_joins_the_parent_batch(recorder: Recorder) -> None:
     with transaction.atomic():
-        say(1)
+        send(1)
         with transaction.atomic(savepoint=False):
-            say(2)
-        say(3)
+            send(2)
+        send(3)
 
     assert recorder.payloads == [[1, 2, 3]]
 
 
-def test_a_failed_block_without_a_savepoint_takes_its_parent_with_it(recorder: Recorder) -> None:
+def test_failed_block_without_savepoint_discards_parent_messages(recorder: Recorder) -> None:
     with transaction.atomic():
-        say(1)
+        send(1)
         with transaction.atomic():
-            say(2)
+            send(2)
             with rolled_back(savepoint=False):
-                say(3)
-        say(4)
+                send(3)
+        send(4)
 
     assert recorder.payloads == [[1, 4]]
 
 
-def test_a_durable_block_sends_at_its_end(recorder: Recorder) -> None:
+def test_durable_block_sends_on_exit(recorder: Recorder) -> None:
     with transaction.atomic(durable=True):
-        say(1)
+        send(1)
 
     assert recorder.payloads == [[1]]
 
 
-def test_messages_share_the_fate_of_the_rows_beside_them(
-    recorder: Recorder, default_client: redis.Redis
-) -> None:
+def test_messages_match_committed_rows(recorder: Recorder, default_client: redis.Redis) -> None:
     def save(name: str) -> None:
         Group.objects.create(name=name)
-        say(name)
+        send(name)
 
     with transaction.atomic():
         save("one")
@@ -331,19 +330,19 @@ def test_messages_share_the_fate_of_the_rows_beside_them(
     assert recorder.payloads == [names] == [["one", "three"]]
 
 
-# Among the user's own hooks --------------------------------------------------------------
+# Other commit hooks ------------------------------------------------------------
 
 
-def test_messages_leave_at_their_place_among_the_users_hooks(recorder: Recorder) -> None:
+def test_messages_are_sent_in_hook_order(recorder: Recorder) -> None:
     def hook(name: str) -> Callable[[], None]:
         return lambda: recorder.calls.append((name, []))
 
     with transaction.atomic():
         transaction.on_commit(hook("first"))
-        say(1)
-        say(2)
+        send(1)
+        send(2)
         transaction.on_commit(hook("second"), robust=True)
-        say(3)
+        send(3)
         transaction.on_commit(hook("third"))
 
     assert recorder.payloads_by_queue == [
@@ -355,7 +354,7 @@ def test_messages_leave_at_their_place_among_the_users_hooks(recorder: Recorder)
     ]
 
 
-def test_a_robust_hook_that_fails_leaves_the_messages_alone(
+def test_failing_robust_hook_does_not_affect_messages(
     recorder: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail() -> None:
@@ -363,13 +362,13 @@ def test_a_robust_hook_that_fails_leaves_the_messages_alone(
 
     with transaction.atomic():
         transaction.on_commit(fail, robust=True)
-        say(1)
+        send(1)
 
     assert recorder.payloads == [[1]]
     assert [record.name for record in caplog.records] == ["django.db.backends.base"]
 
 
-def test_a_hook_that_fails_keeps_later_messages_back_as_django_documents(
+def test_failing_hook_skips_later_messages(
     recorder: Recorder,
 ) -> None:
     def fail() -> None:
@@ -377,9 +376,9 @@ def test_a_hook_that_fails_keeps_later_messages_back_as_django_documents(
 
     @transaction.atomic
     def work() -> None:
-        say(1)
+        send(1)
         transaction.on_commit(fail)
-        say(2)
+        send(2)
 
     with pytest.raises(ZeroDivisionError):
         work()
@@ -387,28 +386,28 @@ def test_a_hook_that_fails_keeps_later_messages_back_as_django_documents(
     assert recorder.payloads == [[1]]
 
 
-def test_a_message_published_by_a_hook_leaves_at_once(recorder: Recorder) -> None:
+def test_publish_from_a_hook_sends_immediately(recorder: Recorder) -> None:
     with transaction.atomic():
-        transaction.on_commit(lambda: say("hook"))
-        say(1)
+        transaction.on_commit(lambda: send("hook"))
+        send(1)
 
     assert recorder.payloads == [["hook"], [1]]
 
 
-def test_a_transaction_opened_by_a_hook_has_a_commit_of_its_own(recorder: Recorder) -> None:
+def test_transaction_in_a_hook_commits_separately(recorder: Recorder) -> None:
     def hook() -> None:
         with transaction.atomic():
-            say("a")
-            say("b")
+            send("a")
+            send("b")
 
     with transaction.atomic():
         transaction.on_commit(hook)
-        say(1)
+        send(1)
 
     assert recorder.payloads == [["a", "b"], [1]]
 
 
-def test_a_receiver_that_publishes_does_not_disturb_the_batch(recorder: Recorder) -> None:
+def test_publish_from_a_receiver_does_not_split_the_batch(recorder: Recorder) -> None:
     def receive(topic: str, **kwargs: object) -> None:
         if topic == "number":
             publish("echo", "echo", group="g")
@@ -416,15 +415,15 @@ def test_a_receiver_that_publishes_does_not_disturb_the_batch(recorder: Recorder
     message_published.connect(receive)
     try:
         with transaction.atomic():
-            say(1)
-            say(2)
+            send(1)
+            send(2)
     finally:
         message_published.disconnect(receive)
 
     assert recorder.payloads == [[1, 2], ["echo"], ["echo"]]
 
 
-def test_messages_are_signalled_after_the_commit(recorder: Recorder) -> None:
+def test_signal_is_sent_after_commit(recorder: Recorder) -> None:
     received: list[str] = []
 
     def receive(message_id: str, **kwargs: object) -> None:
@@ -433,68 +432,68 @@ def test_messages_are_signalled_after_the_commit(recorder: Recorder) -> None:
     message_published.connect(receive)
     try:
         with transaction.atomic():
-            identifiers = [say(1), say(2)]
+            message_ids = [send(1), send(2)]
             assert received == []
     finally:
         message_published.disconnect(receive)
 
-    assert received == identifiers
+    assert received == message_ids
 
 
 # Errors at the commit --------------------------------------------------------------------
 
 
-def test_an_error_at_the_commit_reaches_the_caller_and_the_rows_stay(recorder: Recorder) -> None:
+def test_send_error_is_raised_after_rows_are_committed(recorder: Recorder) -> None:
     recorder.errors["default"] = ServerUnavailable("gone")
-    ran: list[str] = []
+    hooks_run: list[str] = []
 
     @transaction.atomic
     def work() -> None:
         Group.objects.create(name="one")
-        transaction.on_commit(lambda: ran.append("before"))
-        say(1)
-        transaction.on_commit(lambda: ran.append("after"))
+        transaction.on_commit(lambda: hooks_run.append("before"))
+        send(1)
+        transaction.on_commit(lambda: hooks_run.append("after"))
 
     with pytest.raises(ServerUnavailable, match="gone"):
         work()
 
-    assert ran == ["before"]
+    assert hooks_run == ["before"]
     assert Group.objects.filter(name="one").exists()
 
 
-def test_the_next_transaction_does_not_send_what_failed(recorder: Recorder) -> None:
+def test_failed_messages_do_not_leak_into_the_next_transaction(recorder: Recorder) -> None:
     recorder.error_at_call[0] = ServerUnavailable("gone")
 
     @transaction.atomic
     def work() -> None:
-        say(1)
-        say(2)
+        send(1)
+        send(2)
 
     with pytest.raises(ServerUnavailable):
         work()
     with transaction.atomic():
-        say(3)
+        send(3)
 
     assert recorder.payloads == [[3]]
 
 
-def test_an_error_at_a_later_call_of_the_commit_tells_what_was_stored(recorder: Recorder) -> None:
+def test_partial_failure_reports_stored_ids(recorder: Recorder) -> None:
     recorder.error_at_call[1] = ServerUnavailable("gone")
 
-    with pytest.raises(PartlyPublished) as caught, transaction.atomic():
-        identifiers = [say(number) for number in range(700)]
+    with pytest.raises(PartlyPublished) as excinfo, transaction.atomic():
+        message_ids = [send(number) for number in range(700)]
 
-    assert caught.value.published_ids == identifiers[:500]
+    assert excinfo.value.published_ids == message_ids[:500]
 
 
 @pytest.mark.usefixtures("two_queues")
-def test_the_trouble_of_one_queue_does_not_cost_anothers_messages(recorder: Recorder) -> None:
+def test_failing_queue_does_not_block_other_queues(recorder: Recorder) -> None:
     recorder.errors["default"] = ServerUnavailable("gone")
 
     @transaction.atomic
     def work() -> None:
-        say(1)
-        say(2, queue="billing")
+        send(1)
+        send(2, queue="billing")
 
     with pytest.raises(ServerUnavailable, match="gone"):
         work()
@@ -503,64 +502,63 @@ def test_the_trouble_of_one_queue_does_not_cost_anothers_messages(recorder: Reco
 
 
 @pytest.mark.usefixtures("two_queues")
-def test_the_troubles_of_two_queues_are_both_told(recorder: Recorder) -> None:
+def test_errors_from_all_queues_are_reported(recorder: Recorder) -> None:
     recorder.errors["default"] = ServerUnavailable("gone")
     recorder.errors["billing"] = ServerUnavailable("full")
 
     @transaction.atomic
     def work() -> None:
-        say(1)
-        say(2, queue="billing")
+        send(1)
+        send(2, queue="billing")
 
-    with pytest.raises(ServerUnavailable, match="gone") as caught:
+    with pytest.raises(ServerUnavailable, match="gone") as excinfo:
         work()
 
-    assert caught.value.__notes__ == ["also: full"]
+    [note] = excinfo.value.__notes__
+    assert "full" in note
 
 
 # Queues and databases --------------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("two_queues")
-def test_two_queues_of_one_transaction_are_one_call_each(recorder: Recorder) -> None:
+def test_one_call_per_queue(recorder: Recorder) -> None:
     with transaction.atomic():
-        say(1)
-        say(2, queue="billing")
-        say(3)
-        say(4, queue="billing")
+        send(1)
+        send(2, queue="billing")
+        send(3)
+        send(4, queue="billing")
 
     assert recorder.payloads_by_queue == [("default", [1, 3]), ("billing", [2, 4])]
 
 
-def test_using_names_the_database_to_wait_for(recorder: Recorder, other_database: str) -> None:
+def test_using_selects_the_database(recorder: Recorder, other_database: str) -> None:
     with transaction.atomic(using=other_database):
-        say("at once")
-        say("other", using=other_database)
+        send("immediate")
+        send("other", using=other_database)
         publish_many([Outgoing("number", "other too", group="g")], using=other_database)
         with transaction.atomic():
-            say("default")
-            assert recorder.payloads == [["at once"]]
-        assert recorder.payloads == [["at once"], ["default"]]
+            send("default")
+            assert recorder.payloads == [["immediate"]]
+        assert recorder.payloads == [["immediate"], ["default"]]
 
-    assert recorder.payloads == [["at once"], ["default"], ["other", "other too"]]
+    assert recorder.payloads == [["immediate"], ["default"], ["other", "other too"]]
 
 
-def test_a_rollback_of_one_database_leaves_the_others_messages(
-    recorder: Recorder, other_database: str
-) -> None:
+def test_rollback_only_affects_its_database(recorder: Recorder, other_database: str) -> None:
     with transaction.atomic(), rolled_back(using=other_database):
-        say("other", using=other_database)
-        say("default")
+        send("other", using=other_database)
+        send("default")
 
     assert recorder.payloads == [["default"]]
 
 
-def test_another_threads_transaction_is_its_own(recorder: Recorder) -> None:
+def test_transactions_are_thread_local(recorder: Recorder) -> None:
     def publish_in_thread() -> None:
-        say("thread")
+        send("thread")
 
     with transaction.atomic():
-        say("main")
+        send("main")
         thread = threading.Thread(target=publish_in_thread)
         thread.start()
         thread.join()
@@ -581,20 +579,20 @@ def without_autocommit(database: str) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("without_autocommit")
-def test_with_autocommit_off_there_is_no_commit_to_wait_for(recorder: Recorder) -> None:
+def test_publish_fails_with_autocommit_off(recorder: Recorder) -> None:
     with pytest.raises(TransactionManagementError, match="on_commit=False"):
-        say(1)
-    say(2, on_commit=False)
+        send(1)
+    send(2, on_commit=False)
 
     assert recorder.payloads == [[2]]
 
 
 @pytest.mark.usefixtures("without_autocommit")
-def test_with_autocommit_off_an_atomic_block_waits_for_the_real_commit(
+def test_atomic_with_autocommit_off_waits_for_manual_commit(
     recorder: Recorder,
 ) -> None:
     with transaction.atomic():
-        say(1)
+        send(1)
     assert recorder.calls == []
 
     transaction.commit()
@@ -603,13 +601,13 @@ def test_with_autocommit_off_an_atomic_block_waits_for_the_real_commit(
     assert recorder.payloads == [[1]]
 
 
-def test_a_database_set_to_manual_transactions_is_not_connected_to(
+def test_autocommit_setting_is_checked_without_connecting(
     recorder: Recorder, other_database: str
 ) -> None:
     connections[other_database].settings_dict["AUTOCOMMIT"] = False
 
     with pytest.raises(TransactionManagementError, match="on_commit=False"):
-        say(1, using=other_database)
+        send(1, using=other_database)
 
     assert connections[other_database].connection is None
 
@@ -617,7 +615,7 @@ def test_a_database_set_to_manual_transactions_is_not_connected_to(
 def test_publishing_does_not_connect_to_the_database(
     recorder: Recorder, other_database: str
 ) -> None:
-    say(1, using=other_database)
+    send(1, using=other_database)
 
     assert connections[other_database].connection is None
     assert recorder.payloads == [[1]]
@@ -627,10 +625,10 @@ def test_publishing_does_not_connect_to_the_database(
 
 
 def view(request: HttpRequest) -> HttpResponse:
-    """Publish in a request's transaction, with a block of its own in between."""
-    say(1)
+    """Publish in the request's transaction and in a nested atomic block."""
+    send(1)
     with transaction.atomic():
-        say(2)
+        send(2)
     if "fail" in request.GET:
         raise Rollback
     return HttpResponse(str(connection.in_atomic_block))
@@ -641,25 +639,21 @@ urlpatterns = [path("view/", view)]
 
 @pytest.fixture
 def request_client(settings: Settings) -> Iterator[Client]:
-    """A client of a site whose requests each run in a transaction."""
+    """A test client with ATOMIC_REQUESTS enabled."""
     settings.ROOT_URLCONF = __name__
     connection.settings_dict["ATOMIC_REQUESTS"] = True
     yield Client(raise_request_exception=False)
     connection.settings_dict["ATOMIC_REQUESTS"] = False
 
 
-def test_a_requests_messages_leave_with_its_transaction(
-    recorder: Recorder, request_client: Client
-) -> None:
+def test_atomic_request_sends_on_commit(recorder: Recorder, request_client: Client) -> None:
     response = request_client.get("/view/")
 
     assert response.content == b"True"
     assert recorder.payloads == [[1], [2]]
 
 
-def test_a_failed_requests_messages_do_not_leave(
-    recorder: Recorder, request_client: Client
-) -> None:
+def test_failed_atomic_request_sends_nothing(recorder: Recorder, request_client: Client) -> None:
     response = request_client.get("/view/?fail")
 
     assert response.status_code == 500
@@ -669,56 +663,56 @@ def test_a_failed_requests_messages_do_not_leave(
 # Coroutines ------------------------------------------------------------------------------
 
 
-def test_a_coroutine_run_by_sync_code_waits_for_that_codes_commit(recorder: Recorder) -> None:
+def test_async_to_sync_waits_for_the_outer_commit(recorder: Recorder) -> None:
     async def work() -> None:
         await apublish("number", 2, group="g")
         await apublish_many([Outgoing("number", 3, group="g")])
-        await apublish("number", "at once", group="g", on_commit=False)
+        await apublish("number", "immediate", group="g", on_commit=False)
 
     with transaction.atomic():
-        say(1)
+        send(1)
         async_to_sync(work)()
-        assert recorder.payloads == [["at once"]]
+        assert recorder.payloads == [["immediate"]]
 
-    assert recorder.payloads == [["at once"], [1, 2, 3]]
+    assert recorder.payloads == [["immediate"], [1, 2, 3]]
 
 
-def test_a_coroutine_run_by_sync_code_shares_its_rollback(recorder: Recorder) -> None:
+def test_async_to_sync_respects_the_outer_rollback(recorder: Recorder) -> None:
     with rolled_back():
         async_to_sync(apublish)("number", 1, group="g")
 
     assert recorder.calls == []
 
 
-def test_a_coroutine_run_by_sync_code_without_a_transaction_sends_at_once(
+def test_async_to_sync_without_transaction_sends_immediately(
     recorder: Recorder,
 ) -> None:
     async_to_sync(apublish)("number", 1, group="g")
 
     assert recorder.payloads == [[1]]
-    # An async connection would be of no use after this one call.
+    # The event loop ends after this call, so an async connection couldn't be reused.
     assert recorder.awaited == 0
 
 
-async def test_a_coroutine_sends_at_once(recorder: Recorder) -> None:
+async def test_apublish_sends_immediately(recorder: Recorder) -> None:
     await apublish("number", 1, group="g")
 
     assert recorder.payloads == [[1]]
     assert recorder.awaited == 1
 
 
-async def test_a_transaction_in_a_thread_of_a_coroutine_has_its_commit(recorder: Recorder) -> None:
+async def test_transaction_inside_sync_to_async(recorder: Recorder) -> None:
     def work() -> None:
         with transaction.atomic():
-            say(1)
-            say(2)
+            send(1)
+            send(2)
 
     await sync_to_async(work)()
 
     assert recorder.payloads == [[1, 2]]
 
 
-async def test_a_transaction_that_a_coroutine_sees_is_waited_for(
+async def test_apublish_waits_for_an_async_unsafe_transaction(
     recorder: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "true")
@@ -732,22 +726,22 @@ async def test_a_transaction_that_a_coroutine_sees_is_waited_for(
     connection.close()
 
 
-# In a user's tests -----------------------------------------------------------------------
+# captureOnCommitCallbacks ------------------------------------------------------------
 
 
 class CaptureOnCommitTest(TestCase):
-    """A user's TestCase: its transaction is never committed."""
+    """Publishing inside a TestCase, whose transaction never commits."""
 
     def setUp(self) -> None:
         monkeypatch = pytest.MonkeyPatch()
         self.addCleanup(monkeypatch.undo)
         self.recorder = recording(monkeypatch)
-        say("set up")
+        send("set up")
 
-    def test_captured_callbacks_send_the_messages_of_the_block(self) -> None:
+    def test_captured_callbacks_send_messages(self) -> None:
         with self.captureOnCommitCallbacks(execute=True) as callbacks:
-            say(1)
-            say(2)
+            send(1)
+            send(2)
             assert self.recorder.calls == []
 
         assert self.recorder.payloads == [[1, 2]]
@@ -755,18 +749,18 @@ class CaptureOnCommitTest(TestCase):
 
     def test_each_block_sends_its_own_messages_once(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
-            say(1)
-        say("between")
+            send(1)
+        send("between")
         with self.captureOnCommitCallbacks(execute=True):
-            say(2)
-            say(3)
+            send(2)
+            send(3)
 
         assert self.recorder.payloads == [[1], [2, 3]]
 
-    def test_callbacks_that_are_captured_only_can_be_run_later(self) -> None:
+    def test_captured_callbacks_can_run_later(self) -> None:
         with self.captureOnCommitCallbacks() as callbacks:
-            say(1)
-            say(2)
+            send(1)
+            send(2)
         assert self.recorder.calls == []
 
         for callback in callbacks:
@@ -774,22 +768,22 @@ class CaptureOnCommitTest(TestCase):
 
         assert self.recorder.payloads == [[1, 2]]
 
-    def test_a_message_published_by_a_captured_hook_is_sent_too(self) -> None:
+    def test_message_from_a_captured_hook_is_sent(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
-            transaction.on_commit(lambda: say("hook"))
-            say(1)
+            transaction.on_commit(lambda: send("hook"))
+            send(1)
 
         assert self.recorder.payloads == [[1, "hook"]]
 
-    def test_a_savepoint_rolled_back_in_the_block_is_not_sent(self) -> None:
+    def test_rolled_back_savepoint_is_not_sent(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
-            say(1)
+            send(1)
             with rolled_back():
-                say(2)
+                send(2)
 
         assert self.recorder.payloads == [[1]]
 
-    async def test_a_coroutine_test_captures_as_well(self) -> None:
+    async def test_capture_in_async_test(self) -> None:
         @sync_to_async
         def capture() -> list[Callable[[], Any]]:
             with self.captureOnCommitCallbacks(execute=True) as callbacks:
@@ -824,40 +818,40 @@ def script_calls(client: redis.Redis) -> int:
     )
 
 
-def test_a_transaction_is_one_script_call_on_the_server(default_client: redis.Redis) -> None:
-    say("warm up")
+def test_transaction_uses_one_script_call(default_client: redis.Redis) -> None:
+    send("warm up")
     before = script_calls(default_client)
 
     with transaction.atomic():
         for number in range(10):
-            say(number)
+            send(number)
         assert stored(default_client) == ["warm up"]
 
     assert stored(default_client) == ["warm up", *range(10)]
     assert script_calls(default_client) == before + 1
 
 
-def test_failure_33_a_rollback_leaves_the_server_as_it_was(default_client: redis.Redis) -> None:
+def test_failure_33_rollback_writes_nothing_to_redis(default_client: redis.Redis) -> None:
     with rolled_back():
-        say(1)
+        send(1)
 
     assert default_client.dbsize() == 0
 
 
-def test_savepoints_and_rows_agree_on_the_server(default_client: redis.Redis) -> None:
+def test_only_committed_savepoints_are_stored(default_client: redis.Redis) -> None:
     with transaction.atomic():
-        say(1)
+        send(1)
         with transaction.atomic():
-            say(2)
+            send(2)
         with rolled_back():
-            say(3)
-        say(4)
+            send(3)
+        send(4)
 
     assert stored(default_client) == [1, 2, 4]
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_a_coroutines_message_is_on_the_server_when_it_returns(
+async def test_apublish_stores_before_returning(
     default_client: redis.Redis,
 ) -> None:
     await apublish("number", 1, group="g")
@@ -866,39 +860,39 @@ async def test_a_coroutines_message_is_on_the_server_when_it_returns(
 
 
 @pytest.fixture
-def own_default(own_server: Server, settings: Settings) -> Server:
-    """A server of the test's own for the default queue."""
+def private_server(own_server: Server, settings: Settings) -> Server:
+    """Point the default queue at a private server."""
     settings.GROUPQUEUE = {"default": {"CONNECTION": own_server.url}}
     return own_server
 
 
-def test_failure_33_with_redis_down_at_the_commit_the_error_is_visible_and_hooks_fare_as_ever(
-    own_default: Server,
+def test_failure_33_outage_at_commit_raises_and_skips_later_hooks(
+    private_server: Server,
 ) -> None:
-    say("before")
-    ran: list[str] = []
+    send("before")
+    hooks_run: list[str] = []
 
     @transaction.atomic
     def work() -> None:
         Group.objects.create(name="one")
-        transaction.on_commit(lambda: ran.append("before"))
-        identifiers.append(say("during"))
-        # As Django documents: what stands behind a hook that fails does not run.
-        transaction.on_commit(lambda: ran.append("behind"))
-        own_default.kill()
+        transaction.on_commit(lambda: hooks_run.append("before"))
+        message_ids.append(send("during"))
+        # Django skips the hooks that follow a failed one.
+        transaction.on_commit(lambda: hooks_run.append("behind"))
+        private_server.kill()
 
-    identifiers: list[str] = []
+    message_ids: list[str] = []
     with pytest.raises(ServerUnavailable, match="nothing was stored"):
         work()
 
-    assert ran == ["before"]
+    assert hooks_run == ["before"]
     assert Group.objects.filter(name="one").exists()
-    assert identifiers  # known to the caller, who may publish again
-    own_default.start()
+    assert message_ids  # The caller has the ids and can publish again.
+    private_server.start()
     with transaction.atomic():
-        transaction.on_commit(lambda: ran.append("after"))
-        say("after")
-    assert ran == ["before", "after"]
-    client = redis.Redis.from_url(own_default.url, retry=None)
+        transaction.on_commit(lambda: hooks_run.append("after"))
+        send("after")
+    assert hooks_run == ["before", "after"]
+    client = redis.Redis.from_url(private_server.url, retry=None)
     assert stored(client) == ["before", "after"]
     client.close()

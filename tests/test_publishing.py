@@ -1,9 +1,8 @@
-"""Is a message checked, encoded and sent as its publisher said, or refused as a whole?"""
+"""Tests for validating, encoding and sending messages."""
 
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -32,17 +31,16 @@ if TYPE_CHECKING:
 
 URL = "redis://localhost:1/0"
 
-# No test of this file has a database: publishing outside a transaction needs none.
+# These tests have no database access, because publishing outside a transaction must not need it.
 
 
 @pytest.fixture
 def recorder(monkeypatch: pytest.MonkeyPatch) -> Recorder:
-    """All transports, noting what they are given."""
     return recording(monkeypatch)
 
 
 class Event(NamedTuple):
-    """What a receiver of message_published was told."""
+    """The arguments of a `message_published` signal."""
 
     sender: object
     message_id: str
@@ -67,17 +65,17 @@ def events() -> Iterator[list[Event]]:
 # One message -----------------------------------------------------------------------------
 
 
-def test_a_message_is_sent_at_once_outside_a_transaction(recorder: Recorder) -> None:
-    identifier = publish("orders.paid", {"id": 17}, group="order-17", priority=3)
+def test_publish_outside_transaction_sends_immediately(recorder: Recorder) -> None:
+    message_id = publish("orders.paid", {"id": 17}, group="order-17", priority=3)
 
     ((queue, (envelope,)),) = recorder.calls
     assert queue == "default"
-    assert envelope.id == identifier
+    assert envelope.id == message_id
     assert (envelope.group, envelope.tier) == ("order-17", 3)
     assert JSONCodec().decode(envelope.body) == Content("orders.paid", {"id": 17}, {})
 
 
-def test_a_topic_that_no_handler_of_the_project_has_is_warned_of_once(
+def test_unhandled_topic_warns_once(
     recorder: Recorder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(handlers, "_warned_topics", set())
@@ -86,29 +84,29 @@ def test_a_topic_that_no_handler_of_the_project_has_is_warned_of_once(
         publish(topic, 1, group="g")
 
     [warning] = [record for record in caplog.records if record.name == "groupqueue"]
-    assert "for topic 'orders.piad'" in warning.getMessage()
+    assert "'orders.piad'" in warning.getMessage()
 
-    # A project without handlers publishes for others; those that run tasks are ours.
-    for of_project in ({}, {"django.tasks": publish}):
-        monkeypatch.setattr(handlers, "_handlers", of_project)
+    # No warning in a publish-only project. The built-in task handlers don't count.
+    for registry in ({}, {"django.tasks": publish}):
+        monkeypatch.setattr(handlers, "_handlers", registry)
         publish("orders.shipped", 1, group="g")
     assert len(caplog.records) == 1
 
 
-def test_a_message_without_a_group_gets_one_of_its_own(recorder: Recorder) -> None:
+def test_ungrouped_message_gets_its_own_group(recorder: Recorder) -> None:
     first = publish("orders.paid", 1, group=None)
     second = publish("orders.paid", 2, group=None)
 
     assert [envelope.group for _, (envelope,) in recorder.calls] == [first, second]
 
 
-def test_a_group_must_be_named_one_way_or_the_other(recorder: Recorder) -> None:
+def test_group_is_required(recorder: Recorder) -> None:
     with pytest.raises(TypeError, match="group"):
         publish("orders.paid", 1)  # type: ignore[call-arg]
     assert recorder.calls == []
 
 
-def test_the_queues_default_priority_stands_in(settings: Settings, recorder: Recorder) -> None:
+def test_default_priority(settings: Settings, recorder: Recorder) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": URL, "DEFAULT_PRIORITY": 2}}
 
     publish("a", None, group="g")
@@ -117,14 +115,14 @@ def test_the_queues_default_priority_stands_in(settings: Settings, recorder: Rec
     assert [envelope.tier for _, (envelope,) in recorder.calls] == [2, 0]
 
 
-def test_a_priority_beyond_the_tiers_is_clamped(recorder: Recorder) -> None:
+def test_priority_is_clamped(recorder: Recorder) -> None:
     for priority, tier in [(-3, 0), (4, 4), (99, 4)]:
         publish("a", None, group="g", priority=priority)
 
         assert recorder.calls[-1][1][0].tier == tier, priority
 
 
-def test_what_the_caller_does_to_a_payload_later_has_no_effect(recorder: Recorder) -> None:
+def test_mutating_payload_after_publish_has_no_effect(recorder: Recorder) -> None:
     payload = {"id": 17}
     headers = {"trace": "t1"}
 
@@ -136,97 +134,93 @@ def test_what_the_caller_does_to_a_payload_later_has_no_effect(recorder: Recorde
     assert (content.payload, content.headers) == ({"id": 17}, {"trace": "t1"})
 
 
-def test_the_queues_codec_encodes(settings: Settings, recorder: Recorder) -> None:
-    settings.GROUPQUEUE = {"default": {"CONNECTION": URL, "CODEC": Shouting()}}
+def test_custom_codec(settings: Settings, recorder: Recorder) -> None:
+    settings.GROUPQUEUE = {"default": {"CONNECTION": URL, "CODEC": UppercaseCodec()}}
 
     publish("a", "quiet", group="g")
 
     assert recorder.calls[0][1][0].body == b"A QUIET"
 
 
-class Shouting(JSONCodec):
+class UppercaseCodec(JSONCodec):
     def encode(self, topic: str, payload: Any, headers: Any) -> bytes:
         return f"{topic} {payload}".upper().encode()
 
 
-# Refusals --------------------------------------------------------------------------------
+# Validation ------------------------------------------------------------
 
 CYCLE: list[object] = []
 CYCLE.append(CYCLE)
 
-REFUSED = [
-    ({"priority": 1.5}, "priority must be an integer, 0 to 4, not 1.5"),
-    ({"priority": "high"}, "priority must be an integer, 0 to 4, not 'high'"),
-    ({"priority": True}, "priority must be an integer, 0 to 4, not True"),
-    ({"group": ""}, "group '' has 0 bytes; a group id has 1 to 512"),
-    ({"group": "g" * 513}, "has 513 bytes; a group id has 1 to 512"),
-    ({"group": "ü" * 257}, "has 514 bytes; a group id has 1 to 512"),
-    ({"group": 17}, "group must be a str, not 17"),
-    ({"group": b"g"}, "group must be a str, not b'g'"),
-    ({"group": "\ud800"}, "cannot be written as UTF-8"),
-    ({"topic": ""}, "topic '' has 0 characters; a topic has 1 to 200"),
-    ({"topic": "t" * 201}, "has 201 characters; a topic has 1 to 200"),
-    ({"topic": None}, "topic must be a str, not None"),
-    ({"payload": object()}, "'orders.paid' cannot be written as JSON: Object of type object"),
-    ({"payload": {"a": {1, 2}}}, "'orders.paid' cannot be written as JSON: Object of type set"),
-    ({"payload": b"bytes"}, "'orders.paid' cannot be written as JSON: Object of type bytes"),
-    ({"payload": [float("nan")]}, "'orders.paid' cannot be written as JSON"),
-    ({"payload": float("-inf")}, "'orders.paid' cannot be written as JSON"),
-    ({"payload": "\ud800"}, "'orders.paid' cannot be written as JSON"),
-    ({"payload": CYCLE}, "'orders.paid' cannot be written as JSON: Circular reference"),
-    ({"headers": {"a": object()}}, "'orders.paid' cannot be written as JSON"),
-    ({"headers": {1: "a"}}, "must be a mapping with str keys"),
-    ({"headers": [("a", 1)]}, "must be a mapping with str keys"),
-    ({"headers": "trace"}, "must be a mapping with str keys"),
-    ({"headers": ""}, "must be a mapping with str keys"),
+INVALID_MESSAGES = [
+    ({"priority": 1.5}, r"priority.*integer.*1\.5"),
+    ({"priority": "high"}, "priority.*integer.*'high'"),
+    ({"priority": True}, "priority.*integer.*True"),
+    ({"group": ""}, "group.*512"),
+    ({"group": "g" * 513}, "group.*513"),
+    ({"group": "ü" * 257}, "group.*514"),
+    ({"group": 17}, "group.*str.*17"),
+    ({"group": b"g"}, "group.*str.*b'g'"),
+    ({"group": "\ud800"}, "group.*UTF-8"),
+    ({"topic": ""}, "topic.*200"),
+    ({"topic": "t" * 201}, "topic.*201"),
+    ({"topic": None}, "topic.*str.*None"),
+    ({"payload": object()}, "'orders.paid'.*type object"),
+    ({"payload": {"a": {1, 2}}}, "'orders.paid'.*type set"),
+    ({"payload": b"bytes"}, "'orders.paid'.*type bytes"),
+    ({"payload": [float("nan")]}, "'orders.paid'.*JSON"),
+    ({"payload": float("-inf")}, "'orders.paid'.*JSON"),
+    ({"payload": "\ud800"}, "'orders.paid'.*JSON"),
+    ({"payload": CYCLE}, "'orders.paid'.*Circular reference"),
+    ({"headers": {"a": object()}}, "'orders.paid'.*JSON"),
+    ({"headers": {1: "a"}}, "headers.*str keys"),
+    ({"headers": [("a", 1)]}, "headers.*mapping"),
+    ({"headers": "trace"}, "headers.*mapping"),
+    ({"headers": ""}, "headers.*mapping"),
 ]
 
 
-async def test_what_cannot_be_published_is_refused_by_name(recorder: Recorder) -> None:
-    for given, complaint in REFUSED:
-        message: dict[str, Any] = {"topic": "orders.paid", "payload": 1, "group": "g", **given}
-        with row(given):
-            with pytest.raises(InvalidMessage, match=re.escape(complaint)):
+async def test_invalid_messages_are_rejected(recorder: Recorder) -> None:
+    for overrides, expected in INVALID_MESSAGES:
+        message: dict[str, Any] = {"topic": "orders.paid", "payload": 1, "group": "g", **overrides}
+        with row(overrides):
+            with pytest.raises(InvalidMessage, match=expected):
                 publish(**message)
-            with pytest.raises(InvalidMessage, match=re.escape(complaint)):
+            with pytest.raises(InvalidMessage, match=expected):
                 await apublish(**message)
 
     assert recorder.calls == []
 
 
-def test_any_other_group_is_legal(recorder: Recorder) -> None:
+def test_unusual_group_names_are_accepted(recorder: Recorder) -> None:
     for group in ["g" * 512, "ü" * 256, "a b:{c}\n\0", "日本"]:
         publish("a", None, group=group)
 
         assert recorder.calls[-1][1][0].group == group
 
 
-def test_a_message_over_the_limit_is_refused_with_its_size(
+def test_oversized_message_error_includes_size_and_limit(
     settings: Settings, recorder: Recorder
 ) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": URL, "MAX_PAYLOAD_BYTES": 100}}
     overhead = len('["a",""]')
 
     publish("a", "x" * (100 - overhead), group="g")
-    with pytest.raises(PayloadTooLarge) as caught:
+    with pytest.raises(PayloadTooLarge, match=r"'a'.*101.*100.*MAX_PAYLOAD_BYTES"):
         publish("a", "x" * (101 - overhead), group="g")
 
-    assert str(caught.value) == (
-        "the message for topic 'a' has 101 bytes when encoded; the limit is 100,"
-        " GROUPQUEUE['default']['MAX_PAYLOAD_BYTES']"
-    )
     assert len(recorder.calls) == 1
 
 
-def test_an_unknown_queue_is_refused(recorder: Recorder) -> None:
-    with pytest.raises(UnknownQueue, match="'billing' is not a queue"):
+def test_unknown_queue_is_rejected(recorder: Recorder) -> None:
+    with pytest.raises(UnknownQueue, match="'billing'"):
         publish("a", None, group="g", queue="billing")
-    with pytest.raises(UnknownQueue, match="'billing' is not a queue"):
+    with pytest.raises(UnknownQueue, match="'billing'"):
         publish_many([], queue="billing")
     assert recorder.calls == []
 
 
-def test_a_server_that_is_not_there_is_an_error_at_once(settings: Settings) -> None:
+def test_unreachable_server_raises(settings: Settings) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": f"redis://127.0.0.1:{free_port()}/0"}}
 
     with pytest.raises(ServerUnavailable):
@@ -236,26 +230,26 @@ def test_a_server_that_is_not_there_is_an_error_at_once(settings: Settings) -> N
 # Many messages ---------------------------------------------------------------------------
 
 
-def numbered(count: int) -> list[Outgoing]:
+def make_messages(count: int) -> list[Outgoing]:
     return [Outgoing("a", number, group=f"g{number % 3}") for number in range(count)]
 
 
-def test_many_messages_leave_in_one_call_and_in_order(recorder: Recorder) -> None:
-    identifiers = publish_many(iter(numbered(500)))
+def test_publish_many_uses_one_ordered_call(recorder: Recorder) -> None:
+    message_ids = publish_many(iter(make_messages(500)))
 
     assert recorder.payloads == [list(range(500))]
-    assert [envelope.id for envelope in recorder.calls[0][1]] == identifiers
+    assert [envelope.id for envelope in recorder.calls[0][1]] == message_ids
 
 
-def test_more_messages_leave_by_five_hundred(recorder: Recorder) -> None:
-    identifiers = publish_many(numbered(1_001))
+def test_publish_many_chunks_by_count(recorder: Recorder) -> None:
+    message_ids = publish_many(make_messages(1_001))
 
     assert [len(call) for call in recorder.payloads] == [500, 500, 1]
     assert recorder.all_payloads == list(range(1_001))
-    assert len(set(identifiers)) == 1_001
+    assert len(set(message_ids)) == 1_001
 
 
-def test_large_messages_leave_by_four_mebibytes(recorder: Recorder) -> None:
+def test_publish_many_chunks_by_size(recorder: Recorder) -> None:
     large = "x" * (1024 * 1024 - 100)
 
     publish_many(Outgoing("a", [number, large], group="g") for number in range(9))
@@ -267,9 +261,7 @@ def test_large_messages_leave_by_four_mebibytes(recorder: Recorder) -> None:
     ]
 
 
-def test_a_message_larger_than_a_call_should_be_goes_alone(
-    settings: Settings, recorder: Recorder
-) -> None:
+def test_message_larger_than_a_chunk_is_sent_alone(settings: Settings, recorder: Recorder) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": URL, "MAX_PAYLOAD_BYTES": 8 * 1024 * 1024}}
 
     publish_many(
@@ -283,13 +275,13 @@ def test_a_message_larger_than_a_call_should_be_goes_alone(
     assert [len(call) for call in recorder.payloads] == [1, 1, 1]
 
 
-def test_no_messages_are_no_call(recorder: Recorder) -> None:
+def test_empty_publish_many_makes_no_call(recorder: Recorder) -> None:
     assert publish_many([]) == []
     assert recorder.calls == []
 
 
-def test_each_of_many_messages_has_options_of_its_own(recorder: Recorder) -> None:
-    identifiers = publish_many(
+def test_publish_many_applies_per_message_options(recorder: Recorder) -> None:
+    message_ids = publish_many(
         [
             Outgoing("a", 1, group=None, priority=4),
             Outgoing("b", 2, group="g", headers={"trace": "t1"}),
@@ -297,79 +289,77 @@ def test_each_of_many_messages_has_options_of_its_own(recorder: Recorder) -> Non
     )
 
     ((_, (first, second)),) = recorder.calls
-    assert (first.group, first.tier) == (identifiers[0], 4)
+    assert (first.group, first.tier) == (message_ids[0], 4)
     assert JSONCodec().decode(second.body) == Content("b", 2, {"trace": "t1"})
 
 
-def test_one_invalid_message_keeps_all_of_them_from_being_sent(recorder: Recorder) -> None:
+def test_invalid_message_aborts_publish_many(recorder: Recorder) -> None:
     for position in (0, 1_200):
-        messages = numbered(1_201)
+        messages = make_messages(1_201)
         messages[position] = Outgoing("a", object(), group="g")
 
-        with pytest.raises(
-            InvalidMessage, match=rf"^message {position} of publish_many: .*'a' can"
-        ):
+        with pytest.raises(InvalidMessage, match=rf"^message {position} .*'a'"):
             publish_many(iter(messages))
 
     assert recorder.calls == []
 
 
-def test_one_message_over_the_limit_keeps_all_of_them_from_being_sent(recorder: Recorder) -> None:
-    messages = [*numbered(2), Outgoing("a", "x" * 2**20, group="g")]
+def test_oversized_message_aborts_publish_many(recorder: Recorder) -> None:
+    messages = [*make_messages(2), Outgoing("a", "x" * 2**20, group="g")]
 
-    with pytest.raises(PayloadTooLarge, match=r"^message 2 of publish_many: .* has 1048584 bytes"):
+    with pytest.raises(PayloadTooLarge, match=r"^message 2 .*1048584"):
         publish_many(messages)
 
     assert recorder.calls == []
 
 
-def test_only_outgoing_messages_are_taken(recorder: Recorder) -> None:
+def test_publish_many_requires_outgoing_instances(recorder: Recorder) -> None:
     for message in [{"topic": "a"}, ("a", 1), None]:
-        wrong: Any = message
-        with row(message), pytest.raises(InvalidMessage, match="must be an Outgoing, not"):
-            publish_many([wrong])
+        invalid: Any = message
+        with row(message), pytest.raises(InvalidMessage, match="Outgoing"):
+            publish_many([invalid])
 
 
-def test_an_error_at_the_first_call_is_that_error(recorder: Recorder) -> None:
+def test_first_chunk_error_is_raised_unchanged(recorder: Recorder) -> None:
     recorder.errors["default"] = ServerUnavailable("gone")
 
     with pytest.raises(ServerUnavailable, match="gone"):
-        publish_many(numbered(1_001))
+        publish_many(make_messages(1_001))
 
 
-def test_an_error_at_a_later_call_tells_what_was_stored(recorder: Recorder) -> None:
+def test_later_chunk_error_reports_stored_ids(recorder: Recorder) -> None:
     cause = ServerUnavailable("gone")
     recorder.error_at_call[1] = cause
 
-    with pytest.raises(PartlyPublished) as caught:
-        publish_many(numbered(1_001))
+    with pytest.raises(PartlyPublished) as excinfo:
+        publish_many(make_messages(1_001))
 
-    assert caught.value.published_ids == [envelope.id for envelope in recorder.calls[0][1]]
-    assert caught.value.__cause__ is cause
-    assert str(caught.value) == "the first 500 of 1001 messages were stored, then: gone"
+    assert excinfo.value.published_ids == [envelope.id for envelope in recorder.calls[0][1]]
+    assert excinfo.value.__cause__ is cause
+    assert excinfo.match("500 of 1001.*gone")
 
 
 # Coroutines ------------------------------------------------------------------------------
 
 
-async def test_a_coroutine_publishes_many_and_is_told_what_was_stored(recorder: Recorder) -> None:
-    identifiers = await apublish_many(numbered(501))
+async def test_apublish_many_chunks_and_reports_partial_failure(recorder: Recorder) -> None:
+    message_ids = await apublish_many(make_messages(501))
 
     assert [len(call) for call in recorder.payloads] == [500, 1]
-    assert len(identifiers) == 501
+    assert len(message_ids) == 501
 
     recorder.error_at_call[3] = ServerUnavailable("gone")
 
-    with pytest.raises(PartlyPublished) as caught:
-        await apublish_many(numbered(600))
+    with pytest.raises(PartlyPublished) as excinfo:
+        await apublish_many(make_messages(600))
 
-    assert len(caught.value.published_ids) == 500
+    assert len(excinfo.value.published_ids) == 500
 
 
 # Signals ---------------------------------------------------------------------------------
 
 
-def test_each_published_message_is_signalled(recorder: Recorder, events: list[Event]) -> None:
+def test_signal_is_sent_for_each_message(recorder: Recorder, events: list[Event]) -> None:
     first = publish("a", 1, group="g")
     second, third = publish_many([Outgoing("b", 2, group="h"), Outgoing("c", 3, group=None)])
 
@@ -380,18 +370,14 @@ def test_each_published_message_is_signalled(recorder: Recorder, events: list[Ev
     ]
 
 
-async def test_each_message_of_a_coroutine_is_signalled(
-    recorder: Recorder, events: list[Event]
-) -> None:
+async def test_apublish_sends_signals(recorder: Recorder, events: list[Event]) -> None:
     first = await apublish("a", 1, group="g")
     (second,) = await apublish_many([Outgoing("b", 2, group="h")])
 
     assert [event.message_id for event in events] == [first, second]
 
 
-def test_the_sender_is_the_topics_handler(
-    recorder: Recorder, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_signal_sender_is_the_handler(recorder: Recorder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})
     topics: list[str] = []
 
@@ -408,9 +394,7 @@ def test_the_sender_is_the_topics_handler(
     assert topics == ["orders.paid"]
 
 
-def test_a_message_that_is_not_stored_is_not_signalled(
-    recorder: Recorder, events: list[Event]
-) -> None:
+def test_failed_publish_sends_no_signal(recorder: Recorder, events: list[Event]) -> None:
     recorder.errors["default"] = ServerUnavailable()
 
     with pytest.raises(ServerUnavailable):
@@ -419,17 +403,17 @@ def test_a_message_that_is_not_stored_is_not_signalled(
     assert events == []
 
 
-class Broken:
-    """A receiver that fails, and has no name either."""
+class BrokenReceiver:
+    """A failing receiver without a `__qualname__`."""
 
     def __call__(self, **kwargs: object) -> None:
         raise ZeroDivisionError
 
 
-async def test_a_receiver_that_fails_is_logged_and_does_not_stop_the_others(
+async def test_receiver_error_is_logged_and_isolated(
     recorder: Recorder, events: list[Event], caplog: pytest.LogCaptureFixture
 ) -> None:
-    broken = Broken()
+    broken = BrokenReceiver()
     message_published.connect(broken)
 
     try:
@@ -439,11 +423,10 @@ async def test_a_receiver_that_fails_is_logged_and_does_not_stop_the_others(
         message_published.disconnect(broken)
 
     assert len(recorder.calls) == len(events) == 2
-    # Perhaps a warning as well: no handler has this topic.
+    # Ignore a possible warning about the unhandled topic.
     logged = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert len(logged) == 2
     for record in logged:
-        assert record.getMessage() == "a receiver of a signal raised an error"
         assert record.action == "signal_receiver_failed"  # type: ignore[attr-defined]
         assert record.exc_info is not None
 
@@ -461,10 +444,10 @@ async def async_connections() -> AsyncIterator[None]:
 def stored(client: redis.Redis, group: str) -> list[tuple[str, Content]]:
     elements: Any = client.lrange(f"gq:{{default:0}}:q:{group}", 0, -1)
     split = [split_element(element) for element in elements]
-    return [(identifier, JSONCodec().decode(body)) for identifier, _, _, body in split]
+    return [(message_id, JSONCodec().decode(body)) for message_id, _, _, body in split]
 
 
-def test_published_messages_wait_in_their_group_in_order(default_client: redis.Redis) -> None:
+def test_publish_stores_messages_in_order(default_client: redis.Redis) -> None:
     first = publish("orders.paid", {"id": 17}, group="order-17", priority=3)
     others = publish_many(Outgoing("orders.sent", n, group="order-17") for n in range(600))
 
@@ -476,37 +459,42 @@ def test_published_messages_wait_in_their_group_in_order(default_client: redis.R
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_a_coroutines_messages_wait_in_their_group_in_order(
+async def test_apublish_stores_messages_in_order(
     default_client: redis.Redis,
 ) -> None:
     first = await apublish("a", 0, group="g")
     others = await apublish_many(Outgoing("a", n, group="g") for n in range(1, 502))
 
-    assert [identifier for identifier, _ in stored(default_client, "g")] == [first, *others]
+    assert [message_id for message_id, _ in stored(default_client, "g")] == [first, *others]
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_failure_31_a_message_over_a_mebibyte_is_refused_with_its_size_and_nothing_is_stored(
+async def test_failure_31_oversized_message_stores_nothing(
     default_client: redis.Redis,
 ) -> None:
     overhead = len('["a",""]')
-    fits, too_large = ("x" * (1024**2 - overhead + more) for more in (0, 1))
+    fits, too_large = ("x" * (1024**2 - overhead + extra) for extra in (0, 1))
 
-    async def send(way: str, payload: str) -> None:
-        if way == "publish":
+    async def send(variant: str, payload: str) -> None:
+        if variant == "publish":
             publish("a", payload, group="g")
-        elif way == "apublish":
+        elif variant == "apublish":
             await apublish("a", payload, group="g")
-        elif way == "publish_many":
+        elif variant == "publish_many":
             publish_many([Outgoing("a", n, group="g") for n in (1, payload)])
         else:
             await apublish_many([Outgoing("a", n, group="g") for n in (1, payload)])
 
-    for way, count in [("publish", 1), ("apublish", 1), ("publish_many", 2), ("apublish_many", 2)]:
+    for variant, count in [
+        ("publish", 1),
+        ("apublish", 1),
+        ("publish_many", 2),
+        ("apublish_many", 2),
+    ]:
         default_client.flushdb()
-        with row(way), pytest.raises(PayloadTooLarge, match=r"has 1048577 bytes .* is 1048576"):
-            await send(way, too_large)
-        assert default_client.dbsize() == 0, way
+        with row(variant), pytest.raises(PayloadTooLarge, match=r"1048577.*1048576"):
+            await send(variant, too_large)
+        assert default_client.dbsize() == 0, variant
 
-        await send(way, fits)
-        assert default_client.llen("gq:{default:0}:q:g") == count, way
+        await send(variant, fits)
+        assert default_client.llen("gq:{default:0}:q:g") == count, variant

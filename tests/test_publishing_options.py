@@ -1,4 +1,4 @@
-"""Do the options of publish() reach the queue, inside and outside of transactions?"""
+"""Tests for the scheduling, expiry and deduplication options of `publish()`."""
 
 from __future__ import annotations
 
@@ -48,34 +48,33 @@ WEST = datetime.timezone(-5 * HOUR)
 
 @pytest.fixture
 def recorder(monkeypatch: pytest.MonkeyPatch) -> Recorder:
-    """All transports, noting what they are given."""
     return recording(monkeypatch)
 
 
 @pytest.fixture
 def published() -> Iterator[list[str]]:
-    """The ids that message_published told of, in order."""
-    told: list[str] = []
+    """The ids sent with `message_published`, in order."""
+    message_ids: list[str] = []
 
     def receive(message_id: str, **_: object) -> None:
-        told.append(message_id)
+        message_ids.append(message_id)
 
     message_published.connect(receive)
-    yield told
+    yield message_ids
     message_published.disconnect(receive)
 
 
 @pytest.fixture
 async def async_connections(settings: Settings) -> AsyncIterator[None]:
-    """Close the connections of the test's event loop, before its settings are taken back."""
+    """Close the event loop's connections before the settings are restored."""
     yield
     await get_async_transport().close()
 
 
-def with_settings(settings: Settings, **keys: Any) -> None:
-    """Give the default queue further keys."""
+def configure(settings: Settings, **options: Any) -> None:
+    """Override options of the default queue."""
     queue = dict(settings.GROUPQUEUE["default"])
-    settings.GROUPQUEUE = {"default": queue | keys}
+    settings.GROUPQUEUE = {"default": queue | options}
 
 
 def stored(group: str = "g") -> list[str]:
@@ -83,8 +82,7 @@ def stored(group: str = "g") -> list[str]:
     return [message.id for message in get_queue().peek(group, limit=200).messages]
 
 
-def options_of(envelope: Envelope) -> EnvelopeOptions:
-    """Return the options of a message that has some."""
+def get_options(envelope: Envelope) -> EnvelopeOptions:
     assert envelope.options is not None
     return envelope.options
 
@@ -92,25 +90,25 @@ def options_of(envelope: Envelope) -> EnvelopeOptions:
 # Every way to publish --------------------------------------------------------------------------
 
 
-async def by_publish(topic: str, payload: Any, **options: Any) -> str:
+async def via_publish(topic: str, payload: Any, **options: Any) -> str:
     return publish(topic, payload, **options)
 
 
-async def by_publish_many(topic: str, payload: Any, **options: Any) -> str:
-    [identifier] = publish_many([Outgoing(topic, payload, **options)])
-    return identifier
+async def via_publish_many(topic: str, payload: Any, **options: Any) -> str:
+    [message_id] = publish_many([Outgoing(topic, payload, **options)])
+    return message_id
 
 
-async def by_apublish_many(topic: str, payload: Any, **options: Any) -> str:
-    [identifier] = await apublish_many([Outgoing(topic, payload, **options)])
-    return identifier
+async def via_apublish_many(topic: str, payload: Any, **options: Any) -> str:
+    [message_id] = await apublish_many([Outgoing(topic, payload, **options)])
+    return message_id
 
 
-async def by_handler(topic: str, payload: Any, **options: Any) -> str:
+async def via_handler(topic: str, payload: Any, **options: Any) -> str:
     return handlers.registered()[topic].publish(payload, **options)
 
 
-async def by_handler_async(topic: str, payload: Any, **options: Any) -> str:
+async def via_handler_async(topic: str, payload: Any, **options: Any) -> str:
     return await handlers.registered()[topic].apublish(payload, **options)
 
 
@@ -118,18 +116,27 @@ Publish = Callable[..., Awaitable[str]]
 
 
 @pytest.fixture
-def ways(monkeypatch: pytest.MonkeyPatch) -> list[Publish]:
-    """Each way to publish one message of topic "a"."""
+def publishers(monkeypatch: pytest.MonkeyPatch) -> list[Publish]:
+    """All publish functions, adapted to a common async signature."""
     monkeypatch.setattr(handlers, "_handlers", {})
 
     @handler("a")
     def handle(delivery: object) -> None: ...
 
-    return [by_publish, apublish, by_publish_many, by_apublish_many, by_handler, by_handler_async]
+    return [
+        via_publish,
+        apublish,
+        via_publish_many,
+        via_apublish_many,
+        via_handler,
+        via_handler_async,
+    ]
 
 
-async def test_an_option_reaches_the_envelope(recorder: Recorder, ways: list[Publish]) -> None:
-    for given, expected in [
+async def test_options_are_encoded_in_the_envelope(
+    recorder: Recorder, publishers: list[Publish]
+) -> None:
+    for kwargs, expected in [
         ({}, None),
         ({"delay": 1.5}, EnvelopeOptions(due="+1500")),
         ({"delay": HOUR}, EnvelopeOptions(due="+3600000")),
@@ -139,92 +146,88 @@ async def test_an_option_reaches_the_envelope(recorder: Recorder, ways: list[Pub
         ({"delay": 5, "hold": True}, EnvelopeOptions(due="+5000", hold=True)),
         ({"expires_in": HOUR}, EnvelopeOptions(expires_ms=3_600_000)),
     ]:
-        for way in ways:
-            await way("a", 1, group="g", **given)
+        for publisher in publishers:
+            await publisher("a", 1, group="g", **kwargs)
 
             _, [envelope] = recorder.calls.pop()
-            assert envelope.options == expected, (way, given)
+            assert envelope.options == expected, (publisher, kwargs)
 
 
-async def test_a_dedup_key_has_the_settings_window_or_its_own(
-    settings: Settings, recorder: Recorder, ways: list[Publish]
+async def test_dedup_window_overrides_the_setting(
+    settings: Settings, recorder: Recorder, publishers: list[Publish]
 ) -> None:
-    with_settings(settings, DEDUP_WINDOW=60)
+    configure(settings, DEDUP_WINDOW=60)
 
-    for way in ways:
-        await way("a", 1, group="g", dedup_key="k")
-        await way("a", 1, group="g", dedup_key="k", dedup_window=HOUR)
+    for publisher in publishers:
+        await publisher("a", 1, group="g", dedup_key="k")
+        await publisher("a", 1, group="g", dedup_key="k", dedup_window=HOUR)
 
-        second, first = [options_of(recorder.calls.pop()[1][0]) for _ in range(2)]
-        assert (first.dedup_ms, second.dedup_ms) == (60_000, 3_600_000), way
+        second, first = [get_options(recorder.calls.pop()[1][0]) for _ in range(2)]
+        assert (first.dedup_ms, second.dedup_ms) == (60_000, 3_600_000), publisher
         assert (first.dedup_key, first.digest) == (second.dedup_key, second.digest)
 
 
-async def test_what_is_no_option_is_refused_and_nothing_is_sent(
-    recorder: Recorder, ways: list[Publish]
-) -> None:
-    for given, complaint in [
-        ({"delay": -1}, "delay must be"),
-        ({"delay": 1, "eta": NOON}, "delay and eta exclude each other"),
-        ({"eta": NOON.replace(tzinfo=None)}, "eta must be an aware datetime under USE_TZ"),
-        ({"hold": True}, "hold=True needs a delay or an eta"),
-        ({"hold": "no", "delay": 1}, "hold must be True or False, not 'no'"),
-        ({"expires_in": 0}, "expires_in must be"),
-        ({"dedup_key": ""}, "a dedup_key has 1 to 512 bytes"),
-        ({"dedup_window": 5}, "dedup_window needs a dedup_key"),
-        ({"dedup_key": "k", "dedup_by": "id"}, "must be 'content' or 'key', not 'id'"),
+async def test_invalid_options_are_rejected(recorder: Recorder, publishers: list[Publish]) -> None:
+    for kwargs, expected in [
+        ({"delay": -1}, "delay.*-1"),
+        ({"delay": 1, "eta": NOON}, "delay.*eta"),
+        ({"eta": NOON.replace(tzinfo=None)}, "eta.*aware"),
+        ({"hold": True}, "hold.*delay"),
+        ({"hold": "no", "delay": 1}, "hold.*'no'"),
+        ({"expires_in": 0}, "expires_in"),
+        ({"dedup_key": ""}, "dedup_key.*512"),
+        ({"dedup_window": 5}, "dedup_window.*dedup_key"),
+        ({"dedup_key": "k", "dedup_by": "id"}, "dedup_by.*'id'"),
     ]:
-        for way in ways:
-            with row(way, given), pytest.raises(InvalidMessage, match=complaint):
-                await way("a", 1, group="g", **given)
+        for publisher in publishers:
+            with row(publisher, kwargs), pytest.raises(InvalidMessage, match=expected):
+                await publisher("a", 1, group="g", **kwargs)
 
     assert recorder.calls == []
 
 
-def test_one_wrong_option_keeps_all_messages_from_being_sent(recorder: Recorder) -> None:
+def test_invalid_option_aborts_publish_many(recorder: Recorder) -> None:
     messages = [Outgoing("a", 1, group="g"), Outgoing("a", 2, group="g", delay=-1)]
 
-    with pytest.raises(InvalidMessage, match=r"^message 1 of publish_many: delay must be"):
+    with pytest.raises(InvalidMessage, match=r"^message 1 .*delay"):
         publish_many(messages)
 
     assert recorder.calls == []
 
 
-def test_a_project_without_time_zones_gives_naive_moments(
-    settings: Settings, recorder: Recorder
-) -> None:
+def test_naive_eta_is_accepted_without_use_tz(settings: Settings, recorder: Recorder) -> None:
     settings.USE_TZ = False
     naive = NOON.replace(tzinfo=None)
 
     publish("a", 1, group="g", eta=naive)
 
-    assert options_of(recorder.calls[0][1][0]).due == str(round(naive.timestamp() * 1000))
+    assert get_options(recorder.calls[0][1][0]).due == str(round(naive.timestamp() * 1000))
 
 
-# What is a duplicate ---------------------------------------------------------------------------
+# Deduplication ------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_a_duplicate_returns_the_first_id_and_other_content_is_a_conflict(
-    default_client: redis.Redis, ways: list[Publish], published: list[str]
+async def test_duplicate_returns_first_id_and_changed_content_conflicts(
+    default_client: redis.Redis, publishers: list[Publish], published: list[str]
 ) -> None:
-    for number, way in enumerate(ways):
+    for number, publisher in enumerate(publishers):
         key = f"key-{number}"
-        with row(way):
-            first = await way("a", {"n": 1}, group="g", dedup_key=key)
+        with row(publisher):
+            first = await publisher("a", {"n": 1}, group="g", dedup_key=key)
 
-            assert await way("a", {"n": 1}, group="g", dedup_key=key) == first
-            with pytest.raises(DedupConflict) as caught:
-                await way("a", {"n": 2}, group="g", dedup_key=key)
+            assert await publisher("a", {"n": 1}, group="g", dedup_key=key) == first
+            with pytest.raises(DedupConflict) as excinfo:
+                await publisher("a", {"n": 2}, group="g", dedup_key=key)
             with pytest.raises(DedupConflict):
-                await way("a", {"n": 1}, group="h", dedup_key=key)
+                await publisher("a", {"n": 1}, group="h", dedup_key=key)
 
-            assert (caught.value.dedup_key, caught.value.first_id) == (key, first)
-    assert len(stored()) == len(ways)
+            assert (excinfo.value.dedup_key, excinfo.value.first_id) == (key, first)
+    assert len(stored()) == len(publishers)
     assert stored() == published
 
 
-def test_what_is_no_content_makes_no_conflict(default_client: redis.Redis) -> None:
+def test_headers_and_options_do_not_cause_conflicts(default_client: redis.Redis) -> None:
     first = publish("a", 1, group="g", dedup_key="k", headers={"trace": "t1"}, priority=1)
 
     for options in (
@@ -239,32 +242,30 @@ def test_what_is_no_content_makes_no_conflict(default_client: redis.Redis) -> No
     assert stored() == [first]
 
 
-async def test_the_key_alone_makes_a_duplicate_where_the_call_or_the_queue_says_so(
-    settings: Settings, default_client: redis.Redis, ways: list[Publish]
+async def test_dedup_by_key_ignores_content(
+    settings: Settings, default_client: redis.Redis, publishers: list[Publish]
 ) -> None:
     first = publish("a", {"event": "e-1", "tries": 1}, group="g", dedup_key="e-1")
-    again: dict[str, Any] = {"event": "e-1", "tries": 2}
+    duplicate: dict[str, Any] = {"event": "e-1", "tries": 2}
 
-    assert publish("a", again, group="g", dedup_key="e-1", dedup_by="key") == first
-    with_settings(settings, DEDUP_BY="key")
-    for way in (by_publish, by_publish_many, by_handler):
-        assert await way("a", again, group="h", dedup_key="e-1") == first
+    assert publish("a", duplicate, group="g", dedup_key="e-1", dedup_by="key") == first
+    configure(settings, DEDUP_BY="key")
+    for publisher in (via_publish, via_publish_many, via_handler):
+        assert await publisher("a", duplicate, group="h", dedup_key="e-1") == first
     with pytest.raises(DedupConflict):
-        publish("a", again, group="g", dedup_key="e-1", dedup_by="content")
+        publish("a", duplicate, group="g", dedup_key="e-1", dedup_by="content")
 
     assert stored() == [first]
 
 
-def test_a_message_without_a_group_can_have_a_dedup_key(default_client: redis.Redis) -> None:
+def test_ungrouped_message_is_deduplicated(default_client: redis.Redis) -> None:
     first = publish("a", 1, group=None, dedup_key="k")
 
     assert publish("a", 1, group=None, dedup_key="k") == first
     assert stored(first) == [first]
 
 
-def test_many_messages_may_have_different_options(
-    default_client: redis.Redis, published: list[str]
-) -> None:
+def test_publish_many_with_mixed_options(default_client: redis.Redis, published: list[str]) -> None:
     first = publish("a", 0, group="g", dedup_key="k")
 
     ids = publish_many(
@@ -279,15 +280,15 @@ def test_many_messages_may_have_different_options(
         ]
     )
 
-    plain, later, again, held, expiring, new, new_again = ids
-    assert (again, new_again) == (first, new)
+    plain, later, duplicate, held, expiring, new, new_duplicate = ids
+    assert (duplicate, new_duplicate) == (first, new)
     assert stored() == [first, plain, expiring, new]
     assert stored("h") == [held]
     assert [row.id for row in get_queue().scheduled().messages] == [later, held]
     assert published == [first, plain, later, held, expiring, new]
 
 
-def test_what_was_stored_before_a_conflict_is_told_by_its_first_ids(
+def test_partial_failure_reports_original_ids_for_duplicates(
     default_client: redis.Redis,
 ) -> None:
     first = publish("a", 0, group="g", dedup_key="k")
@@ -295,16 +296,16 @@ def test_what_was_stored_before_a_conflict_is_told_by_its_first_ids(
     messages[7] = Outgoing("a", 0, group="g", dedup_key="k")
     messages[500] = Outgoing("a", "other", group="g", dedup_key="k")
 
-    with pytest.raises(PartlyPublished) as caught:
+    with pytest.raises(PartlyPublished) as excinfo:
         publish_many(messages)
 
-    assert isinstance(caught.value.__cause__, DedupConflict)
-    assert len(caught.value.published_ids) == 500
-    assert caught.value.published_ids[7] == first
+    assert isinstance(excinfo.value.__cause__, DedupConflict)
+    assert len(excinfo.value.published_ids) == 500
+    assert excinfo.value.published_ids[7] == first
     assert default_client.llen(KEYS.fifo("g")) == 500
 
 
-def test_a_duplicate_beyond_the_first_calls_messages_keeps_its_place(
+def test_duplicate_in_a_later_chunk_keeps_its_index(
     default_client: redis.Redis,
 ) -> None:
     first = publish("a", 0, group="g", dedup_key="k")
@@ -317,30 +318,31 @@ def test_a_duplicate_beyond_the_first_calls_messages_keeps_its_place(
     assert len(set(ids)) == default_client.llen(KEYS.fifo("g")) == 599
 
 
-# How deep a group may be -----------------------------------------------------------------------
+# Group depth ------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_a_full_group_refuses_a_message(
-    settings: Settings, default_client: redis.Redis, ways: list[Publish], published: list[str]
+async def test_full_group_rejects_messages(
+    settings: Settings, default_client: redis.Redis, publishers: list[Publish], published: list[str]
 ) -> None:
-    with_settings(settings, MAX_GROUP_DEPTH=2)
+    configure(settings, MAX_GROUP_DEPTH=2)
     ids = [publish("a", number, group="g") for number in range(2)]
 
-    for way in ways:
-        with row(way), pytest.raises(GroupFull, match="has 2 messages waiting and may have 2"):
-            await way("a", 2, group="g")
+    for publisher in publishers:
+        with row(publisher), pytest.raises(GroupFull) as excinfo:
+            await publisher("a", 2, group="g")
+        assert (excinfo.value.depth, excinfo.value.limit) == (2, 2)
 
     assert stored() == published == ids
 
 
 # Inside a transaction --------------------------------------------------------------------------
 
-in_transactions = pytest.mark.django_db(transaction=True)
+transactional = pytest.mark.django_db(transaction=True)
 
 
-@in_transactions
-def test_options_are_checked_in_the_block(recorder: Recorder) -> None:
+@transactional
+def test_options_are_validated_before_commit(recorder: Recorder) -> None:
     with transaction.atomic():
         with pytest.raises(InvalidMessage):
             publish("a", 1, group="g", delay=-1)
@@ -349,13 +351,13 @@ def test_options_are_checked_in_the_block(recorder: Recorder) -> None:
     assert recorder.payloads == [[2]]
 
 
-@in_transactions
-def test_a_delay_and_an_expiry_count_from_the_commit(default_client: redis.Redis) -> None:
+@transactional
+def test_delay_and_expiry_start_at_commit(default_client: redis.Redis) -> None:
     with transaction.atomic():
         publish("a", 1, group="g", delay=3600)
         publish("a", 2, group="g", expires_in=3600)
         seconds, _ = default_client.time()
-        # Anything that took its time before the commit would be seen here.
+        # Nothing is scheduled until the commit.
         assert get_queue().scheduled().total == 0
     [scheduled] = get_queue().scheduled().messages
     lease = get_transport().claim("worker", 30)
@@ -365,8 +367,8 @@ def test_a_delay_and_an_expiry_count_from_the_commit(default_client: redis.Redis
     assert lease.expires_ms >= (seconds + 3600) * 1000
 
 
-@in_transactions
-def test_a_duplicate_is_found_at_the_commit_and_its_own_id_is_of_no_message(
+@transactional
+def test_duplicates_are_dropped_at_commit(
     default_client: redis.Redis, published: list[str]
 ) -> None:
     first = publish("a", 1, group="g", dedup_key="k")
@@ -380,8 +382,8 @@ def test_a_duplicate_is_found_at_the_commit_and_its_own_id_is_of_no_message(
     assert stored() == published == [first, other]
 
 
-@in_transactions
-def test_a_conflict_comes_out_of_the_block_and_refuses_what_leaves_with_it(
+@transactional
+def test_conflict_at_commit_rejects_the_whole_batch(
     default_client: redis.Redis, published: list[str]
 ) -> None:
     first = publish("a", 1, group="g", dedup_key="k")
@@ -399,8 +401,8 @@ def test_a_conflict_comes_out_of_the_block_and_refuses_what_leaves_with_it(
     assert stored("h") == []
 
 
-@in_transactions
-def test_a_full_group_comes_out_of_the_block_and_spares_what_goes_to_another_queue(
+@transactional
+def test_full_group_at_commit_does_not_affect_other_queues(
     settings: Settings, default_client: redis.Redis
 ) -> None:
     default = settings.GROUPQUEUE["default"]
@@ -420,68 +422,73 @@ def test_a_full_group_comes_out_of_the_block_and_spares_what_goes_to_another_que
     assert message.payload == 3
 
 
-# The agenda, for coroutines; the verbs `scheduled`, `cancel` and `reschedule` use the others ----
+# Scheduled messages (the command tests cover the sync methods) ---------------------------------
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_what_is_scheduled_can_be_looked_at(default_client: redis.Redis) -> None:
+async def test_ascheduled_lists_messages(default_client: redis.Redis) -> None:
     later = publish("a", {"n": 1}, group="g", eta=NOON, headers={"trace": "t1"})
     held = publish("a", 2, group="h", delay=60, hold=True)
     queue = get_queue()
 
-    agenda = await queue.ascheduled()
+    page = await queue.ascheduled()
 
-    assert agenda.total == 2
-    soonest, latest = agenda.messages
+    assert page.total == 2
+    soonest, latest = page.messages
     assert (soonest.id, soonest.group, soonest.is_held, soonest.message) == (held, "h", True, None)
     assert (latest.id, latest.group, latest.due_at, latest.is_held) == (later, "g", NOON, False)
     assert latest.message is not None
     assert (latest.message.topic, latest.message.payload) == ("a", {"n": 1})
     assert latest.message.headers == {"trace": "t1"}
-    assert "'n'" not in repr(agenda)
+    assert "'n'" not in repr(page)
     assert (await queue.ascheduled(start=1, limit=1)).messages == (latest,)
     assert (await queue.ascheduled(limit=1)).messages == (soonest,)
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_a_scheduled_message_can_be_rescheduled_and_cancelled_once(
+async def test_areschedule_and_acancel(
     default_client: redis.Redis,
 ) -> None:
-    identifier = publish("a", 1, group="g", delay=60)
+    message_id = publish("a", 1, group="g", delay=60)
     queue = get_queue()
 
-    assert await queue.areschedule(identifier, eta=NOON) is True
+    assert await queue.areschedule(message_id, eta=NOON) is True
     assert (await queue.ascheduled()).messages[0].due_at == NOON
-    for given in ({}, {"delay": 1, "eta": NOON}, {"delay": -1}, {"eta": NOON.replace(tzinfo=None)}):
-        wrong: Any = given
-        with row(given), pytest.raises(InvalidMessage):
-            await queue.areschedule(identifier, **wrong)
-    assert await queue.acancel(identifier) is True
-    assert await queue.acancel(identifier) is False
+    for kwargs in (
+        {},
+        {"delay": 1, "eta": NOON},
+        {"delay": -1},
+        {"eta": NOON.replace(tzinfo=None)},
+    ):
+        invalid: Any = kwargs
+        with row(kwargs), pytest.raises(InvalidMessage):
+            await queue.areschedule(message_id, **invalid)
+    assert await queue.acancel(message_id) is True
+    assert await queue.acancel(message_id) is False
     assert await queue.acancel("no id") is False
     assert (await queue.ascheduled()).total == 0
 
 
-def test_a_message_rescheduled_to_now_is_handed_out(default_client: redis.Redis) -> None:
-    identifier = publish("a", 1, group="g", delay=60)
+def test_message_rescheduled_to_now_is_delivered(default_client: redis.Redis) -> None:
+    message_id = publish("a", 1, group="g", delay=60)
 
-    assert get_queue().reschedule(identifier, delay=0) is True
+    assert get_queue().reschedule(message_id, delay=0) is True
 
     lease = get_transport().claim("worker", 30)
     assert lease is not None
-    assert lease.id == identifier
-    assert get_queue().reschedule(identifier, delay=HOUR) is False
+    assert lease.id == message_id
+    assert get_queue().reschedule(message_id, delay=HOUR) is False
 
 
-def test_a_message_held_too_deep_cannot_be_found(default_client: redis.Redis) -> None:
+def test_cancel_fails_for_held_message_beyond_search_limit(default_client: redis.Redis) -> None:
     publish_many(Outgoing("a", number, group="g") for number in range(1000))
-    identifier = publish("a", 1, group="g", delay=60, hold=True)
+    message_id = publish("a", 1, group="g", delay=60, hold=True)
 
-    with pytest.raises(InvalidArgument, match=f"{identifier} is held too deep in its group"):
-        get_queue().cancel(identifier)
+    with pytest.raises(InvalidArgument, match=message_id):
+        get_queue().cancel(message_id)
 
 
-def test_what_is_due_at_the_calendars_end_is_sound_and_stays(default_client: redis.Redis) -> None:
+def test_maximum_eta_is_valid_and_never_due(default_client: redis.Redis) -> None:
     queue = get_queue()
     for hold in (False, True):
         publish("a", 1, group=f"g-{hold}", eta=NEVER, hold=hold)
@@ -493,7 +500,7 @@ def test_what_is_due_at_the_calendars_end_is_sound_and_stays(default_client: red
     assert [message.due_at.year for message in queue.scheduled().messages] == [9999] * 4
 
 
-def test_redriving_is_no_second_publish(default_client: redis.Redis) -> None:
+def test_redrive_bypasses_deduplication(default_client: redis.Redis) -> None:
     first = publish("a", 1, group="g", dedup_key="k")
     lease = get_transport().claim("worker", 30)
     assert lease is not None

@@ -1,4 +1,4 @@
-"""Are receivers called, and are their errors kept from the sender?"""
+"""Tests for sending signals and isolating receiver errors."""
 
 from __future__ import annotations
 
@@ -13,13 +13,12 @@ from groupqueue import signals
 
 @pytest.fixture
 def signal() -> Signal:
-    """A signal of the test's own."""
     return Signal()
 
 
 @pytest.fixture
 def errors(caplog: pytest.LogCaptureFixture) -> Iterator[list[logging.LogRecord]]:
-    """What is logged under "groupqueue"."""
+    """The records sent to the "groupqueue" logger."""
     records: list[logging.LogRecord] = []
     handler = logging.Handler()
     handler.emit = records.append  # type: ignore[assignment]
@@ -32,7 +31,7 @@ def fail(**kwargs: object) -> None:
     raise ZeroDivisionError("in a receiver")
 
 
-def test_every_signal_of_the_design_is_there() -> None:
+def test_public_signals() -> None:
     assert {name for name, value in vars(signals).items() if isinstance(value, Signal)} == {
         "message_published",
         "message_started",
@@ -60,28 +59,28 @@ def test_receivers_get_the_sender_and_the_arguments(signal: Signal) -> None:
     assert received == [{"signal": signal, "sender": fail, "delivery": 17}]
 
 
-async def test_a_coroutine_reaches_sync_and_async_receivers(signal: Signal) -> None:
+async def test_asend_calls_sync_and_async_receivers(signal: Signal) -> None:
     received: list[str] = []
 
     def receive(**kwargs: object) -> None:
         received.append("sync")
 
-    async def receive_in_loop(**kwargs: object) -> None:
+    async def receive_async(**kwargs: object) -> None:
         received.append("async")
 
     signal.connect(receive)
-    signal.connect(receive_in_loop)
+    signal.connect(receive_async)
     await signals.asend(signal, None)
 
     assert sorted(received) == ["async", "sync"]
 
 
-async def test_without_receivers_nothing_happens(signal: Signal) -> None:
+async def test_send_without_receivers(signal: Signal) -> None:
     signals.send(signal, None)
     await signals.asend(signal, None)
 
 
-def test_a_receivers_error_is_logged_once_with_its_traceback(
+def test_receiver_error_is_logged_with_traceback(
     signal: Signal, errors: list[logging.LogRecord]
 ) -> None:
     signal.connect(fail)
@@ -89,26 +88,26 @@ def test_a_receivers_error_is_logged_once_with_its_traceback(
     signals.send(signal, None)
 
     (record,) = errors
-    assert record.getMessage() == "a receiver of a signal raised an error"
+    assert vars(record)["action"] == "signal_receiver_failed"
     assert record.receiver == "fail"  # type: ignore[attr-defined]
     assert record.exc_info is not None
     assert isinstance(record.exc_info[1], ZeroDivisionError)
 
 
-async def test_a_receivers_error_in_a_coroutine_is_logged(
+async def test_async_receiver_error_is_logged(
     signal: Signal, errors: list[logging.LogRecord]
 ) -> None:
-    async def fail_in_loop(**kwargs: object) -> None:
+    async def fail_async(**kwargs: object) -> None:
         raise ZeroDivisionError
 
-    signal.connect(fail_in_loop)
+    signal.connect(fail_async)
 
     await signals.asend(signal, None)
 
     assert len(errors) == 1
 
 
-async def test_async_receivers_of_a_sync_send_in_a_loop_are_an_error_in_the_log(
+async def test_sync_send_to_async_receiver_in_event_loop_logs_error(
     signal: Signal, errors: list[logging.LogRecord]
 ) -> None:
     async def receive(**kwargs: object) -> None: ...

@@ -1,4 +1,4 @@
-"""Until when does Snooze put a message off, and which moments does it refuse?"""
+"""Tests for the arguments of `Snooze`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.table_rows import row
 UTC = datetime.UTC
 
 
-def test_a_length_of_time_is_taken_as_it_is():
+def test_duration_is_converted_to_seconds():
     for until, seconds in [
         (0, 0),
         (90, 90),
@@ -23,7 +23,7 @@ def test_a_length_of_time_is_taken_as_it_is():
         assert Snooze(until).delay_seconds == seconds
 
 
-def test_an_aware_moment_is_so_far_away_and_a_past_one_is_now():
+def test_aware_datetime_is_converted_to_a_non_negative_delay():
     for zone in [UTC, datetime.timezone(datetime.timedelta(hours=-9))]:
         before = datetime.datetime.now(tz=UTC)
         until = (before + datetime.timedelta(hours=1)).astimezone(zone)
@@ -36,14 +36,14 @@ def test_an_aware_moment_is_so_far_away_and_a_past_one_is_now():
     assert Snooze(datetime.datetime(2000, 1, 1, tzinfo=UTC)).delay_seconds == 0
 
 
-def test_what_is_no_moment_to_come_is_refused():
+def test_invalid_delay_is_rejected():
     for until in [
-        datetime.datetime(2030, 1, 1),  # noqa: DTZ001 - what is refused
+        datetime.datetime(2030, 1, 1),  # noqa: DTZ001 - naive on purpose
         -1,
         float("nan"),
         float("inf"),
         datetime.timedelta(seconds=-1),
-        # As far as no script could count, which would be found when it is settled.
+        # Too large for the scripts, which would otherwise only fail at settlement.
         10**9 + 1,
         datetime.timedelta(days=365 * 32),
         datetime.datetime(9999, 1, 1, tzinfo=UTC),

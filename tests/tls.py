@@ -1,8 +1,7 @@
-"""How does a test get a server that is reached through TLS, and how is it to be trusted?
+"""Run a Redis server behind TLS, with certificates from a temporary CA.
 
-The certificates are made for the test, by an authority of its own. A server ends TLS
-itself where its program can; a tunnel before one that cannot, as providers have it,
-is there on every machine.
+Servers built with TLS support terminate it themselves. A TLS tunnel, like those of hosted
+providers, is available on every machine.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ USER, PASSWORD = "app", "sesame&open/the:door@once"
 
 
 class Certificates:
-    """An authority's certificate, and one that it gave to a server."""
+    """A CA certificate and a server certificate signed by it."""
 
     def __init__(self, directory: Path, host: str = "127.0.0.1") -> None:
         directory.mkdir(parents=True)
@@ -43,14 +42,14 @@ class Certificates:
 
 
 class Endpoint:
-    """Where TLS is spoken, and by whose word."""
+    """A TLS port and its certificates."""
 
     def __init__(self, port: int, certificates: Certificates) -> None:
         self.port = port
         self.certificates = certificates
 
     def url(self, *, authority: Path | None = None) -> str:
-        """Return a URL that trusts the server's own authority, or another one."""
+        """Return a URL that trusts the given CA, by default the server's."""
         trusted = authority or self.certificates.authority
         return (
             f"rediss://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{self.port}/0"
@@ -59,13 +58,13 @@ class Endpoint:
 
 
 def endpoint_kinds() -> list[str]:
-    """Return who can end TLS here: each server that is built for it, and the tunnel always."""
-    return [*(kind for kind in available_kinds() if _knows_tls(kind)), TUNNEL]
+    """Return the server kinds that support TLS, plus the tunnel."""
+    return [*(kind for kind in available_kinds() if _supports_tls(kind)), TUNNEL]
 
 
 @contextmanager
 def endpoint(kind: str, directory: Path, certificates: Certificates) -> Iterator[Endpoint]:
-    """Run a server that lets in one user, through TLS."""
+    """Run a TLS server with a single ACL user."""
     port = free_port()
     users = (f"--user {USER} on >{PASSWORD} ~* &* +@all", "--user default off")
     arguments = " ".join(users).split()
@@ -86,11 +85,11 @@ def endpoint(kind: str, directory: Path, certificates: Certificates) -> Iterator
 
 
 @functools.cache
-def _knows_tls(kind: Kind) -> bool:
-    """Say whether a server's program is built with TLS: without it, it does not ask for more."""
+def _supports_tls(kind: Kind) -> bool:
+    """Return whether a server was built with TLS, in which case it demands a certificate."""
     command = [str(server_program(kind)), "--port", "0", "--tls-port", str(free_port())]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
-    return "tls-cert-file" in ended.stdout
+    result = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
+    return "tls-cert-file" in result.stdout
 
 
 def _tls_options(port: int, certificates: Certificates) -> list[str]:
@@ -101,49 +100,51 @@ def _tls_options(port: int, certificates: Certificates) -> list[str]:
         "tls-ca-cert-file": certificates.authority,
         "tls-auth-clients": "no",
     }
-    return [word for name, value in options.items() for word in (f"--{name}", str(value))]
+    return [arg for name, value in options.items() for arg in (f"--{name}", str(value))]
 
 
 @contextmanager
 def _tunnel(port: int, server_port: int, certificates: Certificates) -> Iterator[None]:
-    """Take TLS off on a port and pass the rest on, until the end of the block."""
+    """Terminate TLS on a port and forward the traffic to the server."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificates.certificate, certificates.key)
     listening: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = Future()
 
     async def serve() -> None:
-        ends: set[asyncio.StreamWriter] = set()
-        over = asyncio.Event()
+        writers: set[asyncio.StreamWriter] = set()
+        stopping = asyncio.Event()
 
-        async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            there, back = await asyncio.open_connection("127.0.0.1", server_port)
-            ends.update((back, writer))
-            for way in ((reader, back), (there, writer)):
-                copying.create_task(_copy(*way))
+        async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            upstream_reader, upstream_writer = await asyncio.open_connection(
+                "127.0.0.1", server_port
+            )
+            writers.update((upstream_writer, writer))
+            for direction in ((reader, upstream_writer), (upstream_reader, writer)):
+                tasks.create_task(_copy(*direction))
 
         loop = asyncio.get_running_loop()
-        # Refused handshakes are what some tests are about; they are not to be logged here.
+        # Some tests expect failed handshakes, so don't log them.
         loop.set_exception_handler(lambda *_: None)
-        async with asyncio.TaskGroup() as copying:
-            server = await asyncio.start_server(pass_on, "127.0.0.1", port, ssl=context)
-            listening.set_result((loop, over))
-            await over.wait()
+        async with asyncio.TaskGroup() as tasks:
+            server = await asyncio.start_server(forward, "127.0.0.1", port, ssl=context)
+            listening.set_result((loop, stopping))
+            await stopping.wait()
             server.close()
-            for end in ends:
-                end.transport.abort()
+            for open_writer in writers:
+                open_writer.transport.abort()
 
     thread = threading.Thread(target=asyncio.run, args=(serve(),), daemon=True)
     thread.start()
-    loop, over = listening.result(20)
+    loop, stopping = listening.result(20)
     try:
         yield
     finally:
-        loop.call_soon_threadsafe(over.set)
+        loop.call_soon_threadsafe(stopping.set)
         thread.join(20)
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Pass on what comes until one of the two sides is gone, then let the other go as well."""
+    """Copy data until either side disconnects, then close the writer."""
     with contextlib.suppress(OSError):
         while data := await reader.read(65536):
             writer.write(data)

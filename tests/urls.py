@@ -1,4 +1,4 @@
-"""Which pages does the suite's Django project serve?"""
+"""URL configuration for the test suite."""
 
 from __future__ import annotations
 

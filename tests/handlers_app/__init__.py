@@ -1,1 +1,1 @@
-"""An app whose handlers are there to be discovered."""
+"""A sample app for testing handler autodiscovery."""

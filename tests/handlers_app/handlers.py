@@ -1,4 +1,4 @@
-"""Which topics does this app handle?"""
+"""A sync and an async handler for the autodiscovery tests."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ def handle(delivery: Delivery) -> None:
 
 
 @handler("handlers_app.async")
-async def handle_in_loop(delivery: Delivery) -> None:
+async def handle_async(delivery: Delivery) -> None:
     """Handle a message on the event loop."""

@@ -83,19 +83,19 @@ def _is_compatible(old: str, new: str) -> bool:
         return old in ("", new)
     before, after = (inspect.signature(eval(f"lambda {s[1:-1]}: 0")).parameters for s in (old, new))
     positional = [p.name for p in after.values() if p.kind in POSITIONAL]
-    for position, (name, was) in enumerate(before.items()):
-        if was.kind in VARIADIC:
+    for position, (name, old_param) in enumerate(before.items()):
+        if old_param.kind in VARIADIC:
             continue
         # A name that only **kwargs would accept counts as missing: the body may reject it.
-        now = after.get(name)
-        if now is None or now.kind is Parameter.POSITIONAL_ONLY is not was.kind:
+        new_param = after.get(name)
+        if new_param is None or new_param.kind is Parameter.POSITIONAL_ONLY is not old_param.kind:
             return False
-        if was.kind in POSITIONAL:
+        if old_param.kind in POSITIONAL:
             occupant = positional[position] if position < len(positional) else None
-            is_alias = now.kind is Parameter.KEYWORD_ONLY and occupant not in (None, *before)
+            is_alias = new_param.kind is Parameter.KEYWORD_ONLY and occupant not in (None, *before)
             if occupant != name and not is_alias:
                 return False
-        if was.default not in (Parameter.empty, now.default):
+        if old_param.default not in (Parameter.empty, new_param.default):
             return False
     added = [parameter for name, parameter in after.items() if name not in before]
     return all(p.default is not Parameter.empty or p.kind in VARIADIC for p in added)
@@ -125,14 +125,14 @@ def _describe_module(path: str, names: list[str]) -> Iterator[tuple[str, str]]:
 
 
 def _describe_parser(path: str, parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
-    of_django = BaseCommand().create_parser("", "")._option_string_actions
+    django_options = BaseCommand().create_parser("", "")._option_string_actions
     yield path, ""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for name, subparser in action.choices.items():
                 yield from _describe_parser(f"{path} {name}", subparser)
             continue
-        for option in {*(action.option_strings or [action.dest])} - {*of_django}:
+        for option in {*(action.option_strings or [action.dest])} - {*django_options}:
             yield f"{path} {option}", ""
             for choice in action.choices or ():
                 yield f"{path} {option} {choice}", ""

@@ -1,7 +1,7 @@
 """Print the outbox rows, inbox rows and task results that ce9bbe3 stores, with their Redis keys.
 
-Like `store.py`, it needs Redis 7.0 and runs from a checkout of that release, whose internals and
-test helpers it uses:
+Like `store.py`, it needs Redis 7.0 and runs from a checkout of that release. It therefore keeps the
+old names of the internals and test helpers that it calls:
 
     PYTHONPATH=. python ../groupqueue/tests/promises/store_rows.py > migration-0001.json
 """
@@ -52,41 +52,41 @@ def store_tasks() -> dict[str, str]:
 
 
 def store_inbox() -> None:
-    """Commit handlers of a worker that dies before it can acknowledge their messages."""
+    """Simulate a worker that commits its handlers but crashes before acknowledging."""
     from tests.outbox.test_once import claim, work
 
     @handler("promises.once", once=True)
     def handle(delivery: Delivery) -> None: ...
 
-    put("dead", 1)
+    publish_numbers("dead", 1)
     dead = claim()
     assert work(dead) == "ack"
     get_transport().settle(Settlement.dead(dead.lease, "poison"))
-    put("single", 1, 2)
+    publish_numbers("single", 1, 2)
     assert work(claim()) == "ack"
-    put("batch", 1, 2, 3, 4)
+    publish_numbers("batch", 1, 2, 3, 4)
     assert work(claim(batch=3)) == "ack"
-    put("wide", 1, 2, 3, width=2)
+    publish_numbers("wide", 1, 2, 3, width=2)
     assert work(claim()) == "ack"
 
 
 def store_outbox() -> None:
     """Leave rows that were rejected, sent but not deleted, and never sent."""
-    put("rejected", 1, 2, dedup_key="conflict", dedup_window=HOUR)
+    publish_numbers("rejected", 1, 2, dedup_key="conflict", dedup_window=HOUR)
     with mock.patch("groupqueue.outbox.rows.delete"):
-        put("sent", 1)
+        publish_numbers("sent", 1)
     with mock.patch("groupqueue.outbox.sending.Sender.send_own", return_value={}):
-        put("sent", 2)
-        put("unsent", 1, 2, 3, priority=4, headers={"tenant": "münchen"})
-        put("delayed", 1, delay=HOUR)
-        put("delayed", 2, delay=3 * HOUR)
-        put("expiring", 1, expires_in=HOUR)
-        put("expiring", 2, expires_in=48 * HOUR)
-        put("duplicate", 1, 1, dedup_key="same", dedup_window=48 * HOUR)
+        publish_numbers("sent", 2)
+        publish_numbers("unsent", 1, 2, 3, priority=4, headers={"tenant": "münchen"})
+        publish_numbers("delayed", 1, delay=HOUR)
+        publish_numbers("delayed", 2, delay=3 * HOUR)
+        publish_numbers("expiring", 1, expires_in=HOUR)
+        publish_numbers("expiring", 2, expires_in=48 * HOUR)
+        publish_numbers("duplicate", 1, 1, dedup_key="same", dedup_window=48 * HOUR)
     assert get_queue().peek("unsent").depth == 0
 
 
-def put(group: str, *numbers: int, **options: Any) -> None:
+def publish_numbers(group: str, *numbers: int, **options: Any) -> None:
     """Publish each number in a transaction of its own."""
     for number in numbers:
         with transaction.atomic():

@@ -132,7 +132,7 @@ def test_inbox_rows_suppress_redeliveries(handled: Handled) -> None:
 
 @pytest.mark.usefixtures("shift_ms")
 def test_task_results_are_readable_and_waiting_tasks_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shop, "ran", [])
+    monkeypatch.setattr(shop, "calls", [])
     backend = shop.charge.get_backend()
     results = {state: backend.get_result(task_id) for state, task_id in STORED["tasks"].items()}
     successful, failed = results.pop("successful"), results.pop("failed")
@@ -150,4 +150,4 @@ def test_task_results_are_readable_and_waiting_tasks_run(monkeypatch: pytest.Mon
 
     values = {state: backend.get_result(old.id).return_value for state, old in results.items()}
     assert values == {"retried": 2, "deferred": None, "ready": {"charged": 100}}
-    assert shop.ran == [(18, 100), "later"]
+    assert shop.calls == [(18, 100), "later"]

@@ -1,4 +1,4 @@
-"""Does a program written against a release find all that it relies on? `surface.toml` lists it."""
+"""Check the backwards compatibility of everything listed in `surface.toml`."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ from groupqueue.exceptions import DedupConflict, PartlyPublished, StaleLease
 from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.worker import child
 from tests.markdown import DOCS, ROOT, coded, rows
-from tests.promises.stored import SCHEMA_1, handled, keep, restore
+from tests.promises.stored import SCHEMA_1, handled, record_delivery, restore
 from tests.servers import Server
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ SURFACE: dict[str, Any] = tomllib.loads(Path(__file__).with_name("surface.toml")
 
 @pytest.fixture
 def stored(default_client: redis.Redis) -> Any:
-    """A queue with some of everything, and a fault that an audit finds."""
+    """A queue with groups in every state, and a stray key for the audit to find."""
     restore(default_client, SCHEMA_1)
     default_client.set("gq:{default:0}:stranger", "")
     queue = get_queue()
@@ -70,24 +70,24 @@ def stored(default_client: redis.Redis) -> Any:
 
 
 @pytest.fixture
-def program(stored: Any, default_server: Server, settings: Settings) -> Iterator[dict[str, Any]]:
-    """What a program has at hand, by the names that the list gives it."""
+def namespace(stored: Any, default_server: Server, settings: Settings) -> Iterator[dict[str, Any]]:
+    """The objects that the expressions in `surface.toml` refer to."""
     connection = {"CONNECTION": default_server.url}
     settings.GROUPQUEUE = {"default": connection, "small": connection | {"MAX_GROUP_DEPTH": 1}}
     publish("promises.unknown", None, group="unhandled")
-    ran = run_until_empty(raise_errors=False)
+    result = run_until_empty(raise_errors=False)
     with capture_published() as published:
-        keep.publish(None, group=None)
+        record_delivery.publish(None, group=None)
     transport = RedisTransport(redis.Redis.from_url(default_server.url), "gq:{program:0}")
     async_client = redis.asyncio.Redis.from_url(default_server.url)
     transport.publish("group", b"payload")
-    turned = transport.turn("worker", [], 1, visibility=30)
-    transport.ack(turned.leases[0])
+    reply = transport.turn("worker", [], 1, visibility=30)
+    transport.ack(reply.leases[0])
     with pytest.raises(StaleLease) as stale:
-        transport.ack(turned.leases[0])
+        transport.ack(reply.leases[0])
     with pytest.raises(DedupConflict) as conflict:
         publish("promises.kept", "another", group="once", dedup_key="payment-1")
-    # The last one is one too many for its group, and leaves in a call of its own.
+    # The last message is sent in a second chunk and exceeds its group's depth limit.
     messages = [Outgoing("promises.kept", None, group=str(n % 500)) for n in range(501)]
     with pytest.raises(PartlyPublished) as partly:
         publish_many(messages, queue="small")
@@ -97,116 +97,116 @@ def program(stored: Any, default_server: Server, settings: Settings) -> Iterator
         "delivery": handled[0],
         "full": partly.value.__cause__,
         "groupqueue": groupqueue,
-        "handler": keep,
+        "handler": record_delivery,
         "partly": partly.value,
         "published": published,
         "queue": stored,
-        "ran": ran,
+        "ran": result,
         "stale": stale.value,
         "transport": transport,
-        "turned": turned,
+        "turned": reply,
     }
     transport.close()
 
 
-def test_every_name_is_there_and_takes_what_it_took(program: dict[str, Any]) -> None:
+def test_python_names_and_signatures_are_compatible(namespace: dict[str, Any]) -> None:
     missing = []
     for expression, entries in SURFACE["python"].items():
-        found = eval(expression, program)
+        target = eval(expression, namespace)
         for entry in entries:
             name, is_call, parameters = entry.partition("(")
-            if not hasattr(found, name) or (
-                is_call and not takes(getattr(found, name), parameters.removesuffix(")"))
+            if not hasattr(target, name) or (
+                is_call and not accepts(getattr(target, name), parameters.removesuffix(")"))
             ):
                 missing.append(f"{expression}.{entry}")
 
     assert missing == []
 
 
-def takes(function: Callable[..., Any], parameters: str) -> bool:
-    """Say whether each call that these parameters allow is possible, and means what it did."""
-    today = inspect.signature(function)
-    listed = inspect.signature(eval(f"(lambda {parameters}: None)")).parameters.values()
-    for given in (listed, [each for each in listed if each.default is each.empty]):
-        # Each argument is the name of its parameter.
-        by_name = {each.name: each.name for each in given}
-        in_place = [each.name for each in given if each.kind is not each.KEYWORD_ONLY]
-        others = {name: name for name in by_name if name not in in_place}
+def accepts(function: Callable[..., Any], parameters: str) -> bool:
+    """Return whether all calls allowed by the released parameters still bind the same way."""
+    current = inspect.signature(function)
+    released = inspect.signature(eval(f"(lambda {parameters}: None)")).parameters.values()
+    for subset in (released, [param for param in released if param.default is param.empty]):
+        # Use each parameter's name as its value.
+        by_name = {param.name: param.name for param in subset}
+        positional = [param.name for param in subset if param.kind is not param.KEYWORD_ONLY]
+        keywords = {name: name for name in by_name if name not in positional}
         try:
-            if today.bind(*in_place, **others) != today.bind(**by_name):
+            if current.bind(*positional, **keywords) != current.bind(**by_name):
                 return False
         except TypeError:
             return False
     return True
 
 
-def test_errors_are_caught_as_before() -> None:
-    for name, caught_as in SURFACE["errors"].items():
-        kind = getattr(exceptions, caught_as, Exception)
-        assert issubclass(getattr(exceptions, name), kind), f"{name} is no {caught_as}"
+def test_exception_hierarchy_is_compatible() -> None:
+    for name, base_name in SURFACE["errors"].items():
+        base = getattr(exceptions, base_name, Exception)
+        assert issubclass(getattr(exceptions, name), base), f"{name} must subclass {base_name}"
 
 
-def test_a_worker_tells_receivers_and_logs_what_it_told(default_client: redis.Redis) -> None:
-    for wish in ("publish", "halt", "die", "lose the lease"):
-        publish("program.eventful", wish, group=wish)
+def test_signal_arguments_and_log_fields_are_compatible(default_client: redis.Redis) -> None:
+    for action in ("publish", "halt", "die", "lose the lease"):
+        publish("program.eventful", action, group=action)
     publish("program.eventful", "expire", group="expire", expires_in=0.001)
 
-    program = {"DJANGO_SETTINGS_MODULE": "tests.promises.program.settings"}
+    environment = {"DJANGO_SETTINGS_MODULE": "tests.promises.program.settings"}
     worker = subprocess.run(
         [sys.executable, "-m", "django", "run_group_workers", "--burst", "--verbosity", "2"],
         cwd=ROOT,
-        env=os.environ | program,
+        env=os.environ | environment,
         capture_output=True,
         text=True,
         check=False,
     )
     assert worker.returncode == 0, worker.stderr
 
-    told = [json.loads(line) for line in worker.stdout.splitlines() if line.startswith("[")]
-    signals = {name: fields for kind, name, fields in told if kind == "signal"}
+    events = [json.loads(line) for line in worker.stdout.splitlines() if line.startswith("[")]
+    signals = {name: fields for kind, name, fields in events if kind == "signal"}
     for name, fields in SURFACE["signals"].items():
         assert set(fields) <= set(signals.get(name, ())), f"{name}: {signals.get(name)}"
-    records = [set(fields) for kind, _, fields in told if kind == "record"]
+    records = [set(fields) for kind, _, fields in events if kind == "record"]
     assert set(SURFACE["log_fields"]) <= set().union(*records)
     assert all("action" in fields for fields in records)
 
 
-def test_every_command_line_is_understood() -> None:
+def test_released_command_lines_parse() -> None:
     for command, lines in SURFACE["commands"].items():
         parser = load_command_class("groupqueue", command).create_parser("manage.py", command)
         for line in lines:
             parser.parse_args(shlex.split(line))
 
 
-def test_commands_exit_and_answer_as_before(
+def test_exit_codes_and_json_keys_are_compatible(
     stored: Any, default_server: Server, settings: Settings
 ) -> None:
-    refused = default_server.url.replace("//", "//nobody:wrong@")
-    settings.GROUPQUEUE = settings.GROUPQUEUE | {"refused": {"CONNECTION": refused}}
+    bad_credentials_url = default_server.url.replace("//", "//nobody:wrong@")
+    settings.GROUPQUEUE = settings.GROUPQUEUE | {"refused": {"CONNECTION": bad_credentials_url}}
 
     codes = {line: run(line)[0] for line in SURFACE["exit_codes"]}
     assert codes == SURFACE["exit_codes"]
     for line, keys in SURFACE["json"].items():
-        found = set(paths(json.loads(run(f"{line} --json")[1])))
-        assert set(keys) <= found, f"{line}: {set(keys) - found}"
+        actual = set(paths(json.loads(run(f"{line} --json")[1])))
+        assert set(keys) <= actual, f"{line}: {set(keys) - actual}"
 
 
 def run(line: str) -> tuple[int, str]:
-    """Return the exit code of `group_queues`, and what it printed."""
-    printed = io.StringIO()
+    """Run `group_queues` and return its exit code and output."""
+    output = io.StringIO()
     try:
-        call_command("group_queues", *shlex.split(line), stdout=printed)
+        call_command("group_queues", *shlex.split(line), stdout=output)
     except CommandError as error:
-        return error.returncode, printed.getvalue()
-    return 0, printed.getvalue()
+        return error.returncode, output.getvalue()
+    return 0, output.getvalue()
 
 
-def paths(document: Any, before: str = "") -> Iterator[str]:
-    """Yield the keys of a JSON document, those within others as `tiers.due`."""
+def paths(document: Any, prefix: str = "") -> Iterator[str]:
+    """Yield the keys of a JSON document as dotted paths, such as `tiers.due`."""
     for entry in document if isinstance(document, list) else [document]:
         for key, value in entry.items() if isinstance(entry, dict) else ():
-            yield before + key
-            yield from paths(value, f"{before}{key}.")
+            yield prefix + key
+            yield from paths(value, f"{prefix}{key}.")
 
 
 def test_every_setting_is_accepted(settings: Settings) -> None:
@@ -215,7 +215,7 @@ def test_every_setting_is_accepted(settings: Settings) -> None:
     assert [message for message in run_checks() if str(message.id).startswith("groupqueue.")] == []
 
 
-def test_a_project_refers_to_the_same_names(request: pytest.FixtureRequest) -> None:
+def test_permissions_checks_extras_urls_and_fixtures_exist(request: pytest.FixtureRequest) -> None:
     assert SURFACE["environment"] == [child.WORKER_ENV_VAR]
     models = [model._meta for model in apps.get_app_config("groupqueue").get_models()]
     permissions = {
@@ -230,7 +230,7 @@ def test_a_project_refers_to_the_same_names(request: pytest.FixtureRequest) -> N
     extras = importlib.metadata.metadata("groupqueue").get_all("Provides-Extra", [])
 
     assert set(SURFACE["permissions"]) <= permissions
-    assert set(SURFACE["checks"]) <= checks  # which another test holds against the code
+    assert set(SURFACE["checks"]) <= checks  # Another test compares that page with the code.
     assert set(SURFACE["extras"]) <= set(extras)
     assert {name: reverse(name) for name in SURFACE["urls"]} == SURFACE["urls"]
     for fixture in SURFACE["pytest_fixtures"]:

@@ -1,4 +1,4 @@
-"""Is there a framework whose tasks can be tested?"""
+"""Skip these tests if the Tasks framework isn't installed."""
 
 from __future__ import annotations
 

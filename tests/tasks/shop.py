@@ -1,4 +1,4 @@
-"""The tasks of a shop."""
+"""Sample tasks. Their names appear in the stored data in `tests/promises`, so don't rename them."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ from groupqueue import Retry
 from groupqueue.tasks import compat, task
 from groupqueue.tasks.compat import TaskContext
 
-ran: list[Any] = []
-"""What tasks note that they have done."""
-meanwhile: list[Callable[[], object]] = []
-"""What a test wants to happen while `charge` runs."""
+calls: list[Any] = []
+"""The calls recorded by the tasks."""
+charge_hooks: list[Callable[[], object]] = []
+"""Callbacks to run inside `charge`."""
 
 
 @task(group="order:{order_id}")
 def charge(order_id: int, cents: int = 100) -> dict[str, int]:
-    for happen in meanwhile:
-        happen()
-    ran.append((order_id, cents))
+    for hook in charge_hooks:
+        hook()
+    calls.append((order_id, cents))
     return {"charged": cents}
 
 
 @task(group=lambda order_id: f"order:{order_id}" if order_id else None)
 async def ship(order_id: int) -> str:
-    ran.append(("shipped", order_id))
+    calls.append(("shipped", order_id))
     return f"parcel {order_id}"
 
 
 @compat.task
-def note(what: str) -> None:
-    ran.append(what)
+def note(text: str) -> None:
+    calls.append(text)
 
 
 @compat.task(takes_context=True)

@@ -1,4 +1,4 @@
-"""Does docs/how-to/tasks.md say what is so?"""
+"""Check docs/how-to/tasks.md against the code."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.markdown import DOCS, blocks, coded, rows
 PAGE = DOCS / "how-to/tasks.md"
 
 
-def test_the_table_of_options_has_every_option_with_its_default() -> None:
+def test_options_table_matches_defaults() -> None:
     table = {coded(key)[0]: coded(default)[0] for key, default, _ in rows(PAGE, "Options")}
 
     assert {name: ast.literal_eval(default) for name, default in table.items()} == {
@@ -25,13 +25,13 @@ def test_the_table_of_options_has_every_option_with_its_default() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_examples_do_what_they_say(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     examples = [block.text for block in blocks(PAGE.read_text(), "python")]
     [shop] = [text for text in examples if text.startswith("# shop/tasks.py")]
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop" / "tasks.py").write_text(shop)
     monkeypatch.syspath_prepend(tmp_path)
-    # Before Django 6.0 the framework has another name.
+    # Before Django 6.0, the framework is imported as django_tasks.
     tests = examples[-1].replace("django.tasks", Task.__module__.removesuffix(".base"))
     namespace = {"__name__": "example"}
 

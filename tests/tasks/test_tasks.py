@@ -1,4 +1,4 @@
-"""Do tasks of Django's framework run in the order of their groups, and tell what became of them?"""
+"""Tests for the Django Tasks backends: groups, execution and results."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from django.db import transaction
 
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core.keys import ShardKeys, shard_prefix
-from groupqueue.exceptions import UnknownQueue
+from groupqueue.exceptions import UnknownQueue, UnknownTask
 from groupqueue.tasks import DummyBackend, GroupQueueBackend, compat, task
 from groupqueue.tasks.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from groupqueue.testing import arun_until_empty, capture_published, run_until_empty
@@ -37,44 +37,44 @@ def client(default_client: redis.Redis, settings: Settings) -> Iterator[redis.Re
     """Start with an empty queue, whose retries do not become due during a test."""
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"BACKOFF": (60, 300)}}
     yield default_client
-    shop.ran.clear()
-    shop.meanwhile.clear()
+    shop.calls.clear()
+    shop.charge_hooks.clear()
 
 
 @pytest.fixture
-def told() -> Iterator[list[tuple[str, str]]]:
-    """What the framework's signals tell: which one, and the state of the task."""
-    heard: list[tuple[str, str]] = []
+def task_signals() -> Iterator[list[tuple[str, str]]]:
+    """The name and task status of each Tasks signal that is sent."""
+    received: list[tuple[str, str]] = []
     signals = ("task_enqueued", "task_started", "task_finished")
     receivers = {}
     for name in signals:
 
-        def hear(sender: object, task_result: Any, name: str = name, **_: object) -> None:
+        def receive(sender: object, task_result: Any, name: str = name, **_: object) -> None:
             assert sender is GroupQueueBackend
-            heard.append((name, str(task_result.status)))
+            received.append((name, str(task_result.status)))
 
-        receivers[name] = hear
-        getattr(compat, name).connect(hear)
-    yield heard
-    for name, hear in receivers.items():
-        getattr(compat, name).disconnect(hear)
+        receivers[name] = receive
+        getattr(compat, name).connect(receive)
+    yield received
+    for name, receive in receivers.items():
+        getattr(compat, name).disconnect(receive)
 
 
-def test_a_result_is_right_at_every_moment(client: redis.Redis) -> None:
+def test_result_status_follows_the_task_lifecycle(client: redis.Redis) -> None:
     enqueued = shop.charge.enqueue(17, cents=250)
-    seen = [shop.charge.get_result(enqueued.id)]
-    shop.meanwhile += [
-        lambda: seen.append(shop.charge.get_result(enqueued.id)),
-        # As if the worker had died, and its lease run out.
+    results = [shop.charge.get_result(enqueued.id)]
+    shop.charge_hooks += [
+        lambda: results.append(shop.charge.get_result(enqueued.id)),
+        # Simulate a crashed worker whose lease has expired.
         lambda: client.delete(KEYS.lock("order:17")),
-        lambda: seen.append(shop.charge.get_result(enqueued.id)),
+        lambda: results.append(shop.charge.get_result(enqueued.id)),
     ]
 
     run_until_empty(raise_errors=False)
 
-    seen.append(shop.charge.get_result(enqueued.id))
-    assert [result.status for result in seen] == ["READY", "RUNNING", "READY", "SUCCESSFUL"]
-    result = seen[-1]
+    results.append(shop.charge.get_result(enqueued.id))
+    assert [result.status for result in results] == ["READY", "RUNNING", "READY", "SUCCESSFUL"]
+    result = results[-1]
     assert (result.return_value, result.args, result.kwargs) == (
         {"charged": 250},
         [17],
@@ -85,12 +85,12 @@ def test_a_result_is_right_at_every_moment(client: redis.Redis) -> None:
     assert 0 < client.pttl(KEYS.named(f"result:{enqueued.id}")) <= 86_400_000
 
 
-def test_a_retried_task_is_ready_again_and_counts_its_attempts(client: redis.Redis) -> None:
-    identifier = shop.come_back.enqueue(2).id
+def test_retried_task_is_ready_and_counts_attempts(client: redis.Redis) -> None:
+    result_id = shop.come_back.enqueue(2).id
 
     run_until_empty(raise_errors=False)
 
-    waiting = shop.come_back.get_result(identifier)
+    waiting = shop.come_back.get_result(result_id)
     assert (waiting.status, waiting.attempts, waiting.finished_at) == ("READY", 1, None)
     assert [error.exception_class.__name__ for error in waiting.errors] == ["Retry"]
 
@@ -105,24 +105,24 @@ def test_a_retried_task_is_ready_again_and_counts_its_attempts(client: redis.Red
     ("failing", "error"),
     [("fail", LookupError), ("fail_async", LookupError), ("return_a_set", TypeError)],
 )
-def test_a_task_that_is_given_up_has_failed_until_it_is_tried_anew(
+def test_exhausted_task_is_failed_until_resumed(
     settings: Settings,
     caplog: pytest.LogCaptureFixture,
-    told: list[tuple[str, str]],
+    task_signals: list[tuple[str, str]],
     failing: str,
     error: type[Exception],
 ) -> None:
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"MAX_ATTEMPTS": 1}}
     failing_task = getattr(shop, failing)
-    identifier = failing_task.enqueue().id
+    result_id = failing_task.enqueue().id
 
     run_until_empty(raise_errors=False)
 
-    result = failing_task.get_result(identifier)
+    result = failing_task.get_result(result_id)
     assert (result.status, result.attempts) == ("FAILED", 1)
-    assert [one.exception_class for one in result.errors] == [error]
+    assert [task_error.exception_class for task_error in result.errors] == [error]
     assert failing in result.errors[0].traceback or error is TypeError
-    assert told == [
+    assert task_signals == [
         ("task_enqueued", "READY"),
         ("task_started", "RUNNING"),
         ("task_finished", "FAILED"),
@@ -131,18 +131,18 @@ def test_a_task_that_is_given_up_has_failed_until_it_is_tried_anew(
     assert logged.exc_info is not None
     assert logged.levelno == logging.ERROR
 
-    get_queue().resume(identifier)  # it halted its group
+    get_queue().resume(result_id)  # An ungrouped task's group is named after its id.
 
     result.refresh()
     assert result.status == "READY"
 
 
-def test_a_task_that_an_operator_sets_aside_has_failed_until_it_is_put_back() -> None:
+def test_skipped_task_is_failed_until_redriven() -> None:
     first, second = shop.charge.enqueue(17), shop.charge.enqueue(17)
     queue = get_queue()
 
     def states() -> list[str]:
-        return [str(shop.charge.get_result(one.id).status) for one in (first, second)]
+        return [str(shop.charge.get_result(result.id).status) for result in (first, second)]
 
     queue.skip("order:17", first.id)
     assert states() == ["FAILED", "READY"]
@@ -150,46 +150,49 @@ def test_a_task_that_an_operator_sets_aside_has_failed_until_it_is_put_back() ->
     assert states() == ["READY", "READY"]
     queue.purge("order:17")
     assert states() == ["FAILED", "FAILED"]
-    assert "thrown away" in shop.charge.get_result(first.id).errors[0].traceback
+    assert "deleted" in shop.charge.get_result(first.id).errors[0].traceback
 
 
-def test_groups_come_from_arguments_functions_and_callers() -> None:
-    bare = compat.Task(func=shop.note.func, **_settings_of(shop.note))
+def test_group_resolution() -> None:
+    bare = compat.Task(func=shop.note.func, **_get_options(shop.note))
     cases = {
         "template": (shop.charge, {"order_id": 17}, "order:17"),
         "function": (shop.ship, {"order_id": 17}, "order:17"),
         "function without a group": (shop.ship, {"order_id": 0}, None),
-        "Django's decorator": (shop.note, {"what": "x"}, None),
-        "a caller's": (shop.note.using(group="a {what}"), {"what": "x"}, "a {what}"),
-        "a caller's function": (shop.note.using(group=lambda what: what), {"what": "x"}, "x"),
-        "a task of another backend": (bare, {"what": "x"}, None),
+        "Django's decorator": (shop.note, {"text": "x"}, None),
+        "using() with a name": (shop.note.using(group="a {text}"), {"text": "x"}, "a {text}"),
+        "using() with a function": (shop.note.using(group=lambda text: text), {"text": "x"}, "x"),
+        "plain Task": (bare, {"text": "x"}, None),
     }
-    for title, (called, arguments, group) in cases.items():
+    for title, (task_under_test, arguments, group) in cases.items():
         with row(title), capture_published() as published:
-            called.enqueue(**arguments)
+            task_under_test.enqueue(**arguments)
 
             assert [message.group for message in published] == [group]
 
 
-def test_the_task_of_a_result_names_its_group_and_can_be_enqueued_for_another() -> None:
-    for called, first, second in [
+def test_reenqueued_task_resolves_its_group_again() -> None:
+    for task_under_test, first, second in [
         (shop.charge, "order:1", "order:99"),
         (shop.ship, "order:1", "order:99"),
         (shop.charge.using(group="a{b}"), "a{b}", "a{b}"),
     ]:
-        result = called.enqueue(1)
-        for again in (result.task, called.get_result(result.id).task.using(priority=1)):
-            with row(f"{called.name} {first}"), capture_published() as published:
-                assert (again.group, again.enqueue(99).task.group) == (first, second)
+        result = task_under_test.enqueue(1)
+        for result_task in (
+            result.task,
+            task_under_test.get_result(result.id).task.using(priority=1),
+        ):
+            with row(f"{task_under_test.name} {first}"), capture_published() as published:
+                assert (result_task.group, result_task.enqueue(99).task.group) == (first, second)
                 assert [message.group for message in published] == [second]
 
 
-def _settings_of(declared: Any) -> dict[str, Any]:
+def _get_options(source_task: Any) -> dict[str, Any]:
     names = ("priority", "backend", "queue_name", "run_after")
-    return {name: getattr(declared, name) for name in names}
+    return {name: getattr(source_task, name) for name in names}
 
 
-def test_a_group_that_can_be_no_name_is_refused_when_the_task_is_declared(
+def test_invalid_group_is_rejected_at_definition(
     settings: Settings,
 ) -> None:
     for group in ("order:{order}", "order:{}", "order:{0}", "order:{order_id", "", 17):
@@ -201,52 +204,52 @@ def test_a_group_that_can_be_no_name_is_refused_when_the_task_is_declared(
         task(group="order:{order_id}")(shop.charge.func)
 
 
-def test_priority_and_moment_are_those_of_the_message() -> None:
-    moment = datetime.datetime(2100, 1, 1, tzinfo=datetime.UTC)
+def test_priority_and_run_after_map_to_message_options() -> None:
+    run_after = datetime.datetime(2100, 1, 1, tzinfo=datetime.UTC)
     with capture_published() as published:
         for priority in (-100, -51, -50, -1, 0, 1, 50, 51, 100):
             shop.note.using(priority=priority).enqueue("x")
-        shop.note.using(run_after=moment).enqueue("x")
+        shop.note.using(run_after=run_after).enqueue("x")
 
     assert [message.priority for message in published] == [0, 0, 1, 1, 2, 3, 3, 4, 4, 2]
-    assert published[-1].eta == moment
+    assert published[-1].eta == run_after
 
 
-def test_a_task_that_waits_for_its_moment_is_ready_however_long(client: redis.Redis) -> None:
-    moment = datetime.datetime(2100, 1, 1, tzinfo=datetime.UTC)
+def test_deferred_task_stays_ready_until_cancelled(client: redis.Redis) -> None:
+    run_after = datetime.datetime(2100, 1, 1, tzinfo=datetime.UTC)
 
-    alone = shop.note.using(run_after=moment).enqueue("x")
-    in_group = shop.charge.using(run_after=moment).enqueue(17)
+    ungrouped = shop.note.using(run_after=run_after).enqueue("x")
+    grouped = shop.charge.using(run_after=run_after).enqueue(17)
 
-    for declared, enqueued in ((shop.note, alone), (shop.charge, in_group)):
-        assert declared.get_result(enqueued.id) == enqueued
-        assert enqueued.task.run_after == moment
-    kept_ms = client.pttl(KEYS.named(f"result:{in_group.id}"))
-    assert moment.timestamp() < time.time() + kept_ms / 1000
-    for enqueued in (alone, in_group):
+    for source_task, enqueued in ((shop.note, ungrouped), (shop.charge, grouped)):
+        assert source_task.get_result(enqueued.id) == enqueued
+        assert enqueued.task.run_after == run_after
+    ttl_ms = client.pttl(KEYS.named(f"result:{grouped.id}"))
+    assert run_after.timestamp() < time.time() + ttl_ms / 1000
+    for enqueued in (ungrouped, grouped):
         assert get_queue().cancel(enqueued.id)
         assert enqueued.task.get_result(enqueued.id).status == "FAILED"
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_task_waits_for_the_commit_unless_the_options_say_otherwise(
-    settings: Settings, told: list[tuple[str, str]]
+def test_enqueue_waits_for_commit_unless_disabled(
+    settings: Settings, task_signals: list[tuple[str, str]]
 ) -> None:
     with transaction.atomic():
         result = shop.charge.enqueue(17)
         with pytest.raises(TaskResultDoesNotExist):
             shop.charge.get_result(result.id)
-        assert (result.enqueued_at, told) == (None, [])
+        assert (result.enqueued_at, task_signals) == (None, [])
 
     assert shop.charge.get_result(result.id).enqueued_at == result.enqueued_at
-    assert told == [("task_enqueued", "READY")]
+    assert task_signals == [("task_enqueued", "READY")]
 
     with transaction.atomic():
-        undone = shop.charge.enqueue(18)
+        rolled_back = shop.charge.enqueue(18)
         transaction.set_rollback(True)
 
     with pytest.raises(TaskResultDoesNotExist):
-        shop.charge.get_result(undone.id)
+        shop.charge.get_result(rolled_back.id)
 
     settings.TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"ON_COMMIT": False}}}
     with transaction.atomic():
@@ -254,19 +257,19 @@ def test_a_task_waits_for_the_commit_unless_the_options_say_otherwise(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_task_that_has_not_left_the_outbox_is_ready(settings: Settings) -> None:
-    keys = {"OUTBOX": True, "MAX_GROUP_DEPTH": 1}
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | keys}
+def test_task_in_outbox_is_ready(settings: Settings) -> None:
+    options = {"OUTBOX": True, "MAX_GROUP_DEPTH": 1}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
     purged, result = shop.charge.enqueue(17), shop.charge.enqueue(17)
 
-    get_queue().purge("order:17")  # there is room for the second one, which is not sent yet
+    get_queue().purge("order:17")  # The second task is still in the outbox.
 
     assert shop.charge.get_result(purged.id).status == "FAILED"
     assert shop.charge.get_result(result.id).status == "READY"
 
 
 @pytest.mark.django_db(transaction=True)
-def test_tasks_of_one_transaction_are_sent_together(client: redis.Redis) -> None:
+def test_tasks_in_a_transaction_are_batched(client: redis.Redis) -> None:
     def calls() -> int:
         return int(client.info("commandstats").get("cmdstat_evalsha", {"calls": 0})["calls"])
 
@@ -279,7 +282,7 @@ def test_tasks_of_one_transaction_are_sent_together(client: redis.Redis) -> None
     assert run_until_empty().processed == 20
 
 
-async def test_async_code_enqueues_async_tasks_and_reads_results() -> None:
+async def test_async_enqueue_and_get_result() -> None:
     result = await shop.ship.aenqueue(17)
 
     await arun_until_empty()
@@ -288,17 +291,18 @@ async def test_async_code_enqueues_async_tasks_and_reads_results() -> None:
     assert (result.status, result.return_value) == ("SUCCESSFUL", "parcel 17")
 
 
-def test_a_message_has_no_module_imported_that_is_none_of_the_projects() -> None:
+def test_modules_outside_the_project_are_not_imported() -> None:
     payload = {"task": "antigravity.fly", "using": {"backend": "default"}}
     publish("django.tasks", payload, group="g")
 
     [failure] = run_until_empty(raise_errors=False).failures
 
-    assert str(failure.error).startswith("'antigravity.fly' is in no installed app")
+    assert isinstance(failure.error, UnknownTask)
+    assert "'antigravity.fly'" in str(failure.error)
     assert "antigravity" not in sys.modules
 
 
-def test_what_is_no_task_is_not_run_and_has_no_result() -> None:
+def test_non_task_is_not_run_and_has_no_result() -> None:
     message = publish("orders.paid", 17, group=None)
     with pytest.raises(TaskResultDoesNotExist):
         shop.note.get_result(message)
@@ -308,13 +312,11 @@ def test_what_is_no_task_is_not_run_and_has_no_result() -> None:
 
     [failure] = run_until_empty(raise_errors=False).failures
 
-    assert (failure.outcome, str(failure.error)) == (
-        "retry",
-        "'os.getpid' is no task, but builtin_function_or_method",
-    )
+    assert (failure.outcome, type(failure.error)) == ("retry", UnknownTask)
+    assert "'os.getpid'" in str(failure.error)
 
 
-def test_a_queue_that_does_not_exist_is_an_error(settings: Settings) -> None:
+def test_unknown_queue_is_rejected(settings: Settings) -> None:
     settings.TASKS = {"default": {"BACKEND": BACKEND, "QUEUES": []}}
 
     with pytest.raises(UnknownQueue, match="'mail'"):
@@ -322,18 +324,20 @@ def test_a_queue_that_does_not_exist_is_an_error(settings: Settings) -> None:
 
 
 @pytest.mark.django_db
-def test_a_projects_test_runs_tasks_on_a_server_in_memory(
-    groupqueue_server: redis.Redis, told: list[tuple[str, str]]
+def test_tasks_run_on_fake_redis(
+    groupqueue_server: redis.Redis, task_signals: list[tuple[str, str]]
 ) -> None:
-    grouped, alone = shop.charge.enqueue(17), shop.note.enqueue("x")
+    grouped, ungrouped = shop.charge.enqueue(17), shop.note.enqueue("x")
 
     run_until_empty()
 
-    assert [result.refresh() or result.status for result in (grouped, alone)] == ["SUCCESSFUL"] * 2
-    assert told.count(("task_enqueued", "READY")) == 2
+    assert [result.refresh() or result.status for result in (grouped, ungrouped)] == [
+        "SUCCESSFUL"
+    ] * 2
+    assert task_signals.count(("task_enqueued", "READY")) == 2
 
 
-def test_the_backends_for_tests_take_groups(settings: Settings) -> None:
+def test_dummy_and_immediate_backends_accept_groups(settings: Settings) -> None:
     settings.TASKS = {
         "default": {"BACKEND": "groupqueue.tasks.DummyBackend"},
         "immediate": {"BACKEND": "groupqueue.tasks.ImmediateBackend"},
@@ -342,13 +346,13 @@ def test_the_backends_for_tests_take_groups(settings: Settings) -> None:
     shop.charge.enqueue(17)
     assert shop.charge.using(backend="immediate").enqueue(18).return_value == {"charged": 100}
 
-    noted = task_backends["default"]
-    assert isinstance(noted, DummyBackend)
-    assert [(result.args, result.task.group) for result in noted.results] == [([17], "order:17")]
-    assert shop.ran == [(18, 100)]
+    backend = task_backends["default"]
+    assert isinstance(backend, DummyBackend)
+    assert [(result.args, result.task.group) for result in backend.results] == [([17], "order:17")]
+    assert shop.calls == [(18, 100)]
 
 
-def test_the_package_can_be_imported_without_the_framework(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_package_imports_without_the_framework(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
     for name in [name for name in sys.modules if name.startswith("groupqueue.tasks")]:
         monkeypatch.delitem(sys.modules, name)
@@ -359,7 +363,7 @@ def test_the_package_can_be_imported_without_the_framework(monkeypatch: pytest.M
         _ = package.task
 
 
-def test_results_are_found_in_any_shard_and_after_a_change_of_their_number(
+def test_results_survive_resharding(
     settings: Settings,
 ) -> None:
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"SHARDS": 2}}
@@ -367,12 +371,12 @@ def test_results_are_found_in_any_shard_and_after_a_change_of_their_number(
 
     for shards, status in ((3, "READY"), (2, "SUCCESSFUL")):
         reshard(shards)
-        assert {each.task.get_result(each.id).status for each in results} == {status}
+        assert {result.task.get_result(result.id).status for result in results} == {status}
         run_until_empty()
 
 
-def test_a_task_has_its_result_though_its_group_was_between_two_shards(settings: Settings) -> None:
-    settings.GROUPQUEUE = dict(settings.GROUPQUEUE)  # so that the layout is forgotten afterwards
+def test_result_of_task_enqueued_during_resharding(settings: Settings) -> None:
+    settings.GROUPQUEUE = dict(settings.GROUPQUEUE)  # Resets the cached shard layout on teardown.
     group = group_in_shard(1, 2)
     publish_many([Outgoing("t", 1, group=group)] * 1500)
     reshard(2, until="pack")

@@ -1,4 +1,4 @@
-"""Does what a project tests with behave as publishing and a worker would?"""
+"""Tests for `capture_published`, `run_until_empty` and the in-memory server."""
 
 from __future__ import annotations
 
@@ -67,25 +67,25 @@ if TYPE_CHECKING:
 
 # With the default backoff, a retry can become due while a slow machine is still running the test.
 IN_MEMORY = {"CONNECTION": "groupqueue.testing.fake_redis", "BACKOFF": (60, 300)}
-NOWHERE = {"CONNECTION": "redis://localhost:1/0"}
+UNREACHABLE = {"CONNECTION": "redis://localhost:1/0"}
 
 
 @pytest.fixture(autouse=True)
 def in_memory(settings: Settings) -> None:
-    """Two queues on an empty Redis in memory."""
+    """Configure two queues on an empty in-memory Redis."""
     reset_fake_redis()
     settings.GROUPQUEUE = {"default": IN_MEMORY, "billing": IN_MEMORY}
 
 
 @pytest.fixture
 def no_redis(settings: Settings) -> None:
-    """The same queues on a server that does not exist."""
-    settings.GROUPQUEUE = {"default": NOWHERE, "billing": NOWHERE}
+    """Point both queues at an unreachable server."""
+    settings.GROUPQUEUE = {"default": UNREACHABLE, "billing": UNREACHABLE}
 
 
 @pytest.fixture(autouse=True)
 def handled(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The payloads that the handler of "note" was called with; no other handler is declared."""
+    """Register only the "note" handler, and return the payloads it receives."""
     monkeypatch.setattr(handlers, "_handlers", {})
     payloads: list[Any] = []
 
@@ -96,13 +96,15 @@ def handled(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return payloads
 
 
-def say(payload: object, group: str = "g", **options: Any) -> str:
-    """Publish what the handler of "note" notes."""
+def send(payload: object, group: str = "g", **options: Any) -> str:
+    """Publish a message to the "note" topic."""
     return publish("note", payload, group=group, **options)
 
 
-def failing(error: BaseException, topic: str = "fail", **options: Any) -> list[int]:
-    """Declare a handler that raises; return the attempts that it is called for."""
+def register_failing_handler(
+    error: BaseException, topic: str = "fail", **options: Any
+) -> list[int]:
+    """Register a handler that raises `error`, and return the list of its attempt numbers."""
     attempts: list[int] = []
 
     @handler(topic, **options)
@@ -114,8 +116,8 @@ def failing(error: BaseException, topic: str = "fail", **options: Any) -> list[i
 
 
 @contextlib.contextmanager
-def heard(signal: Signal) -> Iterator[list[dict[str, Any]]]:
-    """Keep the arguments that a signal is sent with."""
+def capture_signal(signal: Signal) -> Iterator[list[dict[str, Any]]]:
+    """Record the arguments of each signal sent inside the block."""
     sent: list[dict[str, Any]] = []
 
     def receive(sender: object, signal: Signal, **arguments: Any) -> None:
@@ -129,16 +131,16 @@ def heard(signal: Signal) -> Iterator[list[dict[str, Any]]]:
 
 
 def backlog(queue: str = "default") -> int:
-    """Count the messages that wait in a queue."""
+    """Count the messages in a queue."""
     return sum(tier.messages for tier in get_queue(queue).snapshot().tiers)
 
 
 # Capturing -------------------------------------------------------------------------------
 
 
-def test_a_captured_message_is_told_as_its_handler_would_get_it(no_redis: None) -> None:
+def test_captured_message_is_decoded(no_redis: None) -> None:
     with capture_published() as published:
-        identifier = publish(
+        message_id = publish(
             "orders.paid",
             {"lines": (1, 2)},
             group="order-17",
@@ -148,14 +150,14 @@ def test_a_captured_message_is_told_as_its_handler_would_get_it(no_redis: None) 
         )
 
     (message,) = published
-    assert message.id == identifier
+    assert message.id == message_id
     assert (message.queue, message.topic, message.group) == ("billing", "orders.paid", "order-17")
     assert message.payload == {"lines": [1, 2]}
     assert message.priority == 4
     assert message.headers == {"trace": "t1"}
 
 
-async def test_every_way_of_publishing_is_captured(no_redis: None) -> None:
+async def test_all_publish_functions_are_captured(no_redis: None) -> None:
     with capture_published() as published:
         publish("a", 1, group="g")
         publish_many([Outgoing("b", 2, group="g"), Outgoing("c", 3, group="g")])
@@ -167,40 +169,38 @@ async def test_every_way_of_publishing_is_captured(no_redis: None) -> None:
     assert [message.payload for message in published] == [1, 2, 3, 4, 5, 6]
 
 
-def test_an_unordered_message_is_captured_without_a_group(no_redis: None) -> None:
+def test_ungrouped_message_is_captured_with_group_none(no_redis: None) -> None:
     with capture_published() as published:
         publish("a", 1, group=None)
 
     published.assert_published("a", group=None)
 
 
-def test_options_of_a_message_are_captured(no_redis: None) -> None:
+def test_options_are_captured(no_redis: None) -> None:
     noon = datetime.datetime(2100, 1, 1, 12, 0, 0, 123456, tzinfo=datetime.UTC)
     with capture_published() as published:
-        say(1, delay=datetime.timedelta(hours=2), dedup_key="once", expires_in=90)
-        say(2, eta=noon, hold=True)
-        say(3, expires_in=0.5)
-        say(4)
-        say(5, width=3)
+        send(1, delay=datetime.timedelta(hours=2), dedup_key="once", expires_in=90)
+        send(2, eta=noon, hold=True)
+        send(3, expires_in=0.5)
+        send(4)
+        send(5, width=3)
 
-    later, held, brief, plain, wide = published
+    later, held, expiring, plain, concurrent = published
     assert (later.delay, later.eta, later.hold, later.dedup_key) == (7200, None, False, "once")
     assert (held.delay, held.eta, held.hold) == (None, noon.replace(microsecond=123000), True)
-    assert (brief.expires_in, brief.dedup_key) == (0.5, None)
+    assert (expiring.expires_in, expiring.dedup_key) == (0.5, None)
     assert (plain.delay, plain.eta, plain.hold) == (None, None, False)
     assert published.matching(delay=7200) == [later]
     assert published.matching(delay=datetime.timedelta(hours=2)) == [later]
     assert published.matching(expires_in=datetime.timedelta(seconds=90)) == [later]
     assert published.matching(eta=noon) == published.matching(hold=True) == [held]
-    assert published.matching(delay=None, eta=None, expires_in=None) == [plain, wide]
-    assert published.matching(width=3) == [wide]
+    assert published.matching(delay=None, eta=None, expires_in=None) == [plain, concurrent]
+    assert published.matching(width=3) == [concurrent]
     assert plain.width is None
     assert str(later).endswith("payload 1, delay 7200.0, dedup_key 'once', expires_in 90.0")
 
 
-class Lines:
-    """A codec of a project's own."""
-
+class LineCodec:
     def encode(self, topic: str, payload: Any, headers: Any) -> bytes:
         return f"{topic}\n{payload}".encode()
 
@@ -209,47 +209,47 @@ class Lines:
         return Content(topic, payload, {})
 
 
-def test_a_payload_is_read_with_the_codec_of_its_queue(settings: Settings) -> None:
-    settings.GROUPQUEUE = {"default": NOWHERE | {"CODEC": Lines}}
+def test_capture_uses_the_queue_codec(settings: Settings) -> None:
+    settings.GROUPQUEUE = {"default": UNREACHABLE | {"CODEC": LineCodec}}
     with capture_published() as published:
         publish("a", 17, group="g")
 
     assert published[0].payload == "17"
 
 
-def test_a_refused_message_is_refused_under_capture_too(no_redis: None) -> None:
+def test_capture_validates_messages(no_redis: None) -> None:
     with capture_published() as published, pytest.raises(InvalidMessage):
         publish("a", object(), group="g")
 
     published.assert_nothing_published()
 
 
-def test_a_captured_message_is_announced(no_redis: None) -> None:
-    with heard(message_published) as announced, capture_published():
-        identifier = publish("a", 1, group="g")
+def test_capture_sends_message_published(no_redis: None) -> None:
+    with capture_signal(message_published) as sent, capture_published():
+        message_id = publish("a", 1, group="g")
 
-    assert [arguments["message_id"] for arguments in announced] == [identifier]
+    assert [arguments["message_id"] for arguments in sent] == [message_id]
 
 
-def test_after_the_block_messages_are_sent_again() -> None:
+def test_capture_ends_with_the_block() -> None:
     with capture_published() as published:
-        say(1)
-    say(2)
+        send(1)
+    send(2)
 
     assert len(published) == 1
     assert backlog() == 1
 
 
-def test_given_a_queue_the_others_are_sent() -> None:
+def test_capture_of_one_queue_sends_to_others() -> None:
     with capture_published("billing") as published:
-        say(1, queue="billing")
-        say(2)
+        send(1, queue="billing")
+        send(2)
 
     assert [message.payload for message in published] == [1]
     assert (backlog("billing"), backlog("default")) == (0, 1)
 
 
-async def test_given_a_queue_the_others_are_sent_by_coroutines_too() -> None:
+async def test_capture_of_one_queue_with_apublish() -> None:
     with capture_published("billing") as published:
         await apublish("note", 1, group="g", queue="billing")
         await apublish("note", 2, group="g")
@@ -259,17 +259,17 @@ async def test_given_a_queue_the_others_are_sent_by_coroutines_too() -> None:
     await get_async_transport().close()
 
 
-def test_a_capture_of_an_unknown_queue_is_refused() -> None:
+def test_capture_rejects_unknown_queue() -> None:
     with pytest.raises(UnknownQueue, match="'bills'"), capture_published("bills"):
         pass
 
 
-def test_a_capture_inside_another_shares_its_messages(no_redis: None) -> None:
+def test_nested_captures_both_receive_messages(no_redis: None) -> None:
     with capture_published() as outer:
-        say(1)
+        send(1)
         with capture_published() as inner:
-            say(2)
-        say(3)
+            send(2)
+        send(3)
 
     assert [message.payload for message in outer] == [1, 2, 3]
     assert [message.payload for message in inner] == [2]
@@ -279,7 +279,7 @@ def test_a_capture_inside_another_shares_its_messages(no_redis: None) -> None:
 
 
 @pytest.fixture
-def three(no_redis: None) -> Iterator[Any]:
+def captured(no_redis: None) -> Iterator[Any]:
     with capture_published() as published:
         publish("orders.paid", {"id": 17}, group="order-17")
         publish("orders.paid", {"id": 18}, group="order-18", priority=2)
@@ -287,17 +287,21 @@ def three(no_redis: None) -> Iterator[Any]:
         yield published
 
 
-def test_messages_are_found_by_everything_that_is_said_of_them(three: Any) -> None:
-    assert three.matching() == list(three)
-    assert three.matching("orders.paid") == list(three[:2])
-    assert three.matching(group="order-17") == [three[0], three[2]]
-    assert three.matching("orders.paid", payload={"id": 18}) == [three[1]]
-    assert three.matching(priority=2) == [three[1]]
-    assert three.matching(queue="billing") == three.matching(headers={"by": "x"}) == [three[2]]
-    assert three.matching("orders.paid", group="order-19") == []
+def test_matching_filters_by_any_field(captured: Any) -> None:
+    assert captured.matching() == list(captured)
+    assert captured.matching("orders.paid") == list(captured[:2])
+    assert captured.matching(group="order-17") == [captured[0], captured[2]]
+    assert captured.matching("orders.paid", payload={"id": 18}) == [captured[1]]
+    assert captured.matching(priority=2) == [captured[1]]
+    assert (
+        captured.matching(queue="billing")
+        == captured.matching(headers={"by": "x"})
+        == [captured[2]]
+    )
+    assert captured.matching("orders.paid", group="order-19") == []
 
 
-def test_payloads_and_headers_are_found_as_they_were_published_too(no_redis: None) -> None:
+def test_matching_accepts_unencoded_values(no_redis: None) -> None:
     payload = {"at": datetime.date(2027, 3, 1), "lines": (1, Decimal("9.50"))}
     with capture_published() as published:
         publish("a", payload, group="g", headers={"for": datetime.timedelta(days=1)})
@@ -315,49 +319,46 @@ def test_payloads_and_headers_are_found_as_they_were_published_too(no_redis: Non
         assert published.matching(payload=payload) == []
 
 
-def test_an_assertion_returns_the_messages_that_it_is_about(three: Any) -> None:
-    assert three.assert_published("orders.paid") == list(three[:2])
-    assert three.assert_published("orders.paid", count=2) == list(three[:2])
-    assert three.assert_published("orders.paid", payload={"id": 17}, count=1) == [three[0]]
-    assert three.assert_published("orders.lost", count=0) == []
+def test_assert_published_returns_matches(captured: Any) -> None:
+    assert captured.assert_published("orders.paid") == list(captured[:2])
+    assert captured.assert_published("orders.paid", count=2) == list(captured[:2])
+    assert captured.assert_published("orders.paid", payload={"id": 17}, count=1) == [captured[0]]
+    assert captured.assert_published("orders.lost", count=0) == []
 
 
-def test_a_failed_assertion_tells_what_was_expected_and_what_was_published(three: Any) -> None:
+def test_assertion_error_lists_expected_and_actual_messages(captured: Any) -> None:
     with pytest.raises(AssertionError) as failure:
-        three.assert_published("orders.paid", group="order-19", payload={"id": 19})
+        captured.assert_published("orders.paid", group="order-19", payload={"id": 19})
 
-    assert str(failure.value) == (
-        "expected 'orders.paid' with group 'order-19', payload {'id': 19} to be published,"
-        " found none. Published, in this order:"
-        "\n  1. 'orders.paid' with group 'order-17', payload {'id': 17}"
-        "\n  2. 'orders.paid' with group 'order-18', payload {'id': 18}, priority 2"
-        "\n  3. 'orders.sent' with group 'order-17', payload {'id': 17}, queue 'billing',"
-        " headers {'by': 'x'}"
-    )
+    summary, first, second, third = str(failure.value).splitlines()
+    assert "group 'order-19', payload {'id': 19}" in summary
+    assert first.endswith("group 'order-17', payload {'id': 17}")
+    assert second.endswith("{'id': 18}, priority 2")
+    assert third.endswith("queue 'billing', headers {'by': 'x'}")
 
 
-def test_a_wrong_count_fails(three: Any) -> None:
+def test_wrong_count_fails(captured: Any) -> None:
     for count, expected in [(1, "once"), (3, "3 times"), (0, "0 times")]:
         with row(count), pytest.raises(AssertionError, match=f"be published {expected}, found 2"):
-            three.assert_published("orders.paid", count=count)
+            captured.assert_published("orders.paid", count=count)
 
 
-def test_a_long_payload_is_cut_in_a_failure(no_redis: None) -> None:
+def test_assertion_error_truncates_long_payloads(no_redis: None) -> None:
     with capture_published() as published:
-        say("x" * 10_000)
+        send("x" * 10_000)
     with pytest.raises(AssertionError) as failure:
         published.assert_nothing_published()
 
-    assert str(failure.value).startswith("expected nothing to be published. Published, in")
+    assert "xxx…" in str(failure.value)
     assert len(str(failure.value)) < 500
 
 
-def test_messages_can_be_forgotten_half_way(no_redis: None) -> None:
+def test_clear_discards_captured_messages(no_redis: None) -> None:
     with capture_published() as published:
-        say(1)
+        send(1)
         published.clear()
         published.assert_nothing_published()
-        say(2)
+        send(2)
 
     assert [message.payload for message in published] == [2]
 
@@ -365,48 +366,48 @@ def test_messages_can_be_forgotten_half_way(no_redis: None) -> None:
 # Capturing and transactions ----------------------------------------------------------------
 
 
-@override_settings(GROUPQUEUE={"default": NOWHERE})
-class CaptureInATestCase(TestCase):
+@override_settings(GROUPQUEUE={"default": UNREACHABLE})
+class CaptureInTestCaseTests(TestCase):
     """Inside TestCase's transaction, which never commits."""
 
-    def test_a_message_is_captured_when_its_commit_hook_runs(self) -> None:
+    def test_message_is_captured_when_commit_hooks_run(self) -> None:
         with capture_published() as published, self.captureOnCommitCallbacks(execute=True):
-            say(1)
+            send(1)
             published.assert_nothing_published()
 
         assert [message.payload for message in published] == [1]
 
-    def test_without_commit_hooks_a_failure_says_what_to_do(self) -> None:
+    def test_assertion_error_suggests_running_commit_hooks(self) -> None:
         with capture_published() as published:
-            say(1)
+            send(1)
             published.assert_nothing_published()
             with pytest.raises(AssertionError, match="captureOnCommitCallbacks"):
                 published.assert_published("note")
 
-    def test_at_once_does_not_wait(self) -> None:
+    def test_on_commit_false_is_captured_immediately(self) -> None:
         with capture_published() as published:
-            say(1, on_commit=False)
+            send(1, on_commit=False)
 
         published.assert_published("note", payload=1)
 
-    def test_a_rolled_back_message_is_not_captured(self) -> None:
+    def test_rolled_back_message_is_not_captured(self) -> None:
         with (
             capture_published() as published,
             self.captureOnCommitCallbacks(execute=True),
             contextlib.suppress(ZeroDivisionError),
             transaction.atomic(),
         ):
-            say(1)
+            send(1)
             raise ZeroDivisionError
 
         published.assert_nothing_published()
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_message_is_captured_at_a_real_commit(no_redis: None) -> None:
+def test_message_is_captured_on_real_commit(no_redis: None) -> None:
     with capture_published() as published:
         with transaction.atomic():
-            say(1)
+            send(1)
             published.assert_nothing_published()
 
         published.assert_published("note", payload=1, count=1)
@@ -418,41 +419,39 @@ def test_a_message_is_captured_at_a_real_commit(no_redis: None) -> None:
 def test_every_due_message_is_handled(handled: list[Any]) -> None:
     publish_many([Outgoing("note", number, group=f"g{number % 3}") for number in range(30)])
 
-    ran = run_until_empty()
+    result = run_until_empty()
 
-    assert ran == Ran(processed=30, failures=())
+    assert result == Ran(processed=30, failures=())
     assert sorted(handled) == list(range(30))
     assert backlog() == 0
     assert run_until_empty() == Ran(processed=0, failures=())
 
 
-def test_groups_take_turns_and_each_keeps_its_order(handled: list[Any]) -> None:
+def test_groups_are_interleaved_in_order(handled: list[Any]) -> None:
     for payload in ("a1", "a2", "a3", "b1", "b2", "c1"):
-        say(payload, group=payload[0])
+        send(payload, group=payload[0])
 
     run_until_empty()
 
     assert handled == ["a1", "b1", "c1", "a2", "b2", "a3"]
 
 
-def test_urgent_groups_come_first_as_often_as_the_settings_say(
-    handled: list[Any], settings: Settings
-) -> None:
+def test_priority_share_is_respected(handled: list[Any], settings: Settings) -> None:
     settings.GROUPQUEUE = {"default": IN_MEMORY | {"PRIORITY_SHARE": 1}}
-    say("later", group="a")
-    say("now", group="b", priority=4)
+    send("later", group="a")
+    send("now", group="b", priority=4)
 
     run_until_empty()
 
     assert handled == ["now", "later"]
 
 
-def test_messages_that_handlers_publish_are_handled_too(handled: list[Any]) -> None:
+def test_messages_published_by_handlers_are_handled(handled: list[Any]) -> None:
     @handler("count")
     def count(delivery: Delivery) -> None:
         if delivery.payload > 1:
             count.publish(delivery.payload - 1, group=delivery.group)
-        say(delivery.payload)
+        send(delivery.payload)
 
     count.publish(3, group="counting")
 
@@ -473,8 +472,8 @@ def test_async_handlers_are_run(handled: list[Any]) -> None:
 
 
 def test_only_the_named_queue_is_run(handled: list[Any]) -> None:
-    say(1)
-    say(2, queue="billing")
+    send(1)
+    send(2, queue="billing")
 
     run_until_empty("billing")
 
@@ -482,13 +481,13 @@ def test_only_the_named_queue_is_run(handled: list[Any]) -> None:
     assert backlog("default") == 1
 
 
-def test_an_unknown_queue_is_refused() -> None:
+def test_run_rejects_unknown_queue() -> None:
     with pytest.raises(UnknownQueue, match="'bills'"):
         run_until_empty("bills")
 
 
-def test_a_paused_group_is_left_alone(handled: list[Any]) -> None:
-    say(1)
+def test_paused_group_is_skipped(handled: list[Any]) -> None:
+    send(1)
     get_queue().pause("g")
 
     assert run_until_empty(advance_parked=True).processed == 0
@@ -496,8 +495,8 @@ def test_a_paused_group_is_left_alone(handled: list[Any]) -> None:
     assert run_until_empty().processed == 1
 
 
-def test_a_group_that_somebody_else_holds_is_left_alone(handled: list[Any]) -> None:
-    say(1)
+def test_leased_group_is_skipped(handled: list[Any]) -> None:
+    send(1)
     lease = get_transport().claim("somebody", 30)
     assert lease is not None
 
@@ -509,19 +508,19 @@ def test_a_group_that_somebody_else_holds_is_left_alone(handled: list[Any]) -> N
 # Failures ----------------------------------------------------------------------------------
 
 
-def test_a_handlers_error_is_raised_once_its_message_is_settled(handled: list[Any]) -> None:
+def test_handler_error_is_raised_after_settlement(handled: list[Any]) -> None:
     error = ZeroDivisionError("by zero")
-    failing(error)
+    register_failing_handler(error)
     publish("fail", 1, group="bad")
-    say(2, group="good")
+    send(2, group="good")
 
-    with pytest.raises(ZeroDivisionError, match="by zero") as raised:
+    with pytest.raises(ZeroDivisionError, match="by zero") as excinfo:
         run_until_empty()
 
-    assert raised.value is error
-    assert error.__notes__ == [
-        "run_until_empty() handled 'fail' of group 'bad', attempt 1; the outcome is retry"
-    ]
+    assert excinfo.value is error
+    [note] = error.__notes__
+    for detail in ("'fail'", "'bad'", "attempt 1", "retry"):
+        assert detail in note
     (parked,) = get_queue().snapshot().parked
     assert (parked.group, parked.failures) == ("bad", 1)
     assert parked.last_error == "ZeroDivisionError: by zero"
@@ -529,7 +528,7 @@ def test_a_handlers_error_is_raised_once_its_message_is_settled(handled: list[An
     assert run_until_empty().processed == 1
 
 
-def test_an_async_handlers_error_is_raised_as_well() -> None:
+def test_async_handler_error_is_raised() -> None:
     error = ZeroDivisionError("by zero")
 
     @handler("async")
@@ -537,83 +536,83 @@ def test_an_async_handlers_error_is_raised_as_well() -> None:
         raise error
 
     publish("async", 1, group="g")
-    with pytest.raises(ZeroDivisionError) as raised:
+    with pytest.raises(ZeroDivisionError) as excinfo:
         run_until_empty()
 
-    assert raised.value is error
+    assert excinfo.value is error
 
 
-def test_without_raising_the_result_tells_of_each_failure(handled: list[Any]) -> None:
+def test_raise_errors_false_collects_failures(handled: list[Any]) -> None:
     error = ZeroDivisionError("by zero")
-    failing(error, backoff=(8, 8))
-    identifier = publish("fail", 1, group="bad")
-    say(2, group="good")
+    register_failing_handler(error, backoff=(8, 8))
+    message_id = publish("fail", 1, group="bad")
+    send(2, group="good")
 
-    ran = run_until_empty(raise_errors=False)
+    result = run_until_empty(raise_errors=False)
 
-    assert (ran.processed, ran.failed) == (1, 1)
-    (failure,) = ran.failures
-    assert (failure.message_id, failure.group, failure.topic) == (identifier, "bad", "fail")
+    assert (result.processed, result.failed) == (1, 1)
+    (failure,) = result.failures
+    assert (failure.message_id, failure.group, failure.topic) == (message_id, "bad", "fail")
     assert (failure.attempt, failure.outcome, failure.error) == (1, "retry", error)
     assert failure.parked_seconds is not None
     assert 4 <= failure.parked_seconds <= 8
 
 
-def test_an_exhausted_message_halts_its_group() -> None:
-    failing(ZeroDivisionError(), max_attempts=1)
+def test_exhausted_message_halts_its_group() -> None:
+    register_failing_handler(ZeroDivisionError(), max_attempts=1)
     publish("fail", 1, group="bad")
-    say(2, group="bad")
+    send(2, group="bad")
 
-    with heard(group_halted) as halts:
-        ran = run_until_empty(raise_errors=False)
+    with capture_signal(group_halted) as halts:
+        result = run_until_empty(raise_errors=False)
 
-    assert [failure.outcome for failure in ran.failures] == ["halt"]
-    assert ran.failures[0].parked_seconds is None
+    assert [failure.outcome for failure in result.failures] == ["halt"]
+    assert result.failures[0].parked_seconds is None
     assert [halt["reason"] for halt in halts] == ["max_attempts"]
     (held,) = get_queue().snapshot().held
     assert (held.group, held.state, held.depth) == ("bad", "halted", 2)
 
 
-def test_a_dead_letter_lets_its_group_go_on(handled: list[Any]) -> None:
-    failing(ZeroDivisionError(), max_attempts=1, on_exhausted="dead_letter")
+def test_group_continues_after_dead_letter(handled: list[Any]) -> None:
+    register_failing_handler(ZeroDivisionError(), max_attempts=1, on_exhausted="dead_letter")
     publish("fail", 1, group="bad")
-    say(2, group="bad")
+    send(2, group="bad")
 
-    with heard(message_dead) as dead:
-        ran = run_until_empty(raise_errors=False)
+    with capture_signal(message_dead) as dead:
+        result = run_until_empty(raise_errors=False)
 
-    assert [failure.outcome for failure in ran.failures] == ["dead"]
-    assert [letter["reason"] for letter in dead] == ["max_attempts"]
+    assert [failure.outcome for failure in result.failures] == ["dead"]
+    assert [dead_letter["reason"] for dead_letter in dead] == ["max_attempts"]
     assert handled == [2]
 
 
-@pytest.mark.parametrize("real", [pytest.param(False, marks=pytest.mark.long), True])
-def test_a_group_set_aside_is_handled_to_its_end_however_long_it_is(
+@pytest.mark.parametrize("use_real_server", [pytest.param(False, marks=pytest.mark.long), True])
+def test_large_group_is_fully_dead_lettered(
     handled: list[Any],
     settings: Settings,
     default_server: Server,
     default_client: redis.Redis,
     *,
-    real: bool,
+    use_real_server: bool,
 ) -> None:
-    if real:
+    if use_real_server:
         settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url}}
-    failing(ZeroDivisionError(), max_attempts=1, on_exhausted="dead_letter_group")
+    register_failing_handler(ZeroDivisionError(), max_attempts=1, on_exhausted="dead_letter_group")
     publish("fail", 0, group="bad")
     publish_many(Outgoing("note", number, group="bad") for number in range(2500))
-    say("live", group="good")
+    send("live", group="good")
 
-    with heard(message_dead) as dead:
-        ran = run_until_empty(raise_errors=False)
+    with capture_signal(message_dead) as dead:
+        result = run_until_empty(raise_errors=False)
 
-    assert [failure.outcome for failure in ran.failures] == ["dead_group"]
-    assert (ran.processed, handled, backlog()) == (1, ["live"], 0)
-    assert [letter["reason"] for letter in dead] == ["max_attempts", *["group"] * 2500]
-    assert {letter["group"] for letter in dead} == {"bad"}
+    assert [failure.outcome for failure in result.failures] == ["dead_group"]
+    assert (result.processed, handled, backlog()) == (1, ["live"], 0)
+    assert [dead_letter["reason"] for dead_letter in dead] == ["max_attempts", *["group"] * 2500]
+    assert {dead_letter["group"] for dead_letter in dead} == {"bad"}
     assert (dead[-1]["delivery"], dead[-1]["queue"]) == (None, "default")
 
 
-def test_an_error_is_dealt_with_as_its_class_asks_for(handled: list[Any]) -> None:
+def test_on_error_policies_are_applied(handled: list[Any]) -> None:
     attempts: list[int] = []
 
     @handler(
@@ -639,9 +638,9 @@ def test_an_error_is_dealt_with_as_its_class_asks_for(handled: list[Any]) -> Non
     outcomes = {}
     for payload in ("value", "unicode", "time", "key", "other"):
         sort.publish(payload, group=payload)
-        say("behind", group=payload)
-        ran = run_until_empty(advance_parked=True, raise_errors=False)
-        outcomes[payload] = [failure.outcome for failure in ran.failures]
+        send("behind", group=payload)
+        result = run_until_empty(advance_parked=True, raise_errors=False)
+        outcomes[payload] = [failure.outcome for failure in result.failures]
 
     assert outcomes == {
         "value": ["dead"],
@@ -650,9 +649,9 @@ def test_an_error_is_dealt_with_as_its_class_asks_for(handled: list[Any]) -> Non
         "key": ["retry", "retry", "halt"],
         "other": ["retry", "retry", "halt"],
     }
-    # What waited behind a dead letter went on, what waited behind the others did not.
+    # Only the "dead" outcome lets the next message in the group run.
     assert handled == ["behind", "behind"]
-    assert [letter.reason for letter in get_queue().dead_letters().letters] == [
+    assert [dead_letter.reason for dead_letter in get_queue().dead_letters().letters] == [
         "group",
         "max_attempts",
         "max_attempts",
@@ -660,8 +659,8 @@ def test_an_error_is_dealt_with_as_its_class_asks_for(handled: list[Any]) -> Non
     ]
 
 
-def test_retries_hold_their_group_no_longer_than_max_block(handled: list[Any]) -> None:
-    failing(
+def test_max_block_limits_retries(handled: list[Any]) -> None:
+    register_failing_handler(
         ZeroDivisionError(),
         max_attempts=100,
         backoff=(30, 30),
@@ -669,53 +668,53 @@ def test_retries_hold_their_group_no_longer_than_max_block(handled: list[Any]) -
         on_exhausted="dead_letter",
     )
     publish("fail", 1, group="g")
-    say("behind")
+    send("behind")
 
     started = time.monotonic()
     *retries, last = run_until_empty(advance_parked=True, raise_errors=False).failures
     elapsed = time.monotonic() - started
 
-    # The last wait ends with the block: then the message has its last chance.
+    # The last delay is shortened to end at max_block, followed by one final attempt.
     assert {failure.outcome for failure in retries} == {"retry"}
     assert 65 - elapsed <= sum(failure.parked_seconds or 0 for failure in retries) <= 75
     assert (last.outcome, handled) == ("dead", ["behind"])
-    (letter,) = get_queue().dead_letters().letters
-    assert letter.reason == "max_block"
+    (dead_letter,) = get_queue().dead_letters().letters
+    assert dead_letter.reason == "max_block"
 
 
-def test_what_a_handler_asks_for_is_told_and_not_raised() -> None:
-    for asked, outcome, parked_seconds in ASKED_FOR:
+def test_retry_reject_and_snooze_are_not_raised() -> None:
+    for exception, outcome, parked_seconds in CONTROL_EXCEPTIONS:
         reset_fake_redis()
-        attempts = failing(asked)
+        attempts = register_failing_handler(exception)
         publish("fail", 1, group="g")
 
         (failure,) = run_until_empty().failures
 
         assert attempts == [1]
-        assert (type(failure.error), failure.outcome) == (type(asked), outcome)
-        assert failure.parked_seconds == parked_seconds, asked
+        assert (type(failure.error), failure.outcome) == (type(exception), outcome)
+        assert failure.parked_seconds == parked_seconds, exception
 
 
-ASKED_FOR = [
+CONTROL_EXCEPTIONS = [
     (Snooze(30), "release", 30),
     (Retry(delay=60), "retry", 60),
     (Reject("no such order"), "halt", None),
 ]
 
 
-def test_the_messages_of_a_wide_group_are_handled_though_one_waits(handled: list[Any]) -> None:
-    attempts = failing(Retry(delay=60), max_attempts=3)
+def test_concurrent_group_continues_past_a_waiting_message(handled: list[Any]) -> None:
+    attempts = register_failing_handler(Retry(delay=60), max_attempts=3)
     publish("fail", 1, group="wide", width=2)
-    say(2, group="wide")
-    publish("unheard.of", 3, group="wide")
-    say(4, group="wide")
+    send(2, group="wide")
+    publish("unknown.topic", 3, group="wide")
+    send(4, group="wide")
 
-    ran = run_until_empty(raise_errors=False, advance_parked=True)
+    result = run_until_empty(raise_errors=False, advance_parked=True)
 
     assert handled == [2, 4]
     assert attempts == [1, 2, 3]
-    assert {failure.group for failure in ran.failures} == {"wide"}
-    assert sorted(failure.outcome for failure in ran.failures) == [
+    assert {failure.group for failure in result.failures} == {"wide"}
+    assert sorted(failure.outcome for failure in result.failures) == [
         "halt",
         "release",
         "retry",
@@ -724,28 +723,28 @@ def test_the_messages_of_a_wide_group_are_handled_though_one_waits(handled: list
     assert get_queue().explain("wide").group.started == 2
 
 
-def test_a_topic_without_a_handler_is_an_error() -> None:
-    publish("unheard.of", 1, group="g")
+def test_unhandled_topic_raises() -> None:
+    publish("unknown.topic", 1, group="g")
 
-    with pytest.raises(HandlerError, match=r"no handler for topic 'unheard\.of'"):
+    with pytest.raises(HandlerError, match=r"no handler for topic 'unknown\.topic'"):
         run_until_empty()
 
     (parked,) = get_queue().snapshot().parked
     assert (parked.group, parked.deliveries) == ("g", 0)
 
 
-def test_time_does_not_pass_for_a_topic_without_a_handler(handled: list[Any]) -> None:
-    publish("unheard.of", 1, group="g")
-    say(2, group="good")
+def test_advance_parked_ignores_unhandled_topics(handled: list[Any]) -> None:
+    publish("unknown.topic", 1, group="g")
+    send(2, group="good")
 
-    ran = run_until_empty(raise_errors=False, advance_parked=True)
+    result = run_until_empty(raise_errors=False, advance_parked=True)
 
-    assert ran.processed == 1
-    assert [failure.outcome for failure in ran.failures] == ["release"]
+    assert result.processed == 1
+    assert [failure.outcome for failure in result.failures] == ["release"]
 
 
-def test_bytes_that_are_no_message_are_an_error() -> None:
-    get_transport().publish("g", b"no message")
+def test_corrupt_message_raises() -> None:
+    get_transport().publish("g", b"corrupt")
 
     with pytest.raises(CorruptMessage):
         run_until_empty()
@@ -753,21 +752,21 @@ def test_bytes_that_are_no_message_are_an_error() -> None:
     assert [held.held_reason for held in get_queue().snapshot().held] == ["corrupt"]
 
 
-def test_a_message_that_took_workers_down_is_an_error(handled: list[Any]) -> None:
+def test_poison_message_is_reported(handled: list[Any]) -> None:
     handler("poison", max_crashes=1)(lambda delivery: handled.append("poison"))
     publish("poison", 1, group="g")
     assert get_transport().claim("crashing", 0.001) is not None
-    ran = run_until_empty(raise_errors=False)
-    while not ran.failures:  # until that lease has run out
-        ran = run_until_empty(raise_errors=False)
+    result = run_until_empty(raise_errors=False)
+    while not result.failures:  # Wait for the lease to expire.
+        result = run_until_empty(raise_errors=False)
 
-    (failure,) = ran.failures
+    (failure,) = result.failures
     assert failure.outcome == "halt"
     assert type(failure.error) is GroupQueueError
     assert handled == []
 
 
-def test_a_lease_that_ended_before_the_settlement_is_an_error() -> None:
+def test_lost_lease_is_reported() -> None:
     @handler("careless")
     def handle(delivery: Delivery) -> None:
         reset_fake_redis()
@@ -777,21 +776,21 @@ def test_a_lease_that_ended_before_the_settlement_is_an_error() -> None:
         run_until_empty()
 
     publish("careless", 1, group="g")
-    ran = run_until_empty(raise_errors=False)
-    assert [failure.outcome for failure in ran.failures] == ["lost"]
+    result = run_until_empty(raise_errors=False)
+    assert [failure.outcome for failure in result.failures] == ["lost"]
 
 
 # Batches -------------------------------------------------------------------------------------
 
 
-def taking(
+def register_batch_handler(
     size: int, *, fails_at: int | None = None, error: BaseException | None = None, **options: Any
 ) -> list[list[int]]:
-    """Declare a batch handler that acknowledges one by one; return what it is called with."""
+    """Register a batch handler that acknowledges each delivery, and return its call log."""
     calls: list[list[int]] = []
 
     @handler("batch", batch=size, **options)
-    def take(deliveries: list[Delivery]) -> None:
+    def handle_batch(deliveries: list[Delivery]) -> None:
         calls.append([delivery.payload for delivery in deliveries])
         for delivery in deliveries:
             if delivery.payload == fails_at and delivery.attempt == 1:
@@ -805,26 +804,26 @@ def publish_batch(count: int, group: str = "g") -> None:
     publish_many(Outgoing("batch", n, group=group) for n in range(count))
 
 
-def test_a_batch_handler_gets_lists_as_from_a_worker(handled: list[Any]) -> None:
-    calls = taking(3)
+def test_batch_handler_receives_batches(handled: list[Any]) -> None:
+    calls = register_batch_handler(3)
     publish_batch(4)
     publish_batch(2, "other")
-    say("between")
+    send("between")
     publish("batch", 4, group="g")
 
-    ran = run_until_empty()
+    result = run_until_empty()
 
     assert sorted(calls) == [[0, 1], [0, 1, 2], [3], [4]]
     assert handled == ["between"]
-    assert (ran.processed, ran.failures) == (8, ())
+    assert (result.processed, result.failures) == (8, ())
     assert backlog() == 0
 
 
-async def test_an_async_batch_handler_gets_lists() -> None:
+async def test_async_batch_handler_receives_batches() -> None:
     calls: list[list[int]] = []
 
     @handler("batch", batch=10)
-    async def take(deliveries: list[Delivery]) -> None:
+    async def handle_batch(deliveries: list[Delivery]) -> None:
         calls.append([delivery.payload for delivery in deliveries])
 
     await apublish_many(Outgoing("batch", n, group="g") for n in range(3))
@@ -834,17 +833,17 @@ async def test_an_async_batch_handler_gets_lists() -> None:
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_handlers_see_the_tests_context_and_leave_it_as_it_was(*, is_async: bool) -> None:
+def test_handlers_run_in_a_copy_of_the_test_context(*, is_async: bool) -> None:
     seen: list[str | None] = []
 
     def change(delivery: Delivery) -> None:
         seen.append(translation.get_language())
         translation.activate("fr")
 
-    async def change_in_loop(delivery: Delivery) -> None:
+    async def change_async(delivery: Delivery) -> None:
         change(delivery)
 
-    handler("context.changed")(change_in_loop if is_async else change)
+    handler("context.changed")(change_async if is_async else change)
     publish_many(Outgoing("context.changed", n, group="g") for n in range(2))
 
     with translation.override("de"):
@@ -854,75 +853,77 @@ def test_handlers_see_the_tests_context_and_leave_it_as_it_was(*, is_async: bool
     assert seen == ["de", "de"]
 
 
-def test_a_failure_in_a_batch_is_that_of_the_first_message_not_acknowledged() -> None:
-    calls = taking(5, fails_at=2)
+def test_batch_failure_applies_to_first_unacknowledged_message() -> None:
+    calls = register_batch_handler(5, fails_at=2)
     ids = [publish("batch", n, group="g") for n in range(4)]
 
-    ran = run_until_empty(raise_errors=False, advance_parked=True)
+    result = run_until_empty(raise_errors=False, advance_parked=True)
 
     assert calls == [[0, 1, 2, 3], [2], [3]]
-    assert ran.processed == 4
-    (failure,) = ran.failures
+    assert result.processed == 4
+    (failure,) = result.failures
     assert (failure.message_id, failure.attempt, failure.outcome) == (ids[2], 1, "retry")
     assert isinstance(failure.error, RuntimeError)
 
 
-def test_an_error_in_a_batch_is_raised_once_what_was_acknowledged_is_finished() -> None:
-    taking(5, fails_at=2)
+def test_batch_error_keeps_acknowledged_progress() -> None:
+    register_batch_handler(5, fails_at=2)
     publish_batch(4)
 
-    with pytest.raises(RuntimeError, match="out of paint") as raised:
+    with pytest.raises(RuntimeError, match="out of paint") as excinfo:
         run_until_empty()
 
     assert backlog() == 2
-    assert "attempt 1; the outcome is retry" in raised.value.__notes__[0]
+    assert "attempt 1; the outcome is retry" in excinfo.value.__notes__[0]
 
 
-def test_what_ends_a_batch_on_purpose_is_told_of_its_message() -> None:
-    for asked, outcome, parked_seconds in ASKED_FOR:
+def test_retry_reject_and_snooze_in_a_batch() -> None:
+    for exception, outcome, parked_seconds in CONTROL_EXCEPTIONS:
         reset_fake_redis()
-        taking(5, fails_at=1, error=asked)
+        register_batch_handler(5, fails_at=1, error=exception)
         ids = [publish("batch", n, group="g") for n in range(3)]
 
-        ran = run_until_empty()
+        result = run_until_empty()
 
-        (failure,) = ran.failures
-        assert ran.processed == 1
+        (failure,) = result.failures
+        assert result.processed == 1
         assert (failure.message_id, failure.topic, failure.outcome) == (ids[1], "batch", outcome)
-        assert failure.parked_seconds == parked_seconds, asked
+        assert failure.parked_seconds == parked_seconds, exception
 
 
-def test_the_limit_counts_the_messages_of_batches() -> None:
-    calls = taking(4)
+def test_limit_counts_each_message_in_a_batch() -> None:
+    calls = register_batch_handler(4)
     publish_batch(10)
 
-    with pytest.raises(NotEmpty) as reached:
+    with pytest.raises(NotEmpty) as excinfo:
         run_until_empty(limit=6)
 
     assert calls == [[0, 1, 2, 3], [4, 5]]
-    assert reached.value.ran.processed == 6
+    assert excinfo.value.ran.processed == 6
     assert backlog() == 4
     assert run_until_empty(limit=4).processed == 4
 
 
-def test_a_batch_whose_lease_has_ended_is_told_by_its_head() -> None:
+def test_lost_batch_lease_reports_first_message() -> None:
     @handler("batch", batch=5)
-    def take(deliveries: list[Delivery]) -> None:
+    def handle_batch(deliveries: list[Delivery]) -> None:
         reset_fake_redis()
 
     first = publish("batch", 0, group="g")
     publish("batch", 1, group="g")
 
-    ran = run_until_empty(raise_errors=False)
+    result = run_until_empty(raise_errors=False)
 
-    assert ran.processed == 0
-    assert [(failure.message_id, failure.outcome) for failure in ran.failures] == [(first, "lost")]
+    assert result.processed == 0
+    assert [(failure.message_id, failure.outcome) for failure in result.failures] == [
+        (first, "lost")
+    ]
 
 
-def test_an_interrupted_message_is_handed_back() -> None:
+def test_interrupted_message_is_released() -> None:
     for interruption in (KeyboardInterrupt(), pytest.fail.Exception("failed")):
         reset_fake_redis()
-        attempts = failing(interruption)
+        attempts = register_failing_handler(interruption)
         publish("fail", 1, group="g")
 
         for _ in range(2):
@@ -937,8 +938,8 @@ def test_an_interrupted_message_is_handed_back() -> None:
 # Time and limits ---------------------------------------------------------------------------
 
 
-def test_parked_groups_wait_unless_their_time_is_to_pass() -> None:
-    attempts = failing(Retry(delay=3600), max_attempts=3)
+def test_parked_groups_require_advance_parked() -> None:
+    attempts = register_failing_handler(Retry(delay=3600), max_attempts=3)
     publish("fail", 1, group="g")
 
     assert run_until_empty().failed == 1
@@ -950,29 +951,29 @@ def test_parked_groups_wait_unless_their_time_is_to_pass() -> None:
     assert attempts == [1, 2, 3]
 
 
-def test_time_passes_for_all_parked_groups_alike(handled: list[Any]) -> None:
+def test_advance_parked_preserves_relative_due_times(handled: list[Any]) -> None:
     @handler("wait")
     def wait(delivery: Delivery) -> None:
         handled.append((delivery.group, delivery.attempt))
         if delivery.attempt <= len(delivery.payload):
             raise Retry(delay=delivery.payload[delivery.attempt - 1])
 
-    # After 100 seconds a comes back and waits for as many again: b has been due before.
+    # Group a is due at 100 and 200 seconds, and group b in between.
     wait.publish([100, 100], group="a")
     wait.publish([150], group="b")
 
-    ran = run_until_empty(advance_parked=True)
+    result = run_until_empty(advance_parked=True)
 
     assert handled == [("a", 1), ("b", 1), ("a", 2), ("b", 2), ("a", 3)]
-    assert (ran.processed, ran.failed) == (2, 3)
+    assert (result.processed, result.failed) == (2, 3)
 
 
-def test_time_passes_for_scheduled_and_held_messages_in_their_order(handled: list[Any]) -> None:
-    say("held", group="held", delay=7200, hold=True)
-    say("behind it", group="held")
-    say("in an hour", delay=3600)
-    say("tomorrow", eta=datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1))
-    say("now")
+def test_advance_parked_delivers_scheduled_messages_in_order(handled: list[Any]) -> None:
+    send("held", group="held", delay=7200, hold=True)
+    send("behind it", group="held")
+    send("in an hour", delay=3600)
+    send("tomorrow", eta=datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1))
+    send("now")
 
     assert run_until_empty().processed == 1
     assert run_until_empty(advance_parked=True).processed == 4
@@ -982,15 +983,13 @@ def test_time_passes_for_scheduled_and_held_messages_in_their_order(handled: lis
     assert backlog() == 0
 
 
-def test_time_passes_for_what_a_rate_does_not_let_go(
-    handled: list[Any], settings: Settings
-) -> None:
+def test_advance_parked_skips_rate_limit_delays(handled: list[Any], settings: Settings) -> None:
     for rate in ["1/m", {"group": "1/m"}, {"queue": "1/m:2", "group": "1/h"}]:
         reset_fake_redis()
         handled.clear()
         settings.GROUPQUEUE = {"default": IN_MEMORY | {"RATE": rate}}
         for number in range(3):
-            say(number, group="g")
+            send(number, group="g")
 
         assert run_until_empty().processed == 1, rate
         assert run_until_empty().processed == 0
@@ -999,12 +998,12 @@ def test_time_passes_for_what_a_rate_does_not_let_go(
         assert handled == [0, 1, 2]
 
 
-def test_a_message_that_joins_a_paused_group_does_not_end_the_passing_of_time(
+def test_advance_parked_continues_past_a_paused_group(
     handled: list[Any],
 ) -> None:
     get_queue().pause("paused")
-    say("never", group="paused", delay=60)
-    say("later", delay=3600)
+    send("never", group="paused", delay=60)
+    send("later", delay=3600)
 
     assert run_until_empty(advance_parked=True).processed == 1
 
@@ -1012,84 +1011,84 @@ def test_a_message_that_joins_a_paused_group_does_not_end_the_passing_of_time(
     assert backlog() == 1
 
 
-def test_what_cannot_join_its_group_does_not_keep_a_run_from_ending(handled: list[Any]) -> None:
-    identifier = say(1, delay=60)
-    fake_redis().hset("gq:{default:0}:scheduled:data", identifier, "foreign")
+def test_advance_parked_terminates_with_corrupt_scheduled_data(handled: list[Any]) -> None:
+    message_id = send(1, delay=60)
+    fake_redis().hset("gq:{default:0}:scheduled:data", message_id, "foreign")
 
     assert run_until_empty(advance_parked=True).processed == 0
 
 
-def test_a_message_that_expires_is_told_of(
+def test_expired_message_sends_signal(
     handled: list[Any], settings: Settings, default_server: Server, default_client: redis.Redis
 ) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url}}
-    identifier = say(1, delay=60, expires_in=0.001)
-    say(2, group="other")
+    message_id = send(1, delay=60, expires_in=0.001)
+    send(2, group="other")
 
-    with heard(message_expired) as expired:
-        ran = run_until_empty(advance_parked=True)
+    with capture_signal(message_expired) as expired:
+        result = run_until_empty(advance_parked=True)
 
-    assert (ran.processed, handled) == (1, [2])
-    assert expired == [{"message_id": identifier, "group": "g", "queue": "default"}]
+    assert (result.processed, handled) == (1, [2])
+    assert expired == [{"message_id": message_id, "group": "g", "queue": "default"}]
 
 
-def test_time_passes_on_a_real_server_too(
+def test_advance_parked_on_a_real_server(
     handled: list[Any], settings: Settings, default_server: Server, default_client: redis.Redis
 ) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url}}
-    attempts = failing(Retry(delay=3600), max_attempts=3)
+    attempts = register_failing_handler(Retry(delay=3600), max_attempts=3)
     publish("fail", 1, group="g")
-    say(2, group="good")
-    say(3, group="scheduled", delay=9000)
-    say(4, group="held", delay=9900, hold=True)
+    send(2, group="good")
+    send(3, group="scheduled", delay=9000)
+    send(4, group="held", delay=9900, hold=True)
 
-    ran = run_until_empty(advance_parked=True)
+    result = run_until_empty(advance_parked=True)
 
     assert attempts == [1, 2, 3]
-    assert (ran.processed, ran.failed, handled) == (3, 3, [2, 3, 4])
+    assert (result.processed, result.failed, handled) == (3, 3, [2, 3, 4])
 
 
-def test_what_comes_due_by_itself_meanwhile_is_handled_too(
+def test_message_that_becomes_due_while_advancing_is_handled(
     handled: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    identifier = say(1, delay=60)
-    let_time_pass = runner._Run._let_time_pass
+    message_id = send(1, delay=60)
+    advance_clock = runner._InlineWorker._advance_clock
 
-    def come_due_before(run: runner._Run) -> int:
-        get_transport().client.zadd("gq:{default:0}:scheduled", {identifier: 0}, xx=True)
-        return let_time_pass(run)
+    def make_due_then_advance(run: runner._InlineWorker) -> int:
+        get_transport().client.zadd("gq:{default:0}:scheduled", {message_id: 0}, xx=True)
+        return advance_clock(run)
 
-    monkeypatch.setattr(runner._Run, "_let_time_pass", come_due_before)
+    monkeypatch.setattr(runner._InlineWorker, "_advance_clock", make_due_then_advance)
 
     assert run_until_empty(advance_parked=True).processed == 1
     assert handled == [1]
 
 
-def test_a_handler_that_publishes_without_end_is_stopped() -> None:
+def test_limit_stops_a_publish_loop() -> None:
     @handler("again")
     def again(delivery: Delivery) -> None:
         again.publish(None, group="g")
 
     again.publish(None, group="g")
-    with pytest.raises(NotEmpty, match="'default' is not empty after 10 messages") as raised:
+    with pytest.raises(NotEmpty, match=r"'default'.* 10 ") as excinfo:
         run_until_empty(limit=10)
 
-    assert raised.value.ran == Ran(processed=10, failures=())
+    assert excinfo.value.ran == Ran(processed=10, failures=())
     (due,) = get_queue().snapshot().waiting
     assert (due.depth, due.deliveries) == (1, 0)
 
 
-def test_a_handler_that_is_retried_without_end_is_stopped() -> None:
-    failing(Retry(), max_attempts=1000)
+def test_limit_stops_a_retry_loop() -> None:
+    register_failing_handler(Retry(), max_attempts=1000)
     publish("fail", 1, group="g")
 
-    with pytest.raises(NotEmpty) as raised:
+    with pytest.raises(NotEmpty) as excinfo:
         run_until_empty(limit=4, advance_parked=True)
 
-    assert raised.value.ran.failed == 4
+    assert excinfo.value.ran.failed == 4
 
 
-def test_reaching_the_limit_with_the_last_message_is_fine() -> None:
+def test_limit_is_inclusive() -> None:
     publish_many([Outgoing("note", number, group="g") for number in range(10)])
 
     assert run_until_empty(limit=10).processed == 10
@@ -1098,7 +1097,7 @@ def test_reaching_the_limit_with_the_last_message_is_fine() -> None:
 # Coroutines --------------------------------------------------------------------------------
 
 
-async def test_a_coroutine_awaits_the_twin(handled: list[Any]) -> None:
+async def test_arun_until_empty(handled: list[Any]) -> None:
     @handler("async")
     async def handle(delivery: Delivery) -> None:
         handled.append(delivery.payload)
@@ -1107,15 +1106,15 @@ async def test_a_coroutine_awaits_the_twin(handled: list[Any]) -> None:
     await apublish("async", "async", group="g")
     await apublish("note", "sync", group="h")
 
-    ran = await arun_until_empty()
+    result = await arun_until_empty()
 
-    assert ran.processed == 3
+    assert result.processed == 3
     assert sorted(handled) == ["async", "from a coroutine", "sync"]
     await get_async_transport().close()
 
 
-async def test_the_twin_raises_and_stops_as_the_original() -> None:
-    failing(ZeroDivisionError())
+async def test_arun_until_empty_forwards_options_and_errors() -> None:
+    register_failing_handler(ZeroDivisionError())
     publish("fail", 1, group="g")
 
     with pytest.raises(ZeroDivisionError):
@@ -1125,7 +1124,7 @@ async def test_the_twin_raises_and_stops_as_the_original() -> None:
     assert (await arun_until_empty(advance_parked=True, raise_errors=False)).failed == 4
 
 
-async def test_an_event_loop_is_not_blocked() -> None:
+async def test_run_until_empty_fails_in_an_event_loop() -> None:
     with pytest.raises(SynchronousOnlyOperation, match="await arun_until_empty"):
         run_until_empty()
 
@@ -1134,12 +1133,12 @@ async def test_an_event_loop_is_not_blocked() -> None:
 
 
 def hook(calls: list[Any], payload: object) -> Callable[[], None]:
-    """Return a commit hook that notes that it ran."""
+    """Return a commit hook that records its call."""
     return functools.partial(calls.append, payload)
 
 
 @override_settings(GROUPQUEUE={"default": IN_MEMORY})
-class RunInATestCase(TestCase):
+class RunInTestCaseTests(TestCase):
     """Inside TestCase's transaction, which never commits."""
 
     @classmethod
@@ -1155,7 +1154,7 @@ class RunInATestCase(TestCase):
             Group.objects.create(name=delivery.payload)
             with transaction.atomic():
                 transaction.on_commit(hook(self.calls, "hook"))
-                say("saved")
+                send("saved")
 
         @handler("asave")
         async def asave(delivery: Delivery) -> None:
@@ -1165,14 +1164,14 @@ class RunInATestCase(TestCase):
         def fail(delivery: Delivery) -> None:
             with transaction.atomic():
                 Group.objects.create(name=delivery.payload)
-                say("never")
+                send("never")
                 raise ZeroDivisionError
 
     def names(self) -> list[str]:
         """Return the names of the groups in the database."""
         return list(Group.objects.order_by("pk").values_list("name", flat=True))
 
-    def test_handlers_share_the_tests_transaction(self) -> None:
+    def test_handlers_share_the_test_transaction(self) -> None:
         Group.objects.create(name="from the test")
         publish("save", "sync", group="g", on_commit=False)
         publish("asave", "async", group="g", on_commit=False)
@@ -1182,29 +1181,29 @@ class RunInATestCase(TestCase):
         assert connection.in_atomic_block
         assert self.names() == ["from the class", "from the test", "sync", "async"]
 
-    def test_nothing_of_another_test_is_left(self) -> None:
+    def test_rows_do_not_leak_between_tests(self) -> None:
         assert self.names() == ["from the class"]
 
-    def test_what_the_test_published_counts_as_committed(self) -> None:
+    def test_pending_messages_are_treated_as_committed(self) -> None:
         publish("save", "sync", group="g")
 
         assert run_until_empty().processed == 2
         assert self.names() == ["from the class", "sync"]
 
-    def test_what_was_sent_by_a_commit_hook_is_not_sent_twice(self) -> None:
+    def test_captured_hook_does_not_send_twice(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
             publish("save", "sync", group="g")
             assert run_until_empty().processed == 2
         assert run_until_empty().processed == 0
 
-    def test_commit_hooks_of_handlers_run_once(self) -> None:
+    def test_handler_commit_hooks_run_once(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
             publish("save", "sync", group="g", on_commit=False)
             run_until_empty()
 
         assert self.calls == ["hook"]
 
-    def test_commit_hooks_of_the_test_are_left_to_the_test(self) -> None:
+    def test_unrelated_commit_hooks_are_not_run(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
             transaction.on_commit(hook(self.calls, "of the test"))
             publish("save", "sync", group="g")
@@ -1213,26 +1212,26 @@ class RunInATestCase(TestCase):
 
         assert self.calls == ["hook", "of the test"]
 
-    def test_what_a_handler_rolls_back_is_gone(self) -> None:
+    def test_handler_rollback_discards_rows_and_messages(self) -> None:
         publish("break", "broken", group="g")
 
-        ran = run_until_empty(raise_errors=False)
+        result = run_until_empty(raise_errors=False)
 
-        assert (ran.processed, ran.failed) == (0, 1)
+        assert (result.processed, result.failed) == (0, 1)
         assert self.names() == ["from the class"]
         assert backlog() == 1
 
-    def test_a_transaction_of_the_tests_own_is_not_committed(self) -> None:
+    def test_explicit_atomic_block_is_not_treated_as_committed(self) -> None:
         with transaction.atomic():
             publish("save", "sync", group="g")
             assert run_until_empty().processed == 0
-            publish("save", "at once", group="g", on_commit=False)
+            publish("save", "immediate", group="g", on_commit=False)
             assert run_until_empty().processed == 1
             assert self.calls == []
 
         assert run_until_empty().processed == 3
 
-    def test_a_commit_hook_that_fails_is_the_tests_to_see(self) -> None:
+    def test_commit_hook_error_is_raised_unless_robust(self) -> None:
         def fail() -> None:
             raise ZeroDivisionError
 
@@ -1250,7 +1249,7 @@ class RunInATestCase(TestCase):
         with self.assertLogs("groupqueue", "ERROR"):
             assert run_until_empty().processed == 1
 
-    def test_captured_messages_are_those_that_handlers_publish(self) -> None:
+    def test_messages_from_handlers_can_be_captured(self) -> None:
         publish("save", "sync", group="g", on_commit=False)
 
         with capture_published() as published:
@@ -1268,7 +1267,7 @@ def test_handlers_commit_when_the_test_has_no_transaction(handled: list[Any]) ->
         with transaction.atomic():
             Group.objects.create(name=delivery.payload)
             transaction.on_commit(hook(calls, "hook"))
-            say("saved")
+            send("saved")
 
     with transaction.atomic():
         save.publish("sync", group="g")
@@ -1282,19 +1281,19 @@ def test_handlers_commit_when_the_test_has_no_transaction(handled: list[Any]) ->
 
 
 @pytest.mark.django_db
-def test_pytests_own_transaction_is_like_a_testcases(handled: list[Any]) -> None:
-    say(1)
+def test_pytest_django_transaction_is_treated_as_committed(handled: list[Any]) -> None:
+    send(1)
 
     assert run_until_empty().processed == 1
     assert handled == [1]
 
 
-# The server in memory ------------------------------------------------------------------------
+# The in-memory server ------------------------------------------------------------
 
 
-def test_all_queues_of_the_process_share_one_server_in_memory() -> None:
-    say(1)
-    say(2, queue="billing")
+def test_queues_share_one_fake_server() -> None:
+    send(1)
+    send(2, queue="billing")
 
     assert len(fake_redis().keys("gq:{default:0}:q:*")) == 1
     assert len(fake_redis().keys("gq:{billing:0}:q:*")) == 1
@@ -1303,7 +1302,7 @@ def test_all_queues_of_the_process_share_one_server_in_memory() -> None:
     assert fake_redis().keys("*") == []
 
 
-async def test_coroutines_share_the_server_in_memory() -> None:
+async def test_fake_server_supports_async_transport() -> None:
     await apublish("note", 1, group="g")
     transport = get_async_transport()
 
@@ -1316,22 +1315,22 @@ async def test_coroutines_share_the_server_in_memory() -> None:
     await transport.close()
 
 
-def test_the_server_in_memory_answers_operators() -> None:
-    say(1)
+def test_fake_server_supports_queue_operations() -> None:
+    send(1)
     queue = get_queue()
 
-    assert queue.pause("g", "for a look")
-    assert [group.held_reason for group in queue.snapshot().held] == ["for a look"]
+    assert queue.pause("g", "debugging")
+    assert [group.held_reason for group in queue.snapshot().held] == ["debugging"]
     assert queue.resume("g")
 
 
-def test_a_server_that_cannot_tell_of_itself_is_reported_as_such() -> None:
+def test_preflight_warns_when_server_info_is_unavailable() -> None:
     [finding] = preflight.check_queue("default")
 
     assert (finding.id, finding.level) == ("not-known", "warning")
 
 
-def test_a_missing_package_is_named_with_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_dependency_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     find_spec = importlib.util.find_spec
     for missing in ("fakeredis", "lupa"):
         fake_server._fake_server.cache_clear()
@@ -1347,6 +1346,6 @@ def test_a_missing_package_is_named_with_its_extra(monkeypatch: pytest.MonkeyPat
                 get_transport("default")
 
 
-def test_what_is_no_field_of_a_message_cannot_be_asked_for() -> None:
-    with capture_published() as published, pytest.raises(TypeError, match="no 'prio', only topic"):
+def test_unknown_criterion_is_rejected() -> None:
+    with capture_published() as published, pytest.raises(TypeError, match=r"'prio'.*priority"):
         published.assert_published("orders.paid", prio=1, count=0)

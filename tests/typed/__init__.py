@@ -1,1 +1,1 @@
-"""Code that is checked by mypy and never run: do the public types say what they should?"""
+"""Static tests for the public type hints. mypy checks these modules; they are never run."""

@@ -1,6 +1,6 @@
-"""Which functions may be declared as handlers, in the eyes of a type checker?
+"""Type checks for `@handler`.
 
-An ignored error is one that mypy must find; it tells when there is none to ignore.
+Each ignore comment marks an expected error: mypy fails if the comment is unused.
 """
 
 from __future__ import annotations
@@ -32,8 +32,6 @@ async def many_async(deliveries: list[Delivery]) -> None:
 
 @dataclass
 class OrderPaid:
-    """A type of payloads."""
-
     order: int
 
 
@@ -57,7 +55,7 @@ def plain(delivery: Delivery) -> None:
 def takes_any(delivery: Delivery[object]) -> None: ...
 
 
-def pass_on(delivery: Delivery[OrderPaid], plain: Delivery) -> None:
+def check_covariance(delivery: Delivery[OrderPaid], plain: Delivery) -> None:
     takes_any(delivery)
     typed(delivery)
     typed(plain)
@@ -70,17 +68,17 @@ assert_type(many, Handler[int])
 assert_type(many_async, Handler[Coroutine[Any, Any, None]])
 
 
-@handler("mistaken", batch=100)  # type: ignore[arg-type]
+@handler("invalid", batch=100)  # type: ignore[arg-type]
 def takes_one(delivery: Delivery) -> None: ...
 
 
-@handler("mistaken.too")  # type: ignore[arg-type]
+@handler("invalid.list")  # type: ignore[arg-type]
 def takes_many(deliveries: list[Delivery]) -> None: ...
 
 
-@handler("mistaken.type")
-def reads_what_is_not_there(delivery: Delivery[OrderPaid]) -> object:
+@handler("invalid.type")
+def reads_unknown_field(delivery: Delivery[OrderPaid]) -> object:
     return delivery.payload.number  # type: ignore[attr-defined]
 
 
-handler("mistaken.as.well", batch="many")  # type: ignore[call-overload]
+handler("invalid.batch", batch="many")  # type: ignore[call-overload]

@@ -1,4 +1,4 @@
-"""What does a type checker know of tasks with groups?"""
+"""Type checks for `@task`."""
 
 from __future__ import annotations
 

@@ -1,1 +1,4 @@
-"""An app of a project that a real worker runs."""
+"""A sample app written for an earlier release, which `test_surface.py` runs in a real worker.
+
+It must also run against that release, so keep the API names that it uses.
+"""

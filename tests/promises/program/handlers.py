@@ -1,4 +1,7 @@
-"""What are a program's receivers and log handlers told? Prints it, a line of JSON each."""
+"""Print the fields of every signal and log record as JSON lines.
+
+Written for an earlier release: keep the API names that it uses.
+"""
 
 from __future__ import annotations
 
@@ -15,37 +18,33 @@ from groupqueue import Delivery, Reject, get_queue, handler, signals
 
 @handler("program.eventful", on_error={KeyError: "dead_letter"})
 def handle(delivery: Delivery) -> None:
-    """End the delivery in the way that the message asks for."""
+    """Trigger the outcome named in the payload."""
     match delivery.payload:
         case "publish":
             handle.publish("succeed", group=delivery.group)
         case "halt":
-            raise Reject("asked to")
+            raise Reject("requested")
         case "die":
-            raise KeyError("asked to")
+            raise KeyError("requested")
         case "lose the lease":
             get_queue().purge(delivery.group)
 
 
-def tell(kind: str, name: str, fields: list[str]) -> None:
-    """Print that something has come, and what with it; in one go, as threads do it at once."""
+def print_event(kind: str, name: str, fields: list[str]) -> None:
+    """Print an event with a single write, so that output from threads doesn't interleave."""
     os.write(1, f"{json.dumps([kind, name, fields])}\n".encode())
 
 
 def receive(name: str, sender: object, signal: Signal, **arguments: Any) -> None:
-    """Take any signal."""
-    tell("signal", name, sorted(arguments))
+    print_event("signal", name, sorted(arguments))
 
 
-class SignalThread(logging.Handler):
-    """Takes any record."""
-
+class PrintingHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        """Print what it has beside its text."""
-        tell("record", record.getMessage(), sorted(vars(record)))
+        print_event("record", record.getMessage(), sorted(vars(record)))
 
 
 for name, signal in vars(signals).items():
     if isinstance(signal, Signal):
         signal.connect(functools.partial(receive, name), weak=False)
-logging.getLogger("groupqueue").addHandler(SignalThread())
+logging.getLogger("groupqueue").addHandler(PrintingHandler())

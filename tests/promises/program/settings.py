@@ -1,8 +1,8 @@
-"""With which settings does the worker run? Those of the suite, with the app beside this file."""
+"""The test settings with the sample app installed."""
 
 from __future__ import annotations
 
-from tests.settings import *  # noqa: F403 - as a project's settings for tests do it
-from tests.settings import INSTALLED_APPS as OF_THE_SUITE
+from tests.settings import *  # noqa: F403
+from tests.settings import INSTALLED_APPS as BASE_APPS
 
-INSTALLED_APPS = [*OF_THE_SUITE, "tests.promises.program"]
+INSTALLED_APPS = [*BASE_APPS, "tests.promises.program"]
