@@ -1,4 +1,4 @@
-"""Does a lease of several messages keep their order and their counters, and hold up no other?"""
+"""Tests for leases that contain a batch of messages."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from tests.transport.shards import Shard
 MEGABYTE = 1024 * 1024
 HOUR_MS = 3_600_000
 
-# Ways in which a lease is handed back unhandled.
-HANDED_BACK: dict[str, Callable[[Shard], Awaitable[object]]] = {
+# Ways to release a lease without handling it.
+RELEASE_METHODS: dict[str, Callable[[Shard], Awaitable[object]]] = {
     "recover": lambda shard: shard.transport.recover("worker", 0),
     "release": lambda shard: shard.perform(calls.release, "group"),
 }
 
 
-async def take(shard: Shard, batch: int = 5) -> list[Lease]:
+async def fetch(shard: Shard, batch: int = 5) -> list[Lease]:
     return (await shard.turn(batch=batch)).leases
 
 
@@ -38,35 +38,35 @@ def payloads(lease: Lease) -> list[bytes]:
     return [lease.payload, *(leased.payload for leased in lease.rest)]
 
 
-def note(shard: Shard) -> bytes | None:
+def get_batch_record(shard: Shard) -> bytes | None:
     return shard.redis.get(shard.named("batch:group"))
 
 
-async def numbers(shard: Shard, count: int = 8) -> list[str]:
+async def publish_numbers(shard: Shard, count: int = 8) -> list[str]:
     """Publish messages 0, 1, … to `group`; return their ids."""
     return await shard.publish_many([("group", b"%d" % number, 0) for number in range(count)])
 
 
-async def test_a_lease_takes_up_to_batch_messages_in_order(shard: Shard):
-    ids = await numbers(shard)
+async def test_lease_takes_batch_in_order(shard: Shard):
+    ids = await publish_numbers(shard)
     await shard.publish("other", b"x")
 
-    first, other = await take(shard, batch=5)
+    first, other = await fetch(shard, batch=5)
 
     assert payloads(first) == [b"0", b"1", b"2", b"3", b"4"]
     assert [first.id, *(leased.id for leased in first.rest)] == ids[:5]
     assert not first.is_alone
-    # A group with fewer messages gives what it has; of the first, no worker gets more.
+    # A smaller group yields a smaller batch, and a leased group cannot be claimed again.
     assert (payloads(other), other.rest) == ([b"x"], ())
     assert stat(shard, "delivered") == 6
-    assert await take(shard) == []
+    assert await fetch(shard) == []
 
 
-# Ending a lease, with so many messages done before the one that the outcome is about ------------
+# Settling part of a batch -----------------------------------------------------------------
 
 
-async def test_what_is_done_of_a_batch_is_gone_and_the_rest_handed_back_uncounted(shard: Shard):
-    for name, end, left, next_one, counted in (
+async def test_partial_settlement_releases_rest_of_batch(shard: Shard):
+    for name, make_settlement, remaining, expected_next, expected_stats in (
         ("ack all", lambda lease: Settlement.ack(lease, 5), 3, (b"5", 1, 0), (5, 0)),
         ("ack some", lambda lease: Settlement.ack(lease, 2), 6, (b"2", 1, 0), (2, 3)),
         ("retry", lambda lease: Settlement.retry(lease, 0, done=2), 6, (b"2", 2, 1), (2, 2)),
@@ -76,56 +76,56 @@ async def test_what_is_done_of_a_batch_is_gone_and_the_rest_handed_back_uncounte
         ("halt", lambda lease: Settlement.halt(lease, "why", done=2), 6, (b"2", 1, 0), (2, 2)),
     ):
         with shard.row(name):
-            await numbers(shard)
-            [lease] = await take(shard, batch=5)
+            await publish_numbers(shard)
+            [lease] = await fetch(shard, batch=5)
 
-            assert await settle(shard, end(lease)) == ("ok", left)
+            assert await settle(shard, make_settlement(lease)) == ("ok", remaining)
 
-            assert note(shard) is None
-            assert (stat(shard, "acked"), stat(shard, "released")) == counted
+            assert get_batch_record(shard) is None
+            assert (stat(shard, "acked"), stat(shard, "released")) == expected_stats
             assert stat(shard, "delivered") == 5
             if name == "halt":
-                assert await take(shard) == []
+                assert await fetch(shard) == []
                 assert await shard.perform(calls.resume, "group")
-            [following] = await take(shard, batch=2)
-            assert (following.payload, following.deliveries, following.failures) == next_one
-            assert following.crashes == 0
-            # What failed goes alone: should it be at fault for others' failing, it is found.
-            assert len(payloads(following)) == (1 if name == "retry" else 2)
+            [next_lease] = await fetch(shard, batch=2)
+            assert (next_lease.payload, next_lease.deliveries, next_lease.failures) == expected_next
+            assert next_lease.crashes == 0
+            # A failed message is retried on its own, in case it caused the batch to fail.
+            assert len(payloads(next_lease)) == (1 if name == "retry" else 2)
 
 
-async def test_a_dead_letter_behind_finished_messages_is_that_message(shard: Shard):
-    ids = await numbers(shard)
-    [lease] = await take(shard, batch=5)
+async def test_only_failed_message_of_batch_is_dead_lettered(shard: Shard):
+    ids = await publish_numbers(shard)
+    [lease] = await fetch(shard, batch=5)
 
     await settle(shard, Settlement.dead(lease, "why", "boom", done=2))
 
-    [(_, letter)] = shard.redis.xrange(shard.named("dead"))
-    assert letter[b"element"][:32].decode() == ids[2]
-    assert (letter[b"deliveries"], letter[b"failures"]) == (b"1", b"1")
+    [(_, dead_letter)] = shard.redis.xrange(shard.named("dead"))
+    assert dead_letter[b"element"][:32].decode() == ids[2]
+    assert (dead_letter[b"deliveries"], dead_letter[b"failures"]) == (b"1", b"1")
 
 
-async def test_more_than_a_lease_holds_cannot_be_done(shard: Shard):
-    await numbers(shard)
-    [lease] = await take(shard, batch=3)
+async def test_done_count_outside_batch_is_rejected(shard: Shard):
+    await publish_numbers(shard)
+    [lease] = await fetch(shard, batch=3)
     before = shard.dump()
 
-    for end in (
+    for settlement in (
         Settlement.ack(lease, 0),
         Settlement.ack(lease, 4),
         Settlement.retry(lease, 0, done=3),
         Settlement.release(lease, done=-1),
     ):
         with pytest.raises(InvalidArgument):
-            await shard.turn(end)
+            await shard.turn(settlement)
     assert shard.dump() == before
 
 
-async def test_a_stale_token_takes_nothing_of_the_batch(shard: Shard):
-    await numbers(shard)
-    [stale] = await take(shard, batch=5)
+async def test_stale_token_cannot_settle_batch(shard: Shard):
+    await publish_numbers(shard)
+    [stale] = await fetch(shard, batch=5)
     shard.expire_lease("group")
-    await take(shard)
+    await fetch(shard)
     before = shard.dump()
 
     assert await settle(shard, Settlement.ack(stale, 5)) == ("stale", 0)
@@ -134,84 +134,84 @@ async def test_a_stale_token_takes_nothing_of_the_batch(shard: Shard):
     assert shard.dump() == before
 
 
-async def test_acking_and_nacking_by_themselves_know_leases_of_several(shard: Shard):
-    await numbers(shard)
-    [lease] = await take(shard, batch=3)
+async def test_ack_and_nack_support_batches(shard: Shard):
+    await publish_numbers(shard)
+    [lease] = await fetch(shard, batch=3)
     assert await shard.transport.ack(lease) == 5
-    [lease] = await take(shard, batch=3)
+    [lease] = await fetch(shard, batch=3)
 
     assert await shard.transport.nack(lease) == 5
 
-    assert note(shard) is None
-    [again] = await take(shard, batch=3)
-    assert (payloads(again), again.failures) == ([b"3"], 1)
+    assert get_batch_record(shard) is None
+    [redelivered] = await fetch(shard, batch=3)
+    assert (payloads(redelivered), redelivered.failures) == ([b"3"], 1)
 
 
-async def test_a_batch_handed_back_as_a_whole_is_uncounted_and_goes_together_again(shard: Shard):
-    for name, hand_back in HANDED_BACK.items():
+async def test_released_batch_is_redelivered_as_batch(shard: Shard):
+    for name, release in RELEASE_METHODS.items():
         with shard.row(name):
-            await numbers(shard)
-            await take(shard, batch=4)
+            await publish_numbers(shard)
+            await fetch(shard, batch=4)
 
-            assert await hand_back(shard) == 1
+            assert await release(shard) == 1
 
             assert stat(shard, "released") == stat(shard, "delivered") == 4
-            [again] = await take(shard, batch=4)
-            assert len(payloads(again)) == 4
-            assert again.deliveries == 1
+            [redelivered] = await fetch(shard, batch=4)
+            assert len(payloads(redelivered)) == 4
+            assert redelivered.deliveries == 1
 
 
 # After a crash ------------------------------------------------------------------------------
 
 
-async def test_after_a_crash_each_of_those_in_flight_goes_alone_until_all_have_ended(shard: Shard):
-    await numbers(shard)
-    await take(shard, batch=3)
+async def test_crashed_batch_is_redelivered_individually(shard: Shard):
+    await publish_numbers(shard)
+    await fetch(shard, batch=3)
     shard.expire_lease("group")
 
     for number in range(3):
-        # That is not over when a lease is handed back.
-        for hand_back in (*HANDED_BACK.values(), None):
-            [lease] = await take(shard, batch=3)
+        # Releasing the lease does not end the isolation.
+        for release in (*RELEASE_METHODS.values(), None):
+            [lease] = await fetch(shard, batch=3)
             assert payloads(lease) == [b"%d" % number]
             assert lease.is_alone
-            # Only the head can be blamed at first; it is not for those that follow it.
+            # The crash only counts against the head.
             assert lease.crashes == (1 if number == 0 else 0)
-            if hand_back:
-                assert await hand_back(shard) == 1
+            if release:
+                assert await release(shard) == 1
         await settle(shard, Settlement.ack(lease))
 
-    [lease] = await take(shard, batch=3)
+    [lease] = await fetch(shard, batch=3)
     assert payloads(lease) == [b"3", b"4", b"5"]
     assert not lease.is_alone
 
 
-async def test_the_guilty_one_of_a_batch_is_exhausted_and_the_others_are_not(shard: Shard):
-    await numbers(shard, 4)
+async def test_only_poison_message_of_batch_is_exhausted(shard: Shard):
+    await publish_numbers(shard, 4)
     crashes: dict[bytes, int] = {}
     done: list[bytes] = []
 
     for _ in range(40):
-        if not (leases := await take(shard, batch=4)):
+        if not (leases := await fetch(shard, batch=4)):
             break
         [lease] = leases
         if lease.crashes >= 3:
             crashes[lease.payload] = lease.crashes
             await settle(shard, Settlement.dead(lease, "poison"))
         elif b"2" in payloads(lease):
-            shard.expire_lease("group")  # it takes its worker down
+            shard.expire_lease("group")  # Simulate a worker crash.
         else:
             done += payloads(lease)
             await settle(shard, Settlement.ack(lease, len(payloads(lease))))
 
     assert done == [b"0", b"1", b"3"]
     assert crashes == {b"2": 3}
-    assert note(shard) is None
+    assert get_batch_record(shard) is None
 
 
-async def test_what_goes_alone_counts_as_one_delivery_and_once_for_a_rate(shard: Shard):
-    await numbers(shard, 3)
-    await take(shard, batch=3)
+async def test_isolated_message_counts_once_in_stats_and_rate_limit(shard: Shard):
+    await publish_numbers(shard, 3)
+    await fetch(shard, batch=3)
     shard.expire_lease("group")
     rates = Rates(group=Rate(3_600_000_000, 2))
 
@@ -224,20 +224,20 @@ async def test_what_goes_alone_counts_as_one_delivery_and_once_for_a_rate(shard:
     assert (await shard.turn(Settlement.ack(second), batch=3, rates=rates)).leases == []
 
 
-async def test_a_dead_letter_ends_going_alone(shard: Shard):
-    await numbers(shard)
-    await take(shard, batch=4)
+async def test_dead_lettering_ends_isolation(shard: Shard):
+    await publish_numbers(shard)
+    await fetch(shard, batch=4)
     shard.expire_lease("group")
-    [lease] = await take(shard, batch=4)
+    [lease] = await fetch(shard, batch=4)
 
     await settle(shard, Settlement.dead(lease, "poison"))
 
-    [following] = await take(shard, batch=4)
-    assert len(payloads(following)) == 4
+    [next_lease] = await fetch(shard, batch=4)
+    assert len(payloads(next_lease)) == 4
 
 
-async def test_what_is_noted_of_a_batch_ends_by_itself_and_lasts_with_its_lease(shard: Shard):
-    await numbers(shard)
+async def test_renewal_extends_batch_record_ttl(shard: Shard):
+    await publish_numbers(shard)
     [lease] = (await shard.turn(batch=4, visibility=60)).leases
     assert 0 < shard.redis.pttl(shard.named("batch:group")) <= HOUR_MS
     shard.redis.pexpire(shard.named("batch:group"), HOUR_MS // 2)
@@ -247,98 +247,98 @@ async def test_what_is_noted_of_a_batch_ends_by_itself_and_lasts_with_its_lease(
     assert HOUR_MS // 2 < shard.redis.pttl(shard.named("batch:group")) <= HOUR_MS
 
 
-# What ends a batch ----------------------------------------------------------------------------
+# Batch limits -----------------------------------------------------------------------------
 
 
-async def test_an_expired_message_ends_a_batch_and_is_dropped_once_it_is_the_head(shard: Shard):
+async def test_batch_stops_before_expired_message(shard: Shard):
     await shard.publish("group", b"0", b"1")
     [expired] = await send_expired(shard, expiring("group"))
     await shard.publish("group", b"3")
 
-    [lease] = await take(shard, batch=10)
+    [lease] = await fetch(shard, batch=10)
     assert payloads(lease) == [b"0", b"1"]
-    turned = await shard.turn(Settlement.ack(lease, 2), batch=10)
+    result = await shard.turn(Settlement.ack(lease, 2), batch=10)
 
-    assert [gone.id for gone in turned.expired] == [expired]
-    assert [payloads(lease) for lease in turned.leases] == [[b"3"]]
+    assert [removed.id for removed in result.expired] == [expired]
+    assert [payloads(lease) for lease in result.leases] == [[b"3"]]
 
 
-async def test_a_held_message_ends_a_batch(shard: Shard):
+async def test_batch_stops_before_held_message(shard: Shard):
     await shard.publish("group", b"0", b"1")
     await send(shard, held("group"))
     await shard.publish("group", b"3")
 
-    [lease] = await take(shard, batch=10)
+    [lease] = await fetch(shard, batch=10)
 
     assert payloads(lease) == [b"0", b"1"]
 
 
-async def test_a_turn_leases_no_more_than_some_megabytes(shard: Shard):
+async def test_fetch_is_limited_by_payload_size(shard: Shard):
     body = b"x" * MEGABYTE
     await shard.publish_many([(f"group-{number}", body, 0) for number in range(6)])
-    turned = await shard.turn()
-    assert len(turned.leases) == 4
-    assert turned.wait_ms == 0  # another worker takes the others at once
+    result = await shard.turn()
+    assert len(result.leases) == 4
+    assert result.wait_ms == 0  # The remaining groups are still due.
 
     shard.redis.flushdb()
     await shard.publish_many([("group", body, 0)] * 20)
     await shard.publish("other", b"small")
-    [lease] = await take(shard, batch=20)
+    [lease] = await fetch(shard, batch=20)
     assert 4 <= len(payloads(lease)) <= 17
 
 
-async def test_a_batch_of_a_thousand_is_taken_in_few_commands(real_shard: Shard):
-    await numbers(real_shard, 1000)
-    found: list[Lease] = []
+async def test_large_batch_needs_few_commands(real_shard: Shard):
+    await publish_numbers(real_shard, 1000)
+    leases: list[Lease] = []
 
-    async def take_all() -> None:
-        found.extend(await take(real_shard, batch=1000))
+    async def fetch_all() -> None:
+        leases.extend(await fetch(real_shard, batch=1000))
 
-    assert (await real_shard.count(take_all()))["cmdstat_lrange"] <= 2
-    assert [len(payloads(lease)) for lease in found] == [1000]
-
-
-# Dead letters that come back meanwhile ----------------------------------------------------------
+    assert (await real_shard.count(fetch_all()))["cmdstat_lrange"] <= 2
+    assert [len(payloads(lease)) for lease in leases] == [1000]
 
 
-async def dead_letter(shard: Shard) -> None:
-    """Set the first of a group's messages aside."""
+# Redriving during a lease -----------------------------------------------------------------
+
+
+async def create_dead_letter(shard: Shard) -> None:
+    """Publish a message and dead-letter it."""
     await shard.publish("group", b"dead")
     await settle(shard, Settlement.dead(await shard.claim(), "why"))
 
 
-async def test_a_redriven_message_goes_behind_all_that_a_lease_holds(shard: Shard):
-    await dead_letter(shard)
-    await numbers(shard)
-    [lease] = await take(shard, batch=3)
+async def test_redrive_inserts_after_leased_batch(shard: Shard):
+    await create_dead_letter(shard)
+    await publish_numbers(shard)
+    [lease] = await fetch(shard, batch=3)
 
     assert await shard.redrive() == 1
     assert await settle(shard, Settlement.ack(lease, 3)) == ("ok", 6)
 
-    [following] = await take(shard, batch=3)
-    assert payloads(following) == [b"dead", b"3", b"4"]
+    [next_lease] = await fetch(shard, batch=3)
+    assert payloads(next_lease) == [b"dead", b"3", b"4"]
 
 
-async def test_a_redriven_message_goes_right_behind_one_that_goes_alone(shard: Shard):
-    await dead_letter(shard)
-    await numbers(shard)
-    await take(shard, batch=3)
+async def test_redrive_inserts_after_isolated_message(shard: Shard):
+    await create_dead_letter(shard)
+    await publish_numbers(shard)
+    await fetch(shard, batch=3)
     shard.expire_lease("group")
-    [lease] = await take(shard, batch=3)
+    [lease] = await fetch(shard, batch=3)
 
     assert await shard.redrive() == 1
     await settle(shard, Settlement.ack(lease))
 
-    [following] = await take(shard, batch=3)
-    assert payloads(following) == [b"dead"]
+    [next_lease] = await fetch(shard, batch=3)
+    assert payloads(next_lease) == [b"dead"]
 
 
-async def test_a_worker_without_batches_is_not_taken_for_the_one_that_fell_silent(shard: Shard):
-    await dead_letter(shard)
-    await numbers(shard)
-    await take(shard, batch=3)
+async def test_stale_batch_record_does_not_affect_new_lease(shard: Shard):
+    await create_dead_letter(shard)
+    await publish_numbers(shard)
+    await fetch(shard, batch=3)
     shard.expire_lease("group")
-    [lease] = await take(shard, batch=1)
+    [lease] = await fetch(shard, batch=1)
     before = stat(shard, "released")
 
     assert await shard.redrive() == 1

@@ -1,4 +1,4 @@
-"""Is a group leased to one worker at a time, and found again when the lease runs out?"""
+"""Tests for exclusive claims and lease expiry."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from groupqueue.exceptions import InvalidArgument, StaleLease
 from tests.transport.shards import ONE_HOUR, Shard, row, until
 
 CLAIMERS = 20
-NO_TIMES = (-1, math.nan, math.inf, "30", None, True)
+INVALID_DURATIONS = (-1, math.nan, math.inf, "30", None, True)
 
 
-async def test_an_empty_queue_has_nothing_to_claim(shard: Shard):
+async def test_claim_on_empty_queue(shard: Shard):
     assert await shard.claim() is None
     assert await shard.turn(want=400) == Turned([], [], wait_ms=-1, expired=[], dead_lettered=[])
     assert shard.names() == set()
 
 
-async def test_a_lease_is_a_lock_whose_end_is_the_groups_score(shard: Shard):
+async def test_ready_score_matches_lock_expiry(shard: Shard):
     await shard.publish("group")
     await shard.publish("other")
 
@@ -36,16 +36,16 @@ async def test_a_lease_is_a_lock_whose_end_is_the_groups_score(shard: Shard):
     assert shard.depth("group") == 1
 
 
-async def test_failure_12_order_in_a_group_holds_under_twenty_claimers_at_once(shard: Shard):
+async def test_failure_12_concurrent_claims_preserve_group_order(shard: Shard):
     groups = [f"group-{number}" for number in range(5)]
     await shard.publish_many([(g, b"%d" % step, 0) for step in range(10) for g in groups])
     handled: dict[str, list[int]] = {group: [] for group in groups}
     running: set[str] = set()
-    left = 50
+    remaining = 50
 
     async def claimer(number: int) -> None:
-        nonlocal left
-        while left:
+        nonlocal remaining
+        while remaining:
             lease = await shard.transport.claim(f"worker-{number}", ONE_HOUR)
             if lease is None:
                 continue
@@ -54,7 +54,7 @@ async def test_failure_12_order_in_a_group_holds_under_twenty_claimers_at_once(s
             handled[lease.group].append(int(lease.payload))
             await asyncio.sleep(0)
             running.remove(lease.group)
-            left -= 1
+            remaining -= 1
             await shard.transport.ack(lease)
 
     await asyncio.gather(*(claimer(number) for number in range(CLAIMERS)))
@@ -62,17 +62,17 @@ async def test_failure_12_order_in_a_group_holds_under_twenty_claimers_at_once(s
     assert handled == {group: list(range(10)) for group in groups}
 
 
-async def test_twenty_turns_at_once_share_the_groups_without_overlap(shard: Shard):
+async def test_concurrent_fetches_claim_distinct_groups(shard: Shard):
     await shard.publish_many([(f"group-{number}", b"1", number % 5) for number in range(150)])
 
     turns = await asyncio.gather(*(shard.turn(want=10, worker=f"w{n}") for n in range(CLAIMERS)))
 
-    leases = [lease for turned in turns for lease in turned.leases]
+    leases = [lease for result in turns for lease in result.leases]
     assert len(leases) == len({lease.group for lease in leases}) == 150
     assert len({lease.token for lease in leases}) == 150
 
 
-async def test_a_lease_runs_out_by_itself_and_its_head_is_claimable_again(shard: Shard):
+async def test_expired_lease_is_reclaimed(shard: Shard):
     await shard.publish("group", b"1", b"2")
     first = await shard.transport.claim("dead", 0.05)
 
@@ -85,46 +85,48 @@ async def test_a_lease_runs_out_by_itself_and_its_head_is_claimable_again(shard:
         await shard.transport.ack(first)
 
 
-async def test_failure_01_a_dead_workers_other_groups_are_claimable_too(shard: Shard):
+async def test_failure_01_all_groups_of_dead_worker_are_reclaimed(shard: Shard):
     await shard.publish_many([(f"group-{number}", b"1", number % 5) for number in range(10)])
-    taken = await shard.turn(worker="dead")
-    for lease in taken.leases:
+    original = await shard.turn(worker="dead")
+    for lease in original.leases:
         shard.expire_lease(lease.group)
 
-    again = await shard.turn()
+    redelivered = await shard.turn()
 
-    assert {lease.group for lease in again.leases} == {lease.group for lease in taken.leases}
-    assert {lease.crashes for lease in again.leases} == {1}
+    assert {lease.group for lease in redelivered.leases} == {
+        lease.group for lease in original.leases
+    }
+    assert {lease.crashes for lease in redelivered.leases} == {1}
 
 
-async def test_a_served_group_goes_behind_those_that_wait(shard: Shard):
+async def test_groups_are_served_round_robin(shard: Shard):
     messages, order = [(group, b"1", 0) for _ in range(3) for group in "abcdef"], []
     await shard.publish_many(messages)
     while lease := await shard.claim():
         order.append(lease.group)
         await shard.transport.ack(lease)
     await shard.publish_many(messages)
-    turned = await shard.turn(want=2)
-    while turned.leases:
-        order += [lease.group for lease in turned.leases]
-        turned = await shard.turn(*map(Settlement.ack, turned.leases), want=2)
+    result = await shard.turn(want=2)
+    while result.leases:
+        order += [lease.group for lease in result.leases]
+        result = await shard.turn(*map(Settlement.ack, result.leases), want=2)
 
     assert order == list("abcdef") * 6
 
 
-async def test_a_turn_settles_and_claims_at_once(shard: Shard):
+async def test_fetch_settles_and_claims_in_one_call(shard: Shard):
     await shard.publish("a", b"1", b"2")
     await shard.publish("b", b"1")
     await shard.publish("c", b"1")
     a, b = (await shard.turn(want=2)).leases
 
-    turned = await shard.turn(Settlement.ack(b), Settlement.ack(a), want=3)
+    result = await shard.turn(Settlement.ack(b), Settlement.ack(a), want=3)
 
-    assert turned.settled == [("ok", 0), ("ok", 1)]
-    assert [(lease.group, lease.payload) for lease in turned.leases] == [("c", b"1"), ("a", b"2")]
+    assert result.settled == [("ok", 0), ("ok", 1)]
+    assert [(lease.group, lease.payload) for lease in result.leases] == [("c", b"1"), ("a", b"2")]
 
 
-async def test_a_full_turn_settles_and_claims_four_hundred_groups(shard: Shard):
+async def test_fetch_handles_400_groups(shard: Shard):
     await shard.publish_many([(f"group-{n % 500}", b"%d" % n, n % 5) for n in range(1000)])
     first = await shard.turn(want=400)
 
@@ -134,7 +136,7 @@ async def test_a_full_turn_settles_and_claims_four_hundred_groups(shard: Shard):
     assert len({lease.group for lease in second.leases}) == 400
 
 
-async def test_claims_stay_apart_from_other_shards(shard: Shard):
+async def test_claim_ignores_other_shards(shard: Shard):
     elsewhere = shard.prefix.replace(":0}", ":1}")
     await shard.publish("group")
     shard.redis.zadd(f"{elsewhere}:ready:0", {"foreign": 1})
@@ -143,19 +145,19 @@ async def test_claims_stay_apart_from_other_shards(shard: Shard):
     assert [lease.group for lease in await shard.claim_all()] == ["group"]
 
 
-async def test_arguments_that_make_no_sense_are_refused_and_nothing_is_done(shard: Shard):
+async def test_invalid_arguments_are_rejected(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.claim()
     before, transport = shard.dump(), shard.transport
 
-    for named, attempt, values in (
-        ("visibility", lambda v: transport.claim("worker", v), (0, 0.0001, *NO_TIMES)),
-        ("visibility", lambda v: shard.turn(visibility=v), (0, 0.0001, *NO_TIMES)),
-        ("visibility", lambda v: transport.renew([lease], v), (0, 0.0001, *NO_TIMES)),
-        ("delay", lambda v: transport.nack(lease, v), (-0.001, *NO_TIMES)),
-        ("min_priority", lambda v: transport.claim("worker", 30, v), (5, 1.0, *NO_TIMES)),
+    for argument, attempt, values in (
+        ("visibility", lambda v: transport.claim("worker", v), (0, 0.0001, *INVALID_DURATIONS)),
+        ("visibility", lambda v: shard.turn(visibility=v), (0, 0.0001, *INVALID_DURATIONS)),
+        ("visibility", lambda v: transport.renew([lease], v), (0, 0.0001, *INVALID_DURATIONS)),
+        ("delay", lambda v: transport.nack(lease, v), (-0.001, *INVALID_DURATIONS)),
+        ("min_priority", lambda v: transport.claim("worker", 30, v), (5, 1.0, *INVALID_DURATIONS)),
         ("want", lambda v: shard.turn(want=v), (-1, 401)),
-        ("free threads", lambda v: shard.turn(free_threads=v), (-1,)),
+        ("free.threads", lambda v: shard.turn(free_threads=v), (-1,)),
         ("batch", lambda v: shard.turn(batch=v), (0, 1001)),
         (
             "Preference",
@@ -164,34 +166,32 @@ async def test_arguments_that_make_no_sense_are_refused_and_nothing_is_done(shar
         ),
     ):
         for value in values:
-            with row((named, value)), pytest.raises(InvalidArgument, match=named):
+            with row((argument, value)), pytest.raises(InvalidArgument, match=argument):
                 await attempt(value)
-    for value in (-0.001, *NO_TIMES):
+    for value in (-0.001, *INVALID_DURATIONS):
         with row(value), pytest.raises(InvalidArgument, match="delay"):
             Settlement.retry(lease, value)
 
     assert shard.dump() == before
 
 
-# What is left of groups and locks by hand --------------------------------------------------
+# Manually edited groups and locks ---------------------------------------------------------
 
 
-async def test_groups_emptied_by_hand_are_dropped_with_their_records_and_hide_no_other(
-    shard: Shard,
-):
+async def test_manually_emptied_groups_are_cleaned_up(shard: Shard):
     await shard.publish_many([(f"emptied-{number}", b"1", 0) for number in range(20)])
     await shard.transport.nack(await shard.claim(), error="boom")
     await shard.publish("live")
     for number in range(20):
         shard.redis.delete(shard.keys.fifo(f"emptied-{number}"))
 
-    # A turn's work is bounded; 0 is its word for "there is more, come again at once".
-    turned = await shard.turn(want=2)
-    while not turned.leases:
-        assert turned.wait_ms == 0
-        turned = await shard.turn(want=2)
+    # The work per fetch is bounded, and a wait of 0 tells the worker to fetch again.
+    result = await shard.turn(want=2)
+    while not result.leases:
+        assert result.wait_ms == 0
+        result = await shard.turn(want=2)
 
-    assert [lease.group for lease in turned.leases] == ["live"]
+    assert [lease.group for lease in result.leases] == ["live"]
     while (await shard.turn()).wait_ms == 0:
         pass
     for record in ("prio", "attempts", "failures", "errors", "holders"):
@@ -199,14 +199,14 @@ async def test_groups_emptied_by_hand_are_dropped_with_their_records_and_hide_no
     assert shard.redis.zrange(shard.keys.ready(0), 0, -1) == [b"live"]
 
 
-async def test_a_lock_that_outlives_its_score_is_respected_and_no_worker_spins(shard: Shard):
+async def test_locked_group_with_stale_score_is_deferred(shard: Shard):
     await shard.publish("group")
     await shard.claim()
     shard.make_due("group", 0)
 
     assert (await shard.turn()).leases == []
-    lease_ends = shard.expiry(shard.keys.lock("group"))
-    assert abs(shard.place("group")[1] - lease_ends) <= shard.clock_tolerance_ms
+    deadline = shard.expiry(shard.keys.lock("group"))
+    assert abs(shard.place("group")[1] - deadline) <= shard.clock_tolerance_ms
 
     shard.redis.persist(shard.keys.lock("group"))
     shard.make_due("group", 0)
@@ -214,35 +214,35 @@ async def test_a_lock_that_outlives_its_score_is_respected_and_no_worker_spins(s
     assert shard.place("group")[1] > shard.now_ms()
 
 
-# How long until something is due -------------------------------------------------------
+# Wait time --------------------------------------------------------------------------------
 
 
-async def test_the_wait_is_zero_while_more_is_due(shard: Shard):
+async def test_wait_is_zero_while_groups_are_due(shard: Shard):
     await shard.publish_many([("a", b"1", 0), ("b", b"1", 4), ("c", b"1", 2)])
 
-    turned = await shard.turn(want=2)
-    assert turned.wait_ms == 0
-    turned = await shard.turn(*map(Settlement.ack, turned.leases), want=0)
-    assert (turned.leases, turned.wait_ms) == ([], 0)
+    result = await shard.turn(want=2)
+    assert result.wait_ms == 0
+    result = await shard.turn(*map(Settlement.ack, result.leases), want=0)
+    assert (result.leases, result.wait_ms) == ([], 0)
 
 
-async def test_the_wait_ends_when_the_next_lease_or_parked_group_does(shard: Shard):
+async def test_wait_lasts_until_next_lease_expiry_or_retry(shard: Shard):
     await shard.publish_many([("a", b"1", 0), ("b", b"1", 3)])
     a, b = (await shard.turn(visibility=5000)).leases
     assert 4_000_000 < (await shard.turn()).wait_ms <= 5_000_001
 
-    turned = await shard.turn(Settlement.retry(a, 90), Settlement.retry(b, 40))
+    result = await shard.turn(Settlement.retry(a, 90), Settlement.retry(b, 40))
 
-    assert turned.leases == []
-    assert 39_000 < turned.wait_ms <= 40_000
+    assert result.leases == []
+    assert 39_000 < result.wait_ms <= 40_000
 
 
-async def test_the_wait_is_minus_one_when_nothing_is_in_sight(shard: Shard):
+async def test_wait_is_minus_one_without_claimable_groups(shard: Shard):
     await shard.publish("halted")
-    turned = await shard.turn(Settlement.halt(await shard.claim(), "max_attempts"))
-    assert turned.wait_ms == -1
+    result = await shard.turn(Settlement.halt(await shard.claim(), "max_attempts"))
+    assert result.wait_ms == -1
 
-    # The wait looks no lower than the claims.
+    # Tiers below min_tier do not affect the wait.
     await shard.publish("low", priority=1)
-    turned = await shard.turn(preference=Preference(min_tier=2))
-    assert (turned.leases, turned.wait_ms) == ([], -1)
+    result = await shard.turn(preference=Preference(min_tier=2))
+    assert (result.leases, result.wait_ms) == ([], -1)

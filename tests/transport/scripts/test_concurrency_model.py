@@ -1,4 +1,4 @@
-"""Does a shard with wide groups hold what it should, whatever is done to it in whatever order?"""
+"""Randomised tests that compare concurrent groups against a reference model."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from tests.transport.envelopes import KeyDump, audit, leftover_keys
 from tests.transport.shards import Shard
 
 VISIBILITY_SECONDS = 300
-# What ends sooner ends at once, and not while it is looked at.
-SHORTEST_LEASE_MS = 20_000
+# Shorter leases are expired immediately so that they cannot expire during a check.
+MIN_LEASE_MS = 20_000
 GROUPS = ("wide", "mixed", "Gruppe für sich", "plain")
 WEIGHTS = {
     "publish": 12,
     "turn": 40,
     "claim": 5,
     "settle_one": 6,
-    "let_a_lease_run_out": 6,
+    "expire_lease": 6,
     "recover": 2,
     "pause": 2,
     "resume": 5,
@@ -34,12 +34,12 @@ WEIGHTS = {
     "redrive": 4,
     "wait": 8,
 }
-"""How often something is done; 1 for what is not named."""
+"""Relative frequency of each operation. The default is 1."""
 WORKERS = ("worker-1", "worker-2", "worker-3")
 
 
-# Returns the locks that end by then, or soon after.
-LET_PASS = f"""
+# Returns the locks that have expired or are about to.
+ADVANCE_TIME = f"""
 local ms, ended = tonumber(ARGV[1]), {{}}
 for _, name in ipairs({{ "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" }}) do
   local key = KEYS[1] .. ":" .. name
@@ -55,7 +55,7 @@ for _, key in ipairs(redis.call("KEYS", KEYS[1] .. ":tat:*")) do
 end
 for _, key in ipairs(redis.call("KEYS", KEYS[1] .. ":lock:*")) do
   local left_ms = redis.call("PTTL", key) - ms
-  if left_ms <= {SHORTEST_LEASE_MS} then
+  if left_ms <= {MIN_LEASE_MS} then
     ended[#ended + 1] = key
   else
     redis.call("PEXPIRE", key, left_ms)
@@ -64,31 +64,31 @@ end
 return ended"""
 
 
-class Sequence:
-    """Whatever a random generator makes up, done to a shard and told to a model."""
+class Simulation:
+    """Applies random operations to both a shard and the model."""
 
     def __init__(self, shard: Shard, seed: int) -> None:
         self.shard, self.random, self.model = shard, random.Random(seed), Model()
-        self.done: list[str] = []
-        self.known: dict[str, list[Lease]] = {worker: [] for worker in WORKERS}
-        """What each worker believes to hold."""
+        self.history: list[str] = []
+        self.worker_leases: dict[str, list[Lease]] = {worker: [] for worker in WORKERS}
+        """The leases that each worker believes it holds."""
         self.operations = [name[3:] for name in dir(self) if name.startswith("do_")]
 
     async def step(self) -> None:
         weights = [WEIGHTS.get(name, 1) for name in self.operations]
         [name] = self.random.choices(self.operations, weights)
-        self.done.append(name)
+        self.history.append(name)
         await getattr(self, f"do_{name}")()
         self.check()
 
-    # What may be done ----------------------------------------------------------------------
+    # Operations ---------------------------------------------------------------------------
 
     async def do_publish(self) -> None:
         envelopes = [self.envelope() for _ in range(self.random.choice((1, 1, 2, 5)))]
-        self.note(*((sent.group, sent.options) for sent in envelopes))
-        now_ms, before = self.shard.now_ms(), self.moments()
+        self.log(*((sent.group, sent.options) for sent in envelopes))
+        now_ms, before = self.shard.now_ms(), self.scheduled_ids()
         await self.shard.transport.publish_envelopes(envelopes)
-        self.model.promote(self.left(before))  # what is due by now goes first
+        self.model.promote(self.promoted_since(before))  # Due messages come first.
         self.model.publish(envelopes, now_ms)
 
     def envelope(self) -> Envelope:
@@ -96,40 +96,42 @@ class Sequence:
         options = EnvelopeOptions()
         if group != "plain" and self.random.random() < (0.8 if group == "wide" else 0.3):
             options = options._replace(width=self.random.choice((1, 2, 2, 3, 4)))
-        lot = self.random.random()
-        if lot < 0.1:
+        roll = self.random.random()
+        if roll < 0.1:
             options = options._replace(expires_ms=1)
-        elif lot < 0.3:
-            options = options._replace(due="+900000", hold=lot > 0.2)
+        elif roll < 0.3:
+            options = options._replace(due="+900000", hold=roll > 0.2)
         return Envelope(
             new_id(), group, self.random.randrange(5), b"x", options if any(options) else None
         )
 
     async def do_turn(self) -> None:
         worker = self.random.choice(WORKERS)
-        await self.turn(worker, self.some_settlements(worker), self.random.choice((0, 1, 1, 3, 8)))
+        await self.turn(
+            worker, self.choose_settlements(worker), self.random.choice((0, 1, 1, 3, 8))
+        )
 
     async def turn(self, worker: str, settlements: list[Settlement], want: int) -> Turned:
         rates = Rates(group=Rate(5_000_000, 2)) if self.random.random() < 0.1 else Rates()
         batch = self.random.choice((1, 1, 3))
-        self.note(worker, [(s.outcome, *key(s.lease)) for s in settlements], want, batch, rates)
-        before = self.moments()
-        turned = await self.shard.transport.turn(
+        self.log(worker, [(s.outcome, *key(s.lease)) for s in settlements], want, batch, rates)
+        before = self.scheduled_ids()
+        result = await self.shard.transport.turn(
             worker, settlements, want, visibility=VISIBILITY_SECONDS, batch=batch, rates=rates
         )
-        self.known[worker] += turned.leases
-        self.note(turned)
-        self.model.turn(settlements, turned, self.left(before))
-        return turned
+        self.worker_leases[worker] += result.leases
+        self.log(result)
+        self.model.turn(settlements, result, self.promoted_since(before))
+        return result
 
-    def some_settlements(self, worker: str) -> list[Settlement]:
-        held = self.known[worker]
+    def choose_settlements(self, worker: str) -> list[Settlement]:
+        held = self.worker_leases[worker]
         chosen = self.random.sample(held, self.random.randint(0, len(held)))
-        self.known[worker] = [lease for lease in held if lease not in chosen]
+        self.worker_leases[worker] = [lease for lease in held if lease not in chosen]
         seen, settlements = set(), []
         for lease in chosen:
             if key(lease) in seen:  # a group settles once per call
-                self.known[worker].append(lease)
+                self.worker_leases[worker].append(lease)
             else:
                 seen.add(key(lease))
                 settlements.append(self.settlement(lease))
@@ -153,34 +155,38 @@ class Sequence:
         )()
 
     async def do_claim(self) -> None:
-        worker, before = self.random.choice(WORKERS), self.moments()
+        worker, before = self.random.choice(WORKERS), self.scheduled_ids()
         listed = self.stored()
         lease = await self.shard.transport.claim(worker, VISIBILITY_SECONDS)
         leases = [lease] if lease else []
-        self.known[worker] += leases
-        self.note(lease)
-        self.model.promote(self.left(before))
-        # This call does not say what it dropped.
-        gone = [
+        self.worker_leases[worker] += leases
+        self.log(lease)
+        self.model.promote(self.promoted_since(before))
+        # The claim script does not report the messages that it removed.
+        expired = [
             calls.RemovedMessage(split(group)[0], i)
             for i, group in listed.items()
-            if i not in self.stored() and not self.died(i)
+            if i not in self.stored() and not self.was_dead_lettered(i)
         ]
-        buried = [
-            calls.RemovedMessage(split(group)[0], i) for i, group in listed.items() if self.died(i)
+        dead_lettered = [
+            calls.RemovedMessage(split(group)[0], i)
+            for i, group in listed.items()
+            if self.was_dead_lettered(i)
         ]
-        self.model.claim(Turned([], leases, 0, gone, buried))
+        self.model.claim(Turned([], leases, 0, expired, dead_lettered))
 
-    def died(self, identifier: str) -> bool:
-        return identifier in {element[:32].decode() for _, element in self.letters()} - {
-            told.id for told in self.model.dead
+    def was_dead_lettered(self, identifier: str) -> bool:
+        return identifier in {element[:32].decode() for _, element in self.dead_letters()} - {
+            message.id for message in self.model.dead
         }
 
     async def do_settle_one(self) -> None:
         worker = self.random.choice(WORKERS)
-        if not self.known[worker]:
+        if not self.worker_leases[worker]:
             return
-        lease = self.known[worker].pop(self.random.randrange(len(self.known[worker])))
+        lease = self.worker_leases[worker].pop(
+            self.random.randrange(len(self.worker_leases[worker]))
+        )
         if self.random.random() < 0.5:
             settlement, call = (
                 Settlement.ack(lease, 1 + len(lease.rest)),
@@ -189,22 +195,22 @@ class Sequence:
         else:
             settlement = Settlement.retry(lease, 5)
             call = calls.nack(self.shard.prefix, lease, delay_ms=5000)
-        self.note(settlement)
-        before = self.moments()
+        self.log(settlement)
+        before = self.scheduled_ids()
         try:
             await self.shard.transport.perform(call)
-            word = "ok"
+            status = "ok"
         except StaleLease as stale:
-            word = stale.word
-        self.model.settle(settlement, word)
-        self.model.promote(self.left(before))
+            status = stale.word
+        self.model.settle(settlement, status)
+        self.model.promote(self.promoted_since(before))
 
-    async def do_let_a_lease_run_out(self) -> None:
+    async def do_expire_lease(self) -> None:
         if self.model.leases:
             self.expire_lease(self.random.choice(list(self.model.leases.values())))
 
     def expire_lease(self, lease: Lease) -> None:
-        self.note(key(lease))
+        self.log(key(lease))
         name, shard = lease.key, self.shard
         shard.redis.delete(self.lock(lease))
         for tier in range(5):
@@ -214,21 +220,25 @@ class Sequence:
         self.model.expire_lease(lease)
 
     async def do_renew(self) -> None:
-        leases = self.known[self.random.choice(WORKERS)]
+        leases = self.worker_leases[self.random.choice(WORKERS)]
         if leases:
             lost = await self.shard.transport.renew(leases, VISIBILITY_SECONDS)
-            assert lost == [one for one in leases if self.model.leases.get(key(one)) != one]
+            assert lost == [lease for lease in leases if self.model.leases.get(key(lease)) != lease]
 
     async def do_recover(self) -> None:
         worker = self.random.choice(WORKERS)
-        valid = [one for one in self.known[worker] if self.model.leases.get(key(one)) == one]
+        valid = [
+            lease
+            for lease in self.worker_leases[worker]
+            if self.model.leases.get(key(lease)) == lease
+        ]
         if not valid:
             return
         after = self.random.choice(valid).token
-        back = [lease for lease in valid if lease.token > after]
-        self.note(worker, [key(lease) for lease in back])
-        assert await self.shard.transport.recover(worker, after) == len(back)
-        for lease in back:
+        released = [lease for lease in valid if lease.token > after]
+        self.log(worker, [key(lease) for lease in released])
+        assert await self.shard.transport.recover(worker, after) == len(released)
+        for lease in released:
             self.model.release(lease)
 
     async def do_pause(self) -> None:
@@ -242,7 +252,7 @@ class Sequence:
         await self.resume(self.group())
 
     async def resume(self, group: Group) -> None:
-        self.note(group.name)
+        self.log(group.name)
         is_held = group.paused or bool(group.halted)
         call = calls.resume(self.shard.prefix, group.name)
         assert await self.shard.transport.perform(call) is is_held
@@ -250,14 +260,14 @@ class Sequence:
 
     async def do_skip(self) -> None:
         group = self.group()
-        ids = [told.id for told in (*group.queued[:2], *group.started.values())]
+        ids = [message.id for message in (*group.queued[:2], *group.started.values())]
         if ids:
             chosen = self.random.choice(ids)
-            self.note(group.name, chosen)
-            word = await self.shard.transport.perform(
+            self.log(group.name, chosen)
+            status = await self.shard.transport.perform(
                 calls.skip(self.shard.prefix, group.name, chosen)
             )
-            self.model.skip(group, chosen, word)
+            self.model.skip(group, chosen, status)
 
     async def do_release(self) -> None:
         group = self.group()
@@ -272,7 +282,7 @@ class Sequence:
 
     async def do_purge(self) -> None:
         group = self.group()
-        self.note(group.name)
+        self.log(group.name)
         purged = await self.shard.transport.perform(calls.purge(self.shard.prefix, [group.name]))
         assert purged.messages == self.model.purge(group)
 
@@ -283,135 +293,139 @@ class Sequence:
         group.tier = tier
 
     async def do_redrive(self) -> None:
-        dead = {told.id: told.group for told in self.model.dead}
-        # Where they go behind a lease of several messages is asked elsewhere.
-        letters = [
+        dead = {message.id: message.group for message in self.model.dead}
+        # Redriving into a leased batch is covered by test_batches.py.
+        dead_letters = [
             (entry, element)
-            for entry, element in self.letters()
+            for entry, element in self.dead_letters()
             if not self.shard.redis.exists(self.shard.named(f"batch:{dead[element[:32].decode()]}"))
         ]
-        chosen = self.random.sample(letters, min(len(letters), self.random.randint(1, 4)))
-        chosen.sort(key=letters.index)
+        chosen = self.random.sample(dead_letters, min(len(dead_letters), self.random.randint(1, 4)))
+        chosen.sort(key=dead_letters.index)
         if not chosen:
             return
         to_tail = self.random.random() < 0.3
-        self.note(chosen, to_tail)
+        self.log(chosen, to_tail)
         call = calls.redrive(self.shard.prefix, [entry for entry, _ in chosen], to_tail=to_tail)
         assert await self.shard.transport.perform(call) == len(chosen)
         self.model.redrive([element[:32].decode() for _, element in chosen], to_tail=to_tail)
 
     async def do_cancel(self) -> None:
-        told = [*self.model.scheduled.values(), *self.model.held.values()]
-        ids = [each.id for each in told if abs(each.due_ms - self.shard.now_ms()) > 1000]
+        messages = [*self.model.scheduled.values(), *self.model.held.values()]
+        ids = [
+            message.id for message in messages if abs(message.due_ms - self.shard.now_ms()) > 1000
+        ]
         if ids:
             chosen = self.random.choice(ids)
-            self.note(chosen)
-            word = await self.shard.transport.perform(calls.cancel(self.shard.prefix, chosen))
-            self.model.cancel(chosen, word, self.shard.now_ms())
+            self.log(chosen)
+            status = await self.shard.transport.perform(calls.cancel(self.shard.prefix, chosen))
+            self.model.cancel(chosen, status, self.shard.now_ms())
 
     async def do_rate(self) -> None:
         rate = self.random.choice(("", "", "none", "10000000 1"))
         await self.shard.transport.perform(calls.rate(self.shard.prefix, self.group().name, rate))
 
     async def do_wait(self) -> None:
-        self.let_pass(self.random.choice((1_000, 10_000, 40_000, 400_000)))
+        self.advance_time(self.random.choice((1_000, 10_000, 40_000, 400_000)))
 
-    def let_pass(self, milliseconds: int) -> None:
-        """Move all that is to come closer by so much."""
-        self.note(milliseconds)
-        for told in (*self.model.scheduled.values(), *self.model.held.values()):
-            told.due_ms -= milliseconds
-        ended = self.shard.redis.eval(LET_PASS, 1, self.shard.prefix, milliseconds)
+    def advance_time(self, milliseconds: int) -> None:
+        """Simulate elapsed time by moving all deadlines earlier."""
+        self.log(milliseconds)
+        for message in (*self.model.scheduled.values(), *self.model.held.values()):
+            message.due_ms -= milliseconds
+        ended = self.shard.redis.eval(ADVANCE_TIME, 1, self.shard.prefix, milliseconds)
         for lease in list(self.model.leases.values()):
             if self.lock(lease) in ended:
                 self.expire_lease(lease)
 
-    # What must hold after it ---------------------------------------------------------------
+    # Invariants ---------------------------------------------------------------------------
 
     def check(self) -> None:
-        found, model = KeyDump(self.shard), self.model
-        audit(self.shard, found)
+        dump, model = KeyDump(self.shard), self.model
+        audit(self.shard, dump)
         lists = {
             name: [element[:32].decode() for element in elements]
-            for name, elements in found.named("q:").items()
+            for name, elements in dump.named("q:").items()
         }
         tokens = {b"%d" % lease.token for lease in model.leases.values()}
-        assert set(found.named("lock:").values()) == tokens
-        widths = {name.decode(): int(width) for name, width in found.read("wide").items()}
+        assert set(dump.named("lock:").values()) == tokens
+        widths = {name.decode(): int(width) for name, width in dump.read("wide").items()}
         assert widths == {g.name: g.width for g in model.groups.values() if g.width}
         for group in model.groups.values():
-            assert lists.pop(group.name.encode(), []) == [told.id for told in group.queued]
+            assert lists.pop(group.name.encode(), []) == [message.id for message in group.queued]
             for identifier in group.started:
                 assert lists.pop(group.name.encode() + SLOT_SEPARATOR + identifier.encode()) == [
                     identifier
                 ]
-            places = {split(n)[1]: s for n, s in found.read(f"places:{group.name}").items()}
-            assert set(places) == set(group.started)
-            in_flight = {identifier for identifier, score in places.items() if score == 1}
-            if group.paused:  # a silent worker's message gives its place up when it is looked at
+            slots = {split(n)[1]: s for n, s in dump.read(f"places:{group.name}").items()}
+            assert set(slots) == set(group.started)
+            in_flight = {identifier for identifier, score in slots.items() if score == 1}
+            if group.paused:  # An expired lease loses its slot at the next claim.
                 group.in_flight &= in_flight | {i for _, i in model.leases}
             assert in_flight == group.in_flight
-            self.check_moves(found, group, {i for i, score in places.items() if score == 2})
+            self.check_progress(dump, group, {i for i, score in slots.items() if score == 2})
         assert lists == {}
-        assert {element[:32].decode() for _, element in self.letters()} == {
-            told.id for told in model.dead
+        assert {element[:32].decode() for _, element in self.dead_letters()} == {
+            message.id for message in model.dead
         }
-        assert {i.decode() for i in found.read("scheduled")} == {*model.scheduled, *model.held}
+        assert {i.decode() for i in dump.read("scheduled")} == {*model.scheduled, *model.held}
         kept = sum(len(g.queued) + len(g.started) for g in model.groups.values())
         assert model.published == kept + len(model.scheduled) + len(model.dead) + model.ended
 
-    def check_moves(self, found: KeyDump, group: Group, late: set[str]) -> None:
-        """Fail if a place is free, a message could have it, and no worker will look soon."""
+    def check_progress(self, dump: KeyDump, group: Group, awaiting_slot: set[str]) -> None:
+        """Fail if a message could use a free slot but will not be claimed soon."""
         free, name = group.width - len(group.in_flight), group.name.encode()
-        if free <= 0 or group.paused or name in found.named("tat:"):
+        if free <= 0 or group.paused or name in dump.named("tat:"):
             return
-        moments = {k: v for tier in range(5) for k, v in found.read(f"ready:{tier}").items()}
-        soon = self.shard.now_ms() + 11_000  # a rate may have put it off
-        coming = [
-            told
-            for told in group.started.values()
-            if told.id not in group.in_flight
-            and told.id not in late
-            and moments[name + SLOT_SEPARATOR + told.id.encode()] <= soon
+        due_times = {k: v for tier in range(5) for k, v in dump.read(f"ready:{tier}").items()}
+        soon = self.shard.now_ms() + 11_000  # Allow for a rate limit delay.
+        due_soon = [
+            message
+            for message in group.started.values()
+            if message.id not in group.in_flight
+            and message.id not in awaiting_slot
+            and due_times[name + SLOT_SEPARATOR + message.id.encode()] <= soon
         ]
         listed = bool(group.queued) and (group.name, "") not in self.model.leases
         listed = listed and group.queued[0].id not in self.model.held and "" not in group.halted
         listed = listed and not group.queued[0].is_parked
-        is_looked_at = bool(group.queued) and moments[name] <= soon
-        assert not late or is_looked_at or len(coming) >= min(free, len(late)), "it waits for ever"
-        assert not listed or is_looked_at or len(coming) >= free, "it starts nothing"
+        is_due_soon = bool(group.queued) and due_times[name] <= soon
+        assert not awaiting_slot or is_due_soon or len(due_soon) >= min(free, len(awaiting_slot)), (
+            "subgroup is stuck"
+        )
+        assert not listed or is_due_soon or len(due_soon) >= free, "free slot is unused"
 
-    async def settle_down(self) -> None:
-        """Let everything come to its end."""
+    async def drain(self) -> None:
+        """Resume all groups and process every remaining message."""
         for name in GROUPS:
             for group in (*self.model.groups.values(),):
                 await self.resume(group)
             await self.shard.transport.perform(calls.rate(self.shard.prefix, name, ""))
-        self.known = {worker: [] for worker in WORKERS}
+        self.worker_leases = {worker: [] for worker in WORKERS}
         for _ in range(300):
-            self.let_pass(61_000)
-            turned = await self.turn("worker-1", [], 20)
-            await self.turn("worker-1", [ack_all(lease) for lease in turned.leases], 0)
+            self.advance_time(61_000)
+            result = await self.turn("worker-1", [], 20)
+            await self.turn("worker-1", [ack_all(lease) for lease in result.leases], 0)
             self.check()
-            if all(g.is_empty for g in self.model.groups.values()) and not self.moments():
+            if all(g.is_empty for g in self.model.groups.values()) and not self.scheduled_ids():
                 return
-        raise AssertionError(f"{self.model.groups} never drain")
+        raise AssertionError(f"{self.model.groups} did not drain")
 
-    def check_end(self) -> None:
-        left = {
+    def check_cleanup(self) -> None:
+        remaining = {
             name
             for name in leftover_keys(self.shard)
             if self.shard.redis.pttl(self.shard.named(name)) == -1
         }
-        assert left <= {"dead"}, left
+        assert remaining <= {"dead"}, remaining
 
-    # How it looks --------------------------------------------------------------------------
+    # Helpers ------------------------------------------------------------------------------
 
     def lock(self, lease: Lease) -> bytes:
         return self.shard.keys.lock("").encode() + lease.key
 
-    def note(self, *what: object) -> None:
-        self.done.append(f"    {what}")
+    def log(self, *values: object) -> None:
+        self.history.append(f"    {values}")
 
     def group(self) -> Group:
         return self.model.groups.setdefault(name := self.random.choice(GROUPS), Group(name))
@@ -428,26 +442,26 @@ class Sequence:
     def stored(self) -> dict[str, bytes]:
         return {i: name for name, ids in self.lists().items() for i in ids}
 
-    def letters(self) -> list[tuple[str, bytes]]:
-        found = self.shard.redis.xrange(self.shard.named("dead"))
-        return [(entry.decode(), letter[b"element"]) for entry, letter in found]
+    def dead_letters(self) -> list[tuple[str, bytes]]:
+        entries = self.shard.redis.xrange(self.shard.named("dead"))
+        return [(entry.decode(), dead_letter[b"element"]) for entry, dead_letter in entries]
 
-    def moments(self) -> list[str]:
+    def scheduled_ids(self) -> list[str]:
         return [i.decode() for i in self.shard.redis.zrange(self.shard.named("scheduled"), 0, -1)]
 
-    def left(self, before: list[str]) -> list[str]:
-        now = self.moments()
+    def promoted_since(self, before: list[str]) -> list[str]:
+        now = self.scheduled_ids()
         return [identifier for identifier in before if identifier not in now]
 
 
 def split(name: bytes) -> tuple[str, str]:
-    """Return a group's name and, of a started message, its id."""
+    """Split a subgroup name into its parent's name and its message id."""
     group, identifier = split_slot(name)
     return group.decode(), identifier.decode()
 
 
 def ack_all(lease: Lease) -> Settlement:
-    """Return the settlement of a lease whose messages all ended well."""
+    """Return a settlement that acknowledges every message in the lease."""
     return Settlement.ack(lease, 1 + len(lease.rest))
 
 
@@ -455,20 +469,18 @@ def ack_all(lease: Lease) -> Settlement:
     ("seed", "steps"),
     [(0, 200), *(pytest.param(seed, 400, marks=pytest.mark.long) for seed in (1, 2))],
 )
-async def test_failure_13_whatever_happens_nothing_is_lost_doubled_or_stuck(
-    real_shard: Shard, seed: int, steps: int
-):
-    sequence = Sequence(real_shard, seed)
+async def test_failure_13_random_operations_match_model(real_shard: Shard, seed: int, steps: int):
+    simulation = Simulation(real_shard, seed)
 
     try:
         for number in range(steps):
-            await sequence.step()
+            await simulation.step()
             if number % 10 == 0:
-                found = await real_shard.follow(audit_queue(real_shard.prefix, limit=1000))
-                assert found.faults == ()
-        await sequence.settle_down()
+                report = await real_shard.follow(audit_queue(real_shard.prefix, limit=1000))
+                assert report.faults == ()
+        await simulation.drain()
     except BaseException as error:
-        error.add_note("\n".join(sequence.done[-40:]))
+        error.add_note("\n".join(simulation.history[-40:]))
         raise
 
-    sequence.check_end()
+    simulation.check_cleanup()

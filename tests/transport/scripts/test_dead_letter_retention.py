@@ -1,4 +1,4 @@
-"""Are old dead letters thrown away, those alone, and in bounded steps?"""
+"""Tests for trimming dead letters by age and count."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 from groupqueue.core import calls
 from tests.transport.envelopes import stat
-from tests.transport.scripts.test_dead_letters import bury, entered
+from tests.transport.scripts.test_dead_letters import add_dead_letter, publish_dead_letters
 from tests.transport.shards import Shard
 
 HOUR_MS = 3_600_000
@@ -18,51 +18,51 @@ async def trim(shard: Shard, *, age: int | None = None, count: int | None = None
 
 
 async def trim_all(shard: Shard, **limits: Any) -> list[int]:
-    """Trim until there is nothing more to do; return what each call threw away."""
+    """Trim repeatedly and return the number deleted by each call."""
     steps = []
-    while gone := await trim(shard, **limits):
-        steps.append(gone)
+    while removed := await trim(shard, **limits):
+        steps.append(removed)
     return steps
 
 
-def hours_old(shard: Shard, *ages: float) -> list[str]:
-    """Write letters as if they had been set aside so many hours ago; return their entries."""
+def add_aged_entries(shard: Shard, *ages: float) -> list[str]:
+    """Add dead letters with the given ages in hours and return their entry ids."""
     now = int(shard.now_ms())
-    return [entered(shard, now - int(age * HOUR_MS), "group") for age in ages]
+    return [add_dead_letter(shard, now - int(age * HOUR_MS), "group") for age in ages]
 
 
-def kept(shard: Shard) -> list[str]:
+def get_entry_ids(shard: Shard) -> list[str]:
     return [entry.decode() for entry, _ in shard.redis.xrange(shard.named("dead"))]
 
 
-async def test_letters_beyond_the_count_go_the_oldest_first(shard: Shard):
-    entries = hours_old(shard, 5, 4, 3, 2, 1)
+async def test_trim_by_count_deletes_oldest(shard: Shard):
+    entries = add_aged_entries(shard, 5, 4, 3, 2, 1)
 
     assert await trim(shard, count=2) == 3
 
-    assert kept(shard) == entries[3:]
+    assert get_entry_ids(shard) == entries[3:]
     assert stat(shard, "trimmed") == 3
 
 
-async def test_letters_beyond_the_age_go(shard: Shard):
-    entries = hours_old(shard, 5, 4, 3, 2, 1)
+async def test_trim_by_age(shard: Shard):
+    entries = add_aged_entries(shard, 5, 4, 3, 2, 1)
 
     assert await trim_all(shard, age=int(3.5 * HOUR_MS)) == [2]
 
-    assert kept(shard) == entries[2:]
+    assert get_entry_ids(shard) == entries[2:]
     assert stat(shard, "trimmed") == 2
 
 
-async def test_with_both_limits_a_letter_has_to_be_within_both(shard: Shard):
-    entries = hours_old(shard, 5, 4, 3, 2, 1)
+async def test_trim_applies_both_limits(shard: Shard):
+    entries = add_aged_entries(shard, 5, 4, 3, 2, 1)
 
     assert sum(await trim_all(shard, age=int(1.5 * HOUR_MS), count=4)) == 4
 
-    assert kept(shard) == entries[4:]
+    assert get_entry_ids(shard) == entries[4:]
 
 
-async def test_what_is_within_the_limits_stays(shard: Shard):
-    hours_old(shard, 5, 4, 3, 2, 1)
+async def test_trim_keeps_entries_within_limits(shard: Shard):
+    add_aged_entries(shard, 5, 4, 3, 2, 1)
     before = shard.dump()
 
     for limits in ({}, {"count": 5}, {"count": 9}, {"age": 6 * HOUR_MS}):
@@ -71,34 +71,34 @@ async def test_what_is_within_the_limits_stays(shard: Shard):
     assert shard.dump() == before
 
 
-async def test_a_queue_without_letters_has_none_to_throw_away(shard: Shard):
+async def test_trim_without_dead_letters(shard: Shard):
     assert await trim(shard, age=1, count=1) == 0
     assert shard.names() == set()
 
 
-async def test_failure_39_any_number_of_letters_goes_in_bounded_steps(sync_shard: Shard):
+async def test_failure_39_trim_is_bounded_per_call(sync_shard: Shard):
     shard = sync_shard
-    letter = {"group": "group", "tier": "0", "element": b"x" * 100, "reason": "why"}
-    for limits, left in (({"count": 100}, 100), ({"age": 1}, 0)):
+    dead_letter = {"group": "group", "tier": "0", "element": b"x" * 100, "reason": "why"}
+    for limits, remaining in (({"count": 100}, 100), ({"age": 1}, 0)):
         shard.redis.flushdb()
-        long_ago = [f"{number}-1" for number in range(1, 1801)]
+        old_entries = [f"{number}-1" for number in range(1, 1801)]
         with shard.redis.pipeline() as pipeline:
-            for entry in long_ago:
-                pipeline.xadd(shard.named("dead"), letter, id=entry)
+            for entry in old_entries:
+                pipeline.xadd(shard.named("dead"), dead_letter, id=entry)
             pipeline.execute()
 
         steps = await trim_all(shard, **limits)
 
-        assert sum(steps) == 1800 - left
+        assert sum(steps) == 1800 - remaining
         assert max(steps) <= 500
-        assert kept(shard) == long_ago[1800 - left :]
+        assert get_entry_ids(shard) == old_entries[1800 - remaining :]
 
 
-async def test_letters_of_messages_that_were_handled_go_as_well(shard: Shard):
-    await bury(shard, "a", 1, 2, 3)
-    await bury(shard, "b", 1, 2, 3)
+async def test_trim_dead_letters_created_by_settlement(shard: Shard):
+    await publish_dead_letters(shard, "a", 1, 2, 3)
+    await publish_dead_letters(shard, "b", 1, 2, 3)
 
     assert await trim(shard, count=1) == 5
 
-    await bury(shard, "group", 1)
-    assert len(kept(shard)) == 2
+    await publish_dead_letters(shard, "group", 1)
+    assert len(get_entry_ids(shard)) == 2

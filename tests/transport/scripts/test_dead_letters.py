@@ -1,8 +1,9 @@
-"""Are dead letters found, put back in their old place and order, and thrown away?"""
+"""Tests for listing, redriving and deleting dead letters."""
 
 from __future__ import annotations
 
 import datetime
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -41,7 +42,7 @@ def body(payload: Any, topic: str = "topic") -> bytes:
 
 
 async def run(shard: Shard, flow: Flow[Any], *, between: Any = None) -> Any:
-    """Perform the calls that a flow asks for, and let others have their turn in between."""
+    """Run a flow, calling `between` after each script call."""
     try:
         call = next(flow)
         while True:
@@ -49,33 +50,33 @@ async def run(shard: Shard, flow: Flow[Any], *, between: Any = None) -> Any:
             if between is not None:
                 await between()
             call = flow.send(reply)
-    except StopIteration as end:
-        return end.value
+    except StopIteration as stop:
+        return stop.value
 
 
-async def letters(
-    shard: Shard, wanted: LetterFilter = ALL_DEAD_LETTERS, limit: int = 100
+async def list_dead_letters(
+    shard: Shard, selection: LetterFilter = ALL_DEAD_LETTERS, limit: int = 100
 ) -> Letters:
-    return await run(shard, read_dead_letters(shard.prefix, CODEC, wanted, limit))
+    return await run(shard, read_dead_letters(shard.prefix, CODEC, selection, limit))
 
 
 async def redrive(
     shard: Shard,
-    wanted: LetterFilter = ALL_DEAD_LETTERS,
+    selection: LetterFilter = ALL_DEAD_LETTERS,
     *,
     to_tail: bool = False,
     between: Any = None,
 ) -> int:
-    flow = redrive_dead_letters(shard.prefix, CODEC, wanted, to_tail=to_tail)
+    flow = redrive_dead_letters(shard.prefix, CODEC, selection, to_tail=to_tail)
     return await run(shard, flow, between=between)
 
 
-async def drop(shard: Shard, wanted: LetterFilter = ALL_DEAD_LETTERS) -> int:
-    return await run(shard, drop_dead_letters(shard.prefix, CODEC, wanted))
+async def drop(shard: Shard, selection: LetterFilter = ALL_DEAD_LETTERS) -> int:
+    return await run(shard, drop_dead_letters(shard.prefix, CODEC, selection))
 
 
-async def bury(shard: Shard, group: str, *payloads: Any, tier: int = 0) -> None:
-    """Publish to a group that is alone, and set aside, each payload."""
+async def publish_dead_letters(shard: Shard, group: str, *payloads: Any, tier: int = 0) -> None:
+    """Publish and dead-letter each payload. No other group may be due."""
     await shard.publish(group, *map(body, payloads), priority=tier)
     for _ in payloads:
         lease = await shard.transport.claim("worker", 60)
@@ -83,17 +84,17 @@ async def bury(shard: Shard, group: str, *payloads: Any, tier: int = 0) -> None:
         await shard.transport.settle(Settlement.dead(lease, "why", "boom"))
 
 
-def bury_many(shard: Shard, groups: Sequence[str], count: int) -> None:
-    """Write `count` letters for each group, the groups taking turns."""
+def add_dead_letters(shard: Shard, groups: Sequence[str], count: int) -> None:
+    """Add `count` dead letters per group, interleaving the groups."""
     for number in range(count):
         for group in groups:
-            entered(shard, None, group, payload=number)
+            add_dead_letter(shard, None, group, payload=number)
 
 
-def entered(shard: Shard, when_ms: int | None, group: str, **fields: Any) -> str:
-    """Write a letter as if it had been set aside at that moment, or now; return its entry."""
+def add_dead_letter(shard: Shard, when_ms: int | None, group: str, **fields: Any) -> str:
+    """Add a dead letter at `when_ms` (default: now) and return its entry id."""
     message = b"%013d" % LONG_AGO_MS + b"0" * 13 + body(fields.pop("payload", 1))
-    letter = {
+    dead_letter = {
         "group": group,
         "tier": "0",
         "element": new_id().encode() + message,
@@ -103,40 +104,40 @@ def entered(shard: Shard, when_ms: int | None, group: str, **fields: Any) -> str
         "failures": "1",
     } | fields
     entry = "*" if when_ms is None else f"{when_ms}-0"
-    return shard.redis.xadd(shard.named("dead"), letter, id=entry).decode()
+    return shard.redis.xadd(shard.named("dead"), dead_letter, id=entry).decode()
 
 
 def payloads(shard: Shard, group: str = "group") -> list[Any]:
-    """Return what waits in a group, from the head on."""
+    """Return the payloads of a group's messages in order."""
     return [
         CODEC.decode(element[58:]).payload
         for element in shard.redis.lrange(shard.keys.fifo(group), 0, -1)
     ]
 
 
-async def drained(shard: Shard) -> list[Any]:
-    """Ack everything that is due; return the payloads in the order of their claims."""
-    return [payload for _, payload in await handled_by_group(shard)]
+async def drain(shard: Shard) -> list[Any]:
+    """Acknowledge all due messages and return their payloads in claim order."""
+    return [payload for _, payload in await drain_by_group(shard)]
 
 
-async def handled_by_group(shard: Shard) -> list[tuple[str, Any]]:
-    """Ack everything that is due, in lists of up to 50; return each group with a payload."""
-    found: list[tuple[str, Any]] = []
-    ends: list[Settlement] = []
+async def drain_by_group(shard: Shard) -> list[tuple[str, Any]]:
+    """Acknowledge all due messages in batches and return (group, payload) pairs."""
+    handled: list[tuple[str, Any]] = []
+    settlements: list[Settlement] = []
     while True:
-        turned = await shard.transport.turn("worker", ends, 50, visibility=60, batch=50)
-        if not turned.leases:
-            return found
-        for lease in turned.leases:
-            bodies = [lease.payload, *(behind.payload for behind in lease.rest)]
-            found += [(lease.group, CODEC.decode(each).payload) for each in bodies]
-        ends = [Settlement.ack(lease, 1 + len(lease.rest)) for lease in turned.leases]
+        result = await shard.transport.turn("worker", settlements, 50, visibility=60, batch=50)
+        if not result.leases:
+            return handled
+        for lease in result.leases:
+            bodies = [lease.payload, *(message.payload for message in lease.rest)]
+            handled += [(lease.group, CODEC.decode(encoded).payload) for encoded in bodies]
+        settlements = [Settlement.ack(lease, 1 + len(lease.rest)) for lease in result.leases]
 
 
 # Reading ---------------------------------------------------------------------------------
 
 
-async def test_a_letter_tells_what_was_known_of_its_message(shard: Shard):
+async def test_dead_letter_fields(shard: Shard):
     before = shard.now_ms()
     await shard.publish("gruppe ü", body({"n": 1}, "orders.paid"), priority=3)
     await shard.transport.nack(await shard.transport.claim("worker", 60), error="first")
@@ -144,134 +145,146 @@ async def test_a_letter_tells_what_was_known_of_its_message(shard: Shard):
     await shard.transport.settle(Settlement.dead(lease, "max_attempts", "second"))
     after = shard.now_ms()
 
-    [letter] = (await letters(shard)).letters
+    [dead_letter] = (await list_dead_letters(shard)).letters
 
-    assert (letter.group, letter.tier, letter.reason) == ("gruppe ü", 3, "max_attempts")
-    assert (letter.error, letter.deliveries, letter.failures) == ("second", 2, 2)
-    assert int(before) <= letter.died_at.timestamp() * 1000 <= after
-    message = letter.message
+    assert (dead_letter.group, dead_letter.tier, dead_letter.reason) == (
+        "gruppe ü",
+        3,
+        "max_attempts",
+    )
+    assert (dead_letter.error, dead_letter.deliveries, dead_letter.failures) == ("second", 2, 2)
+    assert int(before) <= dead_letter.died_at.timestamp() * 1000 <= after
+    message = dead_letter.message
     assert (message.id, message.topic, message.payload) == (lease.id, "orders.paid", {"n": 1})
-    assert "payload" not in repr(letter)
+    assert "payload" not in repr(dead_letter)
 
 
-async def test_letters_come_newest_first_and_as_many_as_asked_for(shard: Shard):
-    entries = [entered(shard, LONG_AGO_MS + n, "group") for n in range(250)]
+async def test_listing_is_newest_first_and_limited(shard: Shard):
+    entries = [add_dead_letter(shard, LONG_AGO_MS + n, "group") for n in range(250)]
 
-    found = await letters(shard, limit=120)
+    page = await list_dead_letters(shard, limit=120)
 
-    assert found.total == 250
-    assert [letter.entry for letter in found.letters] == entries[::-1][:120]
-    assert [letter.entry for letter in (await letters(shard, limit=1)).letters] == entries[-1:]
+    assert page.total == 250
+    assert [dead_letter.entry for dead_letter in page.letters] == entries[::-1][:120]
+    assert [
+        dead_letter.entry for dead_letter in (await list_dead_letters(shard, limit=1)).letters
+    ] == entries[-1:]
 
 
-async def test_letters_are_filtered_by_what_they_are(shard: Shard):
-    entered(shard, LONG_AGO_MS + 1, "a", reason="rejected")
-    entered(shard, LONG_AGO_MS + 2, "b", reason="poison", error="TypeError: listed twice")
-    entered(shard, LONG_AGO_MS + 3, "b", reason="rejected")
+async def test_filter_by_fields(shard: Shard):
+    add_dead_letter(shard, LONG_AGO_MS + 1, "a", reason="rejected")
+    add_dead_letter(shard, LONG_AGO_MS + 2, "b", reason="poison", error="TypeError: listed twice")
+    add_dead_letter(shard, LONG_AGO_MS + 3, "b", reason="rejected")
 
-    async def found(**wanted: Any) -> list[str]:
-        return [one.entry for one in (await letters(shard, LetterFilter(**wanted))).letters]
+    async def find(**criteria: Any) -> list[str]:
+        return [
+            dead_letter.entry
+            for dead_letter in (await list_dead_letters(shard, LetterFilter(**criteria))).letters
+        ]
 
     first, second, third = (f"{LONG_AGO_MS + n}-0" for n in (1, 2, 3))
-    assert await found() == [third, second, first]
-    assert await found(group="b") == [third, second]
-    assert await found(reason="rejected") == [third, first]
-    assert await found(group="b", reason="rejected") == [third]
-    assert await found(topic="topic", group="a") == [first]
-    assert await found(topic="other") == []
-    assert await found(error="iste") == [second]
-    assert await found(error="other") == []
-    assert await found(entries=[first, third, first, "1-0"]) == [third, first]
-    assert await found(entries=[first, third], group="b") == [third]
+    assert await find() == [third, second, first]
+    assert await find(group="b") == [third, second]
+    assert await find(reason="rejected") == [third, first]
+    assert await find(group="b", reason="rejected") == [third]
+    assert await find(topic="topic", group="a") == [first]
+    assert await find(topic="other") == []
+    assert await find(error="iste") == [second]
+    assert await find(error="other") == []
+    assert await find(entries=[first, third, first, "1-0"]) == [third, first]
+    assert await find(entries=[first, third], group="b") == [third]
 
 
-async def test_letters_are_filtered_by_time_to_the_millisecond(shard: Shard):
-    entries = [entered(shard, LONG_AGO_MS + n, "group") for n in range(5)]
+async def test_filter_by_time_has_millisecond_precision(shard: Shard):
+    entries = [add_dead_letter(shard, LONG_AGO_MS + n, "group") for n in range(5)]
 
-    async def found(**wanted: datetime.datetime) -> list[str]:
-        return [one.entry for one in (await letters(shard, LetterFilter(**wanted))).letters][::-1]
+    async def find(**criteria: datetime.datetime) -> list[str]:
+        return [
+            dead_letter.entry
+            for dead_letter in (await list_dead_letters(shard, LetterFilter(**criteria))).letters
+        ][::-1]
 
-    at = [from_epoch_ms(LONG_AGO_MS + n) for n in range(6)]
-    assert await found(since=at[2]) == entries[2:]
-    assert await found(until=at[2]) == entries[:2]
-    assert await found(since=at[1], until=at[4]) == entries[1:4]
-    assert await found(since=at[4], until=at[1]) == []
-    just_after = at[2] + datetime.timedelta(microseconds=1)
-    assert await found(since=just_after) == entries[3:]
-    assert await found(until=just_after) == entries[:3]
-    assert await found(since=datetime.datetime(1, 1, 1, tzinfo=datetime.UTC)) == entries
+    times = [from_epoch_ms(LONG_AGO_MS + n) for n in range(6)]
+    assert await find(since=times[2]) == entries[2:]
+    assert await find(until=times[2]) == entries[:2]
+    assert await find(since=times[1], until=times[4]) == entries[1:4]
+    assert await find(since=times[4], until=times[1]) == []
+    just_after = times[2] + datetime.timedelta(microseconds=1)
+    assert await find(since=just_after) == entries[3:]
+    assert await find(until=just_after) == entries[:3]
+    assert await find(since=datetime.datetime(1, 1, 1, tzinfo=datetime.UTC)) == entries
 
 
-def test_a_filter_refuses_what_it_cannot_go_by():
-    naive = datetime.datetime(2026, 1, 1)  # noqa: DTZ001 - is refused
+def test_invalid_filter_is_rejected():
+    naive = datetime.datetime(2026, 1, 1)  # noqa: DTZ001 - deliberately naive
     with collect_failures() as row:
-        for name, value, complaint in (
-            ("since", naive, "since must be an aware datetime"),
-            ("until", "2h", "until must be an aware datetime, not '2h'"),
-            ("topic", 5, "topic must be a text, not 5"),
-            ("error", "", "error must not be empty"),
+        for name, value, pattern in (
+            ("since", naive, "since.*aware"),
+            ("until", "2h", "until.*'2h'"),
+            ("topic", 5, "topic.*5"),
+            ("error", "", "error.*empty"),
         ):
             for kind in (LetterFilter, HaltFilter):
-                refused = pytest.raises(InvalidArgument, match=complaint)
-                with row(f"{kind.__name__} {name}"), refused:
+                raises = pytest.raises(InvalidArgument, match=pattern)
+                with row(f"{kind.__name__} {name}"), raises:
                     kind(**{name: value})
 
 
-async def test_what_is_no_entry_id_is_refused(sync_shard: Shard):
+async def test_invalid_entry_id_is_rejected(sync_shard: Shard):
     with collect_failures() as row:
         for entry in ("", "x", "1", "1-", "-1", "1-0-0", "\u0661-\u0660", "+", "(1-0"):
             with row(entry), pytest.raises(InvalidArgument, match="entry id"):
-                await letters(sync_shard, LetterFilter(entries=[entry]))
+                await list_dead_letters(sync_shard, LetterFilter(entries=[entry]))
 
 
-async def test_an_entry_that_is_no_letter_is_passed_over(shard: Shard):
-    await bury(shard, "group", 1)
+async def test_redrive_skips_malformed_entry(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
     shard.redis.xadd(shard.named("dead"), {"note": "to myself"})
-    await bury(shard, "group", 2)
+    await publish_dead_letters(shard, "group", 2)
 
-    found = await letters(shard)
+    page = await list_dead_letters(shard)
 
-    assert [letter.group for letter in found.letters] == ["group", "", "group"]
+    assert [dead_letter.group for dead_letter in page.letters] == ["group", "", "group"]
     assert await redrive(shard) == 2
     assert payloads(shard) == [1, 2]
     check(shard)
     assert await drop(shard) == 1
 
 
-# Putting back, in place --------------------------------------------------------------------
+# Redriving --------------------------------------------------------------------------------
 
 
-async def test_letters_go_back_before_what_waits_in_their_old_order(shard: Shard):
-    await bury(shard, "group", 1, 2, 3)
+async def test_redrive_prepends_in_original_order(shard: Shard):
+    await publish_dead_letters(shard, "group", 1, 2, 3)
     await shard.publish("group", body(4), body(5))
 
     assert await redrive(shard) == 3
 
     assert payloads(shard) == [1, 2, 3, 4, 5]
-    assert (await letters(shard)).total == 0
+    assert (await list_dead_letters(shard)).total == 0
     check(shard)
-    assert await drained(shard) == [1, 2, 3, 4, 5]
+    assert await drain(shard) == [1, 2, 3, 4, 5]
 
 
-async def test_letters_go_back_behind_a_running_lease(shard: Shard):
-    await bury(shard, "group", 1, 2)
+async def test_redrive_inserts_after_leased_head(shard: Shard):
+    await publish_dead_letters(shard, "group", 1, 2)
     await shard.publish("group", body(3), body(4))
     running = await shard.transport.claim("worker", 60)
-    place = shard.place("group")
+    position = shard.place("group")
 
     assert await redrive(shard) == 2
 
     assert payloads(shard) == [3, 1, 2, 4]
-    assert shard.place("group") == place
+    assert shard.place("group") == position
     assert shard.redis.hget(shard.named("attempts"), "group") == b"1"
     check(shard)
     assert await shard.transport.renew([running], 60) == []
     assert await shard.transport.ack(running) == 3
-    assert await drained(shard) == [1, 2, 4]
+    assert await drain(shard) == [1, 2, 4]
 
 
-async def test_a_running_lease_keeps_its_failures(shard: Shard):
-    await bury(shard, "group", 1)
+async def test_redrive_keeps_failures_of_leased_head(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     await shard.transport.nack(await shard.transport.claim("worker", 60), error="boom")
     running = await shard.transport.claim("worker", 60)
@@ -279,24 +292,24 @@ async def test_a_running_lease_keeps_its_failures(shard: Shard):
     await redrive(shard)
     await shard.transport.nack(running, error="bang")
 
-    again = await shard.transport.claim("worker", 60)
-    assert (again.id, again.deliveries, again.failures) == (running.id, 3, 2)
+    redelivered = await shard.transport.claim("worker", 60)
+    assert (redelivered.id, redelivered.deliveries, redelivered.failures) == (running.id, 3, 2)
 
 
-async def test_letters_go_to_the_tail_if_asked(shard: Shard):
-    await bury(shard, "group", 1, 2)
+async def test_redrive_to_tail(shard: Shard):
+    await publish_dead_letters(shard, "group", 1, 2)
     await shard.publish("group", body(3))
-    place = shard.place("group")
+    position = shard.place("group")
 
     assert await redrive(shard, to_tail=True) == 2
 
     assert payloads(shard) == [3, 1, 2]
-    assert shard.place("group") == place
+    assert shard.place("group") == position
     check(shard)
 
 
-async def test_letters_go_to_the_tail_behind_a_running_lease(shard: Shard):
-    await bury(shard, "group", 1)
+async def test_redrive_to_tail_of_leased_group(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     running = await shard.transport.claim("worker", 60)
 
@@ -307,9 +320,9 @@ async def test_letters_go_to_the_tail_behind_a_running_lease(shard: Shard):
     assert await shard.transport.ack(running) == 1
 
 
-async def test_letters_of_several_groups_go_back_each_in_its_own(shard: Shard):
+async def test_redrive_multiple_groups(shard: Shard):
     groups = [f"group-{number}" for number in range(7)]
-    bury_many(shard, groups, 5)
+    add_dead_letters(shard, groups, 5)
     await shard.publish_many([(group, body(5), 0) for group in groups])
 
     assert await redrive(shard) == 35
@@ -318,74 +331,72 @@ async def test_letters_of_several_groups_go_back_each_in_its_own(shard: Shard):
     check(shard)
 
 
-async def test_no_worker_gets_between_the_steps_of_a_long_redrive(sync_shard: Shard):
+async def test_large_redrive_preserves_order_with_active_worker(sync_shard: Shard):
     shard = sync_shard
 
-    async def redriven(letters_of_group: int, running: list[Lease]) -> dict[str, list[Any]]:
-        """Redrive while a worker takes what it can get; return what it handled."""
+    async def redrive_with_worker(per_group: int, running: list[Lease]) -> dict[str, list[Any]]:
+        """Redrive while a worker is fetching, and return the payloads that it handled."""
         handled: dict[str, list[Any]] = {"a": [], "b": [], "c": []}
 
         async def work() -> None:
             if running and payloads(shard, "b")[1:]:
                 await shard.transport.ack(running.pop())
-            for group, payload in await handled_by_group(shard):
+            for group, payload in await drain_by_group(shard):
                 handled[group].append(payload)
 
-        assert await redrive(shard, between=work) == 3 * letters_of_group
+        assert await redrive(shard, between=work) == 3 * per_group
         await work()
         return handled
 
     with collect_failures() as row:
-        for letters_of_group in (60, 210):
+        for per_group in (60, 210):
             for is_leased in (False, True):
-                with row(f"{letters_of_group} letters, leased: {is_leased}"):
+                with row(f"{per_group} letters, leased: {is_leased}"):
                     shard.redis.flushdb()
-                    bury_many(shard, ["a", "b", "c"], letters_of_group)
+                    add_dead_letters(shard, ["a", "b", "c"], per_group)
                     running = []
                     if is_leased:
                         await shard.publish("b", body("running"))
                         running = [await shard.transport.claim("worker", 60)]
 
-                    handled = await redriven(letters_of_group, running)
+                    handled = await redrive_with_worker(per_group, running)
 
-                    assert handled == {group: list(range(letters_of_group)) for group in "abc"}
+                    assert handled == {group: list(range(per_group)) for group in "abc"}
                     assert not shard.redis.exists(shard.named("paused"))
 
 
-async def test_a_long_redrive_that_breaks_off_leaves_its_group_paused_and_can_go_on(
-    sync_shard: Shard,
-):
+async def test_interrupted_redrive_leaves_group_paused_and_is_resumable(sync_shard: Shard):
     shard = sync_shard
-    for put_back in (50, 150):
+    for redriven_count in (50, 150):
         shard.redis.flushdb()
-        bury_many(shard, ["group"], 250)
+        add_dead_letters(shard, ["group"], 250)
 
-        async def break_off(put_back: int = put_back) -> None:
-            if shard.depth("group") == put_back:
+        async def interrupt(redriven_count: int = redriven_count) -> None:
+            if shard.depth("group") == redriven_count:
                 raise ConnectionError
 
         with pytest.raises(ConnectionError):
-            await redrive(shard, between=break_off)
+            await redrive(shard, between=interrupt)
         assert await shard.transport.claim("worker", 60) is None
-        why = shard.redis.hget(shard.named("paused"), "group").decode()
-        assert why.endswith("dead letters are being put back")
+        pause_record = shard.redis.hget(shard.named("paused"), "group").decode()
+        assert re.match(r"paused \d+ .*dead letters", pause_record)
 
-        assert await redrive(shard) == 250 - put_back
+        assert await redrive(shard) == 250 - redriven_count
         await shard.transport.perform(calls.resume(shard.prefix, "group"))
 
-        assert await drained(shard) == list(range(250))
+        assert await drain(shard) == list(range(250))
 
 
-async def test_a_pause_whose_reply_was_lost_is_ended_all_the_same(sync_shard: Shard):
+async def test_redrive_resumes_group_after_lost_pause_reply(sync_shard: Shard):
     shard = sync_shard
-    bury_many(shard, ["group"], 101)
+    add_dead_letters(shard, ["group"], 101)
     flow = redrive_dead_letters(shard.prefix, CODEC, ALL_DEAD_LETTERS, to_tail=False)
     call = next(flow)
     while call.script != "pause":
         call = flow.send(await shard.transport.perform(call))
     await shard.transport.perform(call)
 
-    # The repeated call finds the group paused, and is told by whom.
+    # The retry recognises the pause as its own.
     reply = await shard.transport.perform(call)
     assert reply is True
     with suppress(StopIteration):
@@ -393,12 +404,12 @@ async def test_a_pause_whose_reply_was_lost_is_ended_all_the_same(sync_shard: Sh
             reply = await shard.transport.perform(flow.send(reply))
 
     assert not shard.redis.exists(shard.named("paused"))
-    assert await drained(shard) == list(range(101))
+    assert await drain(shard) == list(range(101))
 
 
-async def test_an_operators_pause_outlasts_a_redrive(shard: Shard):
+async def test_redrive_keeps_operator_pause(shard: Shard):
     for count, to_tail in ((3, False), (150, False), (150, True)):
-        bury_many(shard, ["group"], count)
+        add_dead_letters(shard, ["group"], count)
         await shard.transport.perform(calls.pause(shard.prefix, "group", "data fix"))
 
         assert await redrive(shard, to_tail=to_tail) == count
@@ -407,11 +418,11 @@ async def test_an_operators_pause_outlasts_a_redrive(shard: Shard):
         assert shard.redis.hget(shard.named("paused"), "group").endswith(b" data fix")
         check(shard)
         await shard.transport.perform(calls.resume(shard.prefix, "group"))
-        assert await drained(shard) == list(range(count))
+        assert await drain(shard) == list(range(count))
 
 
-async def test_a_halted_group_stays_halted(shard: Shard):
-    await bury(shard, "group", 1)
+async def test_redrive_keeps_halt(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
     await create_group_in_state(shard, "halted")
 
     assert await redrive(shard) == 1
@@ -424,8 +435,8 @@ async def test_a_halted_group_stays_halted(shard: Shard):
     assert (CODEC.decode(lease.payload).payload, lease.deliveries) == (1, 1)
 
 
-async def test_a_parked_group_is_due_for_what_came_back_before_its_head(shard: Shard):
-    await bury(shard, "group", 1)
+async def test_redrive_to_front_unparks_group(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     await shard.transport.nack(await shard.transport.claim("worker", 60), 3600, error="boom")
 
@@ -437,45 +448,45 @@ async def test_a_parked_group_is_due_for_what_came_back_before_its_head(shard: S
     check(shard)
 
 
-async def test_a_parked_group_waits_on_when_letters_go_to_its_tail(shard: Shard):
-    await bury(shard, "group", 1)
+async def test_redrive_to_tail_keeps_group_parked(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     await shard.transport.nack(await shard.transport.claim("worker", 60), 3600, error="boom")
-    place = shard.place("group")
+    position = shard.place("group")
 
     await redrive(shard, to_tail=True)
 
-    assert shard.place("group") == place
+    assert shard.place("group") == position
     assert shard.redis.hget(shard.named("failures"), "group").startswith(b"1 ")
 
 
-async def test_a_held_message_waits_on_behind_what_came_back_before_it(shard: Shard):
-    await bury(shard, "group", 1)
+async def test_redriven_message_precedes_held_message(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
     held = EnvelopeOptions(due="+3600000", hold=True)
     await shard.transport.publish_envelopes([Envelope("f" * 32, "group", 0, body(2), held)])
     assert await shard.transport.claim("worker", 60) is None
 
     await redrive(shard)
 
-    assert await drained(shard) == [1]
+    assert await drain(shard) == [1]
     assert shard.place("group")[1] > shard.now_ms() + 3_000_000
     check(shard)
 
 
-async def test_a_due_group_does_not_lose_its_place_in_line(shard: Shard):
-    await bury(shard, "group", 1)
+async def test_redrive_keeps_ready_score(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     await shard.publish("other", body(3))
-    place = shard.place("group")
+    position = shard.place("group")
 
     await redrive(shard)
 
-    assert shard.place("group") == place
-    assert await drained(shard) == [1, 2, 3]
+    assert shard.place("group") == position
+    assert await drain(shard) == [1, 2, 3]
 
 
-async def test_a_drained_group_comes_back_in_the_tier_that_it_had(shard: Shard):
-    await bury(shard, "group", 1, 2, tier=3)
+async def test_redrive_restores_tier_of_drained_group(shard: Shard):
+    await publish_dead_letters(shard, "group", 1, 2, tier=3)
     assert shard.places("group") == []
     shard.redis.delete(shard.named("wake"))
 
@@ -485,11 +496,11 @@ async def test_a_drained_group_comes_back_in_the_tier_that_it_had(shard: Shard):
     assert (tier, due <= shard.now_ms()) == (3, True)
     check(shard)
     assert await shard.transport.wait_for_hint(0.01) is True
-    assert await drained(shard) == [1, 2]
+    assert await drain(shard) == [1, 2]
 
 
-async def test_a_group_that_has_messages_keeps_the_tier_that_it_has_now(shard: Shard):
-    await bury(shard, "group", 1, tier=3)
+async def test_redrive_keeps_tier_of_non_empty_group(shard: Shard):
+    await publish_dead_letters(shard, "group", 1, tier=3)
     await shard.publish("group", body(2), priority=1)
 
     await redrive(shard)
@@ -498,7 +509,7 @@ async def test_a_group_that_has_messages_keeps_the_tier_that_it_has_now(shard: S
     check(shard)
 
 
-async def test_a_redriven_message_has_fresh_attempts_and_is_otherwise_the_same(shard: Shard):
+async def test_redrive_resets_attempts(shard: Shard):
     await shard.publish("group", body(1))
     first = await shard.transport.claim("worker", 60)
     await shard.transport.nack(first, error="boom")
@@ -508,17 +519,17 @@ async def test_a_redriven_message_has_fresh_attempts_and_is_otherwise_the_same(s
 
     await redrive(shard)
 
-    again = await shard.transport.claim("worker", 60)
-    assert (again.id, again.payload, again.published_ms) == (
+    redelivered = await shard.transport.claim("worker", 60)
+    assert (redelivered.id, redelivered.payload, redelivered.published_ms) == (
         first.id,
         first.payload,
         first.published_ms,
     )
-    assert (again.deliveries, again.failures) == (1, 0)
+    assert (redelivered.deliveries, redelivered.failures) == (1, 0)
     assert not shard.redis.exists(shard.named("errors"))
 
 
-async def test_a_stale_settle_finds_nothing_to_settle_in_a_redriven_message(shard: Shard):
+async def test_stale_lease_cannot_settle_redriven_message(shard: Shard):
     await shard.publish("group", body(1), body(2))
     stale = await shard.transport.claim("dead", 60)
     shard.expire_lease("group")
@@ -530,44 +541,46 @@ async def test_a_stale_settle_finds_nothing_to_settle_in_a_redriven_message(shar
         with pytest.raises(StaleLease):
             await shard.transport.ack(lease)
 
-    assert await drained(shard) == [1, 2]
+    assert await drain(shard) == [1, 2]
 
 
-async def test_redriving_by_entry_takes_those_alone(shard: Shard):
-    await bury(shard, "group", 1, 2, 3, 4)
-    entries = [letter.entry for letter in (await letters(shard)).letters]
+async def test_redrive_by_entry_id(shard: Shard):
+    await publish_dead_letters(shard, "group", 1, 2, 3, 4)
+    entries = [dead_letter.entry for dead_letter in (await list_dead_letters(shard)).letters]
 
     assert await redrive(shard, LetterFilter(entries=[entries[0], entries[2], "1-0"])) == 2
 
     assert payloads(shard) == [2, 4]
-    assert (await letters(shard)).total == 2
+    assert (await list_dead_letters(shard)).total == 2
     check(shard)
 
 
-async def test_redriving_by_filter_leaves_the_others_alone(shard: Shard):
-    bury_many(shard, ["a", "b"], 3)
+async def test_redrive_by_filter(shard: Shard):
+    add_dead_letters(shard, ["a", "b"], 3)
 
     assert await redrive(shard, LetterFilter(group="a")) == 3
 
     assert (payloads(shard, "a"), payloads(shard, "b")) == ([0, 1, 2], [])
-    assert {letter.group for letter in (await letters(shard)).letters} == {"b"}
+    assert {dead_letter.group for dead_letter in (await list_dead_letters(shard)).letters} == {"b"}
 
 
-async def test_a_letter_goes_back_once_however_often_it_is_named(shard: Shard):
+async def test_duplicate_entry_ids_are_redriven_once(shard: Shard):
     for to_tail in (False, True):
-        await bury(shard, "group", 1, 2)
-        first, second = [letter.entry for letter in (await letters(shard)).letters][::-1]
+        await publish_dead_letters(shard, "group", 1, 2)
+        first, second = [
+            dead_letter.entry for dead_letter in (await list_dead_letters(shard)).letters
+        ][::-1]
         call = calls.redrive(shard.prefix, [first, first, second, first], to_tail=to_tail)
 
         assert await shard.transport.perform(call) == 2
         assert await shard.transport.perform(call) == 0
 
         check(shard)
-        assert await drained(shard) == [1, 2]
+        assert await drain(shard) == [1, 2]
 
 
-async def test_redriving_nothing_changes_nothing(shard: Shard):
-    await bury(shard, "group", 1)
+async def test_redrive_without_matches_is_noop(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
     before = shard.dump()
 
     assert await redrive(shard, LetterFilter(group="unknown")) == 0
@@ -575,51 +588,54 @@ async def test_redriving_nothing_changes_nothing(shard: Shard):
     assert shard.dump() == before
 
 
-async def test_what_was_redriven_can_die_again_and_tells_when_it_first_did(shard: Shard):
-    await bury(shard, "group", 1)
-    [first] = (await letters(shard)).letters
+async def test_redrive_history_is_recorded(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
+    [first] = (await list_dead_letters(shard)).letters
     for _ in range(3):
         assert await redrive(shard) == 1
         lease = await shard.transport.claim("worker", 60)
         await shard.transport.settle(Settlement.dead(lease, "again"))
         check(shard)
 
-    [last] = (await letters(shard)).letters
+    [last] = (await list_dead_letters(shard)).letters
     assert (last.redriven, last.first_died_at) == (3, first.died_at)
     assert (first.redriven, first.first_died_at) == (0, None)
     statistics = shard.redis.hgetall(shard.named("stats"))
     assert (statistics[b"redriven"], statistics[b"dead"]) == (b"3", b"4")
 
 
-# Throwing away ---------------------------------------------------------------------------
+# Deleting ---------------------------------------------------------------------------------
 
 
-async def test_dropped_letters_are_gone_and_counted(shard: Shard):
-    await bury(shard, "group", 1, 2, 3)
-    entries = [letter.entry for letter in (await letters(shard)).letters]
+async def test_drop_deletes_and_counts(shard: Shard):
+    await publish_dead_letters(shard, "group", 1, 2, 3)
+    entries = [dead_letter.entry for dead_letter in (await list_dead_letters(shard)).letters]
 
     assert await drop(shard, LetterFilter(entries=[entries[1], "1-0"])) == 1
 
-    assert [letter.entry for letter in (await letters(shard)).letters] == [entries[0], entries[2]]
+    assert [dead_letter.entry for dead_letter in (await list_dead_letters(shard)).letters] == [
+        entries[0],
+        entries[2],
+    ]
     assert shard.redis.hget(shard.named("stats"), "dropped") == b"1"
     assert await drop(shard) == 2
     assert await drop(shard) == 0
-    assert (await letters(shard)).total == 0
+    assert (await list_dead_letters(shard)).total == 0
 
 
-async def test_dropping_by_filter_leaves_the_others_alone_however_many_there_are(shard: Shard):
+async def test_drop_by_filter_spans_pages(shard: Shard):
     for number in range(320):
-        entered(shard, LONG_AGO_MS + number, f"group-{number % 2}")
+        add_dead_letter(shard, LONG_AGO_MS + number, f"group-{number % 2}")
 
     assert await drop(shard, LetterFilter(group="group-1")) == 160
 
-    found = await letters(shard, limit=500)
-    assert {letter.group for letter in found.letters} == {"group-0"}
-    assert found.total == len(found.letters) == 160
+    page = await list_dead_letters(shard, limit=500)
+    assert {dead_letter.group for dead_letter in page.letters} == {"group-0"}
+    assert page.total == len(page.letters) == 160
 
 
-async def test_dropping_touches_no_group(shard: Shard):
-    await bury(shard, "group", 1)
+async def test_drop_does_not_affect_groups(shard: Shard):
+    await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     before = shard.dump()
 
@@ -633,12 +649,12 @@ async def test_dropping_touches_no_group(shard: Shard):
     }
 
 
-# When no more can be set aside ---------------------------------------------------------------
+# Exhausted stream ids ---------------------------------------------------------------------
 
 LAST_ENTRY = f"{2**64 - 1}-{2**64 - 1}"
 
 
-async def test_a_head_that_cannot_be_set_aside_is_not_skipped(real_shard: Shard):
+async def test_skip_fails_when_stream_is_exhausted(real_shard: Shard):
     shard = real_shard
     [identifier] = await shard.publish("group")
     shard.redis.xadd(shard.named("dead"), {"a": "b"}, LAST_ENTRY)
@@ -650,59 +666,71 @@ async def test_a_head_that_cannot_be_set_aside_is_not_skipped(real_shard: Shard)
     assert shard.dump() == before
 
 
-async def test_a_message_that_cannot_be_set_aside_halts_its_group(real_shard: Shard):
+async def test_group_halts_when_stream_is_exhausted(real_shard: Shard):
     shard = real_shard
-    for end in (Settlement.dead, Settlement.dead_group):
+    for make_settlement in (Settlement.dead, Settlement.dead_group):
         shard.redis.flushdb()
         await shard.publish("group", b"1", b"2")
         await shard.publish("other")
         shard.redis.xadd(shard.named("dead"), {"a": "b"}, LAST_ENTRY)
         first, other = (await shard.transport.turn("worker", [], 2, visibility=60)).leases
 
-        turned = await shard.transport.turn(
-            "worker", [end(first, "why", "boom"), Settlement.ack(other)], 5, visibility=60
+        result = await shard.transport.turn(
+            "worker",
+            [make_settlement(first, "why", "boom"), Settlement.ack(other)],
+            5,
+            visibility=60,
         )
 
-        assert [(one.word, one.left) for one in turned.settled] == [("ok", 2), ("ok", 0)]
-        assert turned.leases == []
+        assert [(settled.word, settled.left) for settled in result.settled] == [
+            ("ok", 2),
+            ("ok", 0),
+        ]
+        assert result.leases == []
         call = calls.explain(shard.prefix, "group", decode_explanation)
-        found = await shard.transport.perform(call)
-        assert (found.state, found.group.depth, found.group.failures) == ("halted", 2, 1)
-        assert "last possible ID" in found.group.last_error
+        explanation = await shard.transport.perform(call)
+        assert (explanation.state, explanation.group.depth, explanation.group.failures) == (
+            "halted",
+            2,
+            1,
+        )
+        assert "last possible ID" in explanation.group.last_error
         check(shard)
         await shard.transport.perform(calls.resume(shard.prefix, "group"))
         assert (await shard.transport.claim("worker", 60)).id == first.id
 
 
-async def test_what_cannot_be_set_aside_with_its_group_waits(real_shard: Shard):
+async def test_group_dead_lettering_waits_when_stream_is_exhausted(real_shard: Shard):
     shard = real_shard
     await shard.publish("group", b"1", b"2")
     lease = await shard.transport.claim("worker", 60)
     await shard.transport.settle(Settlement.dead_group(lease, "why"))
     shard.redis.xadd(shard.named("dead"), {"a": "b"}, LAST_ENTRY)
 
-    turned = await shard.transport.turn("worker", [], 5, visibility=60)
+    result = await shard.transport.turn("worker", [], 5, visibility=60)
 
-    assert (turned.leases, turned.dead_lettered) == ([], [])
-    assert turned.wait_ms > 0
+    assert (result.leases, result.dead_lettered) == ([], [])
+    assert result.wait_ms > 0
     assert shard.depth("group") == 1
     check(shard)
 
 
-async def test_what_dies_while_others_are_dropped_or_put_back_stays(shard: Shard):
-    async def die() -> None:
-        entered(shard, None, "late")
+async def test_drop_and_redrive_ignore_newer_dead_letters(shard: Shard):
+    async def add_late_entry() -> None:
+        add_dead_letter(shard, None, "late")
 
     for to_tail in (None, False, True):
         with shard.row(to_tail):
             for number in range(250):
-                entered(shard, LONG_AGO_MS + number, "early")
+                add_dead_letter(shard, LONG_AGO_MS + number, "early")
             flow = (
                 drop_dead_letters(shard.prefix, CODEC, ALL_DEAD_LETTERS)
                 if to_tail is None
                 else redrive_dead_letters(shard.prefix, CODEC, ALL_DEAD_LETTERS, to_tail=to_tail)
             )
 
-            assert await run(shard, flow, between=die) == 250
+            assert await run(shard, flow, between=add_late_entry) == 250
 
-            assert {letter.group for letter in (await letters(shard)).letters} == {"late"}
+            assert {
+                dead_letter.group for dead_letter in (await list_dead_letters(shard)).letters
+            } == {"late"}

@@ -1,4 +1,4 @@
-"""Is a message that is too old dropped before any worker gets it, counted, and told of?"""
+"""Tests for dropping and reporting expired messages."""
 
 from __future__ import annotations
 
@@ -25,41 +25,41 @@ from tests.transport.envelopes import (
 from tests.transport.shards import Shard, envelope
 
 HOUR_MS = 3_600_000
-# A call drops this many, and one more per group that it looks at.
+# A call drops this many messages, plus one per group examined.
 DROPPED_PER_CALL = 1000
 
 
-def briefly(sent: Envelope) -> Envelope:
-    """Return the same message, to expire in a moment."""
+def with_short_expiry(sent: Envelope) -> Envelope:
+    """Return a copy of the message that expires after 1 ms."""
     return sent._replace(options=sent.options._replace(expires_ms=1))
 
 
-async def test_a_message_is_delivered_until_it_expires_and_says_when(shard: Shard):
+async def test_unexpired_message_is_delivered_with_expiry_time(shard: Shard):
     before = int(shard.now_ms())
     await send(shard, expiring("group", expires_ms=HOUR_MS))
 
-    turned = await shard.turn()
+    result = await shard.turn()
 
-    [lease] = turned.leases
+    [lease] = result.leases
     assert before + HOUR_MS <= lease.expires_ms <= shard.now_ms() + HOUR_MS
-    assert turned.expired == []
-    # Set aside and put back, it still expires at that moment.
+    assert result.expired == []
+    # Redriving preserves the expiry time.
     await shard.transport.settle(Settlement.dead(lease, "why"))
     await shard.redrive()
     assert (await shard.claim()).expires_ms == lease.expires_ms
 
 
-async def test_an_expired_head_is_dropped_and_the_next_message_is_claimed(shard: Shard):
-    for way in ("claim", "turn"):
-        with shard.row(way):
+async def test_expired_head_is_dropped_on_claim(shard: Shard):
+    for method in ("claim", "turn"):
+        with shard.row(method):
             [old] = await send_expired(shard, expiring("group", b"old"))
             await shard.publish("group", b"fresh")
-            if way == "claim":
+            if method == "claim":
                 lease = await shard.claim()
             else:
-                turned = await shard.turn(want=1)
-                [lease] = turned.leases
-                assert turned.expired == [RemovedMessage("group", old)]
+                result = await shard.turn(want=1)
+                [lease] = result.leases
+                assert result.expired == [RemovedMessage("group", old)]
 
             assert (lease.payload, lease.deliveries) == (b"fresh", 1)
             assert stat(shard, "expired") == 1
@@ -67,7 +67,7 @@ async def test_an_expired_head_is_dropped_and_the_next_message_is_claimed(shard:
             audit(shard)
 
 
-async def test_expired_messages_between_live_ones_are_dropped_when_they_come_first(shard: Shard):
+async def test_expired_messages_between_live_ones_are_dropped(shard: Shard):
     live = [envelope("group", b"%d" % number) for number in range(3)]
     old = [expiring("group", b"old") for _ in range(3)]
     await send_expired(shard, live[0], old[0], live[1], old[1], old[2], live[2])
@@ -78,22 +78,22 @@ async def test_expired_messages_between_live_ones_are_dropped_when_they_come_fir
     assert leftover_keys(shard) == set()
 
 
-async def test_dropping_takes_nothing_from_what_a_turn_may_claim(shard: Shard):
+async def test_dropped_messages_do_not_count_towards_fetch_limit(shard: Shard):
     await send_expired(shard, *(expiring(f"old-{n % 5}", tier=n % 5) for n in range(20)))
     await shard.publish_many([(f"live-{n}", b"1", 0) for n in range(3)])
 
-    turned = await shard.turn(want=3)
+    result = await shard.turn(want=3)
 
-    assert {lease.group for lease in turned.leases} == {"live-0", "live-1", "live-2"}
-    assert len(turned.expired) == 20
+    assert {lease.group for lease in result.leases} == {"live-0", "live-1", "live-2"}
+    assert len(result.expired) == 20
     # Groups whose messages have all expired leave nothing behind.
-    await shard.turn(*map(Settlement.ack, turned.leases))
+    await shard.turn(*map(Settlement.ack, result.leases))
     assert leftover_keys(shard) == set()
-    assert {int(left) for left in shard.redis.hvals(shard.named("backlog"))} == {0}
+    assert {int(remaining) for remaining in shard.redis.hvals(shard.named("backlog"))} == {0}
 
 
-async def test_any_number_of_expired_heads_goes_in_bounded_steps(shard: Shard):
-    # All of one group, or some of each of many.
+async def test_dropping_is_bounded_per_call(shard: Shard):
+    # One large group, then many small ones.
     for count, groups in ((2010, 1), (8, 150)):
         with shard.row((count, groups)):
             names = [f"g{number}" for number in range(groups)]
@@ -104,12 +104,12 @@ async def test_any_number_of_expired_heads_goes_in_bounded_steps(shard: Shard):
 
             while len(claimed) < groups:
                 shard.redis.delete(shard.named("wake"))
-                turned = await shard.turn(want=groups)
-                claimed += turned.leases
-                dropped.append(len(turned.expired))
+                result = await shard.turn(want=groups)
+                claimed += result.leases
+                dropped.append(len(result.expired))
                 if len(claimed) < groups:
-                    # The worker is told to come again at once, and wakes another.
-                    assert (turned.wait_ms, shard.redis.llen(shard.named("wake"))) == (0, 1)
+                    # The worker should fetch again immediately, and another is woken.
+                    assert (result.wait_ms, shard.redis.llen(shard.named("wake"))) == (0, 1)
                 audit(shard)
 
             assert set(bodies(claimed)) == {b"fresh"}
@@ -120,7 +120,7 @@ async def test_any_number_of_expired_heads_goes_in_bounded_steps(shard: Shard):
 # Leases ----------------------------------------------------------------------------------------
 
 
-async def test_what_expires_under_or_behind_a_lease_is_left_alone(shard: Shard):
+async def test_messages_of_leased_group_are_not_dropped(shard: Shard):
     await send_expired(shard, envelope("group"), expiring("group"), expiring("group"))
     lease = await shard.claim()
     expire_head(shard)
@@ -130,56 +130,54 @@ async def test_what_expires_under_or_behind_a_lease_is_left_alone(shard: Shard):
 
     assert shard.depth("group") == 3
     assert shard.redis.get(shard.keys.lock("group")) == str(lease.token).encode()
-    turned = await shard.turn(Settlement.ack(lease))
-    assert (turned.settled, len(turned.expired)) == ([("ok", 2)], 2)
+    result = await shard.turn(Settlement.ack(lease))
+    assert (result.settled, len(result.expired)) == ([("ok", 2)], 2)
 
 
-async def _fall_silent(shard: Shard, _: Lease) -> None:
+async def _expire_lease(shard: Shard, _: Lease) -> None:
     shard.expire_lease("group")
 
 
-GIVEN_BACK: dict[str, Callable[[Shard, Lease], Awaitable[object]]] = {
+REQUEUE_METHODS: dict[str, Callable[[Shard, Lease], Awaitable[object]]] = {
     "retried": lambda shard, lease: shard.transport.nack(lease, error="boom"),
     "released": lambda shard, lease: shard.transport.settle(Settlement.release(lease)),
     "recovered": lambda shard, _: shard.transport.recover("worker", 0),
-    "its worker died": _fall_silent,
+    "lease expired": _expire_lease,
 }
 
 
-async def test_a_message_that_comes_back_too_late_is_dropped_with_all_that_is_known_of_it(
-    shard: Shard,
-):
-    for name, give_back in GIVEN_BACK.items():
+async def test_expired_message_is_not_redelivered(shard: Shard):
+    for name, requeue in REQUEUE_METHODS.items():
         with shard.row(name):
             [old] = await send(shard, expiring("group", expires_ms=HOUR_MS))
-            await give_back(shard, await shard.claim())
+            await requeue(shard, await shard.claim())
             expire_head(shard)
 
-            turned = await shard.turn()
+            result = await shard.turn()
 
-            assert (turned.leases, turned.expired) == ([], [RemovedMessage("group", old)])
+            assert (result.leases, result.expired) == ([], [RemovedMessage("group", old)])
             assert leftover_keys(shard) == set()
-    with shard.row("retried in the same turn"):
+    with shard.row("retried in the same fetch"):
         await send(shard, expiring("group", expires_ms=HOUR_MS), envelope("group", b"next"))
         lease = await shard.claim()
         expire_head(shard)
 
-        turned = await shard.turn(Settlement.retry(lease, 0, "boom"))
+        result = await shard.turn(Settlement.retry(lease, 0, "boom"))
 
-        assert turned.expired == [RemovedMessage("group", lease.id)]
-        [following] = turned.leases
-        assert (following.payload, following.deliveries, following.failures) == (b"next", 1, 0)
-        await shard.transport.ack(following)
+        assert result.expired == [RemovedMessage("group", lease.id)]
+        [next_lease] = result.leases
+        assert (next_lease.payload, next_lease.deliveries, next_lease.failures) == (b"next", 1, 0)
+        await shard.transport.ack(next_lease)
         assert leftover_keys(shard) == set()
 
 
 # Other states ----------------------------------------------------------------------------------
 
 
-async def test_a_paused_group_and_a_turn_that_claims_nothing_keep_what_has_expired(shard: Shard):
+async def test_expired_message_is_kept_until_group_is_claimed(shard: Shard):
     await send_expired(shard, expiring("group"))
-    turned = await promote(shard)
-    assert (turned.expired, turned.wait_ms) == ([], 0)
+    result = await promote(shard)
+    assert (result.expired, result.wait_ms) == ([], 0)
     await shard.perform(calls.pause, "group", "why")
     assert (await shard.turn()).expired == []
     assert shard.depth("group") == 1
@@ -189,23 +187,25 @@ async def test_a_paused_group_and_a_turn_that_claims_nothing_keep_what_has_expir
     assert len((await shard.turn()).expired) == 1
 
 
-async def test_a_scheduled_message_that_has_expired_is_dropped_once_it_is_due(shard: Shard):
-    [identifier] = await send_expired(shard, briefly(scheduled("group")))
+async def test_expired_scheduled_message_is_dropped_when_due(shard: Shard):
+    [identifier] = await send_expired(shard, with_short_expiry(scheduled("group")))
     set_due(shard, identifier)
 
-    turned = await shard.turn()
+    result = await shard.turn()
 
-    assert (turned.leases, turned.expired) == ([], [RemovedMessage("group", identifier)])
+    assert (result.leases, result.expired) == ([], [RemovedMessage("group", identifier)])
     assert leftover_keys(shard) == set()
 
 
-async def test_a_held_message_that_has_expired_holds_until_it_is_due_and_is_dropped(shard: Shard):
-    first, identifier = await send_expired(shard, expiring("group"), briefly(held("group")))
+async def test_expired_held_message_blocks_group_until_due(shard: Shard):
+    first, identifier = await send_expired(
+        shard, expiring("group"), with_short_expiry(held("group"))
+    )
     await shard.publish("group", b"behind")
 
-    turned = await shard.turn()
+    result = await shard.turn()
 
-    assert (turned.leases, turned.expired) == ([], [RemovedMessage("group", first)])
+    assert (result.leases, result.expired) == ([], [RemovedMessage("group", first)])
     assert (await shard.turn()).expired == []
     audit(shard)
     set_due(shard, identifier)
@@ -213,7 +213,7 @@ async def test_a_held_message_that_has_expired_holds_until_it_is_due_and_is_drop
     assert leftover_keys(shard) == set()
 
 
-async def test_bytes_that_are_no_message_never_expire(shard: Shard):
+async def test_corrupt_element_never_expires(shard: Shard):
     start = b"a" * 45
     for head in (b"f" * 58, start + b"0000000000e00", start + b"0x00000000001", b"short"):
         with shard.row(head):

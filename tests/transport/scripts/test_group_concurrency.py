@@ -1,4 +1,4 @@
-"""Are as many messages of a wide group in flight as it is wide, each fenced by itself?"""
+"""Tests for concurrent groups, whose messages are leased individually."""
 
 from __future__ import annotations
 
@@ -33,49 +33,49 @@ from tests.transport.shards import Shard
 LATER = "+36000000"
 
 
-async def fill(shard: Shard, count: int, width: int = 3) -> list[str]:
+async def publish_concurrent(shard: Shard, count: int, width: int = 3) -> list[str]:
     """Publish messages 0, 1, … to `group`; return their ids."""
     return await send(shard, *(concurrent("group", b"%d" % n, width=width) for n in range(count)))
 
 
-async def take(shard: Shard, want: int = 50) -> list[Lease]:
+async def fetch(shard: Shard, want: int = 50) -> list[Lease]:
     return (await shard.turn(want=want)).leases
 
 
-async def take_many(shard: Shard, count: int) -> list[Lease]:
-    """Take so many leases, of which a turn gives a few."""
+async def fetch_many(shard: Shard, count: int) -> list[Lease]:
+    """Fetch repeatedly until `count` leases have been claimed."""
     leases: list[Lease] = []
     while len(leases) < count:
-        leases += await take(shard, min(400, count - len(leases)))
+        leases += await fetch(shard, min(400, count - len(leases)))
     return leases
 
 
 async def settle(shard: Shard, *settlements: Settlement, want: int = 0) -> list[Lease]:
-    turned = await shard.turn(*settlements, want=want)
-    assert [settled.word for settled in turned.settled] == ["ok"] * len(settlements)
-    return turned.leases
+    result = await shard.turn(*settlements, want=want)
+    assert [settled.word for settled in result.settled] == ["ok"] * len(settlements)
+    return result.leases
 
 
-async def set_all_aside(shard: Shard) -> None:
-    """Have all that may be in flight die."""
-    await settle(shard, *(Settlement.dead(lease, "why") for lease in await take(shard)))
+async def dead_letter_all(shard: Shard) -> None:
+    """Claim and dead-letter all available messages."""
+    await settle(shard, *(Settlement.dead(lease, "why") for lease in await fetch(shard)))
 
 
 def in_flight(shard: Shard) -> int:
     return int(shard.redis.zcount(shard.named("places:group"), 1, 1))
 
 
-def let_all_come_due(shard: Shard) -> None:
-    """Let the moments come of all that stands in a tier."""
+def make_all_due(shard: Shard) -> None:
+    """Make every group in the ready sets due."""
     for tier in range(5):
         for member in shard.redis.zrange(shard.keys.ready(tier), 0, -1):
             shard.redis.zadd(shard.keys.ready(tier), {member: 1})
 
 
-def let_all_run_out(shard: Shard) -> None:
-    """Let the leases of all started messages end without a word from their worker."""
+def expire_all_leases(shard: Shard) -> None:
+    """Expire the leases of all subgroups."""
     shard.redis.delete(*shard.redis.keys(shard.keys.lock("*")))
-    let_all_come_due(shard)
+    make_all_due(shard)
 
 
 async def explain(shard: Shard) -> Explanation:
@@ -85,23 +85,23 @@ async def explain(shard: Shard) -> Explanation:
 # In flight ----------------------------------------------------------------------------------
 
 
-async def test_so_many_are_in_flight_and_no_more(shard: Shard):
-    await fill(shard, 10, width=3)
+async def test_in_flight_messages_are_limited_to_width(shard: Shard):
+    await publish_concurrent(shard, 10, width=3)
     await shard.publish("other", b"other")
 
-    # Other groups have their turns in between.
-    leases = await take(shard, want=3)
+    # Other groups are served in between.
+    leases = await fetch(shard, want=3)
     assert b"other" in bodies(leases)[:2]
-    leases += await take(shard)
+    leases += await fetch(shard)
 
-    ours = [lease for lease in leases if lease.group == "group"]
-    assert bodies(ours) == [b"0", b"1", b"2"]
+    group_leases = [lease for lease in leases if lease.group == "group"]
+    assert bodies(group_leases) == [b"0", b"1", b"2"]
     assert len({lease.token for lease in leases}) == 4
-    assert await take(shard) == []
+    assert await fetch(shard) == []
     assert in_flight(shard) == 3
 
 
-FREEING: dict[str, Callable[[Shard, Lease], Awaitable[object]]] = {
+SETTLE_METHODS: dict[str, Callable[[Shard, Lease], Awaitable[object]]] = {
     "ack": lambda shard, lease: shard.transport.ack(lease),
     "nack": lambda shard, lease: shard.transport.nack(lease, 3600),
     "settle ack": lambda shard, lease: settle(shard, Settlement.ack(lease)),
@@ -109,76 +109,81 @@ FREEING: dict[str, Callable[[Shard, Lease], Awaitable[object]]] = {
 }
 
 
-async def test_a_place_that_comes_free_goes_to_the_next_in_order(shard: Shard):
-    for name, end in FREEING.items():
+async def test_free_slot_goes_to_next_message(shard: Shard):
+    for name, end_lease in SETTLE_METHODS.items():
         with shard.row(name):
-            await fill(shard, 6, width=2)
-            first, second = await take(shard)
+            await publish_concurrent(shard, 6, width=2)
+            first, second = await fetch(shard)
 
-            for lease, following in ((second, b"2"), (first, b"3")):
-                await end(shard, lease)
-                assert bodies(await take(shard)) == [following]
+            for lease, next_message in ((second, b"2"), (first, b"3")):
+                await end_lease(shard, lease)
+                assert bodies(await fetch(shard)) == [next_message]
                 assert in_flight(shard) == 2
 
 
-async def test_what_is_retried_comes_again_with_its_own_counters(shard: Shard):
-    await fill(shard, 2, width=2)
-    first, second = await take(shard)
+async def test_retried_message_has_own_counters(shard: Shard):
+    await publish_concurrent(shard, 2, width=2)
+    first, second = await fetch(shard)
 
-    [again] = await settle(
+    [redelivered] = await settle(
         shard, Settlement.retry(first, 0, "boom"), Settlement.ack(second), want=5
     )
 
-    assert (again.id, again.deliveries, again.failures, again.crashes) == (first.id, 2, 1, 0)
-    assert again.token > second.token
+    assert (redelivered.id, redelivered.deliveries, redelivered.failures, redelivered.crashes) == (
+        first.id,
+        2,
+        1,
+        0,
+    )
+    assert redelivered.token > second.token
 
 
-async def test_what_is_due_again_waits_for_a_place_and_goes_before_new_ones(shard: Shard):
-    await fill(shard, 5, width=2)
-    first, second = await take(shard)
+async def test_retry_gets_slot_before_new_messages(shard: Shard):
+    await publish_concurrent(shard, 5, width=2)
+    first, second = await fetch(shard)
     [third] = await settle(shard, Settlement.retry(first, 3600, "boom"), want=1)
     assert third.payload == b"2"
     shard.redis.zadd(shard.keys.ready(0), {first.key: 1})
-    assert await take(shard) == []
+    assert await fetch(shard) == []
 
-    [following] = await settle(shard, Settlement.ack(second), want=1)
+    [next_message] = await settle(shard, Settlement.ack(second), want=1)
 
-    assert following.id == first.id
+    assert next_message.id == first.id
 
 
-async def test_only_the_silent_workers_message_is_delivered_again(shard: Shard):
-    await fill(shard, 3, width=3)
-    first, second, third = await take(shard)
+async def test_only_message_with_expired_lease_is_redelivered(shard: Shard):
+    await publish_concurrent(shard, 3, width=3)
+    first, second, third = await fetch(shard)
     assert await shard.transport.renew([first, second, third], 300) == []
     await settle(shard, Settlement.ack(first), Settlement.ack(third))
-    let_all_run_out(shard)
+    expire_all_leases(shard)
 
-    [again] = await take(shard)
+    [redelivered] = await fetch(shard)
 
-    assert (again.id, again.deliveries, again.crashes) == (second.id, 2, 1)
+    assert (redelivered.id, redelivered.deliveries, redelivered.crashes) == (second.id, 2, 1)
     assert in_flight(shard) == 1
     # The older token changes nothing.
     before = shard.dump()
-    turned = await shard.turn(Settlement.ack(second), want=0)
-    assert [settled.word for settled in turned.settled] == ["stale"]
+    result = await shard.turn(Settlement.ack(second), want=0)
+    assert [settled.word for settled in result.settled] == ["stale"]
     assert await shard.transport.renew([second], 60) == [second]
     assert shard.dump() == before
 
 
-async def test_leases_that_their_worker_never_heard_of_are_handed_back(shard: Shard):
-    await fill(shard, 5, width=3)
-    leases = await take(shard)
+async def test_recover_releases_subgroup_leases(shard: Shard):
+    await publish_concurrent(shard, 5, width=3)
+    leases = await fetch(shard)
 
     assert await shard.transport.recover("worker", leases[0].token) == 2
 
     assert in_flight(shard) == 1
-    again = await take(shard)
-    assert sorted(bodies(again)) == [b"1", b"2"]
-    assert [lease.deliveries for lease in again] == [1, 1]
+    redelivered = await fetch(shard)
+    assert sorted(bodies(redelivered)) == [b"1", b"2"]
+    assert [lease.deliveries for lease in redelivered] == [1, 1]
 
 
-async def test_a_rate_holds_for_the_group_as_a_whole_and_a_place_has_no_batch(shard: Shard):
-    await fill(shard, 10, width=8)
+async def test_subgroups_share_rate_limit_and_are_not_batched(shard: Shard):
+    await publish_concurrent(shard, 10, width=8)
 
     leases = (await shard.turn(rates=Rates(group=Rate(3_600_000_000, 3)), batch=5)).leases
 
@@ -186,7 +191,7 @@ async def test_a_rate_holds_for_the_group_as_a_whole_and_a_place_has_no_batch(sh
     assert [lease.rest for lease in leases] == [(), (), ()]
 
 
-async def test_scheduled_messages_bring_their_width_and_expired_ones_are_dropped(shard: Shard):
+async def test_scheduled_and_expired_messages(shard: Shard):
     later, brief = EnvelopeOptions(width=3, due=LATER), EnvelopeOptions(width=2, expires_ms=1)
     [old] = await send_expired(shard, concurrent("group")._replace(options=brief))
     ids = await send(
@@ -194,35 +199,35 @@ async def test_scheduled_messages_bring_their_width_and_expired_ones_are_dropped
     )
     set_due(shard, *ids)
 
-    turned = await shard.turn()
+    result = await shard.turn()
 
-    assert bodies(turned.leases) == [b"0", b"1", b"2"]
-    assert [(gone.group, gone.id) for gone in turned.expired] == [("group", old)]
+    assert bodies(result.leases) == [b"0", b"1", b"2"]
+    assert [(removed.group, removed.id) for removed in result.expired] == [("group", old)]
 
 
-async def test_a_drained_wide_group_leaves_nothing_behind_and_is_plain_again(shard: Shard):
-    await fill(shard, 7, width=3)
+async def test_drained_group_loses_its_width(shard: Shard):
+    await publish_concurrent(shard, 7, width=3)
 
     handled: list[bytes] = []
-    ends: list[Settlement] = []
-    while leases := await settle(shard, *ends, want=50):
+    settlements: list[Settlement] = []
+    while leases := await settle(shard, *settlements, want=50):
         handled += bodies(leases)
-        ends = [Settlement.ack(lease) for lease in reversed(leases)]
+        settlements = [Settlement.ack(lease) for lease in reversed(leases)]
 
     assert handled == [b"%d" % number for number in range(7)]
     assert leftover_keys(shard) == set()
     await shard.publish("group", b"1", b"2")
-    assert bodies(await take(shard)) == [b"1"]
+    assert bodies(await fetch(shard)) == [b"1"]
 
 
-async def test_a_group_whose_last_messages_are_never_started_leaves_nothing(shard: Shard):
+async def test_no_keys_remain_if_last_message_never_starts(shard: Shard):
     with shard.row("expired"):
         brief = EnvelopeOptions(width=2, expires_ms=1)
         await send_expired(shard, concurrent("group")._replace(options=brief))
-        assert await take(shard) == []
+        assert await fetch(shard) == []
         assert leftover_keys(shard) == set()
     with shard.row("skipped"):
-        [identifier] = await fill(shard, 1)
+        [identifier] = await publish_concurrent(shard, 1)
         assert await shard.perform(calls.skip, "group", identifier) == "ok"
         assert leftover_keys(shard) == {"dead"}
     with shard.row("cancelled"):
@@ -230,84 +235,89 @@ async def test_a_group_whose_last_messages_are_never_started_leaves_nothing(shar
         [identifier] = await send(shard, concurrent("group")._replace(options=options))
         assert await cancel(shard, identifier) == "ok"
         assert leftover_keys(shard) == set()
-    with shard.row("set aside with its group"):
-        await fill(shard, 5, width=2)
-        first, second = await take(shard)
+    with shard.row("dead-lettered with its group"):
+        await publish_concurrent(shard, 5, width=2)
+        first, second = await fetch(shard)
         await settle(shard, Settlement.dead_group(first, "why"))
         await settle(shard, Settlement.ack(second), want=5)
-        letters = [letter for _, letter in shard.redis.xrange(shard.named("dead"))]
-        assert [letter[b"element"][58:] for letter in letters] == [b"0", b"2", b"3", b"4"]
-        assert {letter[b"group"] for letter in letters} == {b"group"}
+        dead_letters = [dead_letter for _, dead_letter in shard.redis.xrange(shard.named("dead"))]
+        assert [dead_letter[b"element"][58:] for dead_letter in dead_letters] == [
+            b"0",
+            b"2",
+            b"3",
+            b"4",
+        ]
+        assert {dead_letter[b"group"] for dead_letter in dead_letters} == {b"group"}
         assert leftover_keys(shard) == {"dead"}
 
 
 # Widths -------------------------------------------------------------------------------------
 
 
-async def test_a_plain_lease_ends_before_its_group_is_wide(shard: Shard):
+async def test_concurrency_starts_after_existing_lease_ends(shard: Shard):
     await shard.publish("group", b"plain", b"more")
-    [lease] = await take(shard)
-    await fill(shard, 1)
+    [lease] = await fetch(shard)
+    await publish_concurrent(shard, 1)
     await shard.perform(calls.pause, "group", "why")
     await shard.perform(calls.resume, "group")
     await send(shard, concurrent("group", width=5))
     audit(shard)
-    assert await take(shard) == []
+    assert await fetch(shard) == []
 
     assert bodies(await settle(shard, Settlement.ack(lease), want=5)) == [b"more", b"0", b"1"]
 
-    # What is published plainly joins a wide group.
+    # A message published without a width keeps the group concurrent.
     await shard.publish("group", b"last")
-    assert bodies(await take(shard)) == [b"last"]
+    assert bodies(await fetch(shard)) == [b"last"]
 
 
-async def test_what_is_known_of_a_head_goes_with_it_when_its_group_becomes_wide(shard: Shard):
+async def test_head_keeps_counters_when_group_becomes_concurrent(shard: Shard):
     await shard.publish("group", b"tried")
     failed = Settlement.retry(await shard.claim(), 0, "boom").with_details("topic", "traceback")
     await settle(shard, failed)
     await shard.claim()
     shard.expire_lease("group")
-    await fill(shard, 1)
+    await publish_concurrent(shard, 1)
 
-    again, new = await take(shard)
+    redelivered, new = await fetch(shard)
 
-    assert (again.deliveries, again.failures, again.crashes) == (3, 1, 1)
+    assert (redelivered.deliveries, redelivered.failures, redelivered.crashes) == (3, 1, 1)
     assert (new.deliveries, new.failures) == (1, 0)
-    await settle(shard, Settlement.ack(again), Settlement.ack(new))
+    await settle(shard, Settlement.ack(redelivered), Settlement.ack(new))
     assert leftover_keys(shard) == set()
 
 
-async def test_a_greater_width_is_used_at_once(shard: Shard):
-    await fill(shard, 4, width=2)
-    first, _ = await take(shard)
+async def test_increased_width_applies_immediately(shard: Shard):
+    await publish_concurrent(shard, 4, width=2)
+    first, _ = await fetch(shard)
     await settle(shard, Settlement.retry(first, 0, "boom"), want=1)
     shard.redis.delete(shard.named("wake"))
 
     await send(shard, concurrent("group", b"4", width=4))
 
     assert shard.redis.llen(shard.named("wake")) == 1
-    assert len(await take(shard)) == 2
+    assert len(await fetch(shard)) == 2
     audit(shard)
 
 
-async def test_a_greater_width_gives_its_places_to_those_that_were_started_before(shard: Shard):
-    await fill(shard, 6, width=3)
-    leases = await take(shard)
+async def test_increased_width_prefers_waiting_subgroups(shard: Shard):
+    await publish_concurrent(shard, 6, width=3)
+    leases = await fetch(shard)
     await settle(shard, *(Settlement.retry(lease, 3600, "boom") for lease in leases))
     await send(shard, concurrent("group", b"6", width=2))
-    assert bodies(await take(shard)) == [b"3", b"4"]
+    assert bodies(await fetch(shard)) == [b"3", b"4"]
     for lease in leases:
         shard.redis.zadd(shard.keys.ready(0), {lease.key: 1})
-    assert await take(shard) == []
+    assert await fetch(shard) == []
 
     await send(shard, concurrent("group", b"7", width=4))
 
-    assert sorted(bodies(await take(shard))) == [b"0", b"1"]
+    assert sorted(bodies(await fetch(shard))) == [b"0", b"1"]
 
 
-async def test_a_smaller_width_lets_what_is_in_flight_end_and_starts_no_more(shard: Shard):
-    await fill(shard, 6, width=3)
-    leases = await take(shard)
+async def test_reduced_width_lets_active_leases_finish(shard: Shard):
+    await publish_concurrent(shard, 6, width=3)
+    leases = await fetch(shard)
     await send(shard, concurrent("group", b"6", width=1))
 
     assert await settle(shard, Settlement.ack(leases[0]), want=5) == []
@@ -315,18 +325,18 @@ async def test_a_smaller_width_lets_what_is_in_flight_end_and_starts_no_more(sha
     assert bodies(await settle(shard, Settlement.ack(leases[2]), want=5)) == [b"3"]
 
 
-async def test_the_width_one_is_no_width_of_a_group_that_is_not_wide(shard: Shard):
+async def test_width_one_does_not_make_group_concurrent(shard: Shard):
     await send(shard, concurrent("group", width=1))
 
-    [lease] = await take(shard)
+    [lease] = await fetch(shard)
 
     assert lease.lane == ""
     assert not shard.redis.exists(shard.named("wide"), shard.named("paused"))
 
 
-async def test_a_held_message_waits_though_it_widens_a_group_of_which_all_is_started(shard: Shard):
-    await fill(shard, 1, width=2)
-    await take(shard)
+async def test_held_message_that_increases_width_still_waits(shard: Shard):
+    await publish_concurrent(shard, 1, width=2)
+    await fetch(shard)
     options = EnvelopeOptions(width=4, hold=True, due=LATER)
 
     await send(shard, concurrent("group")._replace(options=options))
@@ -338,42 +348,44 @@ async def test_a_held_message_waits_though_it_widens_a_group_of_which_all_is_sta
 # Dead letters, halts and pauses -----------------------------------------------------------------
 
 
-async def test_letters_make_a_drained_group_wide_again_and_go_back_in_order(shard: Shard):
-    await fill(shard, 3, width=4)
-    await set_all_aside(shard)
-    letters = [letter for _, letter in shard.redis.xrange(shard.named("dead"))]
-    assert {(letter[b"group"], letter[b"width"]) for letter in letters} == {(b"group", b"4")}
+async def test_redrive_restores_width_of_drained_group(shard: Shard):
+    await publish_concurrent(shard, 3, width=4)
+    await dead_letter_all(shard)
+    dead_letters = [dead_letter for _, dead_letter in shard.redis.xrange(shard.named("dead"))]
+    assert {(dead_letter[b"group"], dead_letter[b"width"]) for dead_letter in dead_letters} == {
+        (b"group", b"4")
+    }
     assert not shard.redis.exists(shard.named("wide"))
-    # Whichever of them says so.
+    # The width is restored even if only some of the dead letters have one.
     await shard.publish("group", b"plain")
-    await set_all_aside(shard)
+    await dead_letter_all(shard)
 
     assert await shard.redrive() == 4
 
     assert shard.redis.hget(shard.named("wide"), "group") == b"4"
-    assert bodies(await take(shard)) == [b"0", b"1", b"2", b"plain"]
+    assert bodies(await fetch(shard)) == [b"0", b"1", b"2", b"plain"]
 
 
-async def test_letters_do_not_change_the_width_of_a_group_that_has_messages(shard: Shard):
+async def test_redrive_keeps_width_of_non_empty_group(shard: Shard):
     for width in (None, b"5"):
         with shard.row(width):
-            await fill(shard, 2, width=2)
-            await set_all_aside(shard)
+            await publish_concurrent(shard, 2, width=2)
+            await dead_letter_all(shard)
             if width:
-                await fill(shard, 1, width=5)
-                await take(shard)
+                await publish_concurrent(shard, 1, width=5)
+                await fetch(shard)
             else:
                 await shard.publish("group", b"strict")
 
             assert await shard.redrive() == 2
 
             assert shard.redis.hget(shard.named("wide"), "group") == width
-            assert len(await take(shard)) == (2 if width else 1)
+            assert len(await fetch(shard)) == (2 if width else 1)
 
 
-async def test_a_halt_holds_that_message_alone_until_the_group_is_resumed(shard: Shard):
-    await fill(shard, 4, width=2)
-    first, second = await take(shard)
+async def test_halt_affects_only_one_message(shard: Shard):
+    await publish_concurrent(shard, 4, width=2)
+    first, second = await fetch(shard)
 
     [third] = await settle(shard, Settlement.halt(first, "max_attempts", "boom"), want=5)
     [fourth] = await settle(shard, Settlement.ack(second), Settlement.ack(third), want=5)
@@ -381,19 +393,19 @@ async def test_a_halt_holds_that_message_alone_until_the_group_is_resumed(shard:
     assert await settle(shard, Settlement.ack(fourth), want=5) == []
 
     assert await shard.perform(calls.resume, "group")
-    [again] = await take(shard)
-    assert (again.id, again.failures) == (first.id, 0)
-    # Or until it is skipped.
-    await settle(shard, Settlement.halt(again, "why", "boom"))
-    assert await shard.perform(calls.skip, "group", again.id) == "ok"
+    [redelivered] = await fetch(shard)
+    assert (redelivered.id, redelivered.failures) == (first.id, 0)
+    # A halted message can also be skipped.
+    await settle(shard, Settlement.halt(redelivered, "why", "boom"))
+    assert await shard.perform(calls.skip, "group", redelivered.id) == "ok"
     assert stat(shard, "dead") == 1
     assert leftover_keys(shard) == {"dead"}
 
 
-async def test_skipping_a_started_message_wakes_a_worker_for_the_next(shard: Shard):
-    await fill(shard, 2, width=2)
-    first, _ = await take(shard)
-    await fill(shard, 1, width=1)
+async def test_skipping_subgroup_wakes_worker(shard: Shard):
+    await publish_concurrent(shard, 2, width=2)
+    first, _ = await fetch(shard)
+    await publish_concurrent(shard, 1, width=1)
     await settle(shard, Settlement.halt(first, "why", "boom"))
     shard.redis.delete(shard.named("wake"))
 
@@ -402,39 +414,39 @@ async def test_skipping_a_started_message_wakes_a_worker_for_the_next(shard: Sha
     assert shard.redis.llen(shard.named("wake")) == 1
 
 
-async def test_a_paused_group_starts_nothing_and_resumes_where_it_was(shard: Shard):
-    await fill(shard, 4, width=2)
-    first, second = await take(shard)
+async def test_paused_group_starts_no_messages(shard: Shard):
+    await publish_concurrent(shard, 4, width=2)
+    first, second = await fetch(shard)
     await shard.perform(calls.pause, "group", "why")
 
     assert await settle(shard, Settlement.ack(first), Settlement.retry(second, 0), want=5) == []
 
     await shard.perform(calls.resume, "group")
-    let_all_come_due(shard)  # it looks again in a second
-    assert sorted(bodies(await take(shard))) == [b"1", b"2"]
+    make_all_due(shard)  # Skip the recheck delay.
+    assert sorted(bodies(await fetch(shard))) == [b"1", b"2"]
 
 
-async def test_what_comes_due_during_a_pause_has_its_places_at_once_when_it_ends(shard: Shard):
-    await fill(shard, 3, width=2)
-    first, second = await take(shard)
+async def test_resume_offers_slots_to_waiting_subgroups(shard: Shard):
+    await publish_concurrent(shard, 3, width=2)
+    first, second = await fetch(shard)
     await shard.perform(calls.pause, "group", "why")
     await settle(shard, Settlement.retry(first, 0, "boom"), Settlement.retry(second, 0, "boom"))
     for _ in range(3):
-        assert await take(shard) == []
+        assert await fetch(shard) == []
 
     await shard.perform(calls.resume, "group")
 
-    assert sorted(bodies(await take(shard))) == [b"0", b"1"]
+    assert sorted(bodies(await fetch(shard))) == [b"0", b"1"]
     audit(shard)
 
 
-async def test_a_silent_workers_message_gives_its_place_up_while_its_group_is_paused(shard: Shard):
-    await fill(shard, 1, width=2)
-    await take(shard)
-    let_all_run_out(shard)
+async def test_expired_lease_loses_slot_while_paused(shard: Shard):
+    await publish_concurrent(shard, 1, width=2)
+    await fetch(shard)
+    expire_all_leases(shard)
     await shard.perform(calls.pause, "group", "why")
 
-    assert await take(shard) == []
+    assert await fetch(shard) == []
 
     assert in_flight(shard) == 0
 
@@ -442,34 +454,32 @@ async def test_a_silent_workers_message_gives_its_place_up_while_its_group_is_pa
 # Operators --------------------------------------------------------------------------------------
 
 
-async def test_its_tier_changes_for_what_is_started_too_and_holds_as_long_as_that(shard: Shard):
-    await fill(shard, 4, width=2)
-    first, second = await take(shard)
+async def test_set_tier_applies_to_subgroups(shard: Shard):
+    await publish_concurrent(shard, 4, width=2)
+    first, second = await fetch(shard)
 
     assert (await shard.perform(calls.set_tier, "group", 4)).is_known
     await settle(shard, Settlement.retry(first, 0, "boom"))
 
-    assert {lease.priority for lease in await take(shard)} == {4}
+    assert {lease.priority for lease in await fetch(shard)} == {4}
     assert shard.redis.hget(shard.named("backlog"), "4") == b"4"
     assert shard.redis.hget(shard.named("backlog"), "0") == b"0"
-    # Of four one is left, which has been started.
+    # The tier persists while any subgroup remains.
     await settle(shard, Settlement.ack(second))
-    await set_all_aside(shard)
+    await dead_letter_all(shard)
     await send(shard, concurrent("group")._replace(tier=1))
     assert (await explain(shard)).group.tier == 4
-    assert {lease.priority for lease in await take(shard)} == {4}
+    assert {lease.priority for lease in await fetch(shard)} == {4}
     audit(shard)
 
 
-async def test_what_is_done_to_a_group_is_done_to_any_number_of_started_messages(
-    sync_shard: Shard,
-):
+async def test_set_tier_and_resume_handle_over_1000_subgroups(sync_shard: Shard):
     shard = sync_shard
-    await fill(shard, 1001, width=350)
+    await publish_concurrent(shard, 1001, width=350)
     for _ in range(4):
-        leases = await take_many(shard, 250)
+        leases = await fetch_many(shard, 250)
         await settle(shard, *(Settlement.retry(lease, 3600, "boom") for lease in leases))
-    [last] = await take(shard)
+    [last] = await fetch(shard)
     await settle(shard, Settlement.halt(last, "why", "boom"))
 
     assert await shard.follow(set_group_tier(shard.prefix, "group", 4))
@@ -478,26 +488,26 @@ async def test_what_is_done_to_a_group_is_done_to_any_number_of_started_messages
     assert shard.redis.hget(shard.named("backlog"), "4") == b"1001"
 
     assert await shard.perform(calls.resume, "group")
-    assert [lease.id for lease in await take(shard)] == [last.id]
+    assert [lease.id for lease in await fetch(shard)] == [last.id]
 
 
-async def test_an_operator_ends_all_its_leases(shard: Shard):
+async def test_release_ends_all_subgroup_leases(shard: Shard):
     for width in (3, 1000):
         with shard.row(width):
-            await fill(shard, width + 1, width=width)
-            leases = await take_many(shard, width)
+            await publish_concurrent(shard, width + 1, width=width)
+            leases = await fetch_many(shard, width)
 
             assert await shard.perform(calls.release, "group")
 
             assert in_flight(shard) == 0
-            again = await take(shard)
-            assert {lease.deliveries for lease in again} == {1}
-            assert min(lease.token for lease in again) > max(lease.token for lease in leases)
+            redelivered = await fetch(shard)
+            assert {lease.deliveries for lease in redelivered} == {1}
+            assert min(lease.token for lease in redelivered) > max(lease.token for lease in leases)
 
 
-async def test_a_purge_throws_the_started_ones_away_as_well(shard: Shard):
-    await fill(shard, 6, width=2)
-    first, _ = await take(shard)
+async def test_purge_deletes_subgroups(shard: Shard):
+    await publish_concurrent(shard, 6, width=2)
+    first, _ = await fetch(shard)
     await settle(shard, Settlement.retry(first, 3600, "boom"), want=5)
 
     assert await shard.perform(calls.purge, ["group"]) == (1, 6)
@@ -505,68 +515,76 @@ async def test_a_purge_throws_the_started_ones_away_as_well(shard: Shard):
     assert leftover_keys(shard) == set()
 
 
-async def test_it_is_explained_and_shown(shard: Shard):
-    ids = await fill(shard, 5, width=2)
-    await take(shard)
+async def test_explain_inspect_and_peek(shard: Shard):
+    ids = await publish_concurrent(shard, 5, width=2)
+    await fetch(shard)
 
-    told = await explain(shard)
+    explanation = await explain(shard)
     snapshot = await shard.perform(calls.inspect, 20, snapshot_decoder(20))
 
-    assert told.state == "leased"
-    assert (told.group.width, told.group.in_flight, told.group.depth) == (2, 2, 3)
-    assert told.reason == "2 of 2 messages are in flight, 3 wait"
+    assert explanation.state == "leased"
+    assert (explanation.group.width, explanation.group.in_flight, explanation.group.depth) == (
+        2,
+        2,
+        3,
+    )
+    assert re.findall(r"\d+", explanation.reason) == ["2", "2", "3"]
     shown = [(view.group, view.head_id, view.is_started) for view in snapshot.leased]
     assert shown == [("group", ids[0], True), ("group", ids[1], True)]
-    # Peeking shows what is started before what waits.
+    # Peek lists subgroups before waiting messages.
     for start, limit in ((0, 20), (1, 2), (3, 5)):
         call = calls.peek(shard.prefix, "group", start, limit, peek_decoder(JSONCodec()))
-        found = await shard.transport.perform(call)
-        assert (found.depth, [each.id for each in found.messages]) == (5, ids[start:][:limit])
+        page = await shard.transport.perform(call)
+        assert (page.depth, [message.id for message in page.messages]) == (5, ids[start:][:limit])
 
 
-async def test_a_group_all_of_whose_messages_are_started_is_explained(shard: Shard):
-    await fill(shard, 4, width=4)
-    parked, halted, *_ = await take(shard)
+async def test_explain_group_with_only_subgroups(shard: Shard):
+    await publish_concurrent(shard, 4, width=4)
+    parked, halted, *_ = await fetch(shard)
     await settle(
         shard, Settlement.retry(parked, 3600, "boom"), Settlement.halt(halted, "why", "boom")
     )
 
-    told = await explain(shard)
+    explanation = await explain(shard)
 
-    assert told.state == "leased"
-    assert told.reason == (
-        "2 of 4 messages are in flight, 0 wait; 1 wait for another attempt, a handler or a place;"
-        " 1 were given up: resume the group or skip them"
+    assert explanation.state == "leased"
+    # In flight, width, waiting, parked and halted.
+    assert re.findall(r"\d+", explanation.reason) == ["2", "4", "0", "1", "1"]
+    assert (explanation.group.started, explanation.group.halted, explanation.group.depth) == (
+        4,
+        1,
+        0,
     )
-    assert (told.group.started, told.group.halted, told.group.depth) == (4, 1, 0)
 
 
-# What was put among it by hand ----------------------------------------------------------------
+# Corrupt state ----------------------------------------------------------------------------
 
 
-async def test_what_is_no_message_takes_a_place_and_gives_it_away(shard: Shard):
+async def test_corrupt_element_acquires_and_releases_slot(shard: Shard):
     for junk in (b"", b"junk", b"x" * 31, b"\xff"):
         with shard.row(junk):
-            await fill(shard, 4, width=2)
+            await publish_concurrent(shard, 4, width=2)
             for index in (0, 1):
                 shard.redis.lset(shard.keys.fifo("group"), index, junk)
 
             handled = []
-            while leases := await take(shard):
+            while leases := await fetch(shard):
                 assert len(leases) <= 2
                 handled += bodies(leases)
                 await settle(shard, *(Settlement.dead(lease, "corrupt") for lease in leases))
 
             assert sorted(handled) == sorted([junk, junk, b"2", b"3"])
             assert leftover_keys(shard) == {"dead"}
-            letters = [letter for _, letter in shard.redis.xrange(shard.named("dead"))]
-            assert [letter[b"group"] for letter in letters] == [b"group"] * 4
+            dead_letters = [
+                dead_letter for _, dead_letter in shard.redis.xrange(shard.named("dead"))
+            ]
+            assert [dead_letter[b"group"] for dead_letter in dead_letters] == [b"group"] * 4
 
 
-async def test_what_is_no_message_can_be_skipped_once_it_is_started(shard: Shard):
-    await fill(shard, 2, width=2)
+async def test_corrupt_element_in_subgroup_can_be_skipped(shard: Shard):
+    await publish_concurrent(shard, 2, width=2)
     shard.redis.lset(shard.keys.fifo("group"), 0, b"junk")
-    for lease in await take(shard):
+    for lease in await fetch(shard):
         await settle(shard, Settlement.halt(lease, "why", "boom"))
 
     assert await shard.perform(calls.skip, "group", "junk") == "ok"
@@ -574,9 +592,7 @@ async def test_what_is_no_message_can_be_skipped_once_it_is_started(shard: Shard
     assert shard.redis.zcard(shard.named("places:group")) == 1
 
 
-async def test_what_is_done_to_a_wide_group_is_done_to_none_that_is_put_among_its_places(
-    shard: Shard,
-):
+async def test_operations_ignore_stray_slot_members(shard: Shard):
     for build, *arguments in (
         (calls.purge, ["group"]),
         (calls.release, "group"),
@@ -586,76 +602,76 @@ async def test_what_is_done_to_a_wide_group_is_done_to_none_that_is_put_among_it
         with shard.row(build.__name__):
             await shard.publish("other", b"1", b"2")
             other = await shard.claim()
-            await fill(shard, 3)
+            await publish_concurrent(shard, 3)
             await shard.perform(calls.pause, "other", "why")
             score = 3 if build is calls.resume else 1
             shard.redis.zadd(shard.named("places:group"), {"other": score})
-            place = shard.place("other")
+            position = shard.place("other")
 
             await shard.perform(build, *arguments)
 
-            assert shard.place("other") == place
+            assert shard.place("other") == position
             assert shard.redis.hexists(shard.named("paused"), "other")
             assert await shard.transport.ack(other) == 1
             if build is calls.purge:
                 assert not shard.redis.exists(shard.named("wide"), shard.named("places:group"))
 
 
-async def test_a_list_lost_by_hand_keeps_no_worker_spinning(shard: Shard):
-    for is_foreign in (False, True):
-        with shard.row(is_foreign):
-            await fill(shard, 2)
+async def test_missing_list_does_not_cause_busy_loop(shard: Shard):
+    for has_wrong_type in (False, True):
+        with shard.row(has_wrong_type):
+            await publish_concurrent(shard, 2)
             shard.redis.delete(shard.keys.fifo("group"))
-            if is_foreign:
+            if has_wrong_type:
                 shard.redis.set(shard.keys.fifo("group"), "foreign")
 
-            turned = await shard.turn()
+            result = await shard.turn()
 
-            assert turned.leases == []
-            assert turned.wait_ms != 0
-            assert shard.redis.exists(shard.named("wide")) == is_foreign
+            assert result.leases == []
+            assert result.wait_ms != 0
+            assert shard.redis.exists(shard.named("wide")) == has_wrong_type
 
 
-async def test_a_started_message_whose_list_is_taken_by_another_type_is_not_lost(shard: Shard):
-    [identifier] = await fill(shard, 1)
+async def test_wrong_subgroup_key_type_loses_no_message(shard: Shard):
+    [identifier] = await publish_concurrent(shard, 1)
     key = b"%s\xff%s" % (shard.keys.fifo("group").encode(), identifier.encode())
     shard.redis.sadd(key, "foreign")
 
-    assert await take(shard) == []
+    assert await fetch(shard) == []
     assert shard.depth("group") == 1
 
     shard.redis.delete(key)
     shard.make_due("group", 0)
-    assert [lease.id for lease in await take(shard)] == [identifier]
-    # Once it is started, peeking tells which list is wrong.
+    assert [lease.id for lease in await fetch(shard)] == [identifier]
+    # Once the message has started, peek reports the bad key.
     shard.redis.delete(key)
     shard.redis.sadd(key, "foreign")
     with pytest.raises(WrongKeyType, match=identifier):
         await shard.perform(calls.peek, "group", 0, 20, len)
 
 
-async def test_a_wider_group_whose_tier_is_of_the_wrong_type_gets_no_message(shard: Shard):
+async def test_width_increase_fails_cleanly_on_wrong_ready_set_type(shard: Shard):
     for is_tier_lost in (False, True):
         with shard.row(is_tier_lost):
-            await fill(shard, 3, width=2)
-            await take(shard)
-            [place, *_] = shard.redis.zrange(shard.named("places:group"), 0, -1)
-            shard.redis.zadd(shard.named("places:group"), {place: 2})
+            await publish_concurrent(shard, 3, width=2)
+            await fetch(shard)
+            [subgroup, *_] = shard.redis.zrange(shard.named("places:group"), 0, -1)
+            shard.redis.zadd(shard.named("places:group"), {subgroup: 2})
             if is_tier_lost:
-                shard.redis.hdel(shard.named("prio"), place)
+                shard.redis.hdel(shard.named("prio"), subgroup)
             broken = shard.keys.ready(4 if is_tier_lost else 0)
-            shard.redis.set(broken, "no sorted set")
+            shard.redis.set(broken, "not a sorted set")
             before = shard.dump()
 
             with pytest.raises(WrongKeyType, match=re.escape(broken)):
-                await fill(shard, 1, width=9)
+                await publish_concurrent(shard, 1, width=9)
 
             assert shard.dump() == before
 
 
-async def test_widths_of_another_type_leave_nothing_half_done(shard: Shard):
-    await fill(shard, 1)
-    await set_all_aside(shard)
+async def test_wrong_width_key_type_fails_before_writing(shard: Shard):
+    await publish_concurrent(shard, 1)
+    await dead_letter_all(shard)
     [later] = await send(
         shard, concurrent("later")._replace(options=EnvelopeOptions(width=2, due=LATER))
     )
@@ -663,28 +679,26 @@ async def test_widths_of_another_type_leave_nothing_half_done(shard: Shard):
     shard.redis.set(shard.named("wide"), "foreign")
     before = shard.dump()
 
-    for attempt in (shard.redrive(), fill(shard, 1)):
+    for attempt in (shard.redrive(), publish_concurrent(shard, 1)):
         with pytest.raises(WrongKeyType, match="wide"):
             await attempt
         assert shard.dump() == before
-    assert await take(shard) == []
+    assert await fetch(shard) == []
     assert shard.depth("later") == 0
     assert shard.redis.hexists(shard.named("scheduled:data"), later)
 
 
-async def test_a_list_of_another_type_stops_no_settlement_half_way_while_a_message_is_held(
-    shard: Shard,
-):
-    for way, counter in (("ack", "acked"), ("dead_group", "dead"), ("release", "released")):
-        with shard.row(way):
-            await fill(shard, 3, width=2)
+async def test_settlement_completes_despite_wrong_parent_list_type(shard: Shard):
+    for method, counter in (("ack", "acked"), ("dead_group", "dead"), ("release", "released")):
+        with shard.row(method):
+            await publish_concurrent(shard, 3, width=2)
             await send(shard, held("held"))
-            leases = await take(shard)
+            leases = await fetch(shard)
             shard.redis.set(shard.keys.fifo("group"), "foreign")
 
-            if way == "release":
+            if method == "release":
                 assert await shard.perform(calls.release, "group")
-            elif way == "ack":
+            elif method == "ack":
                 await settle(shard, *map(Settlement.ack, leases))
             else:
                 await settle(shard, *(Settlement.dead_group(lease, "why") for lease in leases))

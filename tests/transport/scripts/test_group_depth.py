@@ -1,4 +1,4 @@
-"""Is a call refused as a whole that would make a group deeper than it may be?"""
+"""Tests for the maximum group depth."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from tests.transport.proxy import Proxy
 from tests.transport.shards import Shard, envelope
 
 
-def limit(shard: Shard, depth: int) -> None:
-    """Let groups have so many messages at most."""
+def set_max_depth(shard: Shard, depth: int) -> None:
+    """Set the maximum number of messages per group."""
     shard.unwrapped._max_group_depth = depth
 
 
-async def test_a_call_that_would_overfill_one_group_is_refused_for_all(shard: Shard):
-    limit(shard, 3)
+async def test_full_group_rejects_whole_call(shard: Shard):
+    set_max_depth(shard, 3)
     await shard.publish_many([("a", b"1", 0), ("b", b"1", 0), ("b", b"2", 0)])
     before = shard.dump()
 
     for sent, group, depth in (("cabab", "b", 2), ("caaa", "a", 1), ("cccc", "c", 0)):
-        with pytest.raises(GroupFull) as refusal:
+        with pytest.raises(GroupFull) as excinfo:
             await send(shard, *map(envelope, sent))
-        assert (refusal.value.group, refusal.value.depth, refusal.value.limit) == (group, depth, 3)
+        assert (excinfo.value.group, excinfo.value.depth, excinfo.value.limit) == (group, depth, 3)
         assert shard.dump() == before
 
     await send(shard, *map(envelope, "caba"))
@@ -45,8 +45,8 @@ async def test_a_call_that_would_overfill_one_group_is_refused_for_all(shard: Sh
     audit(shard)
 
 
-async def test_held_messages_and_the_leased_head_count_and_duplicates_do_not(shard: Shard):
-    limit(shard, 2)
+async def test_depth_counts_held_and_leased_messages_but_not_duplicates(shard: Shard):
+    set_max_depth(shard, 2)
     first = keyed("key")
     await send(shard, first, envelope("group", b"2"), held("held"), envelope("held"))
     assert await shard.transport.publish_envelopes([keyed("key")]) == {0: first.id}
@@ -61,8 +61,8 @@ async def test_held_messages_and_the_leased_head_count_and_duplicates_do_not(sha
     assert bodies(await handle_all(shard)) == [b"2", b"3"]
 
 
-async def test_scheduled_messages_and_dead_letters_join_a_full_group(shard: Shard):
-    limit(shard, 2)
+async def test_promotion_and_redrive_ignore_limit(shard: Shard):
+    set_max_depth(shard, 2)
     await shard.publish("group", b"dead")
     await shard.transport.settle(Settlement.dead(await shard.claim(), "why"))
     ids = await send(shard, *(scheduled("group", b"%d" % n) for n in (3, 4, 5)))
@@ -78,18 +78,18 @@ async def test_scheduled_messages_and_dead_letters_join_a_full_group(shard: Shar
     assert bodies(await handle_all(shard)) == [b"dead", b"1", b"2", b"3", b"4", b"5"]
 
 
-async def test_with_a_limit_a_call_takes_five_hundred_messages(shard: Shard):
-    limit(shard, 1_000)
+async def test_call_is_limited_to_500_messages(shard: Shard):
+    set_max_depth(shard, 1_000)
 
     with pytest.raises(InvalidArgument, match="1 to 500"):
         await shard.transport.publish_envelopes([envelope("group") for _ in range(501)])
     await shard.transport.publish_envelopes([envelope("group") for _ in range(500)])
 
 
-# Repeated calls --------------------------------------------------------------------------
+# Retries ----------------------------------------------------------------------------------
 
 
-async def test_the_last_place_taken_is_not_refused_when_the_call_is_repeated(shard: Shard):
+async def test_retry_of_call_that_filled_group_succeeds(shard: Shard):
     call = calls.publish(
         shard.prefix, [envelope("group")], publisher="me", sequence=1, max_group_depth=1
     )
@@ -99,8 +99,8 @@ async def test_the_last_place_taken_is_not_refused_when_the_call_is_repeated(sha
     assert shard.depth("group") == 1
 
 
-async def test_refused_calls_do_not_use_up_publishers_names(proxied_shard: Shard):
-    limit(proxied_shard, 1)
+async def test_rejected_calls_reuse_publisher_id(proxied_shard: Shard):
+    set_max_depth(proxied_shard, 1)
     await send(proxied_shard, keyed("key"))
     for number in range(3):
         with pytest.raises(GroupFull):
@@ -112,10 +112,8 @@ async def test_refused_calls_do_not_use_up_publishers_names(proxied_shard: Shard
     assert len([name for name in proxied_shard.names() if name.startswith("publisher:")]) == 1
 
 
-async def test_what_was_refused_is_not_stored_later_when_its_first_attempt_arrives(
-    proxied_shard: Shard, proxy: Proxy
-):
-    limit(proxied_shard, 1)
+async def test_delayed_attempt_is_ignored_after_rejection(proxied_shard: Shard, proxy: Proxy):
+    set_max_depth(proxied_shard, 1)
     await proxied_shard.publish("group", b"before")
     proxy.hold_request()
     with pytest.raises(GroupFull):
@@ -129,41 +127,41 @@ async def test_what_was_refused_is_not_stored_later_when_its_first_attempt_arriv
     assert bodies(await handle_all(proxied_shard)) == [b"after"]
 
 
-async def test_a_refusal_does_not_stand_when_the_first_attempt_has_come_through_since(
+async def test_publish_succeeds_if_delayed_attempt_was_stored(
     proxied_shard: Shard, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):
-    limit(proxied_shard, 1)
+    set_max_depth(proxied_shard, 1)
     await proxied_shard.publish("group", b"before")
     proxy.hold_request()
-    make = calls.consume_sequence_number
+    original = calls.consume_sequence_number
 
-    def arrive_first(refused: ScriptCall[Any]) -> ScriptCall[bool]:
+    def deliver_delayed_attempt(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
         proxied_shard.redis.delete(proxied_shard.keys.fifo("group"))
         assert b"ok" in proxy.deliver_held()
-        return make(refused)
+        return original(rejected)
 
-    monkeypatch.setattr(calls, "consume_sequence_number", arrive_first)
+    monkeypatch.setattr(calls, "consume_sequence_number", deliver_delayed_attempt)
 
     await proxied_shard.publish("group", b"late")
 
     assert proxied_shard.depth("group") == 1
 
 
-async def test_a_refusal_that_may_not_stand_is_told_as_not_known(
+async def test_unconfirmed_rejection_reports_unknown_outcome(
     proxied_shard: Shard, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):
-    limit(proxied_shard, 1)
+    set_max_depth(proxied_shard, 1)
     await proxied_shard.publish("group", b"before")
     proxy.lose_request()
-    make = calls.consume_sequence_number
+    original = calls.consume_sequence_number
 
-    def lose_the_reply(refused: ScriptCall[Any]) -> ScriptCall[bool]:
+    def lose_reply(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
         proxy.lose_reply()
-        return make(refused)
+        return original(rejected)
 
-    monkeypatch.setattr(calls, "consume_sequence_number", lose_the_reply)
+    monkeypatch.setattr(calls, "consume_sequence_number", lose_reply)
 
-    # A further attempt would be answered "repeated", as if the message were stored.
+    # Another attempt would get the reply "repeated", wrongly implying success.
     with pytest.raises(ServerUnavailable, match="not known whether the messages were stored"):
         await proxied_shard.publish("group", b"refused")
 

@@ -1,4 +1,4 @@
-"""Does a held message keep its place, and its group waiting, until it is due?"""
+"""Tests for held messages, which block their group until they are due."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def resume(shard: Shard) -> None:
 
 
 async def assert_held_until_due(shard: Shard, identifier: str) -> None:
-    """The message holds its group, wakes workers in time, and is then delivered."""
+    """Assert that the message blocks its group until it is due and is then delivered."""
     due = get_due_ms(shard, identifier)
     assert shard.place("group")[1] == due
     assert await shard.claim() is None
@@ -53,10 +53,10 @@ async def assert_held_until_due(shard: Shard, identifier: str) -> None:
     audit(shard)
 
 
-# As the head from the beginning ----------------------------------------------------------------
+# Held message at the head -----------------------------------------------------------------
 
 
-async def test_a_held_message_takes_its_place_and_holds_an_empty_group(shard: Shard):
+async def test_held_message_blocks_new_group(shard: Shard):
     for arrival in ("front", "fair"):
         with shard.row(arrival):
             shard.unwrapped._arrival = arrival
@@ -68,41 +68,41 @@ async def test_a_held_message_takes_its_place_and_holds_an_empty_group(shard: Sh
             await assert_held_until_due(shard, identifier)
 
 
-async def test_what_comes_later_waits_behind_a_held_message(shard: Shard):
+async def test_later_messages_wait_for_held_message(shard: Shard):
     [first] = await send(shard, held("group", b"1"))
     await shard.publish("group", b"2")
-    [joins] = await send(shard, scheduled("group", b"3"))
-    set_due(shard, joins)
+    [scheduled_id] = await send(shard, scheduled("group", b"3"))
+    set_due(shard, scheduled_id)
     assert await shard.claim() is None
 
     set_due(shard, first)
 
-    # Once it is due, it is tried again as any other.
+    # Once it is due, it is retried like any other message.
     await shard.transport.nack(await shard.claim())
     handled = await handle_all(shard)
     assert (bodies(handled), handled[0].failures) == ([b"1", b"2", b"3"], 1)
     assert leftover_keys(shard) == set()
 
 
-async def test_in_one_call_only_a_first_message_holds_from_the_beginning(shard: Shard):
+async def test_held_message_does_not_block_earlier_messages(shard: Shard):
     await send(shard, held("a", b"1"), envelope("a", b"2"), envelope("b", b"1"), held("b", b"2"))
 
     assert [(lease.group, lease.payload) for lease in await handle_all(shard)] == [("b", b"1")]
 
 
-async def test_each_of_several_held_messages_holds_until_its_own_moment(shard: Shard):
+async def test_each_held_message_has_own_due_time(shard: Shard):
     later, sooner, last = await send(shard, *(held("group", b"%d" % number) for number in range(3)))
     set_due(shard, sooner)
     assert await shard.claim() is None
 
     set_due(shard, later)
 
-    # The second one's moment has passed, the third one's has not.
+    # The second message is already due, but the third is not.
     assert bodies(await handle_all(shard)) == [b"0", b"1"]
     await assert_held_until_due(shard, last)
 
 
-# As the head later on --------------------------------------------------------------------------
+# Held message behind the head -------------------------------------------------------------
 
 
 async def _expire(shard: Shard, _: str) -> None:
@@ -115,12 +115,12 @@ async def _halt_and_skip(shard: Shard, first: str) -> None:
     assert await shard.perform(calls.skip, "group", first) == "ok"
 
 
-async def _settle(shard: Shard, end: Callable[[Lease], Settlement]) -> None:
-    await shard.transport.settle(end(await shard.claim()))
+async def _settle(shard: Shard, make_settlement: Callable[[Lease], Settlement]) -> None:
+    await shard.transport.settle(make_settlement(await shard.claim()))
 
 
-# Ways in which the message before it leaves.
-LEAVING: dict[str, Callable[[Shard, str], Awaitable[object]]] = {
+# Ways to remove the preceding message.
+REMOVAL_METHODS: dict[str, Callable[[Shard, str], Awaitable[object]]] = {
     "settled": lambda shard, _: _settle(shard, Settlement.ack),
     "dead": lambda shard, _: _settle(shard, lambda lease: Settlement.dead(lease, "why")),
     "skipped": lambda shard, first: shard.perform(calls.skip, "group", first),
@@ -129,13 +129,13 @@ LEAVING: dict[str, Callable[[Shard, str], Awaitable[object]]] = {
 }
 
 
-async def test_a_held_message_holds_once_the_one_before_it_has_left(shard: Shard):
-    for name, leave in LEAVING.items():
+async def test_hold_applies_when_message_becomes_head(shard: Shard):
+    for name, remove in REMOVAL_METHODS.items():
         with shard.row(name):
             [first] = await shard.publish("group", b"first")
             [identifier] = await send(shard, held("group"))
 
-            await leave(shard, first)
+            await remove(shard, first)
 
             await assert_held_until_due(shard, identifier)
     with shard.row("acked"):
@@ -149,34 +149,34 @@ async def test_a_held_message_holds_once_the_one_before_it_has_left(shard: Shard
         await assert_held_until_due(shard, identifier)
 
 
-async def _renew_and_fall_silent(shard: Shard, lease: Lease) -> None:
+async def _renew_and_expire(shard: Shard, lease: Lease) -> None:
     assert await shard.transport.renew([lease], ONE_HOUR) == []
     shard.expire_lease("group")
 
 
-async def _die_and_come_back(shard: Shard, lease: Lease) -> None:
+async def _dead_letter_and_redrive(shard: Shard, lease: Lease) -> None:
     await shard.transport.settle(Settlement.dead(lease, "why"))
     assert await shard.redrive() == 1
 
 
-# Ways in which the message before it comes back.
-RETURNING: dict[str, Callable[[Shard, Lease], Awaitable[object]]] = {
+# Ways to requeue the preceding message.
+REQUEUE_METHODS: dict[str, Callable[[Shard, Lease], Awaitable[object]]] = {
     "nack": lambda shard, lease: shard.transport.nack(lease),
     "retry": lambda shard, lease: shard.transport.settle(Settlement.retry(lease, 0)),
     "release": lambda shard, lease: shard.transport.settle(Settlement.release(lease)),
     "recover": lambda shard, _: shard.transport.recover("worker", 0),
-    "an operator's release": lambda shard, _: shard.perform(calls.release, "group"),
-    "a silent worker": _renew_and_fall_silent,
-    "redrive": _die_and_come_back,
+    "operator release": lambda shard, _: shard.perform(calls.release, "group"),
+    "lease expiry": _renew_and_expire,
+    "redrive": _dead_letter_and_redrive,
 }
 
 
-async def test_a_head_that_comes_back_does_not_wait_for_the_held_one_behind_it(shard: Shard):
-    for name, give_back in RETURNING.items():
+async def test_requeued_head_is_not_blocked_by_held_message(shard: Shard):
+    for name, requeue in REQUEUE_METHODS.items():
         with shard.row(name):
             [first] = await shard.publish("group")
             [identifier] = await send(shard, held("group"))
-            await give_back(shard, await shard.claim())
+            await requeue(shard, await shard.claim())
 
             lease = await shard.claim()
             assert lease.id == first
@@ -185,10 +185,10 @@ async def test_a_head_that_comes_back_does_not_wait_for_the_held_one_behind_it(s
             await assert_held_until_due(shard, identifier)
 
 
-# Paused, moved, skipped ------------------------------------------------------------------------
+# Pausing, changing tiers and skipping -----------------------------------------------------
 
 
-async def test_a_resumed_group_is_held_until_its_head_is_due(shard: Shard):
+async def test_resume_keeps_hold(shard: Shard):
     for paused in ("before", "after", "under a lease"):
         with shard.row(paused):
             lease = None
@@ -210,7 +210,7 @@ async def test_a_resumed_group_is_held_until_its_head_is_due(shard: Shard):
             await assert_held_until_due(shard, identifier)
 
 
-async def test_a_pause_outlasts_a_held_messages_moment(shard: Shard):
+async def test_group_stays_paused_after_hold_ends(shard: Shard):
     for before in (0, 1):
         with shard.row(before):
             await shard.publish_many([("group", b"1", 0)] * before)
@@ -228,7 +228,7 @@ async def test_a_pause_outlasts_a_held_messages_moment(shard: Shard):
             assert (await shard.claim()).id == identifier
 
 
-async def test_another_tier_does_not_end_a_hold(shard: Shard):
+async def test_set_tier_keeps_hold(shard: Shard):
     [identifier] = await send(shard, held("group"))
 
     assert (await shard.perform(calls.set_tier, "group", 4)).is_known
@@ -237,11 +237,11 @@ async def test_another_tier_does_not_end_a_hold(shard: Shard):
     await assert_held_until_due(shard, identifier)
 
 
-async def test_a_held_message_that_was_set_aside_holds_nothing_when_it_is_put_back(shard: Shard):
-    for way in ("skipped", "with its group"):
-        with shard.row(way):
+async def test_redriven_message_is_no_longer_held(shard: Shard):
+    for method in ("skipped", "with its group"):
+        with shard.row(method):
             first, _ = await send(shard, held("group", b"held"), envelope("group", b"behind"))
-            if way == "skipped":
+            if method == "skipped":
                 assert await shard.perform(calls.skip, "group", first) == "ok"
                 assert bodies(await handle_all(shard)) == [b"behind"]
             else:
@@ -258,7 +258,7 @@ async def test_a_held_message_that_was_set_aside_holds_nothing_when_it_is_put_ba
 # Cancelling ------------------------------------------------------------------------------------
 
 
-async def test_cancelling_a_held_head_frees_its_group(shard: Shard):
+async def test_cancelling_held_head_unblocks_group(shard: Shard):
     first, _ = await send(shard, held("group"), envelope("group", b"behind"))
     shard.redis.delete(shard.named("wake"))
 
@@ -269,14 +269,14 @@ async def test_cancelling_a_held_head_frees_its_group(shard: Shard):
     assert bodies(await handle_all(shard)) == [b"behind"]
     assert stat(shard, "cancelled") == 1
 
-    # One that is all of its group drains it.
-    [alone] = await send(shard, held("group"))
-    assert await cancel(shard, alone) == "ok"
+    # Cancelling the only message drains the group.
+    [only] = await send(shard, held("group"))
+    assert await cancel(shard, only) == "ok"
     assert leftover_keys(shard) == set()
     assert shard.redis.hget(shard.named("backlog"), "0") == b"0"
 
 
-async def test_cancelling_a_message_leaves_its_group_in_its_state(shard: Shard):
+async def test_cancel_keeps_group_state(shard: Shard):
     for state in ("waiting", "leased", "paused"):
         with shard.row(state):
             before = [] if state == "paused" else [b"1", b"2"]
@@ -286,11 +286,11 @@ async def test_cancelling_a_message_leaves_its_group_in_its_state(shard: Shard):
             lease = await shard.claim() if state == "leased" else None
             if state == "paused":
                 await pause(shard)
-            place = shard.place("group")
+            position = shard.place("group")
 
             assert await cancel(shard, identifier) == "ok"
 
-            assert shard.place("group") == place
+            assert shard.place("group") == position
             audit(shard)
             if lease:
                 assert await shard.transport.ack(lease) == 2
@@ -299,60 +299,60 @@ async def test_cancelling_a_message_leaves_its_group_in_its_state(shard: Shard):
             assert bodies(await handle_all(shard)) == [*before, b"3"][bool(lease) :]
 
 
-async def test_a_held_message_that_is_due_or_leased_is_not_scheduled_any_more(shard: Shard):
-    # Due behind more than a turn promotes: its entry is still there.
-    identifier, *crowd = await send(
+async def test_due_held_message_cannot_be_cancelled_or_rescheduled(shard: Shard):
+    # Schedule more than one fetch can promote, so that the held message's entry remains.
+    identifier, *backlog = await send(
         shard, held("group"), *(scheduled("crowd") for _ in range(1100))
     )
-    set_due(shard, *crowd)
+    set_due(shard, *backlog)
     set_due(shard, identifier, in_ms=-1_000)
 
-    async def is_refused() -> bool:
+    async def is_rejected() -> bool:
         before = shard.dump()
         assert await cancel(shard, identifier) == "not scheduled"
         assert await reschedule(shard, identifier, "+60000") is False
         return shard.dump() == before
 
-    assert await is_refused()
+    assert await is_rejected()
     lease = await shard.claim()
     assert lease.group == "group"
     assert get_due_ms(shard, identifier) is not None
-    assert await is_refused()
+    assert await is_rejected()
     assert await shard.transport.ack(lease) == 0
     audit(shard)
 
 
-async def test_a_held_head_that_is_leased_all_the_same_is_not_disturbed(shard: Shard):
+async def test_leased_held_head_is_unaffected_by_cancel_and_reschedule(shard: Shard):
     [identifier] = await send(shard, held("group"))
-    # By hand, since no script leases it.
+    # No script leases a held message early, so force it.
     shard.make_due("group", 0)
     lease = await shard.claim()
-    place = shard.place("group")
+    position = shard.place("group")
 
     await reschedule(shard, identifier, "+90000")
     assert await cancel(shard, identifier) == "not scheduled"
 
-    assert shard.place("group") == place
+    assert shard.place("group") == position
     assert await shard.transport.ack(lease) == 0
 
 
-async def test_a_held_message_is_looked_for_among_a_thousand(shard: Shard):
-    for before, word in ((999, "ok"), (1000, "too deep")):
+async def test_cancel_searches_first_1000_messages(shard: Shard):
+    for before, status in ((999, "ok"), (1000, "too deep")):
         with shard.row(before):
             await shard.publish_many([("group", b"1", 0)] * before)
             [identifier] = await send(shard, held("group"))
 
-            assert await cancel(shard, identifier) == word
+            assert await cancel(shard, identifier) == status
 
-            assert shard.depth("group") == before + (word != "ok")
-            assert (await agenda(shard)).total == (word != "ok")
+            assert shard.depth("group") == before + (status != "ok")
+            assert (await agenda(shard)).total == (status != "ok")
             audit(shard)
 
 
 # Rescheduling ----------------------------------------------------------------------------------
 
 
-async def test_a_rescheduled_head_holds_until_its_new_moment(shard: Shard):
+async def test_reschedule_updates_hold(shard: Shard):
     [identifier] = await send(shard, held("group", due="+2000000"))
     for due in ("+500000", "+5000000"):
         assert await reschedule(shard, identifier, due) is True
@@ -366,7 +366,7 @@ async def test_a_rescheduled_head_holds_until_its_new_moment(shard: Shard):
     audit(shard)
 
 
-async def test_rescheduling_leaves_a_waiting_leased_or_paused_group_in_its_state(shard: Shard):
+async def test_reschedule_keeps_group_state(shard: Shard):
     for state in ("waiting", "leased", "paused"):
         for due in ("1", f"+{SOON_MS}"):
             with shard.row((state, due)):
@@ -375,11 +375,11 @@ async def test_rescheduling_leaves_a_waiting_leased_or_paused_group_in_its_state
                 lease = await shard.claim() if state == "leased" else None
                 if state == "paused":
                     await pause(shard)
-                place = shard.place("group")
+                position = shard.place("group")
 
                 assert await reschedule(shard, identifier, due) is True
 
-                assert shard.place("group") == place
+                assert shard.place("group") == position
                 if state == "paused":
                     await resume(shard)
                 else:
@@ -390,45 +390,47 @@ async def test_rescheduling_leaves_a_waiting_leased_or_paused_group_in_its_state
                     await assert_held_until_due(shard, identifier)
 
 
-# Purging, and what is noted of others ------------------------------------------------------------
+# Purging and corrupt data -----------------------------------------------------------------
 
 
-async def test_a_purge_takes_a_groups_held_messages_off_the_agenda(shard: Shard):
-    gone, *_ = await send(shard, held("group"), held("group"), scheduled("group"))
+async def test_purge_unschedules_held_messages(shard: Shard):
+    removed, *_ = await send(shard, held("group"), held("group"), scheduled("group"))
     [kept] = await send(shard, held("other"))
 
     assert (await shard.perform(calls.purge, ["group"])).messages == 2
 
-    assert {one.group for one in (await agenda(shard)).messages} == {"group", "other"}
+    assert {message.group for message in (await agenda(shard)).messages} == {"group", "other"}
     assert (await agenda(shard)).total == 2
     assert shard.redis.hkeys(shard.named("scheduled:held")) == [kept.encode()]
-    assert await reschedule(shard, gone, "+5") is False
+    assert await reschedule(shard, removed, "+5") is False
 
 
-async def test_held_messages_that_a_purge_has_not_seen_hold_nothing_and_go_in_time(shard: Shard):
+async def test_records_left_by_purge_are_removed_when_due(shard: Shard):
     await send(shard, *(held("group") for _ in range(1500)))
     assert (await shard.perform(calls.purge, ["group"])).messages == 1500
-    cancelled, *left = (name.decode() for name in shard.redis.hkeys(shard.named("scheduled:held")))
-    assert 0 < len(left) < 500
+    cancelled, *remaining = (
+        name.decode() for name in shard.redis.hkeys(shard.named("scheduled:held"))
+    )
+    assert 0 < len(remaining) < 500
     assert await cancel(shard, cancelled) == "not scheduled"
     await shard.publish("group", b"new", b"newer")
 
     assert bodies(await handle_all(shard)) == [b"new", b"newer"]
 
-    set_due(shard, *left)
+    set_due(shard, *remaining)
     assert await handle_all(shard) == []
     assert leftover_keys(shard) == set()
     assert stat(shard, "cancelled") == 0
 
 
-async def test_what_is_noted_under_anothers_id_does_not_join_its_group(shard: Shard):
+async def test_corrupt_scheduled_data_is_not_promoted(shard: Shard):
     [identifier] = await send(shard, scheduled("group"))
-    noted = shard.redis.hget(shard.named("scheduled:data"), identifier)
-    for other, data in (("a" * 32, noted), ("b" * 32, b"M000000000" + b"b" * 32 + b"1" * 26)):
+    stored = shard.redis.hget(shard.named("scheduled:data"), identifier)
+    for other, data in (("a" * 32, stored), ("b" * 32, b"M000000000" + b"b" * 32 + b"1" * 26)):
         shard.redis.hset(shard.named("scheduled:data"), other, data)
         shard.redis.zadd(shard.named("scheduled"), {other: 1})
 
     await promote(shard)
 
     assert await shard.claim_all() == []
-    assert shard.redis.zcard(shard.named("scheduled")) == 3, "an operator has to decide"
+    assert shard.redis.zcard(shard.named("scheduled")) == 3, "corrupt entries must be kept"

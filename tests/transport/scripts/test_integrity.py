@@ -1,4 +1,4 @@
-"""Does an audit find what was broken by hand, and nothing else, and does repair mend it?"""
+"""Tests for detecting and repairing corrupt data."""
 
 from __future__ import annotations
 
@@ -48,51 +48,51 @@ from tests.transport.shards import Shard
 from tests.transport.table_cases import collect_failures
 
 
-async def go_through(
+async def run_flow(
     shard: Shard, flow: Flow[Audit], between: Callable[[], Awaitable[None]] | None = None
 ) -> Audit:
-    """Perform the calls that a flow asks for, and something else between any two."""
+    """Run a flow, calling `between` after each script call."""
     try:
         call = next(flow)
         while True:
             call = flow.send(shard.transport.unwrapped.perform(call))
             if between:
                 await between()
-    except StopIteration as end:
-        return end.value
+    except StopIteration as stop:
+        return stop.value
 
 
 async def audit(shard: Shard, limit: int = 1000) -> Audit:
-    """Audit the shard."""
-    return await go_through(shard, audit_queue(shard.prefix, limit=limit))
+    return await run_flow(shard, audit_queue(shard.prefix, limit=limit))
 
 
 async def repair(shard: Shard) -> Audit:
-    """Mend the shard."""
-    return await go_through(shard, repair_queue(shard.prefix, limit=1000))
+    return await run_flow(shard, repair_queue(shard.prefix, limit=1000))
 
 
-async def found(shard: Shard) -> list[tuple[str, str]]:
-    """Return what an audit finds, as pairs of what is broken and how."""
+async def get_faults(shard: Shard) -> list[tuple[str, str]]:
+    """Audit the shard and return its faults as (name, code) pairs."""
     return sorted((fault.name, fault.word) for fault in (await audit(shard)).faults)
 
 
-# What can be broken, and is mended --------------------------------------------------------
+# Repairable faults ------------------------------------------------------------------------
 
-each_table = pytest.mark.parametrize("breaks", CORRUPTIONS.values(), ids=CORRUPTIONS)
+parametrize_corruptions = pytest.mark.parametrize(
+    "corruptions", CORRUPTIONS.values(), ids=CORRUPTIONS
+)
 
 
-def described(fault: Fault) -> str:
-    """Return a fault as the tables of breaks write it."""
+def format_fault(fault: Fault) -> str:
+    """Format a fault in the notation used by CORRUPTIONS."""
     name = re.sub(r"^stats:\d{8}$", "minute", fault.name)
     name = re.sub(r"^[0-9a-f]{32}$", "id", name)
     name = re.sub("^.*\udcff.*$", "started", name)
     return f"{name} {fault.word}".strip()
 
 
-async def handle_what_waits(shard: Shard) -> str:
-    """Let every group go on and every moment come; return the messages that are handled."""
-    is_wide = shard.redis.exists(shard.named("wide"))
+async def drain(shard: Shard) -> str:
+    """Make every message deliverable and return the concatenated bodies."""
+    is_concurrent = shard.redis.exists(shard.named("wide"))
     await shard.transport.perform(calls.resume(shard.prefix, "group"))
     await shard.transport.perform(calls.start(shard.prefix))
     set_due(shard, *(i.decode() for i in shard.redis.zrange(shard.named("scheduled"), 0, -1)))
@@ -101,53 +101,53 @@ async def handle_what_waits(shard: Shard) -> str:
             shard.redis.delete(shard.named("lock:").encode() + group)
             shard.redis.zadd(shard.keys.ready(tier), {group: min(due, shard.now_ms() - 1000)})
     handled = b"".join(bodies(await handle_all(shard))).decode()
-    # A wide group's messages are only started in order.
-    return "".join(sorted(handled)) if is_wide else handled
+    # A concurrent group's messages start in order but may finish in any order.
+    return "".join(sorted(handled)) if is_concurrent else handled
 
 
-@each_table
-async def test_failure_32_what_is_broken_by_hand_is_named_and_mended_and_nothing_is_lost(
-    sync_shard: Shard, breaks: list[Corruption]
+@parametrize_corruptions
+async def test_failure_32_corruption_is_detected_and_repaired(
+    sync_shard: Shard, corruptions: list[Corruption]
 ):
     shard = sync_shard
     with collect_failures() as row:
-        for broken in breaks:
-            with row(broken.commands):
-                await broken.apply(shard)
+        for corruption in corruptions:
+            with row(corruption.commands):
+                await corruption.apply(shard)
 
-                named = sorted(map(described, (await audit(shard)).faults))
-                mended = {fault.word for fault in (await repair(shard)).faults}
+                reported = sorted(map(format_fault, (await audit(shard)).faults))
+                repaired = {fault.word for fault in (await repair(shard)).faults}
 
-                assert named == sorted(broken.faults.split(", "))
-                # A backlog may be right again once its groups are.
-                assert mended >= {name.split()[-1] for name in named} - {"wrong-backlog"}
-                assert await found(shard) == []
+                assert reported == sorted(corruption.faults.split(", "))
+                # Repairing the groups may also correct the backlog.
+                assert repaired >= {name.split()[-1] for name in reported} - {"wrong-backlog"}
+                assert await get_faults(shard) == []
                 if not shard.redis.exists(shard.named("wide")):
                     check(shard)
-                assert await handle_what_waits(shard) == broken.handled
+                assert await drain(shard) == corruption.handled
                 await shard.publish("group", b"9")
                 assert bodies(await handle_all(shard)) == [b"9"]
 
 
-@each_table
-async def test_failure_32_nothing_spins_on_what_is_broken(
-    sync_shard: Shard, breaks: list[Corruption]
+@parametrize_corruptions
+async def test_failure_32_corruption_does_not_cause_busy_loop(
+    sync_shard: Shard, corruptions: list[Corruption]
 ):
     with collect_failures() as row:
-        for broken in breaks:
-            with row(broken.commands):
-                await broken.apply(sync_shard)
+        for corruption in corruptions:
+            with row(corruption.commands):
+                await corruption.apply(sync_shard)
                 for _ in range(10):
-                    turned = await sync_shard.transport.turn("worker", [], 5, visibility=60)
-                    if turned.wait_ms != 0:
+                    result = await sync_shard.transport.turn("worker", [], 5, visibility=60)
+                    if result.wait_ms != 0:
                         break
-                assert turned.wait_ms != 0
+                assert result.wait_ms != 0
 
 
-# What is sound -----------------------------------------------------------------------------
+# Valid states -----------------------------------------------------------------------------
 
 
-async def test_groups_in_any_state_are_sound(sync_shard: Shard):
+async def test_all_group_states_pass_audit(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for state in STATES:
@@ -157,7 +157,7 @@ async def test_groups_in_any_state_are_sound(sync_shard: Shard):
                 assert await audit(shard) == Audit((), 0, 1, is_complete=True)
 
 
-async def test_failure_03_no_operation_leaves_anything_to_find(sync_shard: Shard):
+async def test_failure_03_all_operations_pass_audit(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for name, prepare in OPERATIONS.items():
@@ -166,91 +166,93 @@ async def test_failure_03_no_operation_leaves_anything_to_find(sync_shard: Shard
                 operation = await prepare(shard)
                 await operation(shard)
 
-                assert await found(shard) == []
+                assert await get_faults(shard) == []
                 before = shard.redis.execute_command("DEBUG", "DIGEST")
                 assert (await repair(shard)).total == 0
                 assert shard.redis.execute_command("DEBUG", "DIGEST") == before
 
 
-async def test_a_lease_that_ran_out_is_sound(sync_shard: Shard):
+async def test_expired_lease_passes_audit(sync_shard: Shard):
     await leased(sync_shard)
     sync_shard.expire_lease("group")
 
-    assert await found(sync_shard) == []
+    assert await get_faults(sync_shard) == []
 
 
-async def test_a_pause_of_a_group_without_messages_is_sound(sync_shard: Shard):
+async def test_paused_empty_group_passes_audit(sync_shard: Shard):
     await sync_shard.transport.perform(calls.pause(sync_shard.prefix, "group", "why"))
 
-    assert await found(sync_shard) == []
+    assert await get_faults(sync_shard) == []
 
 
-async def test_a_group_that_waits_for_its_rate_after_a_crash_is_sound(sync_shard: Shard):
+async def test_rate_limited_group_passes_audit_after_crash(sync_shard: Shard):
     await sync_shard.transport.perform(calls.rate(sync_shard.prefix, "group", "60000000 1"))
     await leased(sync_shard)
     sync_shard.expire_lease("group")
     assert await sync_shard.transport.claim("worker", 60) is None
 
-    assert await found(sync_shard) == []
+    assert await get_faults(sync_shard) == []
 
 
-async def test_group_ids_of_any_kind_are_audited_by_their_names(sync_shard: Shard):
+async def test_audit_handles_unusual_group_names(sync_shard: Shard):
     names = ["a:b", "q:x\n{y}", " ", "*[?]", "größe", "x" * 512]
     for name in names:
         await sync_shard.publish(name)
     sync_shard.redis.rpush(sync_shard.named("q:").encode() + b"\xff\xfe", ELEMENT)
     sync_shard.redis.delete(sync_shard.named("prio"))
 
-    assert {name for name, word in await found(sync_shard) if word == "no-tier"} == {
+    assert {
+        name for name, fault_code in await get_faults(sync_shard) if fault_code == "no-tier"
+    } == {
         *names,
         b"\xff\xfe".decode(errors="surrogateescape"),
     }
     await repair(sync_shard)
-    assert await found(sync_shard) == []
+    assert await get_faults(sync_shard) == []
 
 
-async def test_another_queues_keys_are_not_looked_at(sync_shard: Shard):
+async def test_audit_ignores_other_queues(sync_shard: Shard):
     sync_shard.redis.mset({"gq:{other:0}:strange": 1, "strange": 1})
 
-    assert await found(sync_shard) == []
+    assert await get_faults(sync_shard) == []
 
 
-# What is named, and left to people ------------------------------------------------------------
+# Faults that need an operator -------------------------------------------------------------
 
 
-async def is_left_alone(shard: Shard, *expected: tuple[str, str]) -> None:
-    """Expect an audit to name what is expected, and repair not to touch it."""
+async def assert_reported_only(shard: Shard, *expected: tuple[str, str]) -> None:
+    """Assert that the audit reports these faults and that repair changes nothing."""
     before = shard.dump()
-    assert await found(shard) == sorted(expected)
+    assert await get_faults(shard) == sorted(expected)
     assert (await repair(shard)).total == 0
     assert shard.dump() == before
 
 
-async def test_what_is_no_message_is_named_with_its_place(sync_shard: Shard):
+async def test_corrupt_element_is_reported_with_position(sync_shard: Shard):
     shard = sync_shard
-    no_messages = ["nonsense", ELEMENT.replace("0", "G"), f"{ID}179600762712x{NEVER}"]
-    no_messages += [f"{ID}1796007627120never........", ""]
+    invalid_elements = ["nonsense", ELEMENT.replace("0", "G"), f"{ID}179600762712x{NEVER}"]
+    invalid_elements += [f"{ID}1796007627120never........", ""]
     await waiting(shard)
     shard.redis.hset(shard.named("backlog"), "2", 3)
     with collect_failures() as row:
-        for element in no_messages:
+        for element in invalid_elements:
             with row(element):
                 shard.redis.rpush(shard.keys.fifo("group"), element)
-                await is_left_alone(shard, ("group", "bad-message"))
+                await assert_reported_only(shard, ("group", "bad-message"))
                 assert "entry 2 " in (await audit(shard)).faults[0].text
             shard.redis.rpop(shard.keys.fifo("group"))
 
 
-async def test_a_message_twice_in_its_group_is_named(sync_shard: Shard):
+async def test_duplicate_message_is_reported(sync_shard: Shard):
     await waiting(sync_shard)
     list_key = sync_shard.keys.fifo("group")
     sync_shard.redis.rpush(list_key, sync_shard.redis.lindex(list_key, 0))
     sync_shard.redis.hset(sync_shard.named("backlog"), "2", 3)
 
-    await is_left_alone(sync_shard, ("group", "twice-in-group"))
+    await assert_reported_only(sync_shard, ("group", "twice-in-group"))
 
 
-async def test_a_message_that_waits_and_is_a_dead_letter_is_named(sync_shard: Shard):
+async def test_message_both_queued_and_dead_lettered_is_reported(sync_shard: Shard):
     shard = sync_shard
     await waiting(shard)
     element = shard.redis.lindex(shard.keys.fifo("group"), 0)
@@ -259,56 +261,56 @@ async def test_a_message_that_waits_and_is_a_dead_letter_is_named(sync_shard: Sh
     shard.redis.hset(shard.named("backlog"), "2", 2)
     [(entry, _)] = shard.redis.xrange(shard.named("dead"))
 
-    await is_left_alone(shard, (entry.decode(), "dead-and-alive"))
+    await assert_reported_only(shard, (entry.decode(), "dead-and-alive"))
 
 
-async def test_a_dead_letter_that_cannot_be_put_back_or_is_of_a_moment_to_come_is_named(
-    sync_shard: Shard,
-):
+async def test_malformed_and_future_dead_letters_are_reported(sync_shard: Shard):
     shard = sync_shard
     good = {"tier": "1", "group": "group", "element": ELEMENT}
-    no_letters = [{"some": "thing"}, good | {"tier": ""}, good | {"group": ""}]
-    no_letters += [{"tier": "1", "group": "group"}]
-    entries = [shard.redis.xadd(shard.named("dead"), fields).decode() for fields in no_letters]
+    invalid_entries = [{"some": "thing"}, good | {"tier": ""}, good | {"group": ""}]
+    invalid_entries += [{"tier": "1", "group": "group"}]
+    entries = [shard.redis.xadd(shard.named("dead"), fields).decode() for fields in invalid_entries]
     late = f"{int(shard.now_ms()) + 2 * 86_400_000}-0"
     shard.redis.xadd(shard.named("dead"), good, late)
 
-    await is_left_alone(shard, *((entry, "bad-letter") for entry in entries), (late, "late-letter"))
+    await assert_reported_only(
+        shard, *((entry, "bad-letter") for entry in entries), (late, "late-letter")
+    )
     assert await shard.transport.perform(calls.redrive(shard.prefix, entries)) == 0
 
 
-async def test_what_is_scheduled_for_no_moment_and_no_message_is_set_aside(sync_shard: Shard):
-    """Else it would be taken for the data of the held one, which would be held no more."""
+async def test_orphaned_corrupt_data_is_dead_lettered(sync_shard: Shard):
+    """Orphaned data would otherwise hide the held message from the size check."""
     shard = sync_shard
     await holding(shard)
     shard.redis.hset(shard.named("scheduled:data"), "a" * 32, "junk")
-    assert await found(shard) == [("a" * 32, "data-alone")]
+    assert await get_faults(shard) == [("a" * 32, "data-alone")]
 
     assert [fault.word for fault in (await repair(shard)).faults] == ["data-alone"]
 
-    [(entry, letter)] = shard.redis.xrange(shard.named("dead"))
-    assert letter[b"element"] == b"junk"
-    assert await found(shard) == [(entry.decode(), "bad-letter")]
+    [(entry, dead_letter)] = shard.redis.xrange(shard.named("dead"))
+    assert dead_letter[b"element"] == b"junk"
+    assert await get_faults(shard) == [(entry.decode(), "bad-letter")]
     await shard.transport.perform(calls.pause(shard.prefix, "group", "why"))
     await shard.transport.perform(calls.resume(shard.prefix, "group"))
     assert await shard.transport.claim("worker", 60) is None
 
 
-async def test_what_is_scheduled_and_no_message_is_named(sync_shard: Shard):
+async def test_corrupt_scheduled_message_is_reported(sync_shard: Shard):
     [identifier] = await send(sync_shard, scheduled("group"))
     sync_shard.redis.hset(sync_shard.named("scheduled:data"), identifier, "M900000005groupx")
 
-    await is_left_alone(sync_shard, (identifier, "bad-schedule"))
+    await assert_reported_only(sync_shard, (identifier, "bad-schedule"))
 
 
-async def test_a_key_that_is_none_of_ours_is_named(sync_shard: Shard):
+async def test_unknown_key_is_reported(sync_shard: Shard):
     names = ("strange", "q:", "stats:today", "strange:group", "ready:5")
     sync_shard.redis.mset({sync_shard.named(name): 1 for name in names})
 
-    await is_left_alone(sync_shard, *((name, "unknown-key") for name in names))
+    await assert_reported_only(sync_shard, *((name, "unknown-key") for name in names))
 
 
-async def test_what_waits_for_a_place_is_given_the_next_one_after_a_repair_too(sync_shard: Shard):
+async def test_repaired_subgroup_gets_next_slot(sync_shard: Shard):
     shard = sync_shard
     await send(shard, *(concurrent("group", b"%d" % number, width=2) for number in range(3)))
     first, second = (await shard.transport.turn("worker", [], 2, visibility=60)).leases
@@ -319,12 +321,12 @@ async def test_what_waits_for_a_place_is_given_the_next_one_after_a_repair_too(s
     shard.redis.hdel(shard.named("prio"), first.key)
     assert [fault.word for fault in (await repair(shard)).faults] == ["no-tier"]
 
-    turned = await shard.transport.turn("worker", [Settlement.ack(second)], 1, visibility=60)
+    result = await shard.transport.turn("worker", [Settlement.ack(second)], 1, visibility=60)
 
-    assert [lease.id for lease in turned.leases] == [first.id]
+    assert [lease.id for lease in result.leases] == [first.id]
 
 
-async def test_a_groups_key_of_another_type_is_named_and_stops_nothing(sync_shard: Shard):
+async def test_wrong_group_key_type_does_not_abort_audit(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for name in ("q:group", "lock:group", "batch:group", "places:group", "worker:w"):
@@ -336,44 +338,42 @@ async def test_a_groups_key_of_another_type_is_named_and_stops_nothing(sync_shar
                 shard.redis.delete(shard.named(name))
                 shard.redis.sadd(shard.named(name), "foreign")
 
-                looked = await audit(shard)
+                report = await audit(shard)
 
-                words = {(fault.name, fault.word) for fault in looked.faults}
-                assert words >= {(name, "wrong-type"), ("other", "no-tier")}
-                assert not {word for of, word in words if of == "group"}
-                assert looked.is_complete
-                mended = {(fault.name, fault.word) for fault in (await repair(shard)).faults}
-                assert ("other", "no-tier") in mended
+                codes = {(fault.name, fault.word) for fault in report.faults}
+                assert codes >= {(name, "wrong-type"), ("other", "no-tier")}
+                assert not {fault_code for subject, fault_code in codes if subject == "group"}
+                assert report.is_complete
+                repaired = {(fault.name, fault.word) for fault in (await repair(shard)).faults}
+                assert ("other", "no-tier") in repaired
 
 
-async def test_a_key_of_the_whole_queue_of_another_type_is_named_and_nothing_is_judged(
-    sync_shard: Shard,
-):
+async def test_wrong_queue_key_type_aborts_audit(sync_shard: Shard):
     shard = sync_shard
     await waiting(shard)
     with collect_failures() as row:
         for name in ("prio", "ready:2", "paused", "scheduled", "scheduled:held", "dead", "fence"):
             with row(name):
-                kept = shard.redis.dump(shard.named(name))
+                backup = shard.redis.dump(shard.named(name))
                 shard.redis.delete(shard.named(name))
                 shard.redis.sadd(shard.named(name), "foreign")
                 before = shard.dump()
 
-                looked = await audit(shard)
+                report = await audit(shard)
 
-                assert looked.faults == (Fault("key", name, "wrong-type", "set"),)
-                assert not looked.is_complete
+                assert report.faults == (Fault("key", name, "wrong-type", "set"),)
+                assert not report.is_complete
                 assert not (await repair(shard)).is_complete
                 assert shard.dump() == before
             shard.redis.delete(shard.named(name))
-            if kept:
-                shard.redis.restore(shard.named(name), 0, kept)
+            if backup:
+                shard.redis.restore(shard.named(name), 0, backup)
 
 
-# While the queue works, and how much at once --------------------------------------------------
+# Concurrency and limits -------------------------------------------------------------------
 
 
-async def test_an_audit_of_a_queue_at_work_finds_nothing(sync_shard: Shard):
+async def test_busy_queue_passes_audit(sync_shard: Shard):
     """Publish, claim and settle between any two steps of an audit."""
     shard = sync_shard
     finished: list[Settlement] = []
@@ -382,14 +382,14 @@ async def test_an_audit_of_a_queue_at_work_finds_nothing(sync_shard: Shard):
     async def work() -> None:
         nonlocal finished, number
         number += 1
-        turned = await shard.transport.turn("worker", finished, 20, visibility=60, batch=3)
-        ends = (
+        result = await shard.transport.turn("worker", finished, 20, visibility=60, batch=3)
+        outcomes = (
             Settlement.ack,
             lambda lease: Settlement.retry(lease, 0, "boom"),
             lambda lease: Settlement.dead(lease, "why"),
             Settlement.release,
         )
-        finished = [ends[n % 4](lease) for n, lease in enumerate(turned.leases)]
+        finished = [outcomes[n % 4](lease) for n, lease in enumerate(result.leases)]
         await shard.publish_many(
             [(f"group-{n % 70}", b"1", n % 5) for n in range(number, number + 40)]
         )
@@ -401,24 +401,24 @@ async def test_an_audit_of_a_queue_at_work_finds_nothing(sync_shard: Shard):
         await shard.transport.perform(calls.purge(shard.prefix, [f"group-{number % 70}"]))
 
     for _ in range(2):
-        looked = await go_through(shard, audit_queue(shard.prefix, limit=1000), work)
+        report = await run_flow(shard, audit_queue(shard.prefix, limit=1000), work)
 
-        assert looked.faults == ()
-        assert looked.groups > 20
+        assert report.faults == ()
+        assert report.groups > 20
     assert stat(shard, "delivered") > 100
 
 
-async def test_a_step_reads_a_bounded_part_of_long_groups(sync_shard: Shard, monkeypatch):
+async def test_audit_reads_bounded_data_per_call(sync_shard: Shard, monkeypatch):
     shard = sync_shard
     big = b"x" * 100_000
     for name in ("one", "two", "three"):
         await shard.publish_many([(name, big, 0) for _ in range(60)])
     await shard.publish_many([("long", b"1", 0) for _ in range(3000)])
     done: list[int] = []
-    ask = calls.audit
+    original = calls.audit
 
-    def counting(prefix: str, kind: str, names: Any) -> Any:
-        call = ask(prefix, kind, names)
+    def counting_audit(prefix: str, kind: str, names: Any) -> Any:
+        call = original(prefix, kind, names)
         if kind != "list":
             return call
 
@@ -428,30 +428,30 @@ async def test_a_step_reads_a_bounded_part_of_long_groups(sync_shard: Shard, mon
 
         return calls.ScriptCall(call.script, call.prefix, call.arguments, decode, repeatable=True)
 
-    monkeypatch.setattr(calls, "audit", counting)
+    monkeypatch.setattr(calls, "audit", counting_audit)
 
-    assert await found(shard) == []
+    assert await get_faults(shard) == []
     assert sum(done) == 4
-    assert len(done) >= 3, "4 MB at once, and the rest in the next call"
+    assert len(done) >= 3, "each call should stop after 4 MB"
 
 
-async def test_an_audit_ends_at_its_limit_and_a_repair_lists_no_more(sync_shard: Shard):
+async def test_audit_and_repair_limit_reported_faults(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(300)])
     shard.redis.delete(shard.named("prio"))
 
-    looked = await audit(shard, limit=10)
-    mended = await go_through(shard, repair_queue(shard.prefix, limit=100))
+    report = await audit(shard, limit=10)
+    repaired = await run_flow(shard, repair_queue(shard.prefix, limit=100))
 
-    assert (len(looked.faults), looked.is_complete) == (10, False)
-    assert looked.total >= 10
-    assert (len(mended.faults), mended.total, mended.is_complete) == (100, 300, True)
-    assert await found(shard) == []
+    assert (len(report.faults), report.is_complete) == (10, False)
+    assert report.total >= 10
+    assert (len(repaired.faults), repaired.total, repaired.is_complete) == (100, 300, True)
+    assert await get_faults(shard) == []
 
 
 @pytest.fixture
-def _ten_thousand_are_a_hundred() -> Iterator[None]:
-    """Have the scripts not count the messages of more than 100 groups, instead of 10,000."""
+def _low_count_limit() -> Iterator[None]:
+    """Lower the limit for exact message counts from 10,000 groups to 100."""
     old, new = "MAX_GROUPS_COUNTED = 10000\n", "MAX_GROUPS_COUNTED = 100\n"
     assert old in lua_files.read("@count_messages")
     files = {path: text.replace(old, new) for path, text in scripts._read_files().items()}
@@ -459,91 +459,88 @@ def _ten_thousand_are_a_hundred() -> Iterator[None]:
         yield
 
 
-@pytest.mark.usefixtures("_ten_thousand_are_a_hundred")
-async def test_a_backlog_of_too_many_groups_is_counted_roughly_and_left(sync_shard: Shard):
+@pytest.mark.usefixtures("_low_count_limit")
+async def test_approximate_backlog_mismatch_is_not_repaired(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{n}", b"1", n % 2) for n in range(1100)])
     await shard.transport.turn("worker", [], 400, visibility=600)
     assert await audit(shard) == Audit((), 0, 1100, is_complete=True)
     shard.redis.hset(shard.named("backlog"), "1", 5)
 
-    assert [fault.text for fault in (await audit(shard)).faults] == [
-        "tier, messages noted and roughly counted differ: 1, 5, 550"
-    ]
+    [fault] = (await audit(shard)).faults
+    assert (fault.word, fault.detail) == ("backlog-apart", "1, 5, 550")
     assert (await repair(shard)).total == 0
 
 
-@pytest.mark.usefixtures("_ten_thousand_are_a_hundred")
-async def test_messages_of_too_many_groups_are_counted_once_these_are_in_order(sync_shard: Shard):
+@pytest.mark.usefixtures("_low_count_limit")
+async def test_large_backlog_is_counted_after_groups_are_repaired(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{n}", b"1", n % 2) for n in range(130)])
-    noted = shard.redis.hgetall(shard.named("backlog"))
+    stored = shard.redis.hgetall(shard.named("backlog"))
     shard.redis.delete(shard.named("prio"), shard.keys.ready(0), shard.keys.ready(1))
 
     await repair(shard)
 
-    # The tiers are not known any more; the sum is.
+    # The tiers are lost, but the total is still correct.
     assert {fault.word for fault in (await audit(shard)).faults} <= {"backlog-apart"}
-    assert shard.redis.hgetall(shard.named("backlog")) == noted
+    assert shard.redis.hgetall(shard.named("backlog")) == stored
 
 
-@pytest.mark.usefixtures("_ten_thousand_are_a_hundred")
-async def test_a_backlog_of_too_many_groups_that_is_no_number_is_what_was_counted(
-    sync_shard: Shard,
-):
+@pytest.mark.usefixtures("_low_count_limit")
+async def test_non_numeric_backlog_is_replaced_with_count(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{n}", b"1", n % 2) for n in range(130)])
     for junk in ("abc", "9" * 30):
         shard.redis.hset(shard.named("backlog"), "1", junk)
-        assert await found(shard) == [("", "wrong-backlog")]
+        assert await get_faults(shard) == [("", "wrong-backlog")]
 
         assert [fault.detail for fault in (await repair(shard)).faults] == [f"1, {junk}, 65"]
-        assert await found(shard) == []
+        assert await get_faults(shard) == []
 
 
-def test_a_rough_count_allows_for_what_came_and_went():
+def test_approximate_count_tolerates_concurrent_changes():
     close = [(5, {5}), (5, set()), (1000, {990, 1010}), (1000, {1020, 1060})]
     apart = [(5, {6}), (1000, {1200, 1210})]
 
     assert [row for row in close + apart if integrity._Count(*row).is_apart] == apart
 
 
-# What is written down -------------------------------------------------------------------------
+# Consistency of scripts, Python and documentation -----------------------------------------
 
 
-def test_every_word_of_the_scripts_has_its_row_and_no_other():
+def test_fault_codes_match_scripts():
     code = "\n".join(map(lua_files.read_code, lua_files.parts()))
-    words = set(re.findall(r'(?:fault\(|\{ |name, )"([a-z]+(?:-[a-z]+)+|uncounted)"', code))
+    codes = set(re.findall(r'(?:fault\(|\{ |name, )"([a-z]+(?:-[a-z]+)+|uncounted)"', code))
 
-    assert words == {*FAULT_KINDS, integrity.UNCOUNTED} - {"backlog-apart", "wrong-shard"}
+    assert codes == {*FAULT_KINDS, integrity.UNCOUNTED} - {"backlog-apart", "wrong-shard"}
 
 
-def test_every_kind_that_is_mendable_is_tried():
+def test_all_repairable_faults_are_tested():
     faults = [
         fault
-        for breaks in CORRUPTIONS.values()
-        for broken in breaks
-        for fault in broken.faults.split(", ")
+        for corruptions in CORRUPTIONS.values()
+        for corruption in corruptions
+        for fault in corruption.faults.split(", ")
     ]
-    tried = {fault.split()[-1] for fault in faults}
+    tested = {fault.split()[-1] for fault in faults}
 
-    assert tried == {word for word, kind in FAULT_KINDS.items() if kind.is_mendable}
+    assert tested == {fault_code for fault_code, kind in FAULT_KINDS.items() if kind.is_mendable}
 
 
-def test_every_key_of_the_table_is_known_with_its_type_and_no_other():
+def test_key_types_match_readme():
     code = lua_files.read_code("@classify_key")
-    own, per = code.split("KEY_FAMILIES")[:2]
+    fixed, families = code.split("KEY_FAMILIES")[:2]
     known = {
         name or quoted: kind
-        for name, quoted, kind in re.findall(r'(?:(\w+)|\["([\w:]+)"\]) = "(\w+)"', own)
+        for name, quoted, kind in re.findall(r'(?:(\w+)|\["([\w:]+)"\]) = "(\w+)"', fixed)
     }
-    known |= {f"{name}:": kind for name, kind in re.findall(r'(\w+) = \{ "(\w+)"', per)}
+    known |= {f"{name}:": kind for name, kind in re.findall(r'(\w+) = \{ "(\w+)"', families)}
     listed: dict[str, str] = {}
     for row in lua_files.table("Keys"):
         name = re.sub(r"<.*", "", row[0].strip("`"))
-        for each in [f"ready:{n}" for n in range(5)] if name == "ready:" else [name]:
-            listed[each] = row[1]
+        for key in [f"ready:{n}" for n in range(5)] if name == "ready:" else [name]:
+            listed[key] = row[1]
 
-    # Left by release 0.1, and not used any more.
+    # Only used by version 0.1.
     assert known.pop("wake:high") == "list"
     assert known == listed

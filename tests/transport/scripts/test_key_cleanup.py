@@ -1,4 +1,4 @@
-"""Does a drained queue leave nothing behind but a fixed few keys, whatever it went through?"""
+"""Tests that a drained queue leaves only its permanent keys."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from tests.transport.shards import Shard
 
 
 async def drain(shard: Shard) -> int:
-    """Ack all that is due; return how much it was."""
-    acked, ends = 0, list[Settlement]()
-    while leases := (await shard.turn(*ends, want=400)).leases:
+    """Acknowledge all due messages and return their number."""
+    acked, settlements = 0, list[Settlement]()
+    while leases := (await shard.turn(*settlements, want=400)).leases:
         acked += len(leases)
-        ends = [Settlement.ack(lease) for lease in leases]
+        settlements = [Settlement.ack(lease) for lease in leases]
     return acked
 
 
-async def test_failure_38_a_thousand_groups_of_all_tiers_leave_only_the_fixed_few(shard: Shard):
+async def test_failure_38_drained_groups_leave_no_keys(shard: Shard):
     await shard.publish_many([(f"group-{n % 1000}", b"1", n % 5) for n in range(2000)])
 
     assert await drain(shard) == 2000
@@ -27,36 +27,34 @@ async def test_failure_38_a_thousand_groups_of_all_tiers_leave_only_the_fixed_fe
     assert leftover_keys(shard) == set()
     assert PERMANENT_KEYS - {"wake"} <= shard.names()
     assert len(shard.names()) <= 8
-    assert {int(left) for left in shard.redis.hvals(shard.named("backlog"))} == {0}
+    assert {int(remaining) for remaining in shard.redis.hvals(shard.named("backlog"))} == {0}
 
 
-async def test_failure_38_whatever_was_done_to_a_drained_queue_only_the_fixed_few_stay(
-    shard: Shard,
-):
+async def test_failure_38_operations_leak_no_keys(shard: Shard):
     for prepare in OPERATIONS.values():
         operation = await prepare(shard)
         await operation(shard)
     assert len(shard.names()) > 50
 
-    await end_what_operators_asked_for(shard)
+    await reset_operator_state(shard)
     rounds = 0
-    while groups_of(shard) or scheduled_of(shard):
-        come_due(shard)
+    while get_groups(shard) or get_scheduled_ids(shard):
+        make_all_due(shard)
         await drain(shard)
         rounds += 1
-        assert rounds < 20, f"these never drain: {groups_of(shard)}, {scheduled_of(shard)}"
+        assert rounds < 20, f"not drained: {get_groups(shard)}, {get_scheduled_ids(shard)}"
     for entry, _ in shard.redis.xrange(shard.named("dead")):
         await shard.perform(calls.drop, [entry.decode()])
 
-    shard.redis.delete(shard.named("relayed:db"))  # It goes with the rows of its database.
-    staying = {name for name in shard.names() if shard.redis.pttl(shard.named(name)) == -1}
-    assert staying <= PERMANENT_KEYS | {"meta", "dead", "log", "jobs", "layout"}
+    shard.redis.delete(shard.named("relayed:db"))  # Normally cleaned up by the outbox relay.
+    persistent = {name for name in shard.names() if shard.redis.pttl(shard.named(name)) == -1}
+    assert persistent <= PERMANENT_KEYS | {"meta", "dead", "log", "jobs", "layout"}
     assert shard.redis.xlen(shard.named("dead")) == 0
-    assert {int(left) for left in shard.redis.hvals(shard.named("backlog"))} == {0}
+    assert {int(remaining) for remaining in shard.redis.hvals(shard.named("backlog"))} == {0}
 
 
-async def end_what_operators_asked_for(shard: Shard) -> None:
-    """Resume, start and lift all that is held, and let the worker depart."""
+async def reset_operator_state(shard: Shard) -> None:
+    """Clear all stops, pauses and rate overrides, and deregister the worker."""
     await shard.perform(calls.start)
     for group in shard.redis.hkeys(shard.named("paused")):
         await shard.perform(calls.resume, group.decode() or "group")
@@ -65,21 +63,20 @@ async def end_what_operators_asked_for(shard: Shard) -> None:
     await shard.perform(calls.depart, "worker")
 
 
-def groups_of(shard: Shard) -> list[bytes]:
-    """Return the groups that stand in any tier."""
+def get_groups(shard: Shard) -> list[bytes]:
+    """Return the groups in all ready sets."""
     return [
         group for tier in range(5) for group in shard.redis.zrange(shard.keys.ready(tier), 0, -1)
     ]
 
 
-def scheduled_of(shard: Shard) -> list[str]:
-    """Return the ids of what is scheduled."""
-    return [one.decode() for one in shard.redis.zrange(shard.named("scheduled"), 0, -1)]
+def get_scheduled_ids(shard: Shard) -> list[str]:
+    return [member.decode() for member in shard.redis.zrange(shard.named("scheduled"), 0, -1)]
 
 
-def come_due(shard: Shard) -> None:
-    """Do what time would: leases run out, waits end, moments come."""
-    set_due(shard, *scheduled_of(shard))
+def make_all_due(shard: Shard) -> None:
+    """Expire all leases and delays, and make scheduled messages due."""
+    set_due(shard, *get_scheduled_ids(shard))
     for kind in ("lock", "tat"):
         if keys := shard.redis.keys(shard.named(f"{kind}:*")):
             shard.redis.delete(*keys)
@@ -88,7 +85,7 @@ def come_due(shard: Shard) -> None:
             shard.redis.zadd(shard.keys.ready(tier), dict.fromkeys(groups, 1))
 
 
-async def test_dead_letters_are_all_that_stays_of_messages_set_aside(shard: Shard):
+async def test_dead_lettering_leaves_only_the_stream(shard: Shard):
     ids = await shard.publish("group", *[b"%d" % number for number in range(6)])
     for number in range(3):
         await shard.transport.nack(await shard.claim(), error="boom")
@@ -102,7 +99,7 @@ async def test_dead_letters_are_all_that_stays_of_messages_set_aside(shard: Shar
     assert shard.redis.xlen(shard.named("dead")) == 6
 
 
-async def test_what_operators_and_workers_say_is_kept_until_they_take_it_back(shard: Shard):
+async def test_resume_and_depart_delete_their_keys(shard: Shard):
     await shard.perform(calls.pause, "group", "why")
     assert leftover_keys(shard) == {"paused"}
     await shard.perform(calls.resume, "group")
@@ -113,7 +110,7 @@ async def test_what_operators_and_workers_say_is_kept_until_they_take_it_back(sh
     assert leftover_keys(shard) == {"meta"}
 
 
-async def test_failure_39_figures_have_a_field_per_word_and_two_days_of_minutes(shard: Shard):
+async def test_failure_39_stats_have_fixed_fields_and_expire(shard: Shard):
     for prepare in OPERATIONS.values():
         operation = await prepare(shard)
         await operation(shard)

@@ -1,8 +1,4 @@
-"""Do an operator's scripts do what they say, to groups in every state, and nothing else?
-
-Setting a tier, ending a lease, purging, explaining and peeking; dead letters have a
-file of their own.
-"""
+"""Tests for the set_tier, release, purge, explain and peek scripts."""
 
 from __future__ import annotations
 
@@ -47,10 +43,10 @@ async def pause(shard: Shard, group: str = "group") -> bool:
     return await shard.transport.perform(calls.pause(shard.prefix, group, "why"))
 
 
-async def refused(shard: Shard, lease: Lease) -> bool:
-    """Say whether nothing that a former holder may send has an effect."""
+async def is_fenced_out(shard: Shard, lease: Lease) -> bool:
+    """Return whether all attempts to settle or renew the lease are rejected."""
     before = shard.dump(without="wake")
-    for end in (
+    for settlement in (
         Settlement.ack(lease),
         Settlement.retry(lease, 0, "boom"),
         Settlement.release(lease),
@@ -59,7 +55,7 @@ async def refused(shard: Shard, lease: Lease) -> bool:
         Settlement.halt(lease, "why"),
     ):
         with pytest.raises(StaleLease):
-            await shard.transport.settle(end)
+            await shard.transport.settle(settlement)
     for script in (shard.transport.ack, shard.transport.nack):
         with pytest.raises(StaleLease):
             await script(lease)
@@ -70,7 +66,7 @@ async def refused(shard: Shard, lease: Lease) -> bool:
 # Setting a tier --------------------------------------------------------------------------
 
 
-async def test_a_group_changes_its_tier_and_nothing_else(shard: Shard):
+async def test_set_tier_keeps_group_state(shard: Shard):
     with collect_failures() as row:
         for state in STATES:
             with row(state):
@@ -79,18 +75,18 @@ async def test_a_group_changes_its_tier_and_nothing_else(shard: Shard):
                 await create_group_in_state(shard, state, messages=3, tier=1)
                 _, score = shard.place("group")
                 lock = shard.redis.get(shard.keys.lock("group"))
-                held = shard.redis.hget(shard.named("paused"), "group")
+                pause_record = shard.redis.hget(shard.named("paused"), "group")
 
                 assert await set_tier(shard, 4) is True
 
                 assert shard.place("group") == (4, score)
                 assert shard.redis.get(shard.keys.lock("group")) == lock
-                assert shard.redis.hget(shard.named("paused"), "group") == held
+                assert shard.redis.hget(shard.named("paused"), "group") == pause_record
                 assert shard.depth("group") == 3
                 check(shard)
 
 
-async def test_an_empty_group_has_no_tier_to_set(shard: Shard):
+async def test_set_tier_on_empty_group(shard: Shard):
     await pause(shard)
     before = shard.dump()
 
@@ -99,7 +95,7 @@ async def test_an_empty_group_has_no_tier_to_set(shard: Shard):
     assert shard.dump() == before
 
 
-async def test_setting_the_tier_that_a_group_has_changes_nothing(shard: Shard):
+async def test_setting_same_tier_is_noop(shard: Shard):
     await shard.publish("group", priority=2)
     before = shard.dump()
 
@@ -107,7 +103,7 @@ async def test_setting_the_tier_that_a_group_has_changes_nothing(shard: Shard):
     assert shard.dump() == before
 
 
-async def test_a_new_tier_takes_effect_at_once(shard: Shard):
+async def test_new_tier_applies_immediately(shard: Shard):
     await shard.publish("group")
     assert await shard.transport.claim("worker", 30, 3) is None
 
@@ -116,7 +112,7 @@ async def test_a_new_tier_takes_effect_at_once(shard: Shard):
     assert (await shard.transport.claim("worker", 30, 3)).priority == 3
 
 
-async def test_a_lease_goes_on_in_the_new_tier(shard: Shard):
+async def test_lease_survives_tier_change(shard: Shard):
     await shard.publish("group", b"1", b"2", b"3")
     lease = await shard.transport.claim("worker", 30)
 
@@ -138,19 +134,19 @@ async def test_a_lease_goes_on_in_the_new_tier(shard: Shard):
     check(shard)
 
 
-async def test_a_lease_that_runs_out_is_redelivered_in_the_new_tier(shard: Shard):
+async def test_expired_lease_is_redelivered_in_new_tier(shard: Shard):
     await shard.publish("group", b"1", b"2")
     first = await shard.transport.claim("dead", 30)
     await set_tier(shard, 3)
     shard.expire_lease("group")
 
-    again = await shard.transport.claim("worker", 30)
+    redelivered = await shard.transport.claim("worker", 30)
 
-    assert (again.id, again.crashes, again.priority) == (first.id, 1, 3)
+    assert (redelivered.id, redelivered.crashes, redelivered.priority) == (first.id, 1, 3)
     check(shard)
 
 
-async def test_a_set_tier_outlasts_what_is_published_until_the_group_has_drained(shard: Shard):
+async def test_tier_persists_until_group_drains(shard: Shard):
     await shard.publish("group", priority=1)
     await set_tier(shard, 4)
 
@@ -164,23 +160,23 @@ async def test_a_set_tier_outlasts_what_is_published_until_the_group_has_drained
     check(shard)
 
 
-async def test_a_dead_letter_and_the_backlog_follow_the_new_tier(shard: Shard):
+async def test_dead_letter_and_backlog_use_new_tier(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.transport.claim("worker", 30)
     await set_tier(shard, 4)
 
     await shard.transport.settle(Settlement.dead(lease, "why"))
 
-    [(_, letter)] = shard.redis.xrange(shard.named("dead"))
-    assert letter[b"tier"] == b"4"
+    [(_, dead_letter)] = shard.redis.xrange(shard.named("dead"))
+    assert dead_letter[b"tier"] == b"4"
     assert shard.redis.hget(shard.named("backlog"), "4") == b"1"
     check(shard)
 
 
-# Ending a lease --------------------------------------------------------------------------
+# Releasing a lease ------------------------------------------------------------------------
 
 
-async def test_a_released_group_is_due_and_the_delivery_did_not_count(shard: Shard):
+async def test_release_requeues_without_counting_delivery(shard: Shard):
     await shard.publish("group", b"1", b"2", priority=3)
     first = await shard.transport.claim("worker", 30)
 
@@ -188,51 +184,51 @@ async def test_a_released_group_is_due_and_the_delivery_did_not_count(shard: Sha
 
     assert shard.place("group")[1] <= shard.now_ms()
     check(shard)
-    again = await shard.transport.claim("other", 30)
-    assert (again.id, again.deliveries, again.crashes) == (first.id, 1, 0)
-    assert again.token > first.token
+    redelivered = await shard.transport.claim("other", 30)
+    assert (redelivered.id, redelivered.deliveries, redelivered.crashes) == (first.id, 1, 0)
+    assert redelivered.token > first.token
 
 
-async def test_a_release_that_names_a_token_ends_no_other_lease(shard: Shard):
+async def test_release_with_token_ignores_other_leases(shard: Shard):
     await shard.publish("group")
     first = await shard.transport.claim("worker", 30)
     await release(shard)
     second = await shard.transport.claim("other", 30)
 
-    async def end(token: int) -> bool:
+    async def release_token(token: int) -> bool:
         return await shard.transport.perform(calls.release(shard.prefix, "group", token))
 
-    assert await end(first.token) is False
+    assert await release_token(first.token) is False
     assert (await explain(shard)).group.token == second.token
-    assert await end(second.token) is True
+    assert await release_token(second.token) is True
     assert (await explain(shard)).state == "due"
 
 
-async def test_a_release_keeps_the_failures_before_it(shard: Shard):
+async def test_release_keeps_earlier_failures(shard: Shard):
     await shard.publish("group")
     await shard.transport.nack(await shard.transport.claim("worker", 30), error="boom")
     await shard.transport.claim("worker", 30)
 
     await release(shard)
 
-    again = await shard.transport.claim("worker", 30)
-    assert (again.deliveries, again.failures) == (2, 1)
+    redelivered = await shard.transport.claim("worker", 30)
+    assert (redelivered.deliveries, redelivered.failures) == (2, 1)
     assert shard.redis.hget(shard.named("errors"), "group") == b"boom"
 
 
-async def test_a_former_holder_is_refused_after_a_release(shard: Shard):
+async def test_release_invalidates_lease(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.transport.claim("worker", 30)
 
     await release(shard)
 
-    assert await refused(shard, lease)
+    assert await is_fenced_out(shard, lease)
     await shard.transport.claim("other", 30)
-    assert await refused(shard, lease)
+    assert await is_fenced_out(shard, lease)
     check(shard)
 
 
-async def test_a_group_that_no_worker_holds_cannot_be_released(shard: Shard):
+async def test_unleased_group_cannot_be_released(shard: Shard):
     with collect_failures() as row:
         for state in ("due", "parked", "paused", "halted"):
             with row(state):
@@ -245,7 +241,7 @@ async def test_a_group_that_no_worker_holds_cannot_be_released(shard: Shard):
                 assert shard.dump() == before
 
 
-async def test_a_lease_that_ran_out_cannot_be_released(shard: Shard):
+async def test_expired_lease_cannot_be_released(shard: Shard):
     await shard.publish("group")
     await shard.transport.claim("dead", 30)
     shard.expire_lease("group")
@@ -254,7 +250,7 @@ async def test_a_lease_that_ran_out_cannot_be_released(shard: Shard):
     assert (await shard.transport.claim("worker", 30)).crashes == 1
 
 
-async def test_a_paused_group_stays_paused_when_its_lease_is_ended(shard: Shard):
+async def test_release_keeps_pause(shard: Shard):
     await create_group_in_state(shard, "leased, then paused")
 
     assert await release(shard) is True
@@ -264,7 +260,7 @@ async def test_a_paused_group_stays_paused_when_its_lease_is_ended(shard: Shard)
     check(shard)
 
 
-async def test_a_release_wakes_a_worker(shard: Shard):
+async def test_release_wakes_worker(shard: Shard):
     await shard.publish("group")
     await shard.transport.claim("worker", 30)
     shard.redis.delete(shard.named("wake"))
@@ -277,7 +273,7 @@ async def test_a_release_wakes_a_worker(shard: Shard):
 # Purging ---------------------------------------------------------------------------------
 
 
-async def test_a_purged_group_leaves_nothing_but_an_operators_pause(shard: Shard):
+async def test_purge_deletes_all_state_except_pause(shard: Shard):
     with collect_failures() as row:
         for state in STATES:
             with row(state):
@@ -287,15 +283,15 @@ async def test_a_purged_group_leaves_nothing_but_an_operators_pause(shard: Shard
                 assert await purge(shard) == (1, 3)
 
                 kept = {"paused"} if "paused" in state else set()
-                left = {
+                remaining = {
                     name for name in shard.names() if not name.startswith(("publisher:", "stats"))
                 }
-                assert left - {"backlog", "fence", "wake"} == kept
+                assert remaining - {"backlog", "fence", "wake"} == kept
                 assert shard.redis.hget(shard.named("stats"), "purged") == b"3"
                 check(shard)
 
 
-async def test_purging_what_is_empty_changes_nothing(shard: Shard):
+async def test_purging_empty_group_is_noop(shard: Shard):
     await pause(shard)
     before = shard.dump()
 
@@ -303,23 +299,23 @@ async def test_purging_what_is_empty_changes_nothing(shard: Shard):
     assert shard.dump() == before
 
 
-async def test_a_former_holder_is_refused_after_a_purge(shard: Shard):
+async def test_purge_invalidates_lease(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.transport.claim("worker", 30)
 
     await purge(shard)
 
-    assert await refused(shard, lease)
+    assert await is_fenced_out(shard, lease)
     await shard.publish("group", b"3", b"4")
-    assert await refused(shard, lease)
+    assert await is_fenced_out(shard, lease)
     new = await shard.transport.claim("other", 30)
-    assert await refused(shard, lease)
+    assert await is_fenced_out(shard, lease)
     assert (new.payload, new.deliveries) == (b"3", 1)
     assert await shard.transport.ack(new) == 1
     check(shard)
 
 
-async def test_a_purged_group_begins_anew(shard: Shard):
+async def test_purge_resets_tier_and_counters(shard: Shard):
     await shard.publish("group", priority=4)
     await shard.transport.nack(await shard.transport.claim("worker", 30), error="boom")
     await purge(shard)
@@ -330,7 +326,7 @@ async def test_a_purged_group_begins_anew(shard: Shard):
     assert (lease.priority, lease.deliveries, lease.failures) == (1, 1, 0)
 
 
-async def test_several_groups_are_purged_in_one_call_and_others_are_left_alone(shard: Shard):
+async def test_purge_multiple_groups(shard: Shard):
     await shard.publish_many([(f"group-{n}", b"1", n % 5) for n in range(10) for _ in range(3)])
 
     assert await purge(shard, *(f"group-{n}" for n in range(8)), "unknown") == (8, 24)
@@ -339,14 +335,14 @@ async def test_several_groups_are_purged_in_one_call_and_others_are_left_alone(s
     check(shard)
 
 
-async def test_a_group_named_twice_is_counted_once(shard: Shard):
+async def test_purge_counts_duplicate_group_once(shard: Shard):
     await shard.publish("group", b"1", b"2")
 
     assert await purge(shard, "group", "group") == (1, 2)
     check(shard)
 
 
-async def test_failure_30_a_long_group_is_unlinked_and_freed_in_the_background(real_shard: Shard):
+async def test_failure_30_purge_frees_memory_in_background(real_shard: Shard):
     shard = real_shard
     await shard.publish_many([("group", b"x" * 1000, 0)] * 10_000)
     await shard.transport.claim("worker", 60)
@@ -366,53 +362,57 @@ async def test_failure_30_a_long_group_is_unlinked_and_freed_in_the_background(r
 # Explaining ------------------------------------------------------------------------------
 
 
-async def test_a_group_is_explained_in_its_state_and_its_messages_shown_in_order(shard: Shard):
+async def test_explain_and_peek_in_every_state(shard: Shard):
     with collect_failures() as row:
         for state in STATES:
             with row(state):
                 shard.redis.flushdb()
                 ids = await create_group_in_state(shard, state, messages=2, tier=3)
 
-                found, peeked = await explain(shard), await peek(shard)
+                explanation, peeked = await explain(shard), await peek(shard)
 
                 expected = "leased" if "leased" in state else state
-                assert (found.state, found.group.state) == (expected, expected)
-                assert (found.group.group, found.group.tier, found.group.depth) == ("group", 3, 2)
-                assert found.reason
-                assert ("paused" in found.reason) == ("paused" in state)
+                assert (explanation.state, explanation.group.state) == (expected, expected)
+                assert (
+                    explanation.group.group,
+                    explanation.group.tier,
+                    explanation.group.depth,
+                ) == ("group", 3, 2)
+                assert explanation.reason
+                assert ("paused" in explanation.reason) == ("paused" in state)
                 assert (peeked.depth, [message.id for message in peeked.messages]) == (2, ids)
 
 
-async def test_a_group_without_messages_is_empty_unless_it_is_paused(shard: Shard):
+async def test_explain_empty_group(shard: Shard):
     assert (await explain(shard)).state == "empty"
 
     await pause(shard)
 
-    found = await explain(shard)
-    assert (found.state, found.group.depth) == ("paused", 0)
-    assert "will wait" in found.reason
+    explanation = await explain(shard)
+    assert (explanation.state, explanation.group.depth) == ("paused", 0)
+    assert "will wait" in explanation.reason
 
 
-async def test_a_leased_group_tells_who_holds_it_since_when(shard: Shard):
-    beat = calls.heartbeat(shard.prefix, "worker", {"host": "a", "pid": 7}, kept_ms=60_000)
-    await shard.transport.perform(beat)
+async def test_explain_shows_lease_holder(shard: Shard):
+    heartbeat = calls.heartbeat(shard.prefix, "worker", {"host": "a", "pid": 7}, kept_ms=60_000)
+    await shard.transport.perform(heartbeat)
     await shard.publish("group")
     before = shard.now_ms()
     lease = await shard.transport.claim("worker", 60)
     after = shard.now_ms()
 
-    found = await explain(shard)
+    explanation = await explain(shard)
 
-    assert (found.group.holder, found.group.token) == ("worker", lease.token)
-    assert found.holder == {"host": "a", "pid": "7"}
-    assert found.leased_since is not None
-    assert int(before) <= found.leased_since.timestamp() * 1000 <= after
-    assert 0 < found.group.lease_left_seconds <= 60
+    assert (explanation.group.holder, explanation.group.token) == ("worker", lease.token)
+    assert explanation.holder == {"host": "a", "pid": "7"}
+    assert explanation.leased_since is not None
+    assert int(before) <= explanation.leased_since.timestamp() * 1000 <= after
+    assert 0 < explanation.group.lease_left_seconds <= 60
     await shard.transport.ack(lease)
     assert (await explain(shard)).holder == {}
 
 
-async def test_the_place_in_line_counts_due_groups_alone(shard: Shard):
+async def test_queue_position_counts_only_due_groups(shard: Shard):
     for name in ("leased", "parked", "first", "second", "group", "behind"):
         await shard.publish(name)
     await shard.transport.claim("worker", 60)
@@ -421,34 +421,38 @@ async def test_the_place_in_line_counts_due_groups_alone(shard: Shard):
     await shard.publish("held", priority=4)
     await pause(shard, "held")
 
-    found = await explain(shard)
+    explanation = await explain(shard)
 
-    assert (found.groups_ahead, found.groups_above) == (2, 1)
-    assert (found.state, found.group.wait_seconds >= 0) == ("due", True)
+    assert (explanation.groups_ahead, explanation.groups_above) == (2, 1)
+    assert (explanation.state, explanation.group.wait_seconds >= 0) == ("due", True)
     parked = await explain(shard, "parked")
     assert (parked.groups_ahead, parked.groups_above) == (0, 0)
 
 
-async def test_explaining_costs_the_same_however_full_the_queue(sync_shard: Shard):
+async def test_explain_in_large_queue(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{n}", b"1", n % 5) for n in range(5000)])
     await shard.publish_many([("group", b"1", 0)] * 5000)
 
-    found = await explain(shard)
+    explanation = await explain(shard)
 
-    assert (found.groups_ahead, found.groups_above, found.group.depth) == (5000, 4000, 5000)
+    assert (explanation.groups_ahead, explanation.groups_above, explanation.group.depth) == (
+        5000,
+        4000,
+        5000,
+    )
 
 
 # Peeking ---------------------------------------------------------------------------------
 
 
-async def test_peeking_pages_through_a_group(shard: Shard):
+async def test_peek_pagination(shard: Shard):
     bodies = [CODEC.encode("topic", number, {"h": 1}) for number in range(10)]
     await shard.publish("group", *bodies)
 
     pages = [await peek(shard, start, 4) for start in (0, 4, 8, 12)]
 
-    assert [[one.payload for one in page.messages] for page in pages] == [
+    assert [[message.payload for message in page.messages] for page in pages] == [
         [0, 1, 2, 3],
         [4, 5, 6, 7],
         [8, 9],
@@ -459,15 +463,15 @@ async def test_peeking_pages_through_a_group(shard: Shard):
     assert {page.depth for page in pages} == {10}
 
 
-async def test_an_unknown_group_has_nothing_to_show(shard: Shard):
+async def test_peek_unknown_group(shard: Shard):
     assert await peek(shard) == (0, ())
 
 
-async def test_a_pause_that_tells_nothing_is_lifted_as_any_other(shard: Shard):
+async def test_resume_clears_malformed_pause(shard: Shard):
     await shard.publish("group")
-    for noted in ("", "5", "\n"):
+    for stored in ("", "5", "\n"):
         await pause(shard)
-        shard.redis.hset(shard.named("paused"), "group", noted)
+        shard.redis.hset(shard.named("paused"), "group", stored)
 
         assert await shard.transport.perform(calls.resume(shard.prefix, "group"))
 
@@ -476,7 +480,7 @@ async def test_a_pause_that_tells_nothing_is_lifted_as_any_other(shard: Shard):
         await shard.publish("group")
 
 
-async def test_a_note_of_a_lease_of_none_lets_no_letter_before_the_leased_head(shard: Shard):
+async def test_redrive_ignores_zero_size_batch_record(shard: Shard):
     ids = await shard.publish("group", b"1", b"2")
     await shard.transport.perform(calls.skip(shard.prefix, "group", ids[0]))
     lease = await shard.transport.claim("worker", 60)

@@ -1,4 +1,4 @@
-"""With maxmemory reached, is publishing refused clearly while everything else goes on?"""
+"""Tests for script behaviour when Redis has reached maxmemory."""
 
 from __future__ import annotations
 
@@ -24,22 +24,20 @@ from tests.transport.proxy import Proxy
 from tests.transport.shards import Shard, envelope, open_transport
 
 
-def fill_up(shard: Shard) -> None:
-    """Have the server refuse whatever takes memory, and know no script."""
+def exhaust_memory(shard: Shard) -> None:
+    """Put the server out of memory and flush its script cache."""
     shard.redis.script_flush()
     shard.redis.config_set("maxmemory", 1)
 
 
-async def test_failure_25_publishing_and_redriving_are_refused_and_nothing_is_stored(
-    spare_shard: Shard,
-):
+async def test_failure_25_publish_and_redrive_are_rejected(spare_shard: Shard):
     shard = spare_shard
     await shard.publish("group", b"1", b"2")
     await shard.transport.settle(Settlement.dead(await shard.claim(), "why"))
     before = shard.dump()
-    fill_up(shard)
+    exhaust_memory(shard)
 
-    # Whether the server knows the script or not.
+    # Publish twice to cover both an uncached and a cached script.
     for attempt in (
         *(shard.publish("group") for _ in range(2)),
         shard.transport.publish_envelopes([envelope("a"), envelope("b")]),
@@ -57,7 +55,7 @@ async def test_failure_25_publishing_and_redriving_are_refused_and_nothing_is_st
 
 
 @pytest.mark.parametrize("mode", MODES)
-async def test_a_publish_that_is_refused_when_repeated_may_have_been_stored(
+async def test_rejected_publish_retry_reports_unknown_outcome(
     mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
     with Proxy(spare_server.port) as proxy:
@@ -73,24 +71,24 @@ async def test_a_publish_that_is_refused_when_repeated_may_have_been_stored(
             assert shard.depth("group") == 2
 
 
-async def test_failure_25_everything_that_finishes_work_goes_on(spare_shard: Shard):
+async def test_failure_25_workers_and_operators_can_continue(spare_shard: Shard):
     shard = spare_shard
     await shard.publish_many([(group, b"%d" % n, 0) for n in range(2) for group in "abcdefg"])
     ids = await shard.publish("skipped", b"1", b"2")
-    fill_up(shard)
+    exhaust_memory(shard)
 
     assert await shard.transport.ack(await shard.claim()) == 1
     assert await shard.transport.nack(await shard.claim(), 3600, error="boom") == 2
     c, d, e, f = (await shard.turn(want=4)).leases
     assert await shard.transport.renew([c, d], 3600) == []
-    turned = await shard.turn(
+    result = await shard.turn(
         Settlement.ack(c),
         Settlement.retry(d, 3600, "boom"),
         Settlement.dead(e, "rejected"),
         Settlement.halt(f, "max_attempts"),
         want=1,
     )
-    assert {settled.word for settled in turned.settled} == {"ok"}
+    assert {settled.word for settled in result.settled} == {"ok"}
     assert await shard.transport.recover("worker", f.token) == 1
     assert await shard.perform(calls.skip, "skipped", ids[0]) == "ok"
     assert await shard.perform(calls.pause, "skipped", "why") is True
@@ -100,21 +98,21 @@ async def test_failure_25_everything_that_finishes_work_goes_on(spare_shard: Sha
     await shard.claim()
     assert await shard.perform(calls.release, "a") is True
     assert (await shard.perform(calls.purge, ["a", "b"])).messages == 3
-    beat = await shard.perform(calls.heartbeat, "worker", {"pid": 1}, kept_ms=3_600_000)
-    assert beat.workers == 1
-    taken = await shard.perform(calls.inspect, 20, snapshot_decoder(20))
-    assert [worker.id for worker in taken.workers] == ["worker"]
+    heartbeat = await shard.perform(calls.heartbeat, "worker", {"pid": 1}, kept_ms=3_600_000)
+    assert heartbeat.workers == 1
+    snapshot = await shard.perform(calls.inspect, 20, snapshot_decoder(20))
+    assert [worker.id for worker in snapshot.workers] == ["worker"]
     await shard.perform(calls.depart, "worker")
     assert await shard.transport.wait_for_hint(2) is True
 
 
-async def test_due_messages_come_and_scheduled_ones_can_be_taken_back(spare_shard: Shard):
+async def test_promote_cancel_and_reschedule_still_work(spare_shard: Shard):
     shard = spare_shard
     due, cancelled, moved = await send(
         shard, scheduled("group", b"due"), scheduled("group"), scheduled("group", b"moved")
     )
     set_due(shard, due)
-    fill_up(shard)
+    exhaust_memory(shard)
 
     assert await cancel(shard, cancelled) == "ok"
     assert await reschedule(shard, moved, "+0") is True

@@ -1,4 +1,4 @@
-"""Does a paused or halted group hold still, whatever state it was in, until it is resumed?"""
+"""Tests for pausing, halting, resuming and skipping."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from tests.transport.shards import ONE_HOUR, Shard
 INFINITY = float("inf")
 
 
-async def pause(shard: Shard, why: str = "why") -> bool:
-    return await shard.perform(calls.pause, "group", why)
+async def pause(shard: Shard, reason: str = "why") -> bool:
+    return await shard.perform(calls.pause, "group", reason)
 
 
 async def resume(shard: Shard) -> bool:
@@ -27,7 +27,7 @@ async def halt(shard: Shard, lease: Lease) -> None:
     await shard.transport.settle(Settlement.halt(lease, "max_attempts", "boom"))
 
 
-async def test_a_paused_group_is_not_claimed_until_it_is_resumed(shard: Shard):
+async def test_paused_group_is_not_claimed_until_resumed(shard: Shard):
     for arrival in ("empty", "front", "fair"):
         with shard.row(arrival):
             shard.unwrapped._arrival = "front" if arrival == "front" else "fair"
@@ -46,7 +46,7 @@ async def test_a_paused_group_is_not_claimed_until_it_is_resumed(shard: Shard):
             assert not shard.redis.exists(shard.named("paused"))
 
 
-async def test_pausing_what_is_held_and_resuming_what_is_not_change_nothing(shard: Shard):
+async def test_pause_and_resume_are_idempotent(shard: Shard):
     await shard.publish("group")
     before = shard.dump()
     assert await resume(shard) is False
@@ -54,8 +54,8 @@ async def test_pausing_what_is_held_and_resuming_what_is_not_change_nothing(shar
 
     earliest = shard.now_ms()
     await pause(shard, "data fix: 12 rows, ü")
-    kind, since, why = shard.redis.hget(shard.named("paused"), "group").decode().split(" ", 2)
-    assert (kind, why) == ("paused", "data fix: 12 rows, ü")
+    kind, since, reason = shard.redis.hget(shard.named("paused"), "group").decode().split(" ", 2)
+    assert (kind, reason) == ("paused", "data fix: 12 rows, ü")
     assert int(earliest) <= int(since) <= shard.now_ms()
 
     before = shard.dump()
@@ -63,8 +63,8 @@ async def test_pausing_what_is_held_and_resuming_what_is_not_change_nothing(shar
     assert shard.dump() == before
 
 
-async def test_however_a_lease_ends_its_paused_group_stays_paused(shard: Shard):
-    for name, end in {
+async def test_group_stays_paused_after_lease_ends(shard: Shard):
+    for name, make_settlement in {
         "ack": Settlement.ack,
         "retry": lambda lease: Settlement.retry(lease, 0),
         "release": Settlement.release,
@@ -79,8 +79,8 @@ async def test_however_a_lease_ends_its_paused_group_stays_paused(shard: Shard):
             assert shard.place("group") == (0, INFINITY)
             assert shard.redis.exists(shard.keys.lock("group"))
 
-            if end:
-                await shard.transport.settle(end(lease))
+            if make_settlement:
+                await shard.transport.settle(make_settlement(lease))
             else:
                 assert await shard.transport.recover("worker", 0) == 1
 
@@ -89,7 +89,7 @@ async def test_however_a_lease_ends_its_paused_group_stays_paused(shard: Shard):
             assert await shard.claim() is None
 
 
-async def test_a_worker_that_dies_in_a_paused_group_does_not_open_it(shard: Shard):
+async def test_group_stays_paused_after_worker_crash(shard: Shard):
     await shard.publish("group")
     first = await shard.claim()
     await pause(shard)
@@ -102,7 +102,7 @@ async def test_a_worker_that_dies_in_a_paused_group_does_not_open_it(shard: Shar
     assert (second.id, second.crashes) == (first.id, 1)
 
 
-async def test_a_drained_group_stays_paused_for_what_comes_later(shard: Shard):
+async def test_drained_group_stays_paused(shard: Shard):
     await shard.publish("group")
     lease = await shard.claim()
     await pause(shard)
@@ -114,7 +114,7 @@ async def test_a_drained_group_stays_paused_for_what_comes_later(shard: Shard):
     assert shard.place("group") == (0, INFINITY)
 
 
-async def test_a_lease_lasts_through_pause_renewal_and_resumption(shard: Shard):
+async def test_lease_survives_pause_and_resume(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.transport.claim("worker", ONE_HOUR)
     await pause(shard)
@@ -126,15 +126,13 @@ async def test_a_lease_lasts_through_pause_renewal_and_resumption(shard: Shard):
 
     await resume(shard)
 
-    # The lease's deadline again, before any claim looks at it.
+    # Resuming restores the score to the lease deadline.
     assert abs(shard.place("group")[1] - deadline) <= shard.clock_tolerance_ms
     assert await shard.claim() is None
     assert await shard.transport.ack(lease) == 1
 
 
-async def test_a_resumed_group_has_new_attempts_after_a_halt_and_the_old_after_a_pause(
-    shard: Shard,
-):
+async def test_resume_resets_attempts_only_after_halt(shard: Shard):
     await shard.publish("group", b"1", b"2")
     await shard.transport.nack(await shard.claim(), error="boom")
     await pause(shard)
@@ -154,21 +152,29 @@ async def test_a_resumed_group_has_new_attempts_after_a_halt_and_the_old_after_a
 # Skipping --------------------------------------------------------------------------------
 
 
-async def test_skip_sets_the_head_aside_and_the_group_goes_on(shard: Shard):
+async def test_skip_dead_letters_head(shard: Shard):
     first, second = await shard.publish("group", b"1", b"2", priority=1)
     await shard.transport.nack(await shard.claim(), 600, error="boom")
 
     assert await skip(shard, first) == "ok"
 
-    [(_, letter)] = shard.redis.xrange(shard.named("dead"))
-    assert letter[b"element"][:32].decode() == first
-    assert (letter[b"group"], letter[b"tier"], letter[b"reason"]) == (b"group", b"1", b"skipped")
-    assert (letter[b"error"], letter[b"deliveries"], letter[b"failures"]) == (b"boom", b"1", b"1")
+    [(_, dead_letter)] = shard.redis.xrange(shard.named("dead"))
+    assert dead_letter[b"element"][:32].decode() == first
+    assert (dead_letter[b"group"], dead_letter[b"tier"], dead_letter[b"reason"]) == (
+        b"group",
+        b"1",
+        b"skipped",
+    )
+    assert (dead_letter[b"error"], dead_letter[b"deliveries"], dead_letter[b"failures"]) == (
+        b"boom",
+        b"1",
+        b"1",
+    )
     assert shard.redis.hgetall(shard.named("backlog")) == {b"1": b"1"}
     lease = await shard.claim()
     assert (lease.payload, lease.deliveries, lease.failures) == (b"2", 1, 0)
 
-    # What a dead worker held, and is the last, leaves no record of it.
+    # Skipping the last message also removes the records of its expired lease.
     shard.expire_lease("group")
     assert await skip(shard, second) == "ok"
     assert shard.places("group") == []
@@ -176,24 +182,24 @@ async def test_skip_sets_the_head_aside_and_the_group_goes_on(shard: Shard):
     assert not shard.redis.exists(*records)
 
 
-async def test_a_skip_ends_a_halt_and_leaves_a_pause_and_a_lease(shard: Shard):
+async def test_skip_clears_halt_but_not_pause_or_lease(shard: Shard):
     for state in STATES:
         with shard.row(state):
             first, _ = await create_group_in_state(shard, state, messages=2)
             before = shard.dump()
 
-            word = await skip(shard, first)
+            status = await skip(shard, first)
 
             if "leased" in state:
-                assert (word, shard.dump()) == ("leased", before)
+                assert (status, shard.dump()) == ("leased", before)
                 continue
-            assert (word, shard.depth("group")) == ("ok", 1)
+            assert (status, shard.depth("group")) == ("ok", 1)
             assert (shard.place("group")[1] == INFINITY) == (state == "paused")
             assert shard.redis.exists(shard.named("paused")) == (state == "paused")
             assert bool(await shard.claim()) == (state != "paused")
 
 
-async def test_skip_of_a_message_that_is_not_the_head_changes_nothing(shard: Shard):
+async def test_skip_with_wrong_id_is_noop(shard: Shard):
     first, second = await shard.publish("group", b"1", b"2")
     assert await skip(shard, first) == "ok"
     before = shard.dump()
@@ -204,23 +210,23 @@ async def test_skip_of_a_message_that_is_not_the_head_changes_nothing(shard: Sha
     assert shard.dump() == before
 
 
-async def test_a_pause_that_came_before_a_halt_outlasts_its_end_with_its_own_reason(shard: Shard):
+async def test_earlier_pause_is_restored_when_halt_ends(shard: Shard):
     for is_paused in (False, True):
-        for end in ("skip", "purge"):
-            with shard.row((is_paused, end)):
+        for operation in ("skip", "purge"):
+            with shard.row((is_paused, operation)):
                 await shard.publish("group", b"1", b"2")
                 lease = await shard.claim()
                 if is_paused:
                     await pause(shard, "by\nalice")
                 await shard.transport.settle(Settlement.halt(lease, "no such\norder\r\n17", "boom"))
 
-                if end == "skip":
+                if operation == "skip":
                     assert await skip(shard, lease.id) == "ok"
                     assert (shard.place("group")[1] == INFINITY) == is_paused
                 else:
                     await shard.perform(calls.purge, ["group"])
 
-                noted = shard.redis.hget(shard.named("paused"), "group")
-                assert (noted and noted.split(b" ", 2)[2]) == (b"by alice" if is_paused else None)
+                stored = shard.redis.hget(shard.named("paused"), "group")
+                assert (stored and stored.split(b" ", 2)[2]) == (b"by alice" if is_paused else None)
                 assert await resume(shard) is is_paused
-                assert bool(await shard.claim()) == (end == "skip")
+                assert bool(await shard.claim()) == (operation == "skip")

@@ -1,4 +1,4 @@
-"""Does publishing append in order, all or nothing, and leave running groups alone?"""
+"""Tests for ordered, atomic publishing."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ GROUPS = (
     *("a b\nc", "ÅÄÖ-日本-🚀", "{tag}:with:colons", "*?[x]\\", "\0", "q:x", "-1", "1e15"),
     *("x" * 512, "ü" * 256),
 )
-NO_MESSAGES = (
+INVALID_MESSAGES = (
     ("", b"", 0, "''"),
     ("x" * 513, b"", 0, "513"),
     ("ü" * 257, b"", 0, "514"),
@@ -34,7 +34,7 @@ NO_MESSAGES = (
 )
 
 
-async def test_a_message_comes_back_as_it_was_published(shard: Shard):
+async def test_message_round_trip(shard: Shard):
     before = shard.now_ms()
     [identifier] = await shard.publish("order-17", b'["paid",{"id":17}]', priority=3)
     after = shard.now_ms()
@@ -47,7 +47,7 @@ async def test_a_message_comes_back_as_it_was_published(shard: Shard):
     assert lease.expires_ms == 0
 
 
-async def test_any_text_of_512_bytes_is_a_group_and_any_bytes_are_a_payload(shard: Shard):
+async def test_unusual_group_names_and_payloads(shard: Shard):
     for group in GROUPS:
         with shard.row(group):
             await shard.publish(group, b"first", b"second")
@@ -61,15 +61,15 @@ async def test_any_text_of_512_bytes_is_a_group_and_any_bytes_are_a_payload(shar
             assert (await shard.claim()).payload == payload
 
 
-async def test_what_is_no_message_is_refused_by_name_and_not_stored(shard: Shard):
-    for group, payload, priority, named in NO_MESSAGES:
-        with shard.row(named):
-            with pytest.raises(InvalidMessage, match=named):
+async def test_invalid_message_is_rejected(shard: Shard):
+    for group, payload, priority, pattern in INVALID_MESSAGES:
+        with shard.row(pattern):
+            with pytest.raises(InvalidMessage, match=pattern):
                 await shard.transport.publish(group, payload, priority)
             assert shard.names() == set()
 
-    special = envelope("")._replace(options=EnvelopeOptions())
-    for envelopes in ([envelope("")], [envelope("group"), envelope("")], [special]):
+    with_options = envelope("")._replace(options=EnvelopeOptions())
+    for envelopes in ([envelope("")], [envelope("group"), envelope("")], [with_options]):
         with pytest.raises(InvalidMessage, match="empty group"):
             await shard.transport.publish_envelopes(envelopes)
     for count in (0, 1001):
@@ -78,13 +78,13 @@ async def test_what_is_no_message_is_refused_by_name_and_not_stored(shard: Shard
     assert shard.names() == set()
 
 
-async def test_a_call_takes_a_thousand_messages_of_one_group_or_of_as_many(shard: Shard):
+async def test_call_accepts_1000_messages(shard: Shard):
     sent = [envelope("group", str(number).encode()) for number in range(1000)]
     await shard.transport.publish_envelopes(sent)
 
     stored = shard.redis.lrange(shard.keys.fifo("group"), 0, -1)
-    assert [element[:32].decode() for element in stored] == [each.id for each in sent]
-    assert [element[HEADER_LENGTH:] for element in stored] == [each.body for each in sent]
+    assert [element[:32].decode() for element in stored] == [message.id for message in sent]
+    assert [element[HEADER_LENGTH:] for element in stored] == [message.body for message in sent]
 
     shard.redis.flushdb()
     await shard.transport.publish_envelopes(
@@ -93,7 +93,7 @@ async def test_a_call_takes_a_thousand_messages_of_one_group_or_of_as_many(shard
     assert [shard.redis.zcard(shard.keys.ready(tier)) for tier in range(5)] == [200] * 5
 
 
-async def test_new_groups_queue_up_in_the_order_of_their_first_messages(shard: Shard):
+async def test_new_groups_are_ordered_by_first_message(shard: Shard):
     sent = [envelope(group) for group in ("b", "a", "c", "a", "b", "d")]
     await shard.transport.publish_envelopes(sent)
     one_by_one = [f"group-{number * 7 % 30}" for number in range(30)]
@@ -103,7 +103,7 @@ async def test_new_groups_queue_up_in_the_order_of_their_first_messages(shard: S
     assert [lease.group for lease in await shard.claim_all()] == ["b", "a", "c", "d", *one_by_one]
 
 
-async def test_fresh_groups_stand_in_front_when_the_queue_is_set_so(shard: Shard):
+async def test_front_arrival_puts_new_groups_first(shard: Shard):
     await shard.publish("old", b"1", b"2")
     shard.unwrapped._arrival = "front"
     await shard.publish("fresh", b"1", b"2")
@@ -111,11 +111,11 @@ async def test_fresh_groups_stand_in_front_when_the_queue_is_set_so(shard: Shard
     fresh = await shard.claim()
     await shard.transport.ack(fresh)
 
-    # Only the arrival is in front: once served, it waits its turn.
+    # Only the first delivery goes to the front.
     assert (fresh.group, (await shard.claim()).group) == ("fresh", "old")
 
 
-async def test_messages_of_a_group_are_delivered_in_the_order_of_their_publishing(shard: Shard):
+async def test_messages_are_delivered_in_publish_order(shard: Shard):
     await shard.publish("group", b"1", b"2")
     await shard.transport.publish_envelopes([envelope("group", b"3"), envelope("group", b"4")])
     seen = []
@@ -128,19 +128,19 @@ async def test_messages_of_a_group_are_delivered_in_the_order_of_their_publishin
     assert seen == [b"1", b"2", b"3", b"4", b"later"]
 
 
-async def test_publishing_leaves_a_group_in_its_state(shard: Shard):
+async def test_publish_keeps_group_state(shard: Shard):
     for state in STATES:
         with shard.row(state):
             await create_group_in_state(shard, state, tier=1)
-            place = shard.place("group")
+            position = shard.place("group")
 
             await shard.publish("group", b"2", priority=4)
 
-            assert shard.place("group") == place
+            assert shard.place("group") == position
             assert bool(await shard.claim()) == (state == "due")
 
 
-async def test_a_leased_group_that_lost_its_place_is_leased_again_once_it_is_settled(shard: Shard):
+async def test_settlement_restores_missing_ready_entry(shard: Shard):
     await shard.publish("group", b"1")
     lease = await shard.claim()
     shard.redis.zrem(shard.keys.ready(0), "group")
@@ -149,11 +149,11 @@ async def test_a_leased_group_that_lost_its_place_is_leased_again_once_it_is_set
 
     assert await shard.claim() is None
     await shard.transport.ack(lease)
-    found = await shard.claim()
-    assert (found.payload, found.priority) == (b"2", 0)
+    next_lease = await shard.claim()
+    assert (next_lease.payload, next_lease.priority) == (b"2", 0)
 
 
-async def test_twenty_publishers_at_once_lose_nothing_and_keep_each_ones_order(shard: Shard):
+async def test_concurrent_publishers_keep_their_order(shard: Shard):
     async def publisher(number: int) -> None:
         for step in range(10):
             await shard.publish("shared", f"{number}:{step}".encode())
@@ -167,15 +167,15 @@ async def test_twenty_publishers_at_once_lose_nothing_and_keep_each_ones_order(s
         assert [int(step) for sender, step in bodies if sender == str(number)] == [*range(10)]
 
 
-# Keys of another type --------------------------------------------------------------------
+# Wrong key types --------------------------------------------------------------------------
 
 
-async def test_one_key_of_the_wrong_type_and_no_message_of_the_call_is_stored(shard: Shard):
+async def test_wrong_key_type_rolls_back_call(shard: Shard):
     same = b"the same twice"
     for wrong, lost in (
         ("q:broken", ""),
         ("ready:2", ""),
-        ("ready:4", "known"),  # where the place of a group without a tier is looked for
+        ("ready:4", "known"),  # Searched when a group has lost its tier.
         ("prio", ""),
         ("paused", ""),
     ):
@@ -188,9 +188,9 @@ async def test_one_key_of_the_wrong_type_and_no_message_of_the_call_is_stored(sh
             before = shard.dump()
             envelopes = [
                 *(
-                    envelope(group, one)
+                    envelope(group, body)
                     for group in ("known", "first")
-                    for one in (same, b"", same)
+                    for body in (same, b"", same)
                 ),
                 envelope("broken", tier=2),
                 envelope("last"),
@@ -202,7 +202,7 @@ async def test_one_key_of_the_wrong_type_and_no_message_of_the_call_is_stored(sh
                     await shard.transport.perform(call)
                 assert shard.dump() == before
 
-            # What was refused is no call that had taken effect.
+            # A rejected call is not recorded, so it can be retried.
             shard.redis.delete(name)
             await shard.transport.perform(call)
             assert [shard.depth(group) for group in ("known", "first", "last")] == [5, 3, 1]

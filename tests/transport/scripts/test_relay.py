@@ -1,4 +1,4 @@
-"""Is a message from a database stored once, however often its row is read?"""
+"""Tests that outbox messages are stored exactly once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def envelope(group: str, body: bytes = b"1", **options: object) -> Envelope:
 async def send(
     shard: Shard, *envelopes: Envelope, age_ms: int = 0, depth: int = 0
 ) -> calls.RelayResult:
-    """Send messages whose rows were read so long ago."""
+    """Relay messages whose rows were read `age_ms` ago."""
     call = calls.publish_rows(
         shard.prefix,
         envelopes,
@@ -29,50 +29,50 @@ async def send(
     return await shard.transport.perform(call)
 
 
-async def offer(
+async def elect(
     shard: Shard, worker: str, *deleted: str, database: str = "db"
 ) -> calls.RelayElection:
     return await shard.transport.perform(calls.relay(shard.prefix, database, worker, deleted))
 
 
-def ids(shard: Shard, group: str) -> list[str]:
+def get_ids(shard: Shard, group: str) -> list[str]:
     return [
         element[:32].decode() for element in shard.redis.lrange(shard.named(f"q:{group}"), 0, -1)
     ]
 
 
-async def test_a_repetition_with_others_beside_it_stores_only_those(shard: Shard):
+async def test_resending_stores_only_new_messages(shard: Shard):
     first, second, third = (envelope("group") for _ in range(3))
     await send(shard, first, second)
 
     await send(shard, first, second, third)
 
-    assert ids(shard, "group") == [first.id, second.id, third.id]
+    assert get_ids(shard, "group") == [first.id, second.id, third.id]
     audit(shard)
 
 
-async def test_it_is_remembered_until_its_row_is_gone_and_nobody_can_have_read_it(shard: Shard):
+async def test_record_expires_only_after_row_is_deleted(shard: Shard):
     message = envelope("group")
     await send(shard, message)
-    assert shard.redis.lpop(shard.named("q:group"))  # handled since
+    assert shard.redis.lpop(shard.named("q:group"))  # Simulate handling the message.
     relayed = shard.named("relayed:db")
     shard.redis.zincrby(relayed, 30 * 24 * 60 * MINUTE_MS, message.id)  # days later
     await send(shard, message)
-    assert ids(shard, "group") == []
+    assert get_ids(shard, "group") == []
 
-    assert (await offer(shard, "anna")).remembered == [message.id]
-    assert (await offer(shard, "anna", database="another")).remembered == []
-    assert (await offer(shard, "anna", message.id)).remembered == []
+    assert (await elect(shard, "anna")).remembered == [message.id]
+    assert (await elect(shard, "anna", database="another")).remembered == []
+    assert (await elect(shard, "anna", message.id)).remembered == []
     assert not (await send(shard, message)).is_late
     assert (await send(shard, message, age_ms=MINUTE_MS + 1)).is_late
     shard.redis.zincrby(relayed, -MINUTE_MS - 1000, message.id)
-    await offer(shard, "anna")
+    await elect(shard, "anna")
 
     assert shard.redis.zcard(relayed) == 0
-    assert ids(shard, "group") == []
+    assert get_ids(shard, "group") == []
 
 
-async def test_what_cannot_be_stored_is_named_and_holds_up_no_others(shard: Shard):
+async def test_rejected_messages_do_not_block_others(shard: Shard):
     known = envelope("group", b"1", dedup_key="key", dedup_ms=MINUTE_MS, digest="a")
     other = envelope("group", b"2", dedup_key="key", dedup_ms=MINUTE_MS, digest="b")
     several = [envelope("full") for _ in range(3)]
@@ -82,17 +82,17 @@ async def test_what_cannot_be_stored_is_named_and_holds_up_no_others(shard: Shar
     relayed = await send(shard, known, other, *several, delayed, last, depth=2)
 
     assert (relayed.conflicts, relayed.full) == ({1: known.id}, [4, 5])
-    assert ids(shard, "group") == [known.id, last.id]
-    assert ids(shard, "full") == [each.id for each in several[:2]]
+    assert get_ids(shard, "group") == [known.id, last.id]
+    assert get_ids(shard, "full") == [message.id for message in several[:2]]
     assert (await send(shard, several[2], delayed)).full == []
-    assert ids(shard, "full") == [each.id for each in several]
+    assert get_ids(shard, "full") == [message.id for message in several]
     audit(shard)
 
 
-async def test_one_worker_at_a_time_is_chosen_to_send(shard: Shard):
-    answers = [await offer(shard, name) for name in ("anna", "ben", "anna")]
-    assert [answer.is_elected for answer in answers] == [True, False, True]
-    assert (await offer(shard, "ben", database="another")).is_elected
+async def test_one_leader_per_database(shard: Shard):
+    replies = [await elect(shard, name) for name in ("anna", "ben", "anna")]
+    assert [reply.is_elected for reply in replies] == [True, False, True]
+    assert (await elect(shard, "ben", database="another")).is_elected
 
     shard.redis.delete(shard.named("relay:db"))
-    assert (await offer(shard, "ben")).is_elected
+    assert (await elect(shard, "ben")).is_elected

@@ -1,4 +1,4 @@
-"""Does every way of ending a delivery do what it says, once, and only for the lease's holder?"""
+"""Tests for settlement outcomes and their fencing."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from groupqueue.exceptions import StaleLease
 from tests.transport.envelopes import stat
 from tests.transport.shards import Shard
 
-Ending = Callable[[Shard, Lease], Awaitable[object]]
+EndLease = Callable[[Shard, Lease], Awaitable[object]]
 
-ENDINGS: dict[str, Ending] = {
+SETTLE_METHODS: dict[str, EndLease] = {
     "ack": lambda shard, lease: shard.transport.ack(lease),
     "nack": lambda shard, lease: shard.transport.nack(lease, 5),
     "settle ack": lambda shard, lease: shard.transport.settle(Settlement.ack(lease)),
@@ -29,16 +29,16 @@ ENDINGS: dict[str, Ending] = {
     ),
 }
 # Ways in which a lease ends without a settlement.
-OTHER_ENDINGS: dict[str, Ending] = {
+REVOKE_METHODS: dict[str, EndLease] = {
     "recover": lambda shard, lease: shard.transport.recover("worker", 0),
     "release": lambda shard, lease: shard.perform(calls.release, "group"),
     "purge": lambda shard, lease: shard.perform(calls.purge, ["group"]),
 }
 
 
-# How a lease can be lost, and what its holder is told.
+# Ways to lose a lease, with the status that its holder receives.
 LOSSES: dict[str, tuple[str, Callable[[Shard], object]]] = {
-    "it ran out": ("stale", lambda shard: shard.redis.delete(shard.keys.lock("group"))),
+    "lease expired": ("stale", lambda shard: shard.redis.delete(shard.keys.lock("group"))),
     "another message is the head": (
         "moved",
         lambda shard: shard.redis.lpop(shard.keys.fifo("group")),
@@ -47,8 +47,8 @@ LOSSES: dict[str, tuple[str, Callable[[Shard], object]]] = {
 }
 
 
-async def test_failure_02_an_older_token_settles_nothing_and_changes_no_key(shard: Shard):
-    for name, end in ENDINGS.items():
+async def test_failure_02_stale_token_cannot_settle(shard: Shard):
+    for name, end_lease in SETTLE_METHODS.items():
         with shard.row(name):
             await shard.publish("group", b"1", b"2")
             stale = await shard.claim()
@@ -56,64 +56,64 @@ async def test_failure_02_an_older_token_settles_nothing_and_changes_no_key(shar
             holder = await shard.claim()
             before = shard.dump()
 
-            with pytest.raises(StaleLease) as refusal:
-                await end(shard, stale)
+            with pytest.raises(StaleLease) as excinfo:
+                await end_lease(shard, stale)
 
             assert shard.dump() == before
-            assert (refusal.value.lease, refusal.value.word) == (stale, "stale")
+            assert (excinfo.value.lease, excinfo.value.word) == (stale, "stale")
             # Not OutcomeUnknown, which a repeated call would raise.
-            assert type(refusal.value) is StaleLease
+            assert type(excinfo.value) is StaleLease
             assert await shard.transport.ack(holder) == 1
 
 
-async def test_a_lease_that_is_lost_otherwise_settles_nothing_either(shard: Shard):
-    for loss, (word, lose) in LOSSES.items():
-        for name, end in ENDINGS.items():
+async def test_lost_lease_cannot_settle(shard: Shard):
+    for loss, (status, lose) in LOSSES.items():
+        for name, end_lease in SETTLE_METHODS.items():
             with shard.row((loss, name)):
                 await shard.publish("group", b"1", b"2")
                 lease = await shard.claim()
                 lose(shard)
                 before = shard.dump()
 
-                with pytest.raises(StaleLease) as refusal:
-                    await end(shard, lease)
+                with pytest.raises(StaleLease) as excinfo:
+                    await end_lease(shard, lease)
 
                 assert shard.dump() == before
-                assert refusal.value.word == word
+                assert excinfo.value.word == status
 
 
-async def test_every_ending_repeated_has_one_effect(shard: Shard):
-    for name, end in ENDINGS.items():
+async def test_repeated_settlement_has_no_effect(shard: Shard):
+    for name, end_lease in SETTLE_METHODS.items():
         with shard.row(name):
             await shard.publish("group", b"1", b"2", b"3")
             lease = await shard.claim()
-            await end(shard, lease)
+            await end_lease(shard, lease)
             before = shard.dump(without="wake")
 
             with pytest.raises(StaleLease):
-                await end(shard, lease)
+                await end_lease(shard, lease)
 
-            # A turn that finds a group due may pass on a hint, which carries no work.
+            # A fetch that finds a due group may add a wake-up signal.
             assert shard.dump(without="wake") == before
 
 
-async def test_failure_03_every_ending_frees_the_lock_and_the_holder(shard: Shard):
-    for name, end in (ENDINGS | OTHER_ENDINGS).items():
+async def test_failure_03_ending_lease_deletes_lock_and_holder(shard: Shard):
+    for name, end_lease in (SETTLE_METHODS | REVOKE_METHODS).items():
         for batch in (1, 2):
             with shard.row((name, batch)):
                 await shard.publish("group", b"1", b"2", b"3")
                 [lease] = (await shard.turn(batch=batch)).leases
 
-                await end(shard, lease)
+                await end_lease(shard, lease)
 
                 assert not shard.redis.exists(
                     shard.keys.lock("group"), shard.named("holders"), shard.named("batch:group")
                 )
-                # And nothing else is left that would keep the group, or a worker, waiting.
+                # No other state remains that could block the group or a worker.
                 assert (await shard.follow(audit_queue(shard.prefix, limit=1000))).faults == ()
 
 
-async def test_ack_pops_the_head_once_and_says_what_is_left(shard: Shard):
+async def test_ack_removes_head_and_returns_depth(shard: Shard):
     await shard.publish("group", b"1", b"2", b"3")
     first = await shard.claim()
     assert await shard.transport.ack(first) == 2
@@ -126,7 +126,7 @@ async def test_ack_pops_the_head_once_and_says_what_is_left(shard: Shard):
     assert await shard.transport.ack(second) == 1
 
 
-async def test_failure_11_nack_with_a_delay_parks_the_group_by_the_servers_clock(shard: Shard):
+async def test_failure_11_nack_delay_uses_server_clock(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.claim()
     before = shard.now_ms()
@@ -140,7 +140,7 @@ async def test_failure_11_nack_with_a_delay_parks_the_group_by_the_servers_clock
     assert (await shard.claim()).payload == b"1"
 
 
-async def test_failure_11_a_failed_head_keeps_its_place_through_many_retries(shard: Shard):
+async def test_failure_11_retried_message_remains_head(shard: Shard):
     await shard.publish("group", b"1", b"2")
     for attempt in range(1, 6):
         lease = await shard.claim()
@@ -151,22 +151,22 @@ async def test_failure_11_a_failed_head_keeps_its_place_through_many_retries(sha
     assert (await shard.claim()).payload == b"2"
 
 
-async def test_the_last_error_is_kept_until_the_head_leaves(shard: Shard):
+async def test_last_error_is_kept_until_head_is_removed(shard: Shard):
     await shard.publish("group", b"1", b"2")
-    for error, kept in (
+    for error, stored in (
         ("first", "first"),
         ("x" * 100_000, "x" * 1000),
         ("ünd \ud800 zwei", "ünd ? zwei"),
     ):
         await shard.transport.nack(await shard.claim(), error=error)
-        assert shard.redis.hget(shard.named("errors"), "group").decode() == kept
+        assert shard.redis.hget(shard.named("errors"), "group").decode() == stored
 
     await shard.transport.ack(await shard.claim())
 
     assert not shard.redis.exists(*map(shard.named, ("errors", "failures", "attempts")))
 
 
-async def test_crashes_failures_and_releases_are_counted_apart(shard: Shard):
+async def test_crashes_failures_and_releases_are_counted_separately(shard: Shard):
     async def crash() -> None:
         await shard.claim()
         shard.expire_lease("group")
@@ -175,18 +175,18 @@ async def test_crashes_failures_and_releases_are_counted_apart(shard: Shard):
     await crash()
     await shard.transport.nack(await shard.claim())
     await crash()
-    # A release takes its own delivery back, and none before it.
+    # A release only undoes its own delivery.
     for _ in range(2):
         lease = await shard.claim()
         assert (lease.deliveries, lease.failures, lease.crashes) == (4, 1, 2)
         assert await shard.transport.settle(Settlement.release(lease)) == 2
 
     await shard.transport.ack(await shard.claim())
-    following = await shard.claim()
-    assert (following.deliveries, following.failures, following.crashes) == (1, 0, 0)
+    next_lease = await shard.claim()
+    assert (next_lease.deliveries, next_lease.failures, next_lease.crashes) == (1, 0, 0)
 
 
-async def test_dead_sets_the_head_aside_with_all_that_is_known_of_it(shard: Shard):
+async def test_dead_letter_includes_error_and_counters(shard: Shard):
     await shard.publish("group", b"bad", b"good", priority=3)
     await shard.transport.nack(await shard.claim(), error="before")
     lease = await shard.claim()
@@ -194,8 +194,8 @@ async def test_dead_sets_the_head_aside_with_all_that_is_known_of_it(shard: Shar
 
     assert await shard.transport.settle(Settlement.dead(lease, "rejected", "boom: ü")) == 1
 
-    [(_, letter)] = shard.redis.xrange(shard.named("dead"))
-    assert letter == {
+    [(_, dead_letter)] = shard.redis.xrange(shard.named("dead"))
+    assert dead_letter == {
         b"group": b"group",
         b"tier": b"3",
         b"element": element,
@@ -204,11 +204,11 @@ async def test_dead_sets_the_head_aside_with_all_that_is_known_of_it(shard: Shar
         b"deliveries": b"2",
         b"failures": b"2",
     }
-    following = await shard.claim()
-    assert (following.payload, following.deliveries, following.failures) == (b"good", 1, 0)
+    next_lease = await shard.claim()
+    assert (next_lease.payload, next_lease.deliveries, next_lease.failures) == (b"good", 1, 0)
 
 
-async def test_poison_is_set_aside_with_no_failure_more(shard: Shard):
+async def test_poison_message_adds_no_failure(shard: Shard):
     await shard.publish("group")
     for _ in range(3):
         await shard.claim()
@@ -216,21 +216,21 @@ async def test_poison_is_set_aside_with_no_failure_more(shard: Shard):
 
     assert await shard.transport.settle(Settlement.dead(await shard.claim(), "poison")) == 0
 
-    [(_, letter)] = shard.redis.xrange(shard.named("dead"))
-    assert (letter[b"deliveries"], letter[b"failures"]) == (b"4", b"0")
+    [(_, dead_letter)] = shard.redis.xrange(shard.named("dead"))
+    assert (dead_letter[b"deliveries"], dead_letter[b"failures"]) == (b"4", b"0")
     # The group is drained.
     assert shard.places("group") == []
     assert not shard.redis.exists(shard.named("prio"), shard.named("attempts"))
 
 
-async def test_halt_holds_the_group_with_its_order_intact(shard: Shard):
+async def test_halt_blocks_group_and_keeps_messages(shard: Shard):
     await shard.publish("group", b"1", b"2")
 
-    left = await shard.transport.settle(
+    remaining = await shard.transport.settle(
         Settlement.halt(await shard.claim(), "max_attempts", "boom")
     )
 
-    assert left == shard.depth("group") == 2
+    assert remaining == shard.depth("group") == 2
     assert shard.place("group") == (0, float("inf"))
     assert await shard.claim() is None
     kind, _, reason = shard.redis.hget(shard.named("paused"), "group").decode().split(" ", 2)
@@ -238,13 +238,13 @@ async def test_halt_holds_the_group_with_its_order_intact(shard: Shard):
     assert shard.redis.hget(shard.named("errors"), "group") == b"boom"
 
 
-async def test_settlements_of_one_turn_are_answered_one_by_one_and_counted(shard: Shard):
+async def test_fetch_reports_and_counts_each_settlement(shard: Shard):
     await shard.publish_many([(group, b"1", 0) for group in "abcdefg" for _ in range(2)])
     a, b, c, d, e, f, g = await shard.claim_all()
     shard.expire_lease("f")
     shard.redis.lpop(shard.keys.fifo("e"))
 
-    turned = await shard.turn(
+    result = await shard.turn(
         Settlement.ack(a),
         Settlement.retry(b, 60, "boom"),
         Settlement.release(c),
@@ -256,27 +256,27 @@ async def test_settlements_of_one_turn_are_answered_one_by_one_and_counted(shard
         want=0,
     )
 
-    told = [("ok", 1), ("ok", 2), ("ok", 2), ("ok", 1), ("moved", 0), ("stale", 0), ("ok", 2)]
-    assert turned.settled == [*told, ("stale", 0)]
-    counted = dict.fromkeys(("acked", "retried", "released", "dead", "halted"), 1)
-    counted |= {"published": 14, "delivered": 7}
+    expected = [("ok", 1), ("ok", 2), ("ok", 2), ("ok", 1), ("moved", 0), ("stale", 0), ("ok", 2)]
+    assert result.settled == [*expected, ("stale", 0)]
+    expected_stats = dict.fromkeys(("acked", "retried", "released", "dead", "halted"), 1)
+    expected_stats |= {"published": 14, "delivered": 7}
     stats = shard.redis.hgetall(shard.named("stats"))
-    assert {name.decode(): int(value) for name, value in stats.items()} == counted
+    assert {name.decode(): int(value) for name, value in stats.items()} == expected_stats
 
 
-async def test_settling_keeps_the_urgent_first_within_the_same_turn(shard: Shard):
+async def test_urgent_group_is_reclaimed_in_same_fetch(shard: Shard):
     await shard.publish("low", b"1")
     await shard.publish("high", b"1", b"2", priority=4)
     low, high = await shard.claim_all()
 
-    turned = await shard.turn(
+    result = await shard.turn(
         Settlement.release(low), Settlement.ack(high), want=1, preference=Preference(preferred=1)
     )
 
-    assert [lease.group for lease in turned.leases] == ["high"]
+    assert [lease.group for lease in result.leases] == ["high"]
 
 
-async def test_the_backlog_counts_what_every_tier_still_holds(shard: Shard):
+async def test_backlog_is_counted_per_tier(shard: Shard):
     await shard.publish_many([(f"{tier}", b"1", tier) for tier in (0, 0, 0, 4, 4)])
     low, high = await shard.claim_all()
     await shard.transport.ack(low)
@@ -285,15 +285,15 @@ async def test_the_backlog_counts_what_every_tier_still_holds(shard: Shard):
     assert shard.redis.hgetall(shard.named("backlog")) == {b"0": b"2", b"4": b"1"}
 
 
-async def test_elements_that_are_no_messages_can_still_be_set_aside(shard: Shard):
+async def test_corrupt_elements_can_be_dead_lettered(shard: Shard):
     shard.redis.rpush(shard.keys.fifo("edited"), b"", b"short", b"\xff" * 80)
     shard.redis.hset(shard.named("prio"), "edited", 0)
     shard.make_due("edited", 0)
 
-    set_aside = []
+    payloads = []
     while lease := await shard.claim():
-        set_aside.append(lease.payload)
+        payloads.append(lease.payload)
         await shard.transport.settle(Settlement.dead(lease, "corrupt"))
 
-    assert set_aside == [b"", b"short", b"\xff" * 80]
+    assert payloads == [b"", b"short", b"\xff" * 80]
     assert stat(shard, "dead") == 3

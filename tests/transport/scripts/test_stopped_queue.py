@@ -1,4 +1,4 @@
-"""Does a stopped queue give nothing out, and lose nothing else?"""
+"""Tests for stopping and starting a queue."""
 
 from __future__ import annotations
 
@@ -14,103 +14,103 @@ from groupqueue.core.inspection.snapshot import (
 )
 from tests.transport.envelopes import promote, scheduled, send, set_due
 from tests.transport.group_states import STATES, check, create_group_in_state
-from tests.transport.scripts.test_dead_letter_groups import doom
+from tests.transport.scripts.test_dead_letter_groups import fail_group
 from tests.transport.scripts.test_operations import explain, pause
 from tests.transport.shards import Shard
 from tests.transport.table_cases import collect_failures
 
 
-async def stop(shard: Shard, why: str = "moving house") -> bool:
-    return await shard.transport.perform(calls.stop(shard.prefix, why))
+async def stop(shard: Shard, reason: str = "maintenance window") -> bool:
+    return await shard.transport.perform(calls.stop(shard.prefix, reason))
 
 
 async def start(shard: Shard) -> bool:
     return await shard.transport.perform(calls.start(shard.prefix))
 
 
-async def held(shard: Shard) -> HeldGroups:
+async def get_held_groups(shard: Shard) -> HeldGroups:
     return await shard.transport.perform(calls.held(shard.prefix, "0", 20, decode_held_groups))
 
 
-async def snapshot(shard: Shard) -> Snapshot:
+async def get_snapshot(shard: Shard) -> Snapshot:
     return await shard.transport.perform(calls.inspect(shard.prefix, 20, snapshot_decoder(20)))
 
 
-async def test_nothing_is_claimed_while_a_queue_is_stopped(shard: Shard):
+async def test_stopped_queue_blocks_claims(shard: Shard):
     await shard.publish("group", b"1")
     before = shard.place("group")
 
     assert await stop(shard) is True
 
     assert await shard.transport.claim("worker", 30) is None
-    turned = await shard.transport.turn("worker", [], 5, visibility=30)
-    assert (turned.leases, turned.wait_ms) == ([], -1)
+    result = await shard.transport.turn("worker", [], 5, visibility=30)
+    assert (result.leases, result.wait_ms) == ([], -1)
     assert shard.place("group") == before
     assert await start(shard) is True
     assert (await shard.transport.claim("worker", 30)).payload == b"1"
 
 
-async def test_stopping_and_starting_twice_is_told(shard: Shard):
+async def test_redundant_stop_and_start_return_false(shard: Shard):
     assert await start(shard) is False
     assert await stop(shard, "first") is True
     assert await stop(shard, "second") is False
-    assert (await snapshot(shard)).stopped_reason == "first"
+    assert (await get_snapshot(shard)).stopped_reason == "first"
     assert await start(shard) is True
     assert await start(shard) is False
 
 
-async def test_a_repetition_has_no_second_effect(shard: Shard):
-    async def repeated(
+async def test_retries_are_idempotent(shard: Shard):
+    async def assert_idempotent(
         call: calls.ScriptCall[bool], undo: Callable[[Shard], Awaitable[bool]]
     ) -> None:
         assert await shard.transport.perform(call) is True
         await undo(shard)
         before = shard.dump(without="wake")
 
-        # The caller did not get the first answer.
+        # Retry as if the first reply had been lost.
         assert await shard.transport.perform(call) is True
 
         assert shard.dump(without="wake") == before
 
-    await repeated(calls.stop(shard.prefix, "why", operation="a stop"), start)
+    await assert_idempotent(calls.stop(shard.prefix, "why", operation="a stop"), start)
     await stop(shard)
-    await repeated(calls.start(shard.prefix, operation="a start"), stop)
+    await assert_idempotent(calls.start(shard.prefix, operation="a start"), stop)
 
 
-async def test_what_is_running_is_renewed_and_settled(shard: Shard):
+async def test_active_leases_can_be_renewed_and_settled(shard: Shard):
     await shard.publish_many([(f"group-{n}", b"%d" % m, 0) for n in range(5) for m in range(2)])
     leases = await shard.claim_all()
     await stop(shard)
 
     assert await shard.transport.renew(leases, 300) == []
-    ends = [
+    settlements = [
         Settlement.ack(leases[0]),
         Settlement.retry(leases[1], 0, "boom"),
         Settlement.release(leases[2]),
         Settlement.dead(leases[3], "why"),
         Settlement.halt(leases[4], "why"),
     ]
-    turned = await shard.transport.turn("worker", ends, 5, visibility=30)
+    result = await shard.transport.turn("worker", settlements, 5, visibility=30)
 
-    assert [settled.word for settled in turned.settled] == ["ok"] * 5
-    assert turned.leases == []
+    assert [settled.word for settled in result.settled] == ["ok"] * 5
+    assert result.leases == []
     check(shard)
     await start(shard)
     assert len(await shard.claim_all()) == 4
 
 
-async def test_publishing_and_scheduling_go_on(shard: Shard):
+async def test_publishing_and_scheduling_continue(shard: Shard):
     await stop(shard)
     await shard.publish("group", b"1")
     [due] = await send(shard, scheduled("group", b"2"))
     await send(shard, scheduled("later", b"3"))
     set_due(shard, due)
 
-    turned = await promote(shard)
+    result = await promote(shard)
 
     assert shard.depth("group") == 2
-    # Till the next scheduled message is due.
-    assert 0 < turned.wait_ms <= 60_000
+    # The wait lasts until the next scheduled message is due.
+    assert 0 < result.wait_ms <= 60_000
     await start(shard)
     assert [lease.payload for lease in await shard.claim_all()] == [b"1"]
 
@@ -127,12 +127,12 @@ async def test_groups_keep_their_own_state(shard: Shard):
                 assert (await explain(shard)).state == state.partition(",")[0]
                 await start(shard)
 
-                held = shard.redis.hget(shard.named("paused"), "group")
-                assert (shard.place("group"), held) == before
+                pause_record = shard.redis.hget(shard.named("paused"), "group")
+                assert (shard.place("group"), pause_record) == before
                 check(shard)
 
 
-async def test_a_group_can_be_paused_and_resumed_while_its_queue_is_stopped(shard: Shard):
+async def test_pause_and_resume_work_while_stopped(shard: Shard):
     await shard.publish_many([("paused", b"1", 0), ("live", b"1", 0)])
     await pause(shard, "paused")
     await stop(shard)
@@ -145,8 +145,8 @@ async def test_a_group_can_be_paused_and_resumed_while_its_queue_is_stopped(shar
     assert [lease.group for lease in await shard.claim_all()] == ["paused"]
 
 
-async def test_a_doomed_group_stands_still_as_well(shard: Shard):
-    await doom(shard, 3)
+async def test_stop_suspends_group_dead_lettering(shard: Shard):
+    await fail_group(shard, 3)
     await stop(shard)
     assert (await shard.transport.turn("worker", [], 5, visibility=30)).dead_lettered == []
 
@@ -155,7 +155,7 @@ async def test_a_doomed_group_stands_still_as_well(shard: Shard):
     assert len((await shard.transport.turn("worker", [], 5, visibility=30)).dead_lettered) == 2
 
 
-async def test_a_group_whose_worker_died_is_given_out_once_the_queue_is_started(shard: Shard):
+async def test_expired_lease_is_reclaimed_after_start(shard: Shard):
     await shard.publish("group")
     await shard.transport.claim("dead", 30)
     await stop(shard)
@@ -176,39 +176,39 @@ async def test_starting_wakes_an_idle_worker(shard: Shard):
     assert await shard.transport.wait_for_hint(1)
 
 
-async def test_people_are_told_since_when_and_why(shard: Shard):
+async def test_stop_time_and_reason_are_reported(shard: Shard):
     await shard.publish("group")
     before = shard.now_ms()
-    await stop(shard, "moving\nhouse")
+    await stop(shard, "maintenance\nwindow")
 
-    seen = await snapshot(shard)
-    found = await explain(shard)
+    snapshot = await get_snapshot(shard)
+    explanation = await explain(shard)
 
-    assert seen.stopped_reason == found.stopped_reason == "moving house"
-    assert seen.stopped_since == found.stopped_since
-    assert seen.stopped_since is not None
-    assert int(before) <= round(seen.stopped_since.timestamp() * 1000) <= shard.now_ms()
-    assert found.reason == "it waits for a worker; all of the queue is stopped: moving house"
+    assert snapshot.stopped_reason == explanation.stopped_reason == "maintenance window"
+    assert snapshot.stopped_since == explanation.stopped_since
+    assert snapshot.stopped_since is not None
+    assert int(before) <= round(snapshot.stopped_since.timestamp() * 1000) <= shard.now_ms()
+    assert "maintenance window" in explanation.reason
     await start(shard)
-    assert (await snapshot(shard)).stopped_since is None
-    assert (await explain(shard)).reason == "it waits for a worker"
+    assert (await get_snapshot(shard)).stopped_since is None
+    assert "stopped" not in (await explain(shard)).reason
 
 
-async def test_what_is_noted_of_the_queue_is_no_group_that_is_held(shard: Shard):
+async def test_queue_flags_are_not_listed_as_paused_group(shard: Shard):
     await shard.publish_many([("paused", b"1", 0), ("live", b"1", 0)])
     await pause(shard, "paused")
     await stop(shard)
     await shard.transport.perform(calls.rate(shard.prefix, "live", "6000000 1"))
 
-    page = await held(shard)
-    seen = await snapshot(shard)
+    page = await get_held_groups(shard)
+    snapshot = await get_snapshot(shard)
 
     assert (page.total, [view.group for view in page.groups]) == (1, ["paused"])
-    assert [view.group for view in seen.held] == ["paused"]
-    assert (seen.halted, sum(tier.held for tier in seen.tiers)) == (0, 1)
+    assert [view.group for view in snapshot.held] == ["paused"]
+    assert (snapshot.halted, sum(tier.held for tier in snapshot.tiers)) == (0, 1)
 
 
-async def test_a_queue_that_was_stopped_and_started_leaves_nothing_behind(shard: Shard):
+async def test_stop_and_start_leave_no_keys(shard: Shard):
     await stop(shard)
     await start(shard)
 

@@ -1,4 +1,4 @@
-"""Does a group's tier order it among groups, whatever is published, and starve no other tier?"""
+"""Tests for priority tiers and fairness between them."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from collections import Counter
 from groupqueue.core.calls import Preference, Settlement
 from tests.transport.shards import Shard, envelope
 
-WANT = 20
+FETCH_SIZE = 20
 
 
-async def test_the_first_message_of_a_group_fixes_its_tier_until_it_has_drained(shard: Shard):
+async def test_first_message_sets_tier_until_group_drains(shard: Shard):
     for priority, tier in ((9, 4), (5, 4), (4, 4), (0, 0), (-3, 0), (10**30, 4)):
         with shard.row(priority):
             await shard.publish("group", priority=priority)
@@ -28,14 +28,14 @@ async def test_the_first_message_of_a_group_fixes_its_tier_until_it_has_drained(
             await shard.claim_all()
             for group in ("group", "new"):
                 shard.expire_lease(group)
-            while again := await shard.claim():
-                await shard.transport.ack(again)
+            while next_lease := await shard.claim():
+                await shard.transport.ack(next_lease)
             assert not shard.redis.exists(shard.named("prio"))
             await shard.publish("group", priority=1)
             assert shard.place("group")[0] == 1
 
 
-async def test_failure_13_a_race_on_first_publish_cannot_split_a_group_across_tiers(shard: Shard):
+async def test_failure_13_concurrent_publishes_use_one_tier(shard: Shard):
     groups = [f"group-{number}" for number in range(5)]
 
     await asyncio.gather(
@@ -48,7 +48,7 @@ async def test_failure_13_a_race_on_first_publish_cannot_split_a_group_across_ti
         assert shard.depth(group) == 10
 
 
-async def test_a_group_whose_tier_was_deleted_by_hand_stays_where_it_stands(shard: Shard):
+async def test_deleted_tier_is_recovered_from_ready_set(shard: Shard):
     await shard.publish("group", priority=4)
     shard.redis.hdel(shard.named("prio"), "group")
     await shard.publish("group", priority=0)
@@ -60,7 +60,7 @@ async def test_a_group_whose_tier_was_deleted_by_hand_stays_where_it_stands(shar
     assert shard.place("group")[0] == 4
 
 
-async def test_a_claim_goes_by_waiting_over_all_tiers_from_min_priority_up(shard: Shard):
+async def test_claim_takes_longest_waiting_group_from_min_priority(shard: Shard):
     for min_priority in range(5):
         with shard.row(min_priority):
             await shard.publish_many([(f"tier-{tier}", b"1", tier) for tier in (1, 4, 0, 3, 2)])
@@ -72,13 +72,13 @@ async def test_a_claim_goes_by_waiting_over_all_tiers_from_min_priority_up(shard
             assert claimed == [tier for tier in (1, 4, 0, 3, 2) if tier >= min_priority]
 
 
-async def test_a_turn_prefers_the_groups_that_it_is_told_to(shard: Shard):
+async def test_fetch_applies_preference(shard: Shard):
     for published, want, preference, claimed in (
-        # The highest tier, and in it the group that has waited longest.
+        # The highest tier comes first, then the longest wait within it.
         ("0a 4b 4c 2d", 4, Preference(preferred=4), "b c d a"),
-        # What goes beyond the preferred claims goes by waiting.
+        # Claims beyond the preferred count are ordered by waiting time.
         ("0a 2b 4c 4d", 3, Preference(preferred=1), "c a b"),
-        # Above a threshold: the longest waiting, not the highest; without any, all are equal.
+        # Tiers at or above the threshold are equal. If they are empty, all tiers are.
         ("0a 3b 4c", 2, Preference(preferred=2, threshold=3), "b c"),
         ("0a 1b", 2, Preference(preferred=2, threshold=3), "a b"),
         # A threshold below min_tier does not widen the claim.
@@ -87,40 +87,37 @@ async def test_a_turn_prefers_the_groups_that_it_is_told_to(shard: Shard):
         with shard.row((published, preference)):
             await shard.publish_many([(g, b"1", int(tier)) for tier, g in published.split()])
 
-            turned = await shard.turn(want=want, preference=preference)
+            result = await shard.turn(want=want, preference=preference)
 
-            assert " ".join(lease.group for lease in turned.leases) == claimed
+            assert " ".join(lease.group for lease in result.leases) == claimed
 
 
-async def test_failure_15_the_shares_of_tiers_hold_over_a_thousand_claims_each(shard: Shard):
-    strict = await shares(shard, Preference(preferred=WANT))
-    equal = await shares(shard, Preference())
-    by_share = await shares(shard, Preference(preferred=WANT * 8 // 10))
-    high = await shares(shard, Preference(preferred=WANT // 2, threshold=3))
+async def test_failure_15_tiers_get_expected_shares(shard: Shard):
+    strict = await measure_shares(shard, Preference(preferred=FETCH_SIZE))
+    equal = await measure_shares(shard, Preference())
+    by_share = await measure_shares(shard, Preference(preferred=FETCH_SIZE * 8 // 10))
+    high = await measure_shares(shard, Preference(preferred=FETCH_SIZE // 2, threshold=3))
 
     assert strict == {4: 1000}
     assert equal == dict.fromkeys(range(5), 200)
-    # Four fifths by priority; of the fifth by waiting each tier gets some.
+    # 80% of claims follow priority, and every tier gets part of the rest.
     assert by_share[4] >= 800
     assert all(by_share[tier] > 20 for tier in range(4)), by_share
-    # Half of the claims are for the tiers 3 and 4 alone, equally; the rest is for all.
+    # Tiers 3 and 4 share half of the claims equally, and all tiers share the rest.
     assert high[3] + high[4] >= 500
     assert abs(high[3] - high[4]) < 50
     assert all(high[tier] > 50 for tier in range(3)), high
 
 
-async def shares(shard: Shard, preference: Preference) -> Counter[int]:
-    """Claim 1,000 heads, each acked with the next turn, while each tier has more than it gets.
-
-    Returns how many went to each tier.
-    """
+async def measure_shares(shard: Shard, preference: Preference) -> Counter[int]:
+    """Make 1,000 claims while every tier has a backlog, and return the count per tier."""
     shard.redis.flushdb()
     await shard.publish_many([(f"{n % 5}:{n % 200}", b"1", n % 5) for n in range(5200)])
-    ends: list[Settlement] = []
-    found: Counter[int] = Counter()
-    for _ in range(1000 // WANT):
-        turned = await shard.turn(*ends, want=WANT, preference=preference)
-        found.update(lease.priority for lease in turned.leases)
-        ends = [Settlement.ack(lease) for lease in turned.leases]
-    assert found.total() == 1000
-    return found
+    settlements: list[Settlement] = []
+    counts: Counter[int] = Counter()
+    for _ in range(1000 // FETCH_SIZE):
+        result = await shard.turn(*settlements, want=FETCH_SIZE, preference=preference)
+        counts.update(lease.priority for lease in result.leases)
+        settlements = [Settlement.ack(lease) for lease in result.leases]
+    assert counts.total() == 1000
+    return counts

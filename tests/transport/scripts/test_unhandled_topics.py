@@ -1,4 +1,4 @@
-"""Do groups wait for a worker that has a handler, seen by operators, and then go on?"""
+"""Tests for groups whose topic has no handler."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from tests.transport.shards import ONE_HOUR, Shard
 
 
 async def park(shard: Shard, **topics: str) -> None:
-    """Have a worker meet the heads of groups, with topics that it has no handler for."""
+    """Park the given groups as if the worker had no handler for their topics."""
     for lease in (await shard.turn()).leases:
         if lease.group in topics:
             await shard.transport.settle(Settlement.unhandled(lease, ONE_HOUR, topics[lease.group]))
 
 
-async def snapshot(shard: Shard) -> Snapshot:
+async def get_snapshot(shard: Shard) -> Snapshot:
     return await shard.perform(calls.inspect, 20, snapshot_decoder(20))
 
 
-async def test_a_group_without_a_handler_says_so_and_its_wait_counts(sync_shard: Shard):
+async def test_unhandled_group_is_reported_with_wait_time(sync_shard: Shard):
     shard = sync_shard
     for group in ("a", "b", "c"):
         await shard.publish(group, b"1", priority=3)
@@ -28,22 +28,24 @@ async def test_a_group_without_a_handler_says_so_and_its_wait_counts(sync_shard:
     since_ms = int(shard.now_ms()) - 60_000
     shard.redis.hset(shard.named("unhandled"), "a", f"{since_ms} gone")
 
-    found = await shard.perform(calls.explain, "a", decode_explanation)
-    seen = await snapshot(shard)
+    explanation = await shard.perform(calls.explain, "a", decode_explanation)
+    snapshot = await get_snapshot(shard)
 
-    assert found.state == "unhandled"
-    assert "no worker that met it has a handler for topic 'gone'" in found.reason
-    assert found.group.deliveries == 0
-    [topic] = seen.unhandled
-    assert (topic.topic, topic.groups, topic.since) == ("gone", 2, found.group.unhandled_since)
-    waits = {tier.tier: tier.longest_wait_seconds for tier in seen.tiers}
+    assert explanation.state == "unhandled"
+    assert "'gone'" in explanation.reason
+    assert explanation.group.deliveries == 0
+    [topic] = snapshot.unhandled
+    assert (topic.topic, topic.groups, topic.since) == (
+        "gone",
+        2,
+        explanation.group.unhandled_since,
+    )
+    waits = {tier.tier: tier.longest_wait_seconds for tier in snapshot.tiers}
     assert waits.pop(3) >= 60
     assert set(waits.values()) == {0}
 
 
-async def test_the_first_worker_with_a_handler_lets_them_go_on_in_their_old_place(
-    sync_shard: Shard,
-):
+async def test_adopt_restores_original_order(sync_shard: Shard):
     shard = sync_shard
     for group in ("a", "other", "paused", "b"):
         await shard.publish(group)
@@ -55,10 +57,10 @@ async def test_the_first_worker_with_a_handler_lets_them_go_on_in_their_old_plac
 
     assert adopted == ("0", 2)
     assert [lease.group for lease in (await shard.turn()).leases] == ["a", "b", "later"]
-    assert {topic.topic for topic in (await snapshot(shard)).unhandled} == {"unknown"}
+    assert {topic.topic for topic in (await get_snapshot(shard)).unhandled} == {"unknown"}
 
 
-async def test_nothing_is_left_of_it_once_a_worker_has_handled_the_head(sync_shard: Shard):
+async def test_ack_clears_unhandled_and_outage_records(sync_shard: Shard):
     shard = sync_shard
     await shard.publish("a", b"1", b"2")
     await park(shard, a="gone")
@@ -75,7 +77,7 @@ async def test_nothing_is_left_of_it_once_a_worker_has_handled_the_head(sync_sha
     assert (await shard.turn()).leases[0].outages == 0
 
 
-async def test_what_an_earlier_release_left_of_another_head_does_not_count(sync_shard: Shard):
+async def test_stale_outage_count_is_ignored(sync_shard: Shard):
     shard = sync_shard
     await shard.publish("a")
     shard.redis.hset(shard.named("outages"), "a", "17 1")

@@ -1,4 +1,4 @@
-"""Are idle workers woken in time, and do hints stay few and carry no work?"""
+"""Tests for the wake-up signals sent to idle workers."""
 
 from __future__ import annotations
 
@@ -8,24 +8,23 @@ from groupqueue.core.calls import Preference, Settlement
 from groupqueue.transport.driver import clients
 from tests.transport.shards import Shard, until
 
-HINTS_KEPT = 16
+MAX_WAKEUPS = 16
 HIGH = Preference(min_tier=1)
 
 
-def hints(shard: Shard) -> int:
-    """Return how many hints lie there."""
+def count_wakeups(shard: Shard) -> int:
     return shard.redis.llen(shard.named("wake"))
 
 
-def take_hints(shard: Shard) -> None:
+def clear_wakeups(shard: Shard) -> None:
     shard.redis.delete(shard.named("wake"))
 
 
 # Waiting -------------------------------------------------------------------------------------
 
 
-async def test_each_of_several_waiting_workers_is_woken(shard: Shard):
-    # A wait lasts two seconds at most; on a slow machine another one follows it.
+async def test_all_waiting_workers_are_woken(shard: Shard):
+    # Each wait lasts at most two seconds, so repeat it on a slow machine.
     waiting = [until(lambda: shard.transport.wait_for_hint(2)) for _ in range(3)]
 
     async def publish() -> None:
@@ -35,93 +34,91 @@ async def test_each_of_several_waiting_workers_is_woken(shard: Shard):
     *woken, _ = await asyncio.gather(*waiting, publish())
 
     assert woken == [True] * 3
-    assert hints(shard) == 0
+    assert count_wakeups(shard) == 0
 
 
-async def test_a_wait_takes_a_hint_that_was_left_before_or_ends_with_its_timeout(shard: Shard):
+async def test_wait_consumes_pending_signal_or_times_out(shard: Shard):
     await shard.publish("group")
 
     assert await shard.transport.wait_for_hint(2) is True
-    # A timeout of nothing does not wait for ever.
+    # A zero timeout must not block forever.
     for timeout_seconds in (0.01, 0, -1):
         assert await shard.transport.wait_for_hint(timeout_seconds) is False
 
 
-async def test_failure_17_a_wait_is_cut_well_before_the_sockets_timeout(shard: Shard):
+async def test_failure_17_wait_is_shorter_than_socket_timeout(shard: Shard):
     command, key, seconds = shard.unwrapped._wait_command(10**6)
 
     assert (command, key) == ("BLPOP", shard.named("wake"))
     assert float(seconds) == clients.MAX_WAIT_SECONDS < clients.SOCKET_TIMEOUT_SECONDS
 
 
-async def test_after_the_work_is_done_a_hint_leads_to_an_empty_turn(shard: Shard):
+async def test_stale_signal_causes_empty_fetch(shard: Shard):
     await shard.publish("group")
     [lease] = (await shard.turn()).leases
     await shard.turn(Settlement.ack(lease))
 
     assert await shard.transport.wait_for_hint(2) is True
-    turned = await shard.turn()
+    result = await shard.turn()
 
-    assert (turned.settled, turned.leases, turned.wait_ms) == ([], [], -1)
-    assert hints(shard) == 0
-
-
-# Who leaves hints ----------------------------------------------------------------------------
+    assert (result.settled, result.leases, result.wait_ms) == ([], [], -1)
+    assert count_wakeups(shard) == 0
 
 
-async def test_failure_39_the_list_of_hints_is_capped(shard: Shard):
-    # A group that waits already wakes no worker more.
+# Sending signals --------------------------------------------------------------------------
+
+
+async def test_failure_39_signal_list_is_capped(shard: Shard):
+    # Publishing to a group that is already due sends no further signal.
     await shard.publish("group", b"1", b"2", b"3")
-    assert hints(shard) == 1
+    assert count_wakeups(shard) == 1
 
-    for number in range(HINTS_KEPT * 3):
+    for number in range(MAX_WAKEUPS * 3):
         await shard.publish(f"group-{number}")
 
-    assert hints(shard) == HINTS_KEPT
+    assert count_wakeups(shard) == MAX_WAKEUPS
 
 
-async def test_a_turn_that_leaves_due_groups_passes_the_hint_on(shard: Shard):
+async def test_fetch_signals_if_due_groups_remain(shard: Shard):
     await shard.publish_many([("high-1", b"1", 3), ("high-2", b"1", 3), ("low", b"1", 0)])
-    told = []
+    observed = []
     for _ in range(3):
-        take_hints(shard)
+        clear_wakeups(shard)
         await shard.turn(want=1)
-        told.append(hints(shard))
-    assert told == [1, 1, 0]
+        observed.append(count_wakeups(shard))
+    assert observed == [1, 1, 0]
 
-    # It also tells of the low tiers that it leaves alone.
+    # Due groups below the worker's minimum tier also trigger a signal.
     await shard.publish_many([("low-2", b"1", 0), ("high-3", b"1", 3)])
-    take_hints(shard)
-    turned = await shard.turn(preference=HIGH)
-    assert [lease.group for lease in turned.leases] == ["high-3"]
-    assert hints(shard) == 1
+    clear_wakeups(shard)
+    result = await shard.turn(preference=HIGH)
+    assert [lease.group for lease in result.leases] == ["high-3"]
+    assert count_wakeups(shard) == 1
 
 
-async def test_an_ack_or_nack_that_leaves_messages_leaves_a_hint(shard: Shard):
-    for end in ("ack", "nack"):
-        with shard.row(end):
+async def test_ack_and_nack_signal_if_messages_remain(shard: Shard):
+    for method in ("ack", "nack"):
+        with shard.row(method):
             await shard.publish("group", b"1", b"2")
             lease = await shard.claim()
-            take_hints(shard)
+            clear_wakeups(shard)
 
-            await getattr(shard.transport, end)(lease)
+            await getattr(shard.transport, method)(lease)
 
-            assert hints(shard) == 1
-    # The last message gone, there is nothing to tell.
+            assert count_wakeups(shard) == 1
+    # Acknowledging the last message sends no signal.
     shard.redis.flushdb()
     await shard.publish("group")
     lease = await shard.claim()
-    take_hints(shard)
+    clear_wakeups(shard)
     await shard.transport.ack(lease)
-    assert hints(shard) == 0
+    assert count_wakeups(shard) == 0
 
 
 # Sharing -------------------------------------------------------------------------------------
 
 
-async def test_beyond_its_free_threads_a_turn_leaves_half_for_a_worker_that_may_be_waiting(
-    shard: Shard,
-):
+async def test_prefetch_leaves_half_for_idle_workers(shard: Shard):
     for want, free_threads, claimed in (
         *((10, 0, 3), (10, 2, 3), (10, 5, 5), (10, 6, 6), (10, None, 6)),
         *((6, 1, 3), (5, 0, 5), (0, 0, 0)),
@@ -130,23 +127,23 @@ async def test_beyond_its_free_threads_a_turn_leaves_half_for_a_worker_that_may_
             await shard.publish_many([(f"{number}", b"1", number % 3) for number in range(6)])
             shard.redis.delete(shard.named("wake"))
 
-            turned = await shard.turn(want=want, free_threads=free_threads)
+            result = await shard.turn(want=want, free_threads=free_threads)
 
-            # It takes those that have waited longest.
-            assert [lease.group for lease in turned.leases] == list("012345"[:claimed])
-            told = (turned.wait_ms == 0, hints(shard))
-            assert told == ((True, 1) if claimed < 6 else (False, 0))
+            # The longest-waiting groups are claimed first.
+            assert [lease.group for lease in result.leases] == list("012345"[:claimed])
+            observed = (result.wait_ms == 0, count_wakeups(shard))
+            assert observed == ((True, 1) if claimed < 6 else (False, 0))
 
 
-async def test_a_worker_alone_has_what_it_left_with_its_next_turn(shard: Shard):
+async def test_single_worker_claims_rest_on_next_fetch(shard: Shard):
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(6)])
     shard.redis.delete(shard.named("wake"))
 
-    # While a hint lies there no worker waits, and nothing is left.
+    # A pending signal means that no worker is idle, so the second fetch takes everything.
     assert [len((await shard.turn(free_threads=0)).leases) for _ in range(2)] == [3, 3]
 
 
-async def test_where_hints_cannot_be_left_nothing_is_left_either(shard: Shard):
+async def test_wrong_signal_key_type_disables_sharing(shard: Shard):
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(6)])
     shard.redis.set(shard.named("wake"), "foreign")
 

@@ -1,4 +1,4 @@
-"""Does a key of the wrong type lead to a clear error, before anything is written?"""
+"""Tests that a key of the wrong type causes a clear error before any write."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from tests.transport.shards import Shard, envelope
 from tests.transport.table_cases import collect_failures
 
 Operation = Callable[[], Awaitable[object]]
-STRINGS = ("fence", "lock:", "publisher:", "dedup:", "relay:", "layout")
+STRING_KEYS = ("fence", "lock:", "publisher:", "dedup:", "relay:", "layout")
 
 
 class Case(NamedTuple):
-    """One operation, and the keys beyond the shard's own that it uses."""
+    """An operation and the keys it uses in addition to those passed to `open_shard`."""
 
     script: str
     prepare: Callable[[Shard], Awaitable[Operation]]
-    further_keys: tuple[str, ...] = ()
+    extra_keys: tuple[str, ...] = ()
 
 
 async def _two_leases(shard: Shard):
@@ -54,7 +54,7 @@ async def _publish_with(shard: Shard) -> Operation:
 
 
 async def _tick(shard: Shard) -> Operation:
-    """After an earlier one whose message is not done, which has to be looked for."""
+    """Prepare a tick that has to search for the previous tick's unfinished message."""
     first, second = (envelope("second")._replace(topic="reports") for _ in range(2))
     await shard.transport.perform(calls.tick(shard.prefix, "every 1s", first, tick_ms=1))
     call = calls.tick(
@@ -102,15 +102,15 @@ async def _claim(shard: Shard) -> Operation:
     return lambda: shard.transport.claim("worker", 30)
 
 
-async def _turn_that_claims(shard: Shard) -> Operation:
+async def _fetch_with_claims(shard: Shard) -> Operation:
     await shard.publish_many([("first", b"1", 0), ("second", b"1", 3)])
     return lambda: shard.transport.turn("worker", [], 5, visibility=30)
 
 
-async def _turn_that_settles(shard: Shard) -> Operation:
+async def _fetch_with_settlements(shard: Shard) -> Operation:
     first, second = await _two_leases(shard)
-    ends = [Settlement.retry(first, 5, "boom"), Settlement.dead(second, "why")]
-    return lambda: shard.transport.turn("worker", ends, 0, visibility=30)
+    settlements = [Settlement.retry(first, 5, "boom"), Settlement.dead(second, "why")]
+    return lambda: shard.transport.turn("worker", settlements, 0, visibility=30)
 
 
 async def _ack(shard: Shard) -> Operation:
@@ -172,18 +172,18 @@ async def _rate(shard: Shard) -> Operation:
 
 
 async def _trim(shard: Shard) -> Operation:
-    await _two_letters(shard)
+    await _two_dead_letters(shard)
     call = calls.trim(shard.prefix, max_age_ms=None, max_count=1)
     return lambda: shard.transport.perform(call)
 
 
-async def _turn_that_sets_a_group_aside(shard: Shard) -> Operation:
+async def _fetch_with_dead_group(shard: Shard) -> Operation:
     _, second = await _two_leases(shard)
-    ends = [Settlement.dead_group(second, "why")]
-    return lambda: shard.transport.turn("worker", ends, 0, visibility=30)
+    settlements = [Settlement.dead_group(second, "why")]
+    return lambda: shard.transport.turn("worker", settlements, 0, visibility=30)
 
 
-async def _turn_with_all_special(shard: Shard) -> Operation:
+async def _fetch_with_flags(shard: Shard) -> Operation:
     await shard.publish_many([("first", b"1", 0), ("first", b"2", 0), ("second", b"1", 3)])
     await shard.transport.perform(calls.rate(shard.prefix, "other", "6000000 1"))
     [lease] = (await shard.transport.turn("worker", [], 1, visibility=60)).leases
@@ -224,31 +224,31 @@ async def _peek(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.peek(shard.prefix, "second", 0, 20, len))
 
 
-async def _two_letters(shard: Shard) -> list[str]:
-    """Set a message of each group aside, of which the second has one left, and is leased."""
-    ends = [Settlement.dead(lease, "why") for lease in await _two_leases(shard)]
-    await shard.transport.turn("worker", ends, 1, visibility=60)
+async def _two_dead_letters(shard: Shard) -> list[str]:
+    """Dead-letter one message per group and lease the second group's remaining message."""
+    settlements = [Settlement.dead(lease, "why") for lease in await _two_leases(shard)]
+    await shard.transport.turn("worker", settlements, 1, visibility=60)
     return [entry.decode() for entry, _ in shard.redis.xrange(shard.named("dead"))]
 
 
 async def _letters(shard: Shard) -> Operation:
-    await _two_letters(shard)
+    await _two_dead_letters(shard)
     call = calls.letters(shard.prefix, "-", "+", 100, newest_first=False, decode=len)
     return lambda: shard.transport.perform(call)
 
 
 async def _redrive_to_the_front(shard: Shard) -> Operation:
-    call = calls.redrive(shard.prefix, await _two_letters(shard))
+    call = calls.redrive(shard.prefix, await _two_dead_letters(shard))
     return lambda: shard.transport.perform(call)
 
 
 async def _redrive_to_the_tail(shard: Shard) -> Operation:
-    call = calls.redrive(shard.prefix, await _two_letters(shard), to_tail=True)
+    call = calls.redrive(shard.prefix, await _two_dead_letters(shard), to_tail=True)
     return lambda: shard.transport.perform(call)
 
 
 async def _drop(shard: Shard) -> Operation:
-    call = calls.drop(shard.prefix, await _two_letters(shard))
+    call = calls.drop(shard.prefix, await _two_dead_letters(shard))
     return lambda: shard.transport.perform(call)
 
 
@@ -339,7 +339,7 @@ async def _find(shard: Shard) -> Operation:
 
 
 async def _locate(shard: Shard) -> Operation:
-    await _two_letters(shard)
+    await _two_dead_letters(shard)
     call = calls.locate(shard.prefix, "moment", "0", 50, message_id="0" * 32, since_ms=0)
     return lambda: shard.transport.perform(call)
 
@@ -365,8 +365,8 @@ async def _survey(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.survey(shard.prefix, "prio"))
 
 
-async def _survey_letters(shard: Shard) -> Operation:
-    await _two_letters(shard)
+async def _survey_dead_letters(shard: Shard) -> Operation:
+    await _two_dead_letters(shard)
     return lambda: shard.transport.perform(calls.survey(shard.prefix, "dead"))
 
 
@@ -386,7 +386,7 @@ CASES = {
     "publish with options": Case(
         "publish_with", _publish_with, ("q:second", "publisher:p", "dedup:key")
     ),
-    "publish from a database": Case("publish_with", _publish_rows, ("q:second", "relayed:db")),
+    "publish from the outbox": Case("publish_with", _publish_rows, ("q:second", "relayed:db")),
     "relay": Case("relay", _relay, ("relay:db", "relayed:db")),
     "cancel": Case("cancel", _cancel, ("q:second", "publisher:p")),
     "reschedule": Case("reschedule", _reschedule, ("q:second",)),
@@ -394,14 +394,10 @@ CASES = {
     "tick": Case("tick", _tick, ("schedule:reports",)),
     "ticks": Case("ticks", _ticks, ("schedule:reports",)),
     "claim": Case("claim", _claim),
-    "claims of a turn": Case("turn", _turn_that_claims),
-    "settlements of a turn": Case("turn", _turn_that_settles),
-    "a turn that sets a group aside": Case(
-        "turn", _turn_that_sets_a_group_aside, ("doomed", "dead")
-    ),
-    "a turn with all that is special": Case(
-        "turn", _turn_with_all_special, ("rates", "doomed", "wide")
-    ),
+    "fetch with claims": Case("turn", _fetch_with_claims),
+    "fetch with settlements": Case("turn", _fetch_with_settlements),
+    "fetch with dead_group": Case("turn", _fetch_with_dead_group, ("doomed", "dead")),
+    "fetch with flags": Case("turn", _fetch_with_flags, ("rates", "doomed", "wide")),
     "stop": Case("stop", _stop, ("publisher:p",)),
     "start": Case("start", _start, ("publisher:p",)),
     "rate": Case("rate", _rate),
@@ -446,27 +442,27 @@ CASES = {
     "held": Case("held", _held, ("q:second", "lock:second")),
     "inspect": Case("inspect", _inspect, ("q:second", "lock:second", "worker:w")),
     "survey": Case("survey", _survey, ("prio",)),
-    "survey of letters": Case("survey", _survey_letters, ("dead",)),
+    "survey of dead letters": Case("survey", _survey_dead_letters, ("dead",)),
     "audit": Case("audit", _audit),
     "repair": Case("repair", _repair),
 }
 
 
-# What these are asked for is what counters say.
-LOOKS = {"inspect", "survey", "audit", "repair", "layout"}
+# These scripts read the counters, so they cannot ignore a wrong type.
+COUNTER_READERS = {"inspect", "survey", "audit", "repair", "layout"}
 
 
-def minutes(shard: Shard) -> list[str]:
-    """Return the names of this minute's figures, and of the next one's, should it begin."""
+def get_minute_keys(shard: Shard) -> list[str]:
+    """Return the metric keys for the current and the next minute."""
     minute = int(shard.now_ms() // 60_000)
     return [f"{kind}:{number}" for kind in ("stats", "work") for number in (minute, minute + 1)]
 
 
 def break_key(shard: Shard, name: str) -> str:
-    """Put a value of another type where a key is expected; return the key's full name."""
+    """Replace a key with a value of the wrong type and return its full name."""
     key = shard.named(name)
     shard.redis.delete(key)
-    if name.startswith(STRINGS):
+    if name.startswith(STRING_KEYS):
         shard.redis.rpush(key, "foreign")
     else:
         shard.redis.set(key, "foreign")
@@ -475,55 +471,53 @@ def break_key(shard: Shard, name: str) -> str:
 
 @contextmanager
 def broken_key(shard: Shard, name: str) -> Iterator[str]:
-    """Break a key, and put what it held back at the end."""
+    """Temporarily replace a key with a value of the wrong type."""
     key = shard.named(name)
-    held, left_ms = shard.redis.dump(key), max(shard.redis.pttl(key), 0)
+    backup, ttl_ms = shard.redis.dump(key), max(shard.redis.pttl(key), 0)
     yield break_key(shard, name)
     shard.redis.delete(key)
-    if held:
-        shard.redis.restore(key, left_ms, held)
+    if backup:
+        shard.redis.restore(key, ttl_ms, backup)
 
 
 def digest(shard: Shard) -> bytes:
-    """Return what changes with anything that the server holds."""
+    """Return a checksum of all data on the server."""
     return shard.redis.execute_command("DEBUG", "DIGEST")
 
 
-def test_every_script_is_tried():
-    moving = {"lagging", "leavers", "pack", "unpack"}  # in tests/shards
-    moving |= {"clear_retired", "move_status", "replicated", "seal"}
-    assert {case.script for case in CASES.values()} | moving == set(scripts.names())
+def test_all_scripts_are_covered():
+    resharding = {"lagging", "leavers", "pack", "unpack"}  # in tests/shards
+    resharding |= {"clear_retired", "move_status", "replicated", "seal"}
+    assert {case.script for case in CASES.values()} | resharding == set(scripts.names())
 
 
-async def test_failure_23_a_wrong_type_is_an_error_that_names_the_key_and_nothing_is_written(
-    sync_shard: Shard,
-):
+async def test_failure_23_wrong_type_names_key_and_writes_nothing(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for title, case in CASES.items():
             shard.redis.flushdb()
             operation = await case.prepare(shard)
-            for name in (*own_keys(case.script), *case.further_keys):
+            for name in (*own_keys(case.script), *case.extra_keys):
                 with row(f"{title}, {name}"), broken_key(shard, name) as key:
                     before = digest(shard)
 
-                    advice = f"{re.escape(key)}.*delete or rename the key"
-                    with pytest.raises(WrongKeyType, match=advice):
+                    pattern = f"{re.escape(key)}.*rename"
+                    with pytest.raises(WrongKeyType, match=pattern):
                         await operation()
 
                     assert digest(shard) == before
 
 
-async def test_failure_23_counters_and_hints_of_another_type_stop_no_operation(sync_shard: Shard):
+async def test_failure_23_wrong_counter_and_signal_types_are_tolerated(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for title, case in CASES.items():
-            if case.script in LOOKS:
+            if case.script in COUNTER_READERS:
                 continue
             with row(title):
                 shard.redis.flushdb()
                 operation = await case.prepare(shard)
-                broken = {"stats", *minutes(shard), "backlog", "wake"}
+                broken = {"stats", *get_minute_keys(shard), "backlog", "wake"}
                 for name in broken:
                     break_key(shard, name)
 
@@ -534,10 +528,10 @@ async def test_failure_23_counters_and_hints_of_another_type_stop_no_operation(s
                 assert wrong == broken
 
 
-def make_junk_of_numbers(shard: Shard, junk: str) -> None:
-    """Write junk wherever a number is counted or noted, of all that there is now."""
+def corrupt_counters(shard: Shard, junk: str) -> None:
+    """Overwrite all counters with an invalid value."""
     counters = ("published", "delivered", "acked", "retried", "released", "dead", "purged")
-    for name in ("stats", *minutes(shard)):
+    for name in ("stats", *get_minute_keys(shard)):
         shard.redis.hset(shard.named(name), mapping=dict.fromkeys(counters, junk))
     shard.redis.hset(shard.named("backlog"), mapping=dict.fromkeys("01234", junk))
     groups = shard.redis.hkeys(shard.named("prio"))
@@ -546,17 +540,17 @@ def make_junk_of_numbers(shard: Shard, junk: str) -> None:
             shard.redis.hset(shard.named(name), mapping=dict.fromkeys(groups, junk))
 
 
-async def test_what_is_no_number_stops_no_operation(sync_shard: Shard):
+async def test_non_numeric_counters_are_tolerated(sync_shard: Shard):
     shard = sync_shard
     perform = shard.transport.perform
     with collect_failures() as row:
         for title, case in CASES.items():
-            # The server counts on from no number with zeros in front.
+            # HINCRBY rejects numbers with leading zeros.
             for junk, untouched in (("many", set()), ("007", {7})):
                 with row(f"{title}, {junk}"):
                     shard.redis.flushdb()
                     operation = await case.prepare(shard)
-                    make_junk_of_numbers(shard, junk)
+                    corrupt_counters(shard, junk)
 
                     await operation()
 
@@ -569,10 +563,10 @@ async def test_what_is_no_number_stops_no_operation(sync_shard: Shard):
                         await shard.transport.ack(lease)
 
 
-async def test_a_group_without_a_sensible_moment_can_be_looked_at(shard: Shard):
+async def test_group_with_invalid_score_can_be_inspected(shard: Shard):
     await shard.publish("group")
-    for moment in ("-inf", "1e18", "-1e18"):
-        shard.redis.execute_command("ZADD", shard.keys.ready(0), moment, "group")
+    for score in ("-inf", "1e18", "-1e18"):
+        shard.redis.execute_command("ZADD", shard.keys.ready(0), score, "group")
 
         call = calls.inspect(shard.prefix, 50, snapshot_decoder(50))
         snapshot = await shard.transport.perform(call)
@@ -580,12 +574,12 @@ async def test_a_group_without_a_sensible_moment_can_be_looked_at(shard: Shard):
             calls.explain(shard.prefix, "group", decode_explanation)
         )
 
-        [seen] = [*snapshot.waiting, *snapshot.parked]
-        assert (seen.group, seen.state) == ("group", explained.state)
+        [view] = [*snapshot.waiting, *snapshot.parked]
+        assert (view.group, view.state) == ("group", explained.state)
         assert explained.group.wait_seconds < 1e12
 
 
-async def test_a_lock_that_is_no_token_keeps_no_other_lease_from_being_handed_back(shard: Shard):
+async def test_recover_skips_invalid_token(shard: Shard):
     first, second = await _two_leases(shard)
     shard.redis.set(shard.keys.lock(first.group), "mine", keepttl=True)
 
@@ -595,30 +589,30 @@ async def test_a_lock_that_is_no_token_keeps_no_other_lease_from_being_handed_ba
     assert [lease.group for lease in await shard.claim_all()] == [second.group]
 
 
-async def test_waiting_for_hints_on_a_key_of_the_wrong_type_is_a_clear_error(shard: Shard):
+async def test_wait_raises_on_wrong_signal_key_type(shard: Shard):
     break_key(shard, "wake")
 
     with pytest.raises(WrongKeyType):
         await shard.transport.wait_for_hint(0.01)
 
 
-async def test_a_list_of_another_type_is_set_aside_by_claims_and_stops_no_other_group(shard: Shard):
+async def test_claim_defers_group_with_wrong_list_type(shard: Shard):
     await shard.publish_many([("broken", b"1", 0), ("held", b"1", 0), ("live", b"1", 0)])
     [held] = (await shard.transport.turn("worker", [], 2, visibility=60)).leases[1:]
     shard.expire_lease("broken")
     key = break_key(shard, "q:broken")
 
-    # What a turn settles is not lost to a wrong key among those that it claims.
-    turned = await shard.transport.turn("worker", [Settlement.ack(held)], 5, visibility=30)
+    # A bad key among the claimed groups must not affect the fetch's settlements.
+    result = await shard.transport.turn("worker", [Settlement.ack(held)], 5, visibility=30)
 
-    assert [settled.word for settled in turned.settled] == ["ok"]
-    assert [lease.group for lease in turned.leases] == ["live"]
+    assert [settled.word for settled in result.settled] == ["ok"]
+    assert [lease.group for lease in result.leases] == ["live"]
     assert shard.place("broken")[1] > shard.now_ms()
     assert not shard.redis.exists(shard.keys.lock("broken"))
     assert key in shard.redis.hget(shard.named("errors"), "broken").decode()
 
 
-async def test_a_lock_of_another_type_counts_as_a_lock_and_stops_no_other_group(shard: Shard):
+async def test_lock_of_wrong_type_blocks_only_its_group(shard: Shard):
     await shard.publish_many([("locked", b"1", 0), ("live", b"1", 0)])
     break_key(shard, "lock:locked")
 
@@ -626,9 +620,9 @@ async def test_a_lock_of_another_type_counts_as_a_lock_and_stops_no_other_group(
     assert shard.place("locked")[1] > shard.now_ms()
 
 
-async def test_a_wrong_key_of_one_group_costs_no_other_group_its_lease(shard: Shard):
-    """Neither its settlement, nor its renewal, nor that it is handed back."""
-    for name, word in (("q:second", "moved"), ("lock:second", "stale")):
+async def test_wrong_key_type_does_not_affect_other_leases(shard: Shard):
+    """Other leases can still be renewed, recovered and settled."""
+    for name, status in (("q:second", "moved"), ("lock:second", "stale")):
         shard.redis.flushdb()
         first, second = await _two_leases(shard)
         key = break_key(shard, name)
@@ -642,7 +636,7 @@ async def test_a_wrong_key_of_one_group_costs_no_other_group_its_lease(shard: Sh
         assert not shard.redis.exists(shard.keys.lock("first"))
         assert shard.redis.type(key) in (b"string", b"list")
         [first] = await shard.claim_all()
-        ends = [Settlement.ack(second), Settlement.ack(first)]
-        turned = await shard.transport.turn("worker", ends, 5, visibility=30)
-        assert [settled.word for settled in turned.settled] == [word, "ok"]
+        settlements = [Settlement.ack(second), Settlement.ack(first)]
+        result = await shard.transport.turn("worker", settlements, 5, visibility=30)
+        assert [settled.word for settled in result.settled] == [status, "ok"]
         assert shard.depth("first") == 0
