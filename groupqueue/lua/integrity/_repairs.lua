@@ -51,7 +51,8 @@ end
 local function repair_controls(shard, state, has_fault)
   local prefix, group = shard.prefix, state.group
   if has_fault["bad-pause"] then
-    local kind = string.find(state.paused, "^halted") and "halted" or "paused"
+    -- Subgroups can only be halted. A pause would outlive the subgroup, and `resume` could not reach it.
+    local kind = (state.parent or string.find(state.paused, "^halted")) and "halted" or "paused"
     local reason = string.gsub(string.sub(state.paused, 1, 200), "%c", " ")
     state.paused = kind .. " " .. format_int(shard.now_ms) .. " " .. reason
     redis.call("HSET", prefix .. ":paused", group, state.paused)

@@ -144,6 +144,24 @@ async def test_failure_32_corruption_does_not_cause_busy_loop(
                 assert result.wait_ms != 0
 
 
+@pytest.mark.parametrize("operation", ["skip", "purge", "resume"])
+async def test_malformed_subgroup_pause_is_repaired_as_halt(sync_shard: Shard, operation: str):
+    shard = sync_shard
+    await send(shard, concurrent("group", width=2))
+    lease = await shard.claim()
+    await shard.transport.settle(Settlement.halt(lease, "max_attempts"))
+    paused = shard.named("paused")
+    shard.redis.hset(paused, lease.key, "junk")
+
+    await repair(shard)
+
+    assert re.fullmatch(rb"halted \d+ junk", shard.redis.hget(paused, lease.key))
+    arguments = {"skip": ("group", lease.id), "purge": (["group"],), "resume": ("group",)}
+    await shard.perform(getattr(calls, operation), *arguments[operation])
+    assert not shard.redis.hexists(paused, lease.key)
+    assert await get_faults(shard) == []
+
+
 # Valid states -----------------------------------------------------------------------------
 
 
