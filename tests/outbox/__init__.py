@@ -1,1 +1,1 @@
-"""Is what was committed published and handled exactly once, and in order?"""
+"""Tests for `groupqueue.outbox`."""

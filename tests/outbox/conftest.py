@@ -1,4 +1,4 @@
-"""On which queue do the tests of the outbox publish?"""
+"""Fixtures for the outbox tests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Configure = Callable[..., None]
 
 @pytest.fixture
 def configure(settings: Any, default_server: Server, default_client: redis.Redis) -> Configure:
-    """Set the options of the queue, which has an outbox."""
+    """Enable the outbox on the default queue, and return a function that sets more options."""
 
     def configure(**options: object) -> None:
         settings.GROUPQUEUE = {

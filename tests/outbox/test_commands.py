@@ -1,4 +1,4 @@
-"""Do operators see what waits in a database, and can they send it?"""
+"""Tests for the outbox in management commands and the admin."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.servers import Server
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_what_waits_and_what_is_refused_is_shown_and_sent(
+def test_pending_and_rejected_rows_are_reported_and_relayed(
     configure: Configure, admin_client: Client
 ) -> None:
     assert run_cli("stats", "--json").document["outbox"]["waiting"] == 0
@@ -32,8 +32,8 @@ def test_what_waits_and_what_is_refused_is_shown_and_sent(
 
     assert "waiting in the database: 1, refused there: 1" in run_cli("stats").stdout
     assert "longest wait in the database: " in run_cli("stats").stdout
-    found = run_cli("doctor", "--json").document["queues"][0]["server"]
-    assert {"outbox-waits", "outbox-refused"} <= {each["id"] for each in found}
+    findings = run_cli("doctor", "--json").document["queues"][0]["server"]
+    assert {"outbox-waits", "outbox-refused"} <= {finding["id"] for finding in findings}
     page = get_page(admin_client, admin_url("now"))
     assert "Messages waiting in the database for up to" in page.html
     assert page.counters["In the database"] == "1"
@@ -45,16 +45,16 @@ def test_what_waits_and_what_is_refused_is_shown_and_sent(
 
 
 @pytest.mark.usefixtures("configure")
-def test_a_missing_table_is_told_with_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = backlog.Backlog(trouble="database 'default' cannot be asked: no such table")
-    monkeypatch.setattr(backlog, "_ask", lambda *_: found)
+def test_missing_table_suggests_migrate(monkeypatch: pytest.MonkeyPatch) -> None:
+    failure = backlog.Backlog(trouble="database 'default' could not be queried: no such table")
+    monkeypatch.setattr(backlog, "_query_backlog", lambda *_: failure)
 
-    said = run_cli("relay")
+    result = run_cli("relay")
 
-    assert (said.code, "Was migrate run?" in said.error) == (3, True)
+    assert (result.code, "Was migrate run?" in result.error) == (3, True)
 
 
-def test_purge_tells_of_the_rows_that_it_leaves(configure: Configure) -> None:
+def test_purge_warns_about_outbox_rows(configure: Configure) -> None:
     configure(MAX_GROUP_DEPTH=1)
     for group in "aaabb":
         publish("t", 1, group=group)
@@ -64,15 +64,13 @@ def test_purge_tells_of_the_rows_that_it_leaves(configure: Configure) -> None:
 
 
 @pytest.mark.usefixtures("configure")
-def test_a_file_is_not_taken_for_new_while_redis_is_away(
-    default_server: Server, tmp_path: Path
-) -> None:
+def test_publish_file_does_not_fall_back_to_outbox(default_server: Server, tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text("1")
     default_server.stop()
     try:
-        said = run_cli("publish", "t", "--group", "g", "--file", tmp_path / "a.jsonl")
+        result = run_cli("publish", "t", "--group", "g", "--file", tmp_path / "a.jsonl")
     finally:
         default_server.start()
 
-    assert "Run the same command again" in said.error
+    assert "Run the same command again" in result.error
     assert not OutgoingMessage.objects.exists()

@@ -33,7 +33,7 @@ def commit_with_savepoints() -> None:
 
 
 @pytest.mark.parametrize("outbox", [True, False])
-def test_missing_replicas_cost_one_wait_and_no_message(
+def test_missing_replicas_are_awaited_once_per_commit(
     configure: Configure, default_server: Server, monkeypatch: pytest.MonkeyPatch, *, outbox: bool
 ) -> None:
     monkeypatch.setattr(replication, "WAIT_MS", 1)
@@ -54,7 +54,7 @@ def test_missing_replicas_cost_one_wait_and_no_message(
     assert [payloads(group) for group in GROUPS] == [[1, 1]] * len(GROUPS)
 
 
-def test_frozen_server_costs_one_timeout(
+def test_frozen_server_times_out_once_per_commit(
     configure: Configure, default_server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     errors = []

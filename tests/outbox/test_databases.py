@@ -1,4 +1,4 @@
-"""Are order and transactions kept on database servers, where many publish at once?"""
+"""Tests for ordering and transactions with concurrent publishers on PostgreSQL and MariaDB."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ if find_program("pgbouncer"):
     SERVERS.append(
         pytest.param(PgBouncer, marks=[requires_postgresql, pytest.mark.long], id="pgbouncer")
     )
-# A statement that waits for another's transaction fails, and is told.
-WAIT_FOR_NOBODY = {
+# A statement that blocks on another transaction times out, which shows up in the log.
+SET_LOCK_TIMEOUT = {
     "postgresql": "SET lock_timeout = 500",
     "mysql": "SET innodb_lock_wait_timeout = 1",
 }
@@ -60,66 +60,66 @@ WAIT_FOR_NOBODY = {
 def database(
     request: pytest.FixtureRequest, django_db_setup: None, django_db_blocker: Any
 ) -> Iterator[Database]:
-    """A database on a server, with the tables of the outbox."""
+    """A server-backed database with the outbox tables."""
     database: Database = request.param()
-    queries._names.clear()
+    queries._database_names.clear()
     try:
         with django_db_blocker.unblock(), as_default(database):
             call_command("migrate", "groupqueue_outbox", verbosity=0)
             yield database
     finally:
-        queries._names.clear()
+        queries._database_names.clear()
         database.drop()
 
 
 @contextlib.contextmanager
-def _own_connection() -> Iterator[None]:
-    """Use a connection that waits for no other's locks, and close it."""
+def _short_lock_timeout() -> Iterator[None]:
+    """Use a connection with a short lock timeout, and close it afterwards."""
     try:
         with connection.cursor() as cursor:
-            cursor.execute(WAIT_FOR_NOBODY[connection.vendor])
+            cursor.execute(SET_LOCK_TIMEOUT[connection.vendor])
         yield
     finally:
         connections.close_all()
 
 
 @pytest.mark.usefixtures("database")
-def test_commits_decide_the_order_and_open_transactions_hold_up_nobody(
+def test_messages_follow_commit_order_without_blocking(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    groups, turns, last = "abc", threading.Lock(), {"a": 0, "b": 0, "c": 0}
+    groups, lock, last = "abc", threading.Lock(), {"a": 0, "b": 0, "c": 0}
 
     def work(number: int) -> None:
-        """Publish in transactions that overlap, and now and then in one that all others see."""
-        chance = random.Random(number)
-        with _own_connection():
+        """Alternate between overlapping transactions and serialised, numbered publishes."""
+        rng = random.Random(number)
+        with _short_lock_timeout():
             for _ in range(12):
                 with transaction.atomic():
-                    for group in chance.sample(groups, 3):
+                    for group in rng.sample(groups, 3):
                         publish("t", None, group=group)
-                group = chance.choice(groups)
-                with turns:
+                group = rng.choice(groups)
+                with lock:
                     last[group] += 1
                     publish("t", last[group], group=group)
 
-    with _own_connection(), transaction.atomic():
+    with _short_lock_timeout(), transaction.atomic():
         publish("t", "open", group="a")
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(work, range(4)))
-        # That no handler has the topic is told once per process, perhaps here.
-        told = {vars(record).get("action") for record in caplog.records}
-        assert told <= {"unknown_topic_published"}
+        # The unknown-topic warning is logged once per process, possibly here.
+        actions = {vars(record).get("action") for record in caplog.records}
+        assert actions <= {"unknown_topic_published"}
         sent = {group: _payloads(group) for group in groups}
         assert OutgoingMessage.objects.count() == 1
 
     for group in groups:
-        assert [each for each in sent[group] if each] == list(range(1, last[group] + 1))
+        assert [payload for payload in sent[group] if payload] == list(range(1, last[group] + 1))
         assert sent[group].count(None) == 48
     assert _payloads("a")[-1] == "open"
     assert not OutgoingMessage.objects.exists()
 
 
-def test_async_handlers_that_run_at_once_have_transactions_of_their_own(
+def test_concurrent_async_handlers_use_separate_transactions(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})
@@ -137,7 +137,7 @@ def test_async_handlers_that_run_at_once_have_transactions_of_their_own(
     async def add(delivery: Delivery) -> None:
         await write()
         await apublish("added", delivery.payload, group="added")
-        if delivery.payload is None:  # It fails after the other one has committed.
+        if delivery.payload is None:  # Fail after the other handler has committed.
             while len(await sync_to_async(_payloads)("added")) < len(threads) / 2:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             raise ValueError
@@ -146,11 +146,11 @@ def test_async_handlers_that_run_at_once_have_transactions_of_their_own(
         publish("add", number, group=f"works {number}")
         publish("add", None, group=f"fails {number}")
         leases = get_transport().turn("worker", [], 2, visibility=60).leases
-        begun = [InFlight(get_config(), lease, time.monotonic() + 60, 0) for lease in leases]
-        assert [prepare(in_flight) for in_flight in begun] == [True, True]
-        for ended in [loop.run(in_flight) for in_flight in begun]:
-            ended.result(20)
-        assert [each.settlement and each.settlement.outcome for each in begun] == ["ack", "retry"]
+        started = [InFlight(get_config(), lease, time.monotonic() + 60, 0) for lease in leases]
+        assert [prepare(in_flight) for in_flight in started] == [True, True]
+        for future in [loop.run(in_flight) for in_flight in started]:
+            future.result(20)
+        assert [item.settlement and item.settlement.outcome for item in started] == ["ack", "retry"]
 
     assert len(set(threads)) == 2
     assert _payloads("added") == [0, 1]
@@ -159,7 +159,7 @@ def test_async_handlers_that_run_at_once_have_transactions_of_their_own(
 
 @pytest.mark.long
 @pytest.mark.usefixtures("database")
-def test_large_messages_for_a_full_group_wait_in_rows_and_are_handled_once(
+def test_large_messages_wait_for_full_group(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})
@@ -167,10 +167,10 @@ def test_large_messages_for_a_full_group_wait_in_rows_and_are_handled_once(
     handled = []
 
     @handler("large", once=True)
-    def note(delivery: Delivery) -> None:
+    def record(delivery: Delivery) -> None:
         handled.append(delivery.payload)
 
-    # Together more than MariaDB takes in one statement.
+    # Together these exceed MariaDB's statement size limit.
     payloads = [[number, "é" + "x" * 1_000_000] for number in range(20)]
     publish_many([Outgoing("large", payload, group="group") for payload in payloads[:-1]])
     publish("large", payloads[-1], group="group")

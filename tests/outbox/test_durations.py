@@ -44,14 +44,14 @@ def age_rows(hours: float) -> None:
 
 def publish_earlier(payload: object, **options: Any) -> str:
     """Publish as if the transaction had been open for two hours since the call."""
-    identifier = f"{time.time_ns() // 1_000_000 - 2 * HOUR_MS:012x}{new_id()[12:]}"
+    message_id = f"{time.time_ns() // 1_000_000 - 2 * HOUR_MS:012x}{new_id()[12:]}"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(publishing, "new_id", lambda: identifier)
+        patch.setattr(publishing, "new_id", lambda: message_id)
         publish("t", payload, group="group", **options)
-    OutgoingMessage.objects.filter(message_id=identifier).update(
-        published_ms=get_timestamp_ms(identifier)
+    OutgoingMessage.objects.filter(message_id=message_id).update(
+        published_ms=get_timestamp_ms(message_id)
     )
-    return identifier
+    return message_id
 
 
 def relay_elsewhere() -> None:
@@ -118,8 +118,8 @@ def test_short_transaction_needs_no_extra_statement(monkeypatch: pytest.MonkeyPa
     with CaptureQueriesContext(connection) as captured, transaction.atomic():
         publish("t", 1, group="group", delay=HOUR)
 
-    verbs = [query["sql"].split()[0] for query in captured if "outbox" in query["sql"]]
-    assert verbs == ["INSERT", "SELECT", "DELETE"]
+    statements = [query["sql"].split()[0] for query in captured if "outbox" in query["sql"]]
+    assert statements == ["INSERT", "SELECT", "DELETE"]
 
 
 @pytest.mark.usefixtures("_page_sizes")
@@ -137,10 +137,10 @@ def test_equal_delays_keep_their_order(default_client: redis.Redis) -> None:
 
 @pytest.mark.usefixtures("_page_sizes")
 @pytest.mark.parametrize("sender", ["relay", "publisher"])
-def test_overdue_rows_join_in_due_order(sender: str) -> None:
+def test_overdue_rows_are_enqueued_in_due_order(sender: str) -> None:
     start = datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=10)
     with unsent():
-        publish("t", 8, group="group", delay=8 * HOUR, dedup_key="é" * 200)  # a long head
+        publish("t", 8, group="group", delay=8 * HOUR, dedup_key="é" * 200)  # A long header.
         publish("t", 7, group="group", eta=start + datetime.timedelta(hours=7))
         publish("t", 4, group="group", delay=4 * HOUR)
         publish("t", 0, group="group", delay=9 * HOUR, hold=True)
@@ -159,7 +159,7 @@ def test_overdue_rows_join_in_due_order(sender: str) -> None:
 
 
 @pytest.mark.usefixtures("_page_sizes")
-def test_first_use_of_a_dedup_key_wins_although_it_is_due_later() -> None:
+def test_first_use_of_dedup_key_wins_even_if_due_later() -> None:
     dedup: dict[str, Any] = {"dedup_key": "key", "dedup_by": "key", "dedup_window": 9 * HOUR}
     with unsent():
         publish("t", "first", group="group", delay=HOUR, **dedup)
@@ -172,7 +172,7 @@ def test_first_use_of_a_dedup_key_wins_although_it_is_due_later() -> None:
 
 
 @pytest.mark.usefixtures("_page_sizes")
-def test_rows_further_apart_than_their_dedup_window_are_both_delivered() -> None:
+def test_rows_outside_dedup_window_are_both_delivered() -> None:
     with unsent():
         for payload in (1, 1, 2):
             age_rows(2)
@@ -195,7 +195,7 @@ def test_old_row_does_not_conflict_with_a_later_use_of_its_key() -> None:
     assert publish("t", 2, group="other", dedup_key="key") == later
 
 
-def test_overdue_rows_wait_for_room_in_due_order(configure: Configure) -> None:
+def test_full_group_accepts_overdue_rows_in_due_order(configure: Configure) -> None:
     configure(MAX_GROUP_DEPTH=2)
     with unsent():
         publish_many(Outgoing("t", n, group="group", delay=n * HOUR) for n in (3, 2, 1))
@@ -207,11 +207,11 @@ def test_overdue_rows_wait_for_room_in_due_order(configure: Configure) -> None:
 
 def test_unsent_row_cannot_be_cancelled() -> None:
     with unsent():
-        identifier = publish("t", 1, group="group", delay=HOUR)
+        message_id = publish("t", 1, group="group", delay=HOUR)
 
-    assert not get_queue().cancel(identifier)
+    assert not get_queue().cancel(message_id)
     relay()
-    assert get_queue().cancel(identifier)
+    assert get_queue().cancel(message_id)
 
 
 @pytest.mark.parametrize("skew_hours", [-2, 0, 2])

@@ -1,4 +1,4 @@
-"""Does a message have its effect on the database once, however often it is delivered?"""
+"""Tests that a redelivered message affects the database only once."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 
 
 @pytest.fixture(autouse=True)
-def _handlers_of_the_test(monkeypatch: pytest.MonkeyPatch) -> None:
+def _isolate_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})
 
 
@@ -42,14 +42,14 @@ def claim(batch: int = 1) -> InFlight:
 
 
 def work(in_flight: InFlight) -> str:
-    """Handle what was leased; return how it would be settled."""
+    """Run the handler and return the outcome, without settling the lease."""
     assert prepare(in_flight)
     handle(in_flight)
     assert in_flight.settlement is not None
     return in_flight.settlement.outcome
 
 
-def hand_back(in_flight: InFlight) -> None:
+def release(in_flight: InFlight) -> None:
     """End a lease as if its worker had died before it could settle it."""
     get_transport().settle(Settlement.release(in_flight.lease))
 
@@ -58,7 +58,7 @@ def names() -> list[str]:
     return list(Group.objects.order_by("pk").values_list("name", flat=True))
 
 
-def declare(before: Callable[[Delivery], None] = lambda _: None) -> None:
+def declare(hook: Callable[[Delivery], None] = lambda _: None) -> None:
     """Declare a handler that writes a row, publishes and may fail."""
     get_queue().pause("follows")
 
@@ -66,30 +66,30 @@ def declare(before: Callable[[Delivery], None] = lambda _: None) -> None:
     def add(delivery: Delivery) -> None:
         Group.objects.create(name=f"{delivery.payload}{Group.objects.count()}")
         publish("added", delivery.payload, group="follows")
-        before(delivery)
+        hook(delivery)
 
 
-def test_what_comes_again_after_a_crash_in_a_lease_of_several_has_no_second_effect() -> None:
+def test_redelivered_batch_is_not_applied_twice() -> None:
     declare()
     for name in "abcd":
         publish("add", name, group="group")
     first = claim(batch=3)
     assert work(first) == "ack"
-    hand_back(first)
+    release(first)
 
-    for _ in range(2):  # a, b and c again, and then with d
-        again = claim(batch=4)
-        assert work(again) == "ack"
-        hand_back(again)
+    for _ in range(2):  # First only d is new, then nothing is.
+        redelivery = claim(batch=4)
+        assert work(redelivery) == "ack"
+        release(redelivery)
 
     assert names() == ["a0", "b1", "c2", "d3"]
     assert [message.payload for message in get_queue().peek("follows").messages] == list("abcd")
     assert not OutgoingMessage.objects.exists()
-    [notes] = HandledMessages.objects.all()
-    assert len(notes.message_ids.split()) == 4
+    [fence] = HandledMessages.objects.all()
+    assert len(fence.message_ids.split()) == 4
 
 
-def test_a_failed_call_leaves_nothing_and_is_tried_again() -> None:
+def test_failed_handler_is_rolled_back_and_retried() -> None:
     failures = [ValueError("first")]
 
     def fail(_: Delivery) -> None:
@@ -101,44 +101,44 @@ def test_a_failed_call_leaves_nothing_and_is_tried_again() -> None:
     failed = claim()
     assert work(failed) == "retry"
     assert (names(), OutgoingMessage.objects.count()) == ([], 0)
-    hand_back(failed)
+    release(failed)
 
     assert work(claim()) == "ack"
 
     assert names() == ["a0"]
 
 
-def test_a_worker_that_is_late_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stale_worker_has_no_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     declare()
     publish("add", "a", group="group")
-    late, read = claim(), inbox_queries.read
+    stale, read = claim(), inbox_queries.read
 
     def read_before_another_worker(using: str, deliveries: list[Delivery]) -> object:
         monkeypatch.setattr(inbox_queries, "read", read)
-        notes = read(using, deliveries)
-        hand_back(late)
+        state = read(using, deliveries)
+        release(stale)
         assert work(claim()) == "ack"
-        return notes
+        return state
 
     monkeypatch.setattr(inbox_queries, "read", read_before_another_worker)
-    work(late)
+    work(stale)
 
     assert names() == ["a0"]
 
 
-def test_a_lease_that_has_ended_rolls_its_transaction_back() -> None:
-    declare(lambda _: setattr(late, "lasts_until", 0.0))
+def test_expired_lease_rolls_back_transaction() -> None:
+    declare(lambda _: setattr(stale, "lasts_until", 0.0))
     publish("add", "a", group="group")
-    late = claim()
+    stale = claim()
 
-    assert work(late) == "retry"
+    assert work(stale) == "retry"
 
     assert names() == []
 
 
 @pytest.mark.django_db(transaction=False)
-@pytest.mark.parametrize("kind", [lambda function: function, sync_to_async], ids=["", "async"])
-def test_a_testcase_runs_what_its_handlers_do_once(configure: Configure, kind: Any) -> None:
+@pytest.mark.parametrize("kind", [lambda function: function, sync_to_async], ids=["sync", "async"])
+def test_once_handlers_run_inside_testcase(configure: Configure, wrap: Any) -> None:
     @handler("added", once=True)
     def added(delivery: Delivery) -> None:
         Group.objects.create(name=f"{delivery.payload} follows")
@@ -147,7 +147,7 @@ def test_a_testcase_runs_what_its_handlers_do_once(configure: Configure, kind: A
         Group.objects.create(name=delivery.payload)
         added.publish(delivery.payload, group="group")
 
-    handler("add", once=True)(kind(add))
+    handler("add", once=True)(wrap(add))
     publish("add", "a", group="group")
 
     assert run_until_empty().processed == 2
@@ -155,19 +155,19 @@ def test_a_testcase_runs_what_its_handlers_do_once(configure: Configure, kind: A
     assert not OutgoingMessage.objects.exists()
 
 
-def test_only_a_database_can_be_named() -> None:
+def test_once_rejects_unknown_database() -> None:
     for database in ("elsewhere", 1, None):
-        with pytest.raises(HandlerError, match="a database of DATABASES, 'default', not"):
+        with pytest.raises(HandlerError, match=f"DATABASES.*{database!r}"):
             handler("add", once=database)(lambda delivery: None)  # type: ignore[arg-type]
 
 
-def test_on_sqlite_a_handler_waits_for_the_write_lock_and_begins_with_it(
+def test_sqlite_write_lock_is_acquired_before_handler(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     deliveries: list[Delivery] = []
 
     @handler("t")
-    def keep(delivery: Delivery) -> None:
+    def record(delivery: Delivery) -> None:
         deliveries.append(delivery)
 
     publish("t", 1, group="group")
@@ -176,7 +176,7 @@ def test_on_sqlite_a_handler_waits_for_the_write_lock_and_begins_with_it(
     monkeypatch.setitem(connection.settings_dict, "OPTIONS", {"timeout": 0})
     other = sqlite3.connect(connection.settings_dict["NAME"], timeout=0)
 
-    def let_go() -> bool:
+    def release_lock() -> bool:
         other.rollback()
         return True
 
@@ -187,5 +187,5 @@ def test_on_sqlite_a_handler_waits_for_the_write_lock_and_begins_with_it(
 
     with contextlib.closing(other), contextlib.closing(connection):
         other.execute("BEGIN IMMEDIATE")
-        exactly_once.call_once(write, deliveries[0], "default", is_held=let_go)
+        exactly_once.call_once(write, deliveries[0], "default", is_held=release_lock)
         assert names() == ["written"]

@@ -1,4 +1,4 @@
-"""`once` together with failovers, operator actions and database settings, on each database."""
+"""Tests for `once` with failovers, operator actions and connection settings on each database."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from groupqueue.outbox.models import HandledMessages, InboxRecord, OutgoingMessa
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import mark_lost
-from tests.outbox.test_exactly_once import claim, hand_back, work
+from tests.outbox.test_exactly_once import claim, release, work
 from tests.outbox.test_inbox_pruning import expire, prune
 from tests.worker.databases import (
     Database,
@@ -52,7 +52,7 @@ def database(
 ) -> Iterator[Database]:
     database: Database = SQLite(tmp_path) if request.param is SQLite else request.param()
     monkeypatch.setattr(handlers, "_handlers", {})
-    monkeypatch.setattr(queries, "_names", {})
+    monkeypatch.setattr(queries, "_database_names", {})
     try:
         with django_db_blocker.unblock(), as_default(database):
             call_command("migrate", "groupqueue_outbox", verbosity=0)
@@ -68,7 +68,7 @@ def declare(*hooks: Callable[[], object], is_async: bool = False, batch: int | N
     def insert(argument: Any) -> None:
         deliveries: list[Delivery] = argument if batch else [argument]
         while deliveries:
-            queries.change("default", "INSERT INTO notes VALUES (%s)", [deliveries.pop(0).payload])
+            queries.execute("default", "INSERT INTO notes VALUES (%s)", [deliveries.pop(0).payload])
         if pending:
             pending.pop(0)()
 
@@ -82,7 +82,7 @@ def effects() -> list[int]:
 def commit_without_ack(*, legacy: bool = False) -> None:
     in_flight = claim()
     assert work(in_flight) == "ack"
-    hand_back(in_flight)
+    release(in_flight)
     if legacy:  # Leave only what a worker without inbox records writes.
         InboxRecord.objects.all().delete()
         HandledMessages.objects.update(recorded_token=None)
@@ -139,7 +139,7 @@ def test_older_message_is_redriven_ahead_of_an_unacked_one() -> None:
 
 
 @pytest.mark.parametrize("legacy", [False, True])
-def test_group_becomes_wide_with_an_unacked_head(*, legacy: bool) -> None:
+def test_group_becomes_concurrent_with_unacked_head(*, legacy: bool) -> None:
     declare()
     publish("add", 1, group="group")
     commit_without_ack(legacy=legacy)
@@ -167,7 +167,7 @@ def test_returning_after_lease_lost_rolls_back() -> None:
 
     assert work(in_flight) != "ack"
     assert effects() == []
-    hand_back(in_flight)
+    release(in_flight)
     run_until_empty()
     assert effects() == [1]
 

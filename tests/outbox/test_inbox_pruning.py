@@ -60,7 +60,7 @@ def fill(count: int) -> list[str]:
     return list(publish_many([Outgoing("t", number, group="group") for number in range(count)]))
 
 
-def test_records_are_kept_wherever_their_message_is(configure: Configure) -> None:
+def test_records_of_stored_messages_are_kept(configure: Configure) -> None:
     kept = {record(publish("t", 0, group="wide", width=2), "wide")}
     assert get_transport().claim("worker", 300).lane
     record(new_id())
@@ -179,10 +179,10 @@ def test_pass_resumes_after_each_time_slice(monkeypatch: pytest.MonkeyPatch) -> 
     gone = {record(new_id()) for _ in range(5)}
     pruner = InboxPruner("default", "default")
 
-    pruner.prune(get_transport(), until=0)
+    pruner.prune(get_transport(), deadline=0)
     assert recorded() == kept | gone
     for _ in range(100):
-        pruner.prune(get_transport(), until=0)
+        pruner.prune(get_transport(), deadline=0)
     assert recorded() == kept
 
 
@@ -192,7 +192,7 @@ def test_short_lived_pruner_makes_progress(monkeypatch: pytest.MonkeyPatch) -> N
     pruner = InboxPruner("default", "default")
 
     for _ in range(15):  # One step each: too few to read all rows.
-        pruner.prune(get_transport(), until=0)
+        pruner.prune(get_transport(), deadline=0)
 
     assert recorded() < expired
 

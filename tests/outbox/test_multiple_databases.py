@@ -1,4 +1,4 @@
-"""Do outbox and inbox keep to the database that is named?"""
+"""Tests for the outbox and inbox on a non-default database."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.outbox.conftest import Configure
 
 @pytest.fixture
 def _billing(django_db_setup: None, django_db_blocker: Any, tmp_path: Path) -> Iterator[None]:
-    """A second database with the tables of the outbox."""
+    """A second database with the outbox tables."""
     connections.settings["billing"] = connections.settings["default"] | {"NAME": tmp_path / "db"}
     try:
         with django_db_blocker.unblock():
@@ -30,7 +30,7 @@ def _billing(django_db_setup: None, django_db_blocker: Any, tmp_path: Path) -> I
 
 
 @pytest.mark.usefixtures("_billing")
-def test_rows_and_notes_are_in_the_database_of_their_transaction(
+def test_outbox_and_inbox_use_configured_database(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})

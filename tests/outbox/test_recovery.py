@@ -48,13 +48,13 @@ def worker_without_shard(shard: int) -> Iterator[TableRelay]:
     transport = new_transport("default")
     perform = transport.perform
 
-    def refuse(call: calls.ScriptCall[Any]) -> Any:
+    def perform_or_fail(call: calls.ScriptCall[Any]) -> Any:
         if call.prefix == get_config().shards.prefix(shard):
             raise ServerUnavailable
         return perform(call)
 
     with contextlib.closing(transport), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(transport, "perform", refuse)
+        patch.setattr(transport, "perform", perform_or_fail)
         yield TableRelay("default", "default", "partitioned", transport)
 
 
@@ -63,14 +63,14 @@ def groups_on(shard: int) -> list[str]:
     return [group for group in map(str, range(60)) if layout.shard_of(group) == shard]
 
 
-def break_connection(how: str) -> None:
+def break_connection(failure: str) -> None:
     """Lose this thread's session, or make it read-only as on a demoted primary."""
     statement = {
         ("postgresql", "lost"): "SELECT pg_terminate_backend(pg_backend_pid())",
         ("postgresql", "read-only"): "SET default_transaction_read_only = on",
         ("mysql", "lost"): "KILL CONNECTION_ID()",
         ("mysql", "read-only"): "SET SESSION TRANSACTION READ ONLY",
-    }[connection.vendor, how]
+    }[connection.vendor, failure]
     with contextlib.suppress(OperationalError), connection.cursor() as cursor:
         cursor.execute(statement)
 
@@ -78,14 +78,14 @@ def break_connection(how: str) -> None:
 @on_sqlite
 def test_concurrent_senders_reject_a_row_once(monkeypatch: pytest.MonkeyPatch) -> None:
     publish("t", 1, group="group", dedup_key="key")
-    refuse = queries.refuse
+    reject = queries.reject
 
     def lose_the_race(*arguments: Any) -> bool:
-        monkeypatch.setattr(queries, "refuse", refuse)
+        monkeypatch.setattr(queries, "reject", reject)
         relay()
-        return refuse(*arguments)
+        return reject(*arguments)
 
-    monkeypatch.setattr(queries, "refuse", lose_the_race)
+    monkeypatch.setattr(queries, "reject", lose_the_race)
     publish("t", 2, group="group", dedup_key="key")
 
     assert OutgoingMessage.objects.get().refused
@@ -106,7 +106,7 @@ def test_copies_of_a_row_are_delivered_once() -> None:
 
 @on_sqlite
 def test_writes_send_no_model_signals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queries, "_names", {})
+    monkeypatch.setattr(queries, "_database_names", {})
     senders = []
 
     def receiver(sender: object, **_: object) -> None:
@@ -123,8 +123,8 @@ def test_writes_send_no_model_signals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @on_sqlite
-@pytest.mark.parametrize("statement", ["waiting", "delete"])
-def test_worker_without_its_database_gives_up_the_role(
+@pytest.mark.parametrize("statement", ["list_pending", "delete"])
+def test_relay_resigns_after_database_error(
     statement: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = worker("broken")
@@ -161,7 +161,7 @@ def test_unreachable_shard_blocks_only_its_own_rows(
     configure(SHARDS=2)
     monkeypatch.setattr(sender, "MAX_LISTED_ROWS", 4)
     monkeypatch.setattr(sender, "MAX_GROUPS_PER_QUERY", 3)
-    monkeypatch.setattr("groupqueue.outbox.relay.LONGEST_LOOK_SECONDS", 60)
+    monkeypatch.setattr("groupqueue.outbox.relay.MAX_POLL_SECONDS", 60)
     blocked, healthy = groups_on(shard), groups_on(1 - shard)[0]
     publish_many(Outgoing("t", 0, group=group) for group in (blocked[0], healthy))
     with unsent():
@@ -177,19 +177,19 @@ def test_unreachable_shard_blocks_only_its_own_rows(
 
 @on_servers
 @pytest.mark.usefixtures("database")
-@pytest.mark.parametrize("how", ["lost", "read-only"])
-def test_apublish_and_the_relay_reconnect(how: str) -> None:
+@pytest.mark.parametrize("failure", ["lost", "read-only"])
+def test_apublish_and_the_relay_reconnect(failure: str) -> None:
     async def long_lived() -> None:
         async with ThreadSensitiveContext():  # The shared thread has another test's connection.
             await apublish("t", 1, group="group")
-            await sync_to_async(break_connection)(how)
+            await sync_to_async(break_connection)(failure)
             await apublish("t", 2, group="group")
             await sync_to_async(connections.close_all)()
 
     asyncio.run(long_lived())
     with unsent():
         publish("t", 3, group="group")
-    break_connection(how)
+    break_connection(failure)
     table = worker()
 
     assert [table.poll(), table.poll()] == [0, 1]

@@ -1,4 +1,4 @@
-"""Do workers send what publishers could not, and forget what is over?"""
+"""Tests for the outbox relay in workers."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.usefixtures("configure")
-def test_a_worker_sends_what_was_left_and_forgets_what_is_over(
+def test_relay_sends_leftover_rows_and_expires_their_ids(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     worker = TableRelay("default", "default", "worker", get_transport())
     with monkeypatch.context() as patch:
         patch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)
-        identifier = publish("t", 1, group="group")
+        message_id = publish("t", 1, group="group")
 
     worker.poll()
 
     assert not OutgoingMessage.objects.exists()
-    assert [message.id for message in get_queue().peek("group").messages] == [identifier]
+    assert [message.id for message in get_queue().peek("group").messages] == [message_id]
     [relayed] = default_client.keys("*:relayed:*")
-    assert default_client.zscore(relayed, identifier) < 0
-    default_client.zincrby(relayed, 61_000, identifier)  # a minute later
+    assert default_client.zscore(relayed, message_id) < 0
+    default_client.zincrby(relayed, 61_000, message_id)  # a minute later
     worker.poll()
-    assert default_client.zscore(relayed, identifier) > 0
+    assert default_client.zscore(relayed, message_id) > 0

@@ -1,4 +1,4 @@
-"""Does `run_until_empty` treat an outbox as a worker would, in each kind of test?"""
+"""Tests for `run_until_empty()` with an outbox."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from tests.outbox.conftest import Configure
 
 @pytest.fixture(autouse=True)
 def handled(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The payloads that a handler with `once` got."""
+    """The payloads received by a handler with `once`."""
     monkeypatch.setattr(handlers, "_handlers", {})
     payloads: list[int] = []
 
     @handler("t", once=True)
-    def note(delivery: Delivery) -> None:
+    def record(delivery: Delivery) -> None:
         payloads.append(delivery.payload)
 
     return payloads
 
 
 @pytest.mark.django_db
-def test_what_a_large_commit_or_a_full_group_leaves_in_the_outbox_is_handled(
+def test_leftover_outbox_rows_are_handled(
     configure: Configure, handled: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 2)
@@ -43,7 +43,7 @@ def test_what_a_large_commit_or_a_full_group_leaves_in_the_outbox_is_handled(
 
 
 @pytest.mark.django_db
-def test_rows_of_a_transaction_that_the_test_has_open_stay_where_they_are() -> None:
+def test_uncommitted_rows_are_not_sent() -> None:
     with transaction.atomic():
         publish("t", 1, group="group")
         assert run_until_empty().processed == 0
@@ -51,7 +51,7 @@ def test_rows_of_a_transaction_that_the_test_has_open_stay_where_they_are() -> N
 
 
 @pytest.mark.django_db
-def test_what_a_handler_with_once_publishes_is_captured_unless_it_fails() -> None:
+def test_capture_excludes_messages_from_failed_handler() -> None:
     @handler("first", once=True, backoff=(60, 60))
     def first(delivery: Delivery) -> None:
         publish("t", delivery.payload, group="follows")
@@ -67,10 +67,10 @@ def test_what_a_handler_with_once_publishes_is_captured_unless_it_fails() -> Non
     assert not OutgoingMessage.objects.exists()
 
 
-def test_a_test_without_a_database_needs_none() -> None:
+def test_works_without_database_access() -> None:
     assert run_until_empty().processed == 0
 
 
 class WithoutDatabase(SimpleTestCase):
-    def test_a_simple_test_case_needs_none_either(self) -> None:
+    def test_works_in_simple_test_case(self) -> None:
         assert run_until_empty().processed == 0

@@ -1,4 +1,4 @@
-"""Does a message come from a transaction into its queue, exactly once and in order?"""
+"""Tests that committed messages reach their queue exactly once and in order."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def payloads(group: str = "group") -> list[Any]:
 
 
 def relay() -> int:
-    """Send what waits, as a worker does."""
+    """Send pending rows, as the relay does."""
     return Sender("default", "default", get_transport()).send_all(60)
 
 
 @pytest.mark.usefixtures("configure")
-def test_what_is_committed_is_in_its_queue_at_once_and_what_is_rolled_back_is_nowhere() -> None:
+def test_messages_are_sent_on_commit_and_dropped_on_rollback() -> None:
     with transaction.atomic():
         first = publish("t", 1, group="group")
         publish_many([Outgoing("t", 2, group="group"), Outgoing("t", 3, group="other")])
@@ -52,7 +52,7 @@ def test_what_is_committed_is_in_its_queue_at_once_and_what_is_rolled_back_is_no
 
 
 @pytest.mark.usefixtures("configure")
-def test_what_redis_misses_waits_and_nothing_overtakes_it(
+def test_order_is_preserved_across_redis_outage(
     default_server: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
     default_server.stop()
@@ -72,7 +72,7 @@ def test_what_redis_misses_waits_and_nothing_overtakes_it(
 
 
 @pytest.mark.usefixtures("configure")
-def test_a_process_that_dies_between_queue_and_table_doubles_nothing(
+def test_crash_before_row_deletion_causes_no_duplicates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with monkeypatch.context() as patch:
@@ -91,16 +91,16 @@ def test_a_process_that_dies_between_queue_and_table_doubles_nothing(
     assert not OutgoingMessage.objects.exists()
 
 
-def test_a_full_group_and_a_conflict_hold_up_nobody_else(configure: Configure) -> None:
+def test_full_group_and_dedup_conflict_do_not_block_other_rows(configure: Configure) -> None:
     configure(MAX_GROUP_DEPTH=2)
     publish_many([Outgoing("t", number, group="full") for number in range(5)])
-    publish("t", 1, group="group", dedup_key="key")
+    first = publish("t", 1, group="group", dedup_key="key")
     publish("t", 2, group="group", dedup_key="key")
     publish("t", 3, group="group")
 
     assert (payloads("full"), payloads()) == ([0, 1], [1, 3])
-    refused = OutgoingMessage.objects.exclude(refused="").get()
-    assert "stands for message" in refused.refused
+    rejected = OutgoingMessage.objects.exclude(refused="").get()
+    assert first in rejected.refused
     lease = get_transport().claim("worker", 60)
     assert lease is not None
     get_transport().ack(lease)
@@ -109,9 +109,9 @@ def test_a_full_group_and_a_conflict_hold_up_nobody_else(configure: Configure) -
 
 
 @pytest.mark.usefixtures("configure")
-def test_many_leftover_rows_drain_page_by_page_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backlog_is_sent_in_order_across_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 7)
-    monkeypatch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)  # left to the workers
+    monkeypatch.setattr(sender, "MAX_PAGES_AFTER_COMMIT", 0)  # Leave all rows to the relay.
     publish_many([Outgoing("t", number, group=f"g-{number % 3}") for number in range(50)])
 
     assert relay() == 50
@@ -120,7 +120,7 @@ def test_many_leftover_rows_drain_page_by_page_in_order(monkeypatch: pytest.Monk
 
 
 @pytest.mark.usefixtures("configure")
-def test_captured_messages_are_not_kept_and_an_unknown_database_is_refused() -> None:
+def test_captured_messages_bypass_outbox() -> None:
     with capture_published() as published:
         publish("t", 1, group="group")
 
@@ -132,11 +132,15 @@ def test_captured_messages_are_not_kept_and_an_unknown_database_is_refused() -> 
         with capture_published() as published:
             committing.close()
     assert (published.topics(), payloads()) == ([], [2])
-    with pytest.raises(InvalidMessage, match="must be a database of DATABASES"):
+
+
+@pytest.mark.usefixtures("configure")
+def test_unknown_database_is_rejected() -> None:
+    with pytest.raises(InvalidMessage, match="DATABASES"):
         publish("t", 1, group=None, using="elsewhere")
 
 
 @pytest.mark.usefixtures("configure")
-async def test_async_code_is_pointed_to_apublish() -> None:
+async def test_publish_in_async_code_suggests_apublish() -> None:
     with pytest.raises(SynchronousOnlyOperation, match="apublish"):
         publish("t", 1, group="group")

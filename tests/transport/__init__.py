@@ -1,1 +1,1 @@
-"""The proof of scripts and transports: what a shard promises, on every kind of server."""
+"""Tests for `groupqueue.transport` and the Lua scripts."""

@@ -1,12 +1,12 @@
-"""On which servers, through which executor does a test meet a shard?
+"""Shard and server fixtures for the transport tests.
 
-`shard` is the sync executor on one real server; in `make test-all` it is both executors on each
-real server, and on fakeredis. `real_shard` leaves fakeredis out, `sync_shard` the async executor as
-well. What differs between the executors is how they talk to a server: `proxied_shard`, with a proxy
-on the way that sees every command and can hurt the connection, is both of them every time.
+`shard` uses the sync transport on one real server. Under `make test-all` it covers both transports
+on every real server and on fakeredis. `real_shard` omits fakeredis, and `sync_shard` also omits the
+async transport. `proxied_shard` always covers both transports, since I/O is where they differ; its
+proxy records commands and injects faults.
 
-`spare_server` is a server for one module, whose tests configure and hurt it; `inside` is a client
-to do so with, after which the server is as before.
+`spare_server` is a per-module server that tests may reconfigure or break. Do that through
+`raw_client`, which restores the configuration afterwards.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from tests.transport.shards import (
     Shard,
     load_scripts,
     open_client,
+    open_fake_shard,
     open_transport,
-    reach_fake,
 )
 
 MODES = ("sync", "async")
 SYNC = [f"sync-{kind}" for kind in available_kinds()]
 REAL = [*SYNC, *(f"async-{kind}" for kind in available_kinds())] if ALL else SYNC
 FAKE = [f"{mode}-fakeredis" for mode in MODES] if ALL else []
-# What tests may change, as a server is started.
-AS_STARTED = {
+# Options that tests may change, with their initial values.
+DEFAULT_CONFIG = {
     "maxmemory": "0",
     "maxmemory-policy": "noeviction",
     "appendonly": "yes",
@@ -47,8 +47,8 @@ AS_STARTED = {
 async def shard(
     request: pytest.FixtureRequest, servers: Servers, queue_prefix: str
 ) -> AsyncIterator[Shard]:
-    """A shard on each kind of server, reached through each executor."""
-    async with _opened(request.param, servers, queue_prefix) as shard:
+    """A shard for each combination of server and transport."""
+    async with _open_shard(request.param, servers, queue_prefix) as shard:
         yield shard
 
 
@@ -56,8 +56,8 @@ async def shard(
 async def sync_shard(
     request: pytest.FixtureRequest, servers: Servers, queue_prefix: str
 ) -> AsyncIterator[Shard]:
-    """A shard on each kind of real server, for what is the scripts' doing alone."""
-    async with _opened(request.param, servers, queue_prefix) as shard:
+    """A shard on each real server, for tests that only concern the Lua scripts."""
+    async with _open_shard(request.param, servers, queue_prefix) as shard:
         yield shard
 
 
@@ -65,28 +65,28 @@ async def sync_shard(
 async def real_shard(
     request: pytest.FixtureRequest, servers: Servers, queue_prefix: str
 ) -> AsyncIterator[Shard]:
-    """The same on real servers only."""
-    async with _opened(request.param, servers, queue_prefix) as shard:
+    """Like `shard`, but without fakeredis."""
+    async with _open_shard(request.param, servers, queue_prefix) as shard:
         yield shard
 
 
 @pytest.fixture
 def proxy(server: Server) -> Iterator[Proxy]:
-    """A proxy before a shared server."""
+    """A proxy in front of the shared server."""
     with Proxy(server.port) as proxy:
         yield proxy
 
 
 @pytest.fixture
 def instant_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have lost calls repeated at once, and as often on a slow machine as on a fast one."""
+    """Retry without delay, and the same number of times regardless of machine speed."""
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", (0.0,) * 4)
     monkeypatch.setattr("groupqueue.transport.base.RETRY_WINDOW_SECONDS", ONE_HOUR)
 
 
 @pytest.fixture
 def long_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a wait for a hint take as long as it is asked to."""
+    """Remove the cap on how long `wait_for_hint()` blocks."""
     monkeypatch.setattr("groupqueue.transport.base.MAX_WAIT_SECONDS", ONE_HOUR)
     monkeypatch.setattr("groupqueue.transport.driver.clients.SOCKET_TIMEOUT_SECONDS", 2 * ONE_HOUR)
 
@@ -99,7 +99,7 @@ async def proxied_shard(
     queue_prefix: str,
     instant_retries: None,
 ) -> AsyncIterator[Shard]:
-    """A shard behind `proxy`; the server knows the scripts, and the connection is made."""
+    """A shard behind `proxy`, already connected and with the scripts loaded."""
     with open_client(server.url) as raw_client:
         load_scripts(raw_client)
         async with open_transport(request.param, proxy.url, queue_prefix) as transport:
@@ -113,7 +113,7 @@ async def proxied_shard(
 def spare_server(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Server]:
-    """A server for the tests of one module, which put it right afterwards."""
+    """A dedicated server for one test module."""
     server = start_server(request.param, tmp_path_factory.mktemp("spare"))
     try:
         yield server
@@ -123,10 +123,10 @@ def spare_server(
 
 @pytest.fixture
 def raw_client(spare_server: Server) -> Iterator[redis.Redis]:
-    """A client of `spare_server`, emptied, which is allowed everything."""
+    """An unrestricted client for `spare_server`, starting with an empty database."""
     with open_client(spare_server.url) as raw_client:
         yield raw_client
-        raw_client.config_set(*(word for option in AS_STARTED.items() for word in option))
+        raw_client.config_set(*(word for option in DEFAULT_CONFIG.items() for word in option))
         raw_client.replicaof("NO", "ONE")
         raw_client.acl_deluser("app")
 
@@ -141,10 +141,10 @@ async def spare_shard(
 
 
 @asynccontextmanager
-async def _opened(name: str, servers: Servers, prefix: str) -> AsyncIterator[Shard]:
+async def _open_shard(name: str, servers: Servers, prefix: str) -> AsyncIterator[Shard]:
     mode, _, kind = name.partition("-")
     if kind == "fakeredis":
-        async with reach_fake(mode, prefix) as fake:
+        async with open_fake_shard(mode, prefix) as fake:
             yield fake
         return
     url = servers.get(kind).url

@@ -1,4 +1,4 @@
-"""Which commands break a queue, what does an audit call that, and what is left after repair?"""
+"""Ways to corrupt a shard, with the faults to expect and the messages that survive repair."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from groupqueue.core.calls import Settlement
 from tests.transport.envelopes import concurrent, held, keyed, send
 from tests.transport.shards import Shard
 
-# In what state a shard is before it is broken -------------------------------------------------
+# Initial states
 
 
-async def nothing(shard: Shard) -> None:
+async def empty(shard: Shard) -> None:
     """An empty shard."""
 
 
@@ -25,74 +25,74 @@ async def waiting(shard: Shard) -> None:
 
 
 async def leased(shard: Shard) -> None:
-    """The same, leased for a minute."""
+    """Like `waiting`, but leased for a minute."""
     await waiting(shard)
     await shard.transport.claim("worker", 60)
 
 
 async def paused(shard: Shard) -> None:
-    """The same, paused."""
+    """Like `waiting`, but paused."""
     await waiting(shard)
     await shard.transport.perform(calls.pause(shard.prefix, "group", "why"))
 
 
 async def failed(shard: Shard) -> None:
-    """The same, after a first failure."""
+    """Like `waiting`, after one failed delivery."""
     await waiting(shard)
     await shard.transport.nack(await shard.transport.claim("worker", 60), error="boom")
 
 
-async def doomed(shard: Shard) -> None:
-    """The same, after its head was set aside and is to take the other message along."""
+async def dead_lettering(shard: Shard) -> None:
+    """Like `waiting`, with the head dead-lettered and the other message marked to follow it."""
     await waiting(shard)
     lease = await shard.transport.claim("worker", 60)
     await shard.transport.settle(Settlement.dead_group(lease, "why"))
 
 
 async def stopped(shard: Shard) -> None:
-    """The same in a stopped queue."""
+    """Like `waiting`, in a stopped queue."""
     await waiting(shard)
     await shard.transport.perform(calls.stop(shard.prefix, "why"))
 
 
-async def rated(shard: Shard) -> None:
-    """The same, and another group with a rate."""
+async def rate_limited(shard: Shard) -> None:
+    """Like `waiting`, plus another group with a rate limit."""
     await waiting(shard)
     await shard.transport.perform(calls.rate(shard.prefix, "other", "1000000 1"))
 
 
 async def holding(shard: Shard) -> None:
-    """The same, but message 1 holds the group for a minute."""
+    """Like `waiting`, but message 1 holds the group for a minute."""
     await send(shard, held("group", b"1", tier=2))
     await shard.publish("group", b"2")
 
 
-async def later(shard: Shard) -> None:
-    """Message 1, which joins the group in a minute."""
+async def scheduled(shard: Shard) -> None:
+    """Message 1, scheduled for a minute from now."""
     await send(shard, keyed("key", "group", due="+60000"))
 
 
-async def wide_waiting(shard: Shard) -> None:
+async def concurrent_waiting(shard: Shard) -> None:
     """A group of width 2 with the messages 1, 2 and 3."""
     await send(shard, *(concurrent("group", b"%d" % n, width=2) for n in (1, 2, 3)))
 
 
 async def concurrent_leased(shard: Shard) -> None:
-    """The same, with message 1 in flight."""
-    await wide_waiting(shard)
+    """Like `concurrent_waiting`, with message 1 in flight."""
+    await concurrent_waiting(shard)
     await shard.transport.claim("worker", 60)
 
 
-async def wide_halted(shard: Shard) -> None:
-    """The same, after message 1 was given up."""
-    await wide_waiting(shard)
+async def concurrent_halted(shard: Shard) -> None:
+    """Like `concurrent_waiting`, with message 1 halted."""
+    await concurrent_waiting(shard)
     lease = await shard.transport.claim("worker", 60)
     await shard.transport.settle(Settlement.halt(lease, "why", "boom"))
 
 
-async def wide_parked(shard: Shard) -> None:
-    """The same, with message 1 waiting an hour for another attempt."""
-    await wide_waiting(shard)
+async def concurrent_parked(shard: Shard) -> None:
+    """Like `concurrent_waiting`, with message 1 due for a retry in an hour."""
+    await concurrent_waiting(shard)
     lease = await shard.transport.claim("worker", 60)
     await shard.transport.settle(Settlement.retry(lease, 3600, "boom"))
 
@@ -103,34 +103,34 @@ async def all_started(shard: Shard) -> None:
     await shard.transport.turn("worker", [], 2, visibility=60)
 
 
-# How it is broken -----------------------------------------------------------------------------
+# Corruptions
 
 
 class Corruption(NamedTuple):
-    """Commands that break a shard, and what becomes of it."""
+    """Commands that corrupt a shard, and the expected results."""
 
     before: Callable[[Shard], Awaitable[None]]
     commands: str
-    """As one would type them, with the keys' names of the README; `{…}` is one of `LOOKED_UP`."""
+    """Redis commands with unprefixed keys. `{name}` is filled in from `PLACEHOLDERS`."""
     faults: str
-    """Who has which, in any order; those of the queue itself are named alone."""
+    """The expected "subject fault" pairs, in any order. Queue-level faults have no subject."""
     handled: str = "12"
     """Which messages are handled after repair."""
 
     async def apply(self, shard: Shard) -> None:
-        """Empty the server, prepare the shard and break it."""
+        """Flush the server, set up the initial state and run the commands."""
         shard.redis.flushdb()
         await self.before(shard)
         commands = [shlex.split(command) for command in self.commands.split("; ")]
-        looked_up = [[_look_up(shard, word) for word in command] for command in commands]
-        for command, key, *arguments in looked_up:
+        expanded = [[_expand(shard, word) for word in command] for command in commands]
+        for command, key, *arguments in expanded:
             encoded = [word.encode(errors="surrogateescape") for word in arguments]
             name = shard.named(key).encode(errors="surrogateescape")
             shard.redis.execute_command(command, name, *encoded)
 
 
 YEAR_MS = 366 * 86_400_000
-LOOKED_UP: dict[str, Callable[[Shard], object]] = {
+PLACEHOLDERS: dict[str, Callable[[Shard], object]] = {
     "next_year": lambda shard: shard.now_ms() + YEAR_MS,
     "token_in_20_years": lambda shard: int(shard.now_ms() + 20 * YEAR_MS) * 1000,
     "minute": lambda shard: int(shard.now_ms() // 60_000),
@@ -141,22 +141,22 @@ LOOKED_UP: dict[str, Callable[[Shard], object]] = {
 }
 
 
-def _look_up(shard: Shard, word: str) -> str:
-    def found(name: re.Match[str]) -> str:
-        value = LOOKED_UP[name[1]](shard)
+def _expand(shard: Shard, word: str) -> str:
+    def substitute(name: re.Match[str]) -> str:
+        value = PLACEHOLDERS[name[1]](shard)
         return value.decode(errors="surrogateescape") if isinstance(value, bytes) else str(value)
 
-    return re.sub(r"\{([^}]+)\}", found, word)
+    return re.sub(r"\{([^}]+)\}", substitute, word)
 
 
-NO_TEXT = b"\xff".decode(errors="surrogateescape")
+INVALID_UTF8 = b"\xff".decode(errors="surrogateescape")
 LONG = "9" * 5000
 ID = "0" * 32
 NEVER = "0" * 13
 ELEMENT = f"{ID}1796007627120{NEVER}1"
-"""Message 1 as it stands in a list."""
-STARTED = f"group{NO_TEXT}{ID}"
-"""The name of a group that is a started message of the wide group `group`."""
+"""Message 1, encoded as an element of a group's list."""
+SUBGROUP = f"group{INVALID_UTF8}{ID}"
+"""The name of a subgroup of the concurrent group `group`."""
 
 GROUPS = [
     Corruption(waiting, "ZREM ready:2 group", "group not-ready"),
@@ -184,7 +184,7 @@ GROUPS = [
     ),
     # Records without messages:
     Corruption(
-        nothing,
+        empty,
         "ZADD ready:3 1 a; HSET prio b 1; HSET attempts c 1; HSET failures d 1; HSET errors e 1;"
         " HSET holders f 1; HSET paused g 'halted 1 why'",
         ", ".join(f"{group} left-over" for group in "abcdefg"),
@@ -197,7 +197,7 @@ GROUPS = [
 ]
 LEASES = [
     Corruption(leased, "DEL lock:group", "group lock-gone"),
-    Corruption(nothing, "SET lock:group 7 PX 60000", "group lock-without-messages", ""),
+    Corruption(empty, "SET lock:group 7 PX 60000", "group lock-without-messages", ""),
     Corruption(leased, "PERSIST lock:group", "group lock-without-expiry"),
     Corruption(waiting, "SET lock:group 7", "group lock-without-expiry"),
     Corruption(leased, "PERSIST lock:group; ZADD ready:2 1e300 group", "group lock-without-expiry"),
@@ -232,17 +232,17 @@ PAUSES = [
     Corruption(waiting, "HSET paused '' 'unstopped rates'", "wrong-flag, wrong-flag, wrong-flag"),
     Corruption(waiting, "HSET paused '' foo", "wrong-flag"),
     Corruption(waiting, "HSET paused '' ''", "wrong-flag"),
-    Corruption(doomed, "HSET doomed group '99 id'", "group bad-doom", ""),
-    Corruption(doomed, "HSET doomed group many", "group bad-doom", "2"),
-    Corruption(doomed, "DEL q:group; HSET backlog 2 0", "group left-over", ""),
-    Corruption(doomed, "HDEL paused ''", "wrong-flag", ""),
-    Corruption(nothing, "HSET doomed group '3 id'", "wrong-flag, group left-over", ""),
+    Corruption(dead_lettering, "HSET doomed group '99 id'", "group bad-doom", ""),
+    Corruption(dead_lettering, "HSET doomed group many", "group bad-doom", "2"),
+    Corruption(dead_lettering, "DEL q:group; HSET backlog 2 0", "group left-over", ""),
+    Corruption(dead_lettering, "HDEL paused ''", "wrong-flag", ""),
+    Corruption(empty, "HSET doomed group '3 id'", "wrong-flag, group left-over", ""),
     Corruption(
-        rated,
-        f"HSET rates group '' '' often a '0 1' b '1000 0' c '-1 1' d '{'9' * 20} 1' e {NO_TEXT}",
+        rate_limited,
+        f"HSET rates group '' '' often a '0 1' b '1000 0' c '-1 1' d '{'9' * 20} 1' e {INVALID_UTF8}",
         ", ".join(f"{group} bad-rate" for group in ("group", *"abcde")) + ", bad-rate",
     ),
-    Corruption(rated, "HSET rates group '0 1' '' '1000 0'", "group bad-rate, bad-rate"),
+    Corruption(rate_limited, "HSET rates group '0 1' '' '1000 0'", "group bad-rate, bad-rate"),
 ]
 COUNTERS = [
     Corruption(waiting, "HSET backlog 2 many", "wrong-backlog"),
@@ -255,12 +255,12 @@ COUNTERS = [
         "HSET stats:{minute} acked many; EXPIRE stats:{minute} 60",
         "minute bad-counter",
     ),
-    Corruption(nothing, "HSET stats:1000 acked 1", "stats:1000 no-expiry", ""),
+    Corruption(empty, "HSET stats:1000 acked 1", "stats:1000 no-expiry", ""),
     Corruption(waiting, "SET fence high", "bad-fence"),
     Corruption(waiting, f"SET fence {2**53}", "bad-fence"),
     Corruption(waiting, "SET fence {token_in_20_years}", "bad-fence"),
     Corruption(
-        nothing,
+        empty,
         "ZADD workers inf up; ZADD workers -inf down",
         "up bad-heartbeat, down bad-heartbeat",
         "",
@@ -275,19 +275,19 @@ COUNTERS = [
     Corruption(
         waiting,
         f"SET batch:group '0 7' EX 60; SET tat:group 1 EX 60; "
-        f"SET tat:b '{'9' * 17} {'9' * 17}' EX 60; SET dedup:key {NO_TEXT} EX 60; "
+        f"SET tat:b '{'9' * 17} {'9' * 17}' EX 60; SET dedup:key {INVALID_UTF8} EX 60; "
         f"SET publisher:p {LONG} EX 60; SET turn:w x EX 60; SET clock x EX 60",
         "batch:group bad-value, tat:group bad-value, tat:b bad-value, dedup:key bad-value,"
         " publisher:p bad-value, turn:w bad-value, clock bad-value",
     ),
 ]
 SCHEDULED = [
-    Corruption(later, "ZADD scheduled -inf {scheduled}", "id bad-moment", "1"),
-    Corruption(later, "ZADD scheduled 1e18 {scheduled}", "id bad-moment", "1"),
-    Corruption(later, "HDEL scheduled:data {scheduled}", "id moment-alone", ""),
-    Corruption(later, "DEL scheduled", "id never-due", "1"),
-    Corruption(later, "HSET scheduled:held {scheduled} group", "id scheduled-twice", "1"),
-    Corruption(nothing, f"HSET scheduled:dedup {ID} key", "id dedup-alone", ""),
+    Corruption(scheduled, "ZADD scheduled -inf {scheduled}", "id bad-moment", "1"),
+    Corruption(scheduled, "ZADD scheduled 1e18 {scheduled}", "id bad-moment", "1"),
+    Corruption(scheduled, "HDEL scheduled:data {scheduled}", "id moment-alone", ""),
+    Corruption(scheduled, "DEL scheduled", "id never-due", "1"),
+    Corruption(scheduled, "HSET scheduled:held {scheduled} group", "id scheduled-twice", "1"),
+    Corruption(empty, f"HSET scheduled:dedup {ID} key", "id dedup-alone", ""),
     Corruption(holding, "ZADD ready:2 1 group", "group too-early"),
     Corruption(
         holding,
@@ -297,24 +297,24 @@ SCHEDULED = [
     Corruption(holding, "DEL scheduled", "id held-without-moment"),
     Corruption(holding, "LPOP q:group; HSET backlog 2 1", "id held-but-gone", "2"),
     Corruption(holding, "HSET scheduled:data {held} 'M200000005group{head}'", "id scheduled-twice"),
-    # Under the id of another message, and due at no moment:
+    # Stored under another message's id, with no due time:
     Corruption(
         holding,
         f"HSET scheduled:data {'a' * 32} M200000005group{ELEMENT}",
         "id data-alone",
     ),
 ]
-WIDE = [
+CONCURRENT = [
     Corruption(concurrent_leased, "DEL places:group", "started no-place", "123"),
-    # A place says whether its message is in flight (1), waits (0) or is halted (3).
+    # A slot's score shows whether its message is in flight (1), waiting (0) or halted (3).
     Corruption(concurrent_leased, "ZADD places:group 0 {started}", "started no-place", "123"),
     Corruption(concurrent_leased, "ZADD places:group 3 {started}", "started no-place", "123"),
-    Corruption(wide_halted, "ZADD places:group 0 {started}", "started no-place", "123"),
-    Corruption(wide_parked, "ZADD places:group 1 {started}", "started no-place", "123"),
-    Corruption(wide_parked, "ZADD places:group 2 {started}", "started no-place", "123"),
+    Corruption(concurrent_halted, "ZADD places:group 0 {started}", "started no-place", "123"),
+    Corruption(concurrent_parked, "ZADD places:group 1 {started}", "started no-place", "123"),
+    Corruption(concurrent_parked, "ZADD places:group 2 {started}", "started no-place", "123"),
     Corruption(
         concurrent_leased,
-        f"ZADD places:group 1 x 1 group 1 other 1 other{NO_TEXT}{ID} 1 group{NO_TEXT}short 2 y",
+        f"ZADD places:group 1 x 1 group 1 other 1 other{INVALID_UTF8}{ID} 1 group{INVALID_UTF8}short 2 y",
         ", ".join(["group stray-place"] * 6),
         "123",
     ),
@@ -329,7 +329,7 @@ WIDE = [
     Corruption(concurrent_leased, "HSET wide group broad", "group bad-width", "123"),
     Corruption(concurrent_leased, f"HSET wide group {'9' * 20}", "group bad-width", "123"),
     Corruption(concurrent_leased, "HDEL paused ''", "wrong-flag", "123"),
-    Corruption(nothing, "HSET wide group 2", "wrong-flag, group left-over", ""),
+    Corruption(empty, "HSET wide group 2", "wrong-flag, group left-over", ""),
     Corruption(all_started, "HSET prio group abc", "group no-tier"),
     Corruption(
         all_started,
@@ -345,15 +345,15 @@ WIDE = [
     Corruption(all_started, "HSET paused group 'halted 1 why'", "group left-over"),
     Corruption(all_started, "HSET doomed group '1 id'", "wrong-flag, group left-over"),
     Corruption(
-        nothing,
-        f"ZADD places:group 1 {STARTED}",
+        empty,
+        f"ZADD places:group 1 {SUBGROUP}",
         "group bad-width, group no-tier, started left-over",
         "",
     ),
-    # As no tier knows of it, its message is not missed in the backlog yet.
+    # The group is in no tier, so the backlog counters still look correct.
     Corruption(
-        nothing,
-        f"RPUSH q:{STARTED} {ELEMENT}",
+        empty,
+        f"RPUSH q:{SUBGROUP} {ELEMENT}",
         "started no-place, started no-tier, started not-ready",
         "1",
     ),
@@ -364,5 +364,5 @@ CORRUPTIONS = {
     "pauses": PAUSES,
     "counters": COUNTERS,
     "scheduled": SCHEDULED,
-    "wide": WIDE,
+    "concurrent": CONCURRENT,
 }

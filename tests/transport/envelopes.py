@@ -1,4 +1,4 @@
-"""How does a test send messages with options, let their moments come, and audit the shard?"""
+"""Helpers to publish messages with options, change their due times and audit a shard."""
 
 from __future__ import annotations
 
@@ -24,134 +24,136 @@ def scheduled(
 
 
 def held(group: str, body: bytes = b"1", *, tier: int = 0, due: str = f"+{SOON_MS}") -> Envelope:
-    """Return a message that takes its place now and holds its group until it is due."""
+    """Return a message that is enqueued now and blocks its group until it is due."""
     return Envelope(new_id(), group, tier, body, EnvelopeOptions(due=due, hold=True))
 
 
 def keyed(
     key: str, group: str = "group", body: bytes = b"1", *, due: str = "", window_ms: int = 300_000
 ) -> Envelope:
-    """Return a message with a dedup key; its body stands for its content."""
+    """Return a message with a dedup key and a digest of its group and body."""
     digest = f"{group}/{body.decode()}"
     options = EnvelopeOptions(due=due, dedup_key=key, dedup_ms=window_ms, digest=digest)
     return Envelope(new_id(), group, 0, body, options)
 
 
 def by_key(key: str, group: str = "group", body: bytes = b"1") -> Envelope:
-    """Return a message that is a duplicate by its dedup key alone."""
+    """Return a message that is deduplicated by key only."""
     message = keyed(key, group, body)
     options = message.options or EnvelopeOptions()
     return message._replace(options=options._replace(digest=f"*{options.digest}"))
 
 
 def expiring(group: str, body: bytes = b"1", *, tier: int = 0, expires_ms: int = 1) -> Envelope:
-    """Return a message that is too old to be delivered in a moment."""
+    """Return a message that expires almost immediately."""
     return Envelope(new_id(), group, tier, body, EnvelopeOptions(expires_ms=expires_ms))
 
 
 def concurrent(group: str, body: bytes = b"1", *, width: int = 3) -> Envelope:
-    """Return a message of a wide group."""
+    """Return a message for a concurrent group."""
     return Envelope(new_id(), group, 0, body, EnvelopeOptions(width=width))
 
 
-# What a shard that has worked and is drained may keep, however much went through it.
+# Keys that may remain after a shard has been drained.
 PERMANENT_KEYS = {"backlog", "fence", "stats", "wake"}
 
 
 async def send(shard: Shard, *envelopes: Envelope) -> list[str]:
-    """Publish by five hundred; return the ids."""
+    """Publish messages in chunks and return their ids."""
     for chunk in calls.chunked(envelopes, calls.MAX_MESSAGES_WITH_OPTIONS_PER_CALL):
         await shard.transport.publish_envelopes(chunk)
-    return [sent.id for sent in envelopes]
+    return [envelope.id for envelope in envelopes]
 
 
 async def send_expired(shard: Shard, *envelopes: Envelope) -> list[str]:
-    """Publish messages that expire in a moment; return their ids once that has passed."""
+    """Publish messages, wait until they have expired, and return their ids."""
     ids = await send(shard, *envelopes)
-    await let_pass(shard, max(sent.options.expires_ms or 0 for sent in envelopes if sent.options))
+    await wait_server_time(
+        shard, max(envelope.options.expires_ms or 0 for envelope in envelopes if envelope.options)
+    )
     return ids
 
 
 def expire_head(shard: Shard, group: str = "group") -> None:
-    """Have the head of a group be too old from now on."""
+    """Move the expiry of a group's head into the past."""
     key = shard.keys.fifo(group)
     head, past = shard.redis.lindex(key, 0), b"%013d" % (shard.now_ms() - 1000)
     shard.redis.lset(key, 0, head[:45] + past + head[58:])
 
 
-async def let_pass(shard: Shard, milliseconds: int) -> None:
-    """Return once so much time has passed on the server."""
-    ends = shard.now_ms() + milliseconds + 1
+async def wait_server_time(shard: Shard, milliseconds: int) -> None:
+    """Wait until `milliseconds` have passed on the server's clock."""
+    deadline = shard.now_ms() + milliseconds + 1
 
-    async def is_over() -> bool:
-        return shard.now_ms() > ends
+    async def has_elapsed() -> bool:
+        return shard.now_ms() > deadline
 
-    await until(is_over)
+    await until(has_elapsed)
 
 
 def set_due(shard: Shard, *ids: str, in_ms: int = -10_000) -> None:
-    """Move scheduled messages' moments, and those of the groups they hold, so close to now.
+    """Make scheduled messages, and any groups they hold, due `in_ms` from now.
 
-    By default they are past; the first given is the earliest.
+    They are due in the given order, and overdue by default.
     """
     groups = shard.redis.hgetall(shard.named("scheduled:held"))
     now = int(shard.now_ms())
-    for number, identifier in enumerate(ids):
-        due = now + in_ms + number
-        shard.redis.zadd(shard.named("scheduled"), {identifier: due})
-        group = groups.get(identifier.encode(), b"").decode()
-        if group and _waits_at_the_head(shard, group, identifier):
+    for index, message_id in enumerate(ids):
+        due = now + in_ms + index
+        shard.redis.zadd(shard.named("scheduled"), {message_id: due})
+        group = groups.get(message_id.encode(), b"").decode()
+        if group and _is_unleased_head(shard, group, message_id):
             tier, score = shard.place(group)
             if score != float("inf"):
                 shard.redis.zadd(shard.keys.ready(tier), {group: due})
 
 
-def _waits_at_the_head(shard: Shard, group: str, identifier: str) -> bool:
+def _is_unleased_head(shard: Shard, group: str, message_id: str) -> bool:
     head = shard.redis.lindex(shard.keys.fifo(group), 0) or b""
-    return head.startswith(identifier.encode()) and not shard.redis.exists(shard.keys.lock(group))
+    return head.startswith(message_id.encode()) and not shard.redis.exists(shard.keys.lock(group))
 
 
-async def cancel(shard: Shard, identifier: str) -> str:
-    """Take a scheduled message back; return the script's word."""
-    return await shard.transport.perform(calls.cancel(shard.prefix, identifier))
+async def cancel(shard: Shard, message_id: str) -> str:
+    """Cancel a scheduled message and return the script's status."""
+    return await shard.transport.perform(calls.cancel(shard.prefix, message_id))
 
 
-async def reschedule(shard: Shard, identifier: str, due: str) -> bool:
+async def reschedule(shard: Shard, message_id: str, due: str) -> bool:
     """Change when a scheduled message is due."""
-    return await shard.transport.perform(calls.reschedule(shard.prefix, identifier, due))
+    return await shard.transport.perform(calls.reschedule(shard.prefix, message_id, due))
 
 
 async def agenda(shard: Shard, start: int = 0, limit: int = 100) -> Agenda:
-    """Read what is scheduled."""
+    """List the scheduled messages."""
     decode = agenda_decoder(JSONCodec())
     return await shard.transport.perform(calls.agenda(shard.prefix, start, limit, decode))
 
 
 async def promote(shard: Shard) -> calls.Turned:
-    """Take a turn that claims nothing."""
+    """Promote due messages by fetching without claiming."""
     return await shard.transport.turn("promoter", [], 0, visibility=30)
 
 
 async def handle_all(shard: Shard, want: int = 50) -> list[Lease]:
-    """Claim and ack until nothing is due, however many turns it takes; return the leases."""
+    """Claim and ack until nothing is due, and return the leases."""
     handled: list[Lease] = []
     finished: list[Settlement] = []
     while True:
-        turned = await shard.transport.turn("worker", finished, want, visibility=60)
-        handled += turned.leases
-        finished = [Settlement.ack(lease) for lease in turned.leases]
-        if not finished and turned.wait_ms != 0:
+        result = await shard.transport.turn("worker", finished, want, visibility=60)
+        handled += result.leases
+        finished = [Settlement.ack(lease) for lease in result.leases]
+        if not finished and result.wait_ms != 0:
             return handled
 
 
 def bodies(leases: Sequence[Lease]) -> list[bytes]:
-    """Return what the leased messages say."""
+    """Return the payloads of the leases."""
     return [lease.payload for lease in leases]
 
 
-def get_due_ms(shard: Shard, identifier: str) -> float | None:
-    """Return the moment at which a scheduled message is due."""
-    return shard.redis.zscore(shard.named("scheduled"), identifier)
+def get_due_ms(shard: Shard, message_id: str) -> float | None:
+    """Return a scheduled message's due time."""
+    return shard.redis.zscore(shard.named("scheduled"), message_id)
 
 
 def stat(shard: Shard, name: str) -> int:
@@ -160,51 +162,51 @@ def stat(shard: Shard, name: str) -> int:
 
 
 def leftover_keys(shard: Shard) -> set[str]:
-    """Return the keys that are neither of the fixed few nor about to expire."""
+    """Return the keys that are neither permanent nor set to expire."""
     expiring = {name for name in shard.names() if name.startswith(("publisher:", "stats:", "deep"))}
     assert all(shard.redis.pttl(shard.named(name)) > 0 for name in expiring)
     return shard.names() - expiring - PERMANENT_KEYS
 
 
-def audit(shard: Shard, found: KeyDump | None = None) -> None:
-    """Fail unless each group stands in one tier, and all counts and records agree."""
-    found = found or KeyDump(shard)
-    groups, locked = found.named("q:"), set(found.named("lock:"))
-    ready = [found.read(f"ready:{tier}") for tier in range(5)]
+def audit(shard: Shard, dump: KeyDump | None = None) -> None:
+    """Assert that each group is in exactly one tier, and that counters and records agree."""
+    dump = dump or KeyDump(shard)
+    groups, locked = dump.named("q:"), set(dump.named("lock:"))
+    ready = [dump.read(f"ready:{tier}") for tier in range(5)]
     now_ms, backlog = shard.now_ms(), dict.fromkeys(range(5), 0)
-    tiers = {group: int(tier) for group, tier in found.read("prio").items()}
+    tiers = {group: int(tier) for group, tier in dump.read("prio").items()}
     for group, elements in groups.items():
         [tier] = [tier for tier in range(5) if group in ready[tier]]
-        assert tiers[group] == tier, f"{group!r} stands in {tier}, not {tiers[group]}"
+        assert tiers[group] == tier, f"{group!r} is in tier {tier}, not {tiers[group]}"
         assert group not in locked or ready[tier][group] > now_ms, f"{group!r} is leased and due"
         backlog[tier] += len(elements)
-    assert set(tiers) == set(groups) | set(found.read("wide"))
+    assert set(tiers) == set(groups) | set(dump.read("wide"))
     assert locked <= set(groups)
     assert sum(map(len, ready)) == len(groups)
-    counted = {int(tier): int(count) for tier, count in found.read("backlog").items()}
+    counted = {int(tier): int(count) for tier, count in dump.read("backlog").items()}
     assert dict.fromkeys(range(5), 0) | counted == backlog
-    data, in_place = found.read("scheduled:data"), found.read("scheduled:held")
-    assert set(found.read("scheduled")) == set(data) | set(in_place)
-    assert not set(data) & set(in_place)
-    _audit_wide_groups(found, set(groups), locked)
+    data, held_ids = dump.read("scheduled:data"), dump.read("scheduled:held")
+    assert set(dump.read("scheduled")) == set(data) | set(held_ids)
+    assert not set(data) & set(held_ids)
+    _audit_concurrent_groups(dump, set(groups), locked)
 
 
-def _audit_wide_groups(found: KeyDump, groups: set[bytes], locked: set[bytes]) -> None:
-    """Fail unless what was started of wide groups has a place, and they all have messages."""
-    started, widths = {group for group in groups if split_slot(group)[1]}, set(found.read("wide"))
-    placed: dict[bytes, float] = {}
-    for group, places in found.named("places:").items():
+def _audit_concurrent_groups(dump: KeyDump, groups: set[bytes], locked: set[bytes]) -> None:
+    """Assert that every subgroup has a slot, and that no concurrent group is empty."""
+    started, widths = {group for group in groups if split_slot(group)[1]}, set(dump.read("wide"))
+    all_slots: dict[bytes, float] = {}
+    for group, slots in dump.named("places:").items():
         assert group in widths
-        placed |= places
-    assert set(placed) == started
-    assert all(placed[group] == 1 for group in started & locked), "leased without a place"
+        all_slots |= slots
+    assert set(all_slots) == started
+    assert all(all_slots[group] == 1 for group in started & locked), "leased without a slot"
     assert widths <= {split_slot(group)[0] for group in groups}
-    flags = found.read("paused").get(b"", b"").split()
+    flags = dump.read("paused").get(b"", b"").split()
     assert (b"wide" in flags) == bool(widths)
 
 
 class KeyDump:
-    """What a shard's keys held at one moment."""
+    """A snapshot of a shard's keys."""
 
     def __init__(self, shard: Shard) -> None:
         start = f"{shard.prefix}:"
@@ -212,11 +214,11 @@ class KeyDump:
         self._content = {name.removeprefix(start): content for name, (_, content, _) in dump}
 
     def read(self, name: str) -> dict[bytes, Any]:
-        """Return a hash or a sorted set, empty where there is none."""
+        """Return a hash or sorted set, or an empty dict if the key doesn't exist."""
         return self._content.get(name, {})
 
     def named(self, kind: str) -> dict[bytes, Any]:
-        """Return the content of all keys of one kind, by group."""
+        """Return the values of all keys that start with `kind`, by group."""
         return {
             name.removeprefix(kind).encode(errors="surrogateescape"): content
             for name, content in self._content.items()

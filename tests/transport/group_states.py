@@ -1,4 +1,4 @@
-"""How does a test bring a group into a state, and see that a shard is in order?"""
+"""Helpers to put a group in a given state and to check a shard's invariants."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ STATES = ("due", "parked", "leased", "leased, then paused", "paused", "halted")
 async def create_group_in_state(
     shard: Shard, state: str, *, messages: int = 1, tier: int = 0
 ) -> list[str]:
-    """Publish messages to `group` and bring it into a state; return the messages' ids."""
+    """Publish to `group`, put it in `state`, and return the message ids."""
     bodies = [b"%d" % number for number in range(messages)]
     ids = await shard.publish("group", *bodies, priority=tier)
     if state in ("parked", "leased", "leased, then paused", "halted"):
-        # Of all groups that are due this must be the next.
+        # Make sure that this group is claimed next.
         shard.redis.zadd(shard.keys.ready(tier), {"group": 1})
         lease = await shard.transport.claim("worker", 60)
         assert lease.group == "group"
@@ -32,25 +32,25 @@ async def create_group_in_state(
 
 
 def check(shard: Shard) -> None:
-    """Hold a shard against the invariants that every script keeps."""
-    depths = {name: shard.depth(name) for name in _named(shard, "q:")}
-    locks = _named(shard, "lock:")
+    """Assert the invariants that every script must preserve."""
+    depths = {name: shard.depth(name) for name in _group_names(shard, "q:")}
+    locks = _group_names(shard, "lock:")
     held = {group.decode() for group in shard.redis.hkeys(shard.named("paused"))}
     tiers: dict[str, int] = {}
     for group in depths:
         tier, score = shard.place(group)
         tiers[group] = tier
         assert shard.redis.hget(shard.named("prio"), group) == b"%d" % tier
-        assert (score == float("inf")) == (group in held), f"{group!r} is held, or is not"
+        assert (score == float("inf")) == (group in held), f"{group!r} has the wrong score"
         if group in locks and group not in held:
-            # fakeredis reads the clock anew for each command of a script.
+            # fakeredis reads the clock again for each command of a script.
             assert score == pytest.approx(
                 shard.expiry(shard.keys.lock(group)), abs=shard.clock_tolerance_ms
             )
     assert locks <= set(depths), "a lock without messages"
     for name in ("prio", "attempts", "failures", "errors", "holders"):
         groups = {group.decode() for group in shard.redis.hkeys(shard.named(name))}
-        assert groups <= set(depths), f"{name} knows groups without messages"
+        assert groups <= set(depths), f"{name} has entries for groups without messages"
     counted = {int(t): int(n) for t, n in shard.redis.hgetall(shard.named("backlog")).items()}
     for tier in range(5):
         members = {name.decode() for name in shard.redis.zrange(shard.keys.ready(tier), 0, -1)}
@@ -58,5 +58,5 @@ def check(shard: Shard) -> None:
         assert counted.get(tier, 0) == sum(depths[group] for group in members)
 
 
-def _named(shard: Shard, kind: str) -> set[str]:
+def _group_names(shard: Shard, kind: str) -> set[str]:
     return {name.removeprefix(kind) for name in shard.names() if name.startswith(kind)}

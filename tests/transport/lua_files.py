@@ -1,4 +1,4 @@
-"""What do the Lua files, their headers and their README say?"""
+"""Helpers to parse the Lua sources, their headers and their README."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Header(NamedTuple):
     fixed: tuple[str, ...]
     """The names of ARGV[1], ARGV[2], …"""
     repeated: tuple[str, ...]
-    """The names of what follows once per item."""
+    """The names of the arguments that are repeated for each item."""
     text: str
 
 
@@ -89,17 +89,17 @@ def header(name: str) -> Header:
 
 
 def _repeated(text: str) -> tuple[str, ...]:
-    """Return what `then per item: a, b` names, on the line or indented below it."""
-    found = re.search(r"^then per \w+:(.*)\n((?:  +\w+ .*\n)*)", text, re.MULTILINE)
-    if found is None:
+    """Return the names after `then per item:`, on the same line or indented below it."""
+    match = re.search(r"^then per \w+:(.*)\n((?:  +\w+ .*\n)*)", text, re.MULTILINE)
+    if match is None:
         return ()
-    if on_line := found[1].split(";")[0].strip():
+    if on_line := match[1].split(";")[0].strip():
         return tuple(name.strip() for name in on_line.split(","))
-    return tuple(line.split()[0] for line in found[2].splitlines())
+    return tuple(line.split()[0] for line in match[2].splitlines())
 
 
 def readme() -> str:
-    """Return the README beside the scripts."""
+    """Return the text of lua/README.md."""
     return (LUA / "README.md").read_text("utf-8")
 
 
@@ -111,28 +111,28 @@ def table(heading: str) -> list[list[str]]:
 
 
 def permissions() -> list[str]:
-    """Return the ACL rules for commands that the README names."""
+    """Return the command rules from the README's ACL example."""
     [rules] = re.findall(r"^ACL SETUSER .*?(\+.*)$", readme(), re.MULTILINE)
     return rules.split()
 
 
-def commands_of(part: str) -> set[str]:
-    """Return every command that a script or section names where it sends one."""
-    sending = r'(?:redis\.p?call|read|read_key|try_read)\("(\w+)"'
-    return set(re.findall(sending, read_code(part)))
+def get_commands(part: str) -> set[str]:
+    """Return the commands that a script or section calls by a literal name."""
+    pattern = r'(?:redis\.p?call|read|read_key|try_read)\("(\w+)"'
+    return set(re.findall(pattern, read_code(part)))
 
 
 def commands() -> set[str]:
     """Return every command that a script sends."""
     text = "\n".join(map(read_code, parts()))
-    sent = set().union(*map(commands_of, parts()))
+    sent = set().union(*map(get_commands, parts()))
     sizes = re.search(r"SIZE_COMMANDS = \{(.*?)\n\}", text, re.DOTALL)
     by_table = set(re.findall(r'= "([A-Z]+)"', sizes[1] if sizes else ""))
     return sent | by_table | set(re.findall(r'SIZE_COMMANDS\[\w+\] or "(\w+)"', text))
 
 
 def counters() -> set[str]:
-    """Return every counter that a script keeps."""
+    """Return every counter that the scripts increment."""
     text = "\n".join(map(read_code, parts()))
     by_outcome = re.search(r"COUNTERS = \{(.*?)\}", text, re.DOTALL)
     named = set(re.findall(r'increment_stat\(shard, "(\w+)"', text))
@@ -140,13 +140,13 @@ def counters() -> set[str]:
 
 
 def own_keys(script: str) -> list[str]:
-    """Return the shard's own keys that a script says it uses."""
-    opened = re.search(r"open_shard\(KEYS\[1\], \{(.*?)\}\)", read(script), re.DOTALL)
-    return re.findall(r'"([^"]+)"', opened[1]) if opened else []
+    """Return the shard-level keys that a script passes to `open_shard`."""
+    match = re.search(r"open_shard\(KEYS\[1\], \{(.*?)\}\)", read(script), re.DOTALL)
+    return re.findall(r'"([^"]+)"', match[1]) if match else []
 
 
 def keys_in_code() -> set[str]:
-    """Return every key that the code names, as the README writes them."""
+    """Return every key used in the Lua code, in the README's notation."""
     names = {name for script in script_names() for name in own_keys(script)} - {"minute"}
     text = "\n".join(map(read_code, parts()))
     names |= set(re.findall(r'":(\w+)"', text))

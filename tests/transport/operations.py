@@ -1,4 +1,4 @@
-"""Which operations does a transport have, and how is each made ready to be performed?"""
+"""Every transport operation with the setup it needs, for table-driven tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.transport.shards import Shard, envelope
 
 Operation = Callable[[Shard], Awaitable[object]]
 Prepare = Callable[[Shard], Awaitable[Operation]]
-TICKED = envelope("group")._replace(topic="reports")
+PERIODIC_MESSAGE = envelope("group")._replace(topic="reports")
 
 
 async def _leased(shard: Shard) -> Lease:
@@ -52,12 +52,12 @@ async def _renew(shard: Shard) -> Operation:
 
 async def _turn(shard: Shard) -> Operation:
     await shard.publish_many([(f"group-{number}", b"1", number % 5) for number in range(100)])
-    turned = await shard.transport.turn("worker", [], 50, visibility=30)
-    finished = [Settlement.ack(lease) for lease in turned.leases]
+    result = await shard.transport.turn("worker", [], 50, visibility=30)
+    finished = [Settlement.ack(lease) for lease in result.leases]
     return lambda shard: shard.transport.turn("worker", finished, 50, visibility=30)
 
 
-async def _turn_with_a_batch(shard: Shard) -> Operation:
+async def _fetch_batch(shard: Shard) -> Operation:
     await shard.publish("batch", b"1", b"2", priority=4)
     urgent = Preference(min_tier=4)
     return lambda shard: shard.transport.turn(
@@ -65,16 +65,16 @@ async def _turn_with_a_batch(shard: Shard) -> Operation:
     )
 
 
-async def _turn_that_sets_a_group_aside(shard: Shard) -> Operation:
+async def _fetch_dead_letter_group(shard: Shard) -> Operation:
     await shard.publish("doomed", b"1", b"2", b"3", priority=4)
     urgent = Preference(min_tier=4)
-    turned = await shard.transport.turn("worker", [], 50, visibility=30, preference=urgent)
-    [lease] = [lease for lease in turned.leases if lease.group == "doomed"]
-    ends = [Settlement.dead_group(lease, "why")]
-    return lambda shard: shard.transport.turn("worker", ends, 0, visibility=30)
+    result = await shard.transport.turn("worker", [], 50, visibility=30, preference=urgent)
+    [lease] = [lease for lease in result.leases if lease.group == "doomed"]
+    settlements = [Settlement.dead_group(lease, "why")]
+    return lambda shard: shard.transport.turn("worker", settlements, 0, visibility=30)
 
 
-async def _turn_under_a_rate(shard: Shard) -> Operation:
+async def _fetch_rate_limited(shard: Shard) -> Operation:
     await shard.publish("rated", priority=4)
     rates = Rates(group=Rate(60_000_000))
     return lambda shard: shard.transport.turn(
@@ -82,25 +82,25 @@ async def _turn_under_a_rate(shard: Shard) -> Operation:
     )
 
 
-def _for_a_wide_group() -> list[Envelope]:
+def _concurrent_envelopes() -> list[Envelope]:
     return [Envelope(new_id(), "wide", 4, b"1", EnvelopeOptions(width=2)) for _ in range(3)]
 
 
-async def _claim_from_a_wide_group(shard: Shard) -> Operation:
-    await shard.transport.publish_envelopes(_for_a_wide_group())
+async def _claim_concurrent(shard: Shard) -> Operation:
+    await shard.transport.publish_envelopes(_concurrent_envelopes())
     return lambda shard: shard.transport.turn(
         "worker", [], 50, visibility=30, preference=Preference(min_tier=4)
     )
 
 
 async def _cancel(shard: Shard) -> Operation:
-    [identifier] = await send(shard, held("held"))
-    return lambda shard: shard.transport.perform(calls.cancel(shard.prefix, identifier))
+    [message_id] = await send(shard, held("held"))
+    return lambda shard: shard.transport.perform(calls.cancel(shard.prefix, message_id))
 
 
 async def _reschedule(shard: Shard) -> Operation:
-    [identifier] = await send(shard, held("held"))
-    call = calls.reschedule(shard.prefix, identifier, "+5000")
+    [message_id] = await send(shard, held("held"))
+    call = calls.reschedule(shard.prefix, message_id, "+5000")
     return lambda shard: shard.transport.perform(call)
 
 
@@ -115,7 +115,7 @@ async def _release(shard: Shard) -> Operation:
 
 
 async def _dead_letters(shard: Shard) -> list[str]:
-    """Set two messages aside; return the entry ids of their letters."""
+    """Dead-letter two messages and return their entry ids."""
     for _ in range(2):
         await shard.transport.settle(Settlement.dead(await _leased(shard), "why"))
     return [entry.decode() for entry, _ in shard.redis.xrange(shard.named("dead"))]
@@ -156,7 +156,7 @@ def _simple(operation: Operation) -> Prepare:
     return prepare
 
 
-def _performing(build: Callable[[str], calls.ScriptCall[object]]) -> Prepare:
+def _script_call(build: Callable[[str], calls.ScriptCall[object]]) -> Prepare:
     return _simple(lambda shard: shard.transport.perform(build(shard.prefix)))
 
 
@@ -185,7 +185,7 @@ OPERATIONS: dict[str, Prepare] = {
     ),
     "cancel": _cancel,
     "reschedule": _reschedule,
-    "agenda": _performing(lambda prefix: calls.agenda(prefix, 0, 20, len)),
+    "agenda": _script_call(lambda prefix: calls.agenda(prefix, 0, 20, len)),
     "claim": _simple(lambda shard: shard.transport.claim("worker", 30)),
     "ack": _ack,
     "nack": _nack,
@@ -193,51 +193,53 @@ OPERATIONS: dict[str, Prepare] = {
     "recount": _recount,
     "renew": _renew,
     "turn": _turn,
-    "turn with a batch": _turn_with_a_batch,
-    "turn that sets a group aside": _turn_that_sets_a_group_aside,
-    "turn under a rate": _turn_under_a_rate,
-    "publish to a wide group": _simple(
-        lambda shard: shard.transport.publish_envelopes(_for_a_wide_group())
+    "fetch with a batch": _fetch_batch,
+    "fetch that dead-letters a group": _fetch_dead_letter_group,
+    "fetch with a rate limit": _fetch_rate_limited,
+    "publish to a concurrent group": _simple(
+        lambda shard: shard.transport.publish_envelopes(_concurrent_envelopes())
     ),
-    "claim from a wide group": _claim_from_a_wide_group,
+    "claim from a concurrent group": _claim_concurrent,
     "recover": _recover,
-    "rate": _performing(lambda prefix: calls.rate(prefix, "group", "6000000 1")),
-    "stop": _performing(lambda prefix: calls.stop(prefix, "why")),
-    "start": _performing(calls.start),
-    "trim": _performing(lambda prefix: calls.trim(prefix, max_age_ms=1, max_count=None)),
-    "tick": _performing(lambda prefix: calls.tick(prefix, "every 1s", TICKED, tick_ms=1)),
-    "ticks": _performing(lambda prefix: calls.ticks(prefix, ["reports"])),
-    "pause": _performing(lambda prefix: calls.pause(prefix, "group", "why")),
-    "resume": _performing(lambda prefix: calls.resume(prefix, "group")),
-    "skip": _performing(lambda prefix: calls.skip(prefix, "group", "0" * 32)),
-    "set_tier": _performing(lambda prefix: calls.set_tier(prefix, "group", 3)),
+    "rate": _script_call(lambda prefix: calls.rate(prefix, "group", "6000000 1")),
+    "stop": _script_call(lambda prefix: calls.stop(prefix, "why")),
+    "start": _script_call(calls.start),
+    "trim": _script_call(lambda prefix: calls.trim(prefix, max_age_ms=1, max_count=None)),
+    "tick": _script_call(
+        lambda prefix: calls.tick(prefix, "every 1s", PERIODIC_MESSAGE, tick_ms=1)
+    ),
+    "ticks": _script_call(lambda prefix: calls.ticks(prefix, ["reports"])),
+    "pause": _script_call(lambda prefix: calls.pause(prefix, "group", "why")),
+    "resume": _script_call(lambda prefix: calls.resume(prefix, "group")),
+    "skip": _script_call(lambda prefix: calls.skip(prefix, "group", "0" * 32)),
+    "set_tier": _script_call(lambda prefix: calls.set_tier(prefix, "group", 3)),
     "release": _release,
-    "purge": _performing(lambda prefix: calls.purge(prefix, ["group", "unknown"])),
-    "explain": _performing(lambda prefix: calls.explain(prefix, "group", decode_explanation)),
-    "peek": _performing(lambda prefix: calls.peek(prefix, "group", 0, 20, len)),
+    "purge": _script_call(lambda prefix: calls.purge(prefix, ["group", "unknown"])),
+    "explain": _script_call(lambda prefix: calls.explain(prefix, "group", decode_explanation)),
+    "peek": _script_call(lambda prefix: calls.peek(prefix, "group", 0, 20, len)),
     "letters": _letters,
     "redrive": _redrive,
     "drop": _drop,
     "relay": _relay,
-    "scan_ids": _performing(lambda prefix: calls.scan_ids(prefix, "groups", [("group", "")])),
-    "follow": _performing(lambda prefix: calls.follow(prefix, [("group", "0" * 32)], len)),
-    "submit": _performing(lambda prefix: calls.submit(prefix, "id", "to do")),
-    "jobs": _performing(lambda prefix: calls.jobs(prefix, "", "0", len)),
+    "scan_ids": _script_call(lambda prefix: calls.scan_ids(prefix, "groups", [("group", "")])),
+    "follow": _script_call(lambda prefix: calls.follow(prefix, [("group", "0" * 32)], len)),
+    "submit": _script_call(lambda prefix: calls.submit(prefix, "id", "to do")),
+    "jobs": _script_call(lambda prefix: calls.jobs(prefix, "", "0", len)),
     "advance": _advance,
-    "note": _performing(lambda prefix: calls.note(prefix, {"verb": "pause"})),
-    "actions": _performing(lambda prefix: calls.actions(prefix, "", "+", 20, len)),
+    "note": _script_call(lambda prefix: calls.note(prefix, {"verb": "pause"})),
+    "actions": _script_call(lambda prefix: calls.actions(prefix, "", "+", 20, len)),
     "record": _record,
-    "result": _performing(lambda prefix: calls.result(prefix, "0" * 32)),
-    "heartbeat": _performing(
+    "result": _script_call(lambda prefix: calls.result(prefix, "0" * 32)),
+    "heartbeat": _script_call(
         lambda prefix: calls.heartbeat(prefix, "worker", {"pid": 1}, kept_ms=9000)
     ),
-    "layout": _performing(lambda prefix: calls.layout(prefix, "1 1")),
-    "depart": _performing(lambda prefix: calls.depart(prefix, "worker")),
-    "report": _performing(lambda prefix: calls.report(prefix, [("topic", TopicStats(handled=1))])),
-    "trend": _performing(lambda prefix: calls.trend(prefix, 60, 0, len)),
-    "held": _performing(lambda prefix: calls.held(prefix, "0", 20, decode_held_groups)),
-    "inspect": _performing(lambda prefix: calls.inspect(prefix, 20, snapshot_decoder(20))),
-    "survey": _performing(lambda prefix: calls.survey(prefix, "keys")),
-    "audit": _performing(lambda prefix: calls.audit(prefix, "list", ["group"])),
-    "repair": _performing(lambda prefix: calls.repair(prefix, "group", ["group"])),
+    "layout": _script_call(lambda prefix: calls.layout(prefix, "1 1")),
+    "depart": _script_call(lambda prefix: calls.depart(prefix, "worker")),
+    "report": _script_call(lambda prefix: calls.report(prefix, [("topic", TopicStats(handled=1))])),
+    "trend": _script_call(lambda prefix: calls.trend(prefix, 60, 0, len)),
+    "held": _script_call(lambda prefix: calls.held(prefix, "0", 20, decode_held_groups)),
+    "inspect": _script_call(lambda prefix: calls.inspect(prefix, 20, snapshot_decoder(20))),
+    "survey": _script_call(lambda prefix: calls.survey(prefix, "keys")),
+    "audit": _script_call(lambda prefix: calls.audit(prefix, "list", ["group"])),
+    "repair": _script_call(lambda prefix: calls.repair(prefix, "group", ["group"])),
 }

@@ -1,4 +1,4 @@
-"""What stands between a client and a server and can lose a request or a reply?"""
+"""A TCP proxy that can drop or delay Redis requests and replies."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from typing import Literal, NamedTuple, Self
 Fault = Literal["lose reply", "lose request", "hold request"]
 
 
-class _Planned(NamedTuple):
+class _PlannedFault(NamedTuple):
     fault: Fault
     command: bytes
 
 
 class Proxy:
-    """Passes on what clients send, notes each command, and does the harm it is told to."""
+    """Forwards traffic to a server, recording each command and injecting planned faults."""
 
     def __init__(self, server_port: int) -> None:
         self._server_port = server_port
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"redis://127.0.0.1:{self._listener.getsockname()[1]}/0"
         self.commands: list[str] = []
-        """What clients sent, by name, since the list was last cleared."""
+        """The names of the commands sent since the list was last cleared."""
         self.before_loss: Callable[[], object] = lambda: None
-        """Called when a reply is to be lost, before its client learns of it."""
-        self._planned: deque[_Planned] = deque()
+        """Called when a reply is dropped, before the client is disconnected."""
+        self._planned: deque[_PlannedFault] = deque()
         self._held: list[bytes] = []
         self._closing = False
         self._sockets: list[socket.socket] = []
@@ -37,26 +37,26 @@ class Proxy:
         self._start(self._accept)
 
     def redirect_to(self, server_port: int) -> None:
-        """Lead new connections to another server, as an address does after a failover."""
+        """Route new connections to another server, to simulate a failover."""
         self._server_port = server_port
 
     def lose_reply(self, *, times: int = 1, command: str = "EVALSHA") -> None:
-        """Let the server carry out the next such commands, then cut instead of answering."""
-        self._planned += [_Planned("lose reply", command.encode())] * times
+        """Forward the next matching commands, then disconnect instead of replying."""
+        self._planned += [_PlannedFault("lose reply", command.encode())] * times
 
     def lose_request(self, *, times: int = 1, command: str = "EVALSHA") -> None:
-        """Cut the connection of the next such commands; the server never sees them."""
-        self._planned += [_Planned("lose request", command.encode())] * times
+        """Disconnect on the next matching commands, without forwarding them."""
+        self._planned += [_PlannedFault("lose request", command.encode())] * times
 
     def hold_request(self, *, command: str = "EVALSHA") -> None:
-        """Cut the connection of the next such command and keep what was sent."""
-        self._planned.append(_Planned("hold request", command.encode()))
+        """Disconnect on the next matching command, and save it for `deliver_held()`."""
+        self._planned.append(_PlannedFault("hold request", command.encode()))
 
     def deliver_held(self) -> bytes:
-        """Send what was kept to the server, late; return the beginning of its answer."""
-        with socket.create_connection(("127.0.0.1", self._server_port), timeout=10) as late:
-            late.sendall(self._held.pop(0))
-            return late.recv(65536)
+        """Send a held request to the server and return the start of its reply."""
+        with socket.create_connection(("127.0.0.1", self._server_port), timeout=10) as connection:
+            connection.sendall(self._held.pop(0))
+            return connection.recv(65536)
 
     def __enter__(self) -> Self:
         return self
@@ -69,10 +69,10 @@ class Proxy:
     ) -> None:
         self._closing = True
         with contextlib.suppress(OSError):
-            # The accepting thread looks up once more, and leaves.
+            # Unblock the accept thread so that it exits.
             socket.create_connection(self._listener.getsockname()).close()
-        for each in self._sockets:
-            _cut(each)
+        for connection in self._sockets:
+            _close(connection)
         for thread in self._threads:
             thread.join(10)
         self._listener.close()
@@ -88,18 +88,18 @@ class Proxy:
             if self._closing:
                 client.close()
                 return
-            # A server that is down refuses, and so does the proxy.
+            # If the server is down, close the client's connection.
             with contextlib.suppress(OSError), contextlib.ExitStack() as undo:
                 undo.callback(client.close)
                 server = socket.create_connection(("127.0.0.1", self._server_port))
                 undo.pop_all()
                 self._sockets += (client, server)
-                losing = threading.Event()
-                self._start(self._pass_requests, client, server, losing)
-                self._start(self._pass_replies, client, server, losing)
+                drop_reply = threading.Event()
+                self._start(self._forward_requests, client, server, drop_reply)
+                self._start(self._forward_replies, client, server, drop_reply)
 
-    def _pass_requests(
-        self, client: socket.socket, server: socket.socket, losing: threading.Event
+    def _forward_requests(
+        self, client: socket.socket, server: socket.socket, drop_reply: threading.Event
     ) -> None:
         with contextlib.suppress(OSError), client.makefile("rb") as stream:
             while request := _read_request(stream):
@@ -109,23 +109,23 @@ class Proxy:
                         self._held.append(request)
                     break
                 if fault == "lose reply":
-                    losing.set()
+                    drop_reply.set()
                 server.sendall(request)
-        if not losing.is_set():
-            _cut(client)
-            _cut(server)
+        if not drop_reply.is_set():
+            _close(client)
+            _close(server)
 
-    def _pass_replies(
-        self, client: socket.socket, server: socket.socket, losing: threading.Event
+    def _forward_replies(
+        self, client: socket.socket, server: socket.socket, drop_reply: threading.Event
     ) -> None:
         with contextlib.suppress(OSError):
             while reply := server.recv(65536):
-                if losing.is_set():
+                if drop_reply.is_set():
                     self.before_loss()
                     break
                 client.sendall(reply)
-        _cut(client)
-        _cut(server)
+        _close(client)
+        _close(server)
 
     def _fault_for(self, request: bytes) -> Fault | None:
         command = request.split(b"\r\n", 3)[2].upper()
@@ -136,7 +136,7 @@ class Proxy:
 
 
 def _read_request(stream: object) -> bytes:
-    """Return one whole command as it was sent; nothing at the end of the stream."""
+    """Read one raw command, or return empty bytes at the end of the stream."""
     parts = [stream.readline()]
     for _ in range(int(parts[0][1:] or 0)):
         size = stream.readline()
@@ -144,7 +144,7 @@ def _read_request(stream: object) -> bytes:
     return b"".join(parts)
 
 
-def _cut(connection: socket.socket) -> None:
+def _close(connection: socket.socket) -> None:
     with contextlib.suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)
     connection.close()

@@ -1,4 +1,4 @@
-"""How does a test reach one shard, whatever executor and server it is on?"""
+"""A test wrapper around one shard that works with either transport and any server."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ T = TypeVar("T")
 
 THREADS = 32
 ONE_HOUR = 3600.0
-"""A lease that does not run out under a test, however slow the machine."""
+"""A lease duration that no test outlasts, even on a slow machine."""
 
 
-class InThreads:
-    """A RedisTransport whose every call runs in a thread, so that it is awaited as its twin is."""
+class ThreadedTransport:
+    """Runs a RedisTransport's methods in threads, so that tests can await either transport."""
 
     def __init__(self, transport: RedisTransport) -> None:
         self.unwrapped = transport
@@ -50,18 +50,18 @@ class InThreads:
         return call
 
     async def close(self) -> None:
-        """End the threads, then the connections."""
+        """Shut down the threads, then close the connections."""
         self._threads.shutdown()
         self.unwrapped.close()
 
 
 class Shard:
-    """One shard: a transport to work with and a plain client to look inside."""
+    """A shard with the transport under test and a raw client for inspecting its keys."""
 
     def __init__(self, transport: Any, client: redis.Redis, prefix: str) -> None:
         self.transport = transport
         self.unwrapped = getattr(transport, "unwrapped", transport)
-        """The transport itself, whose settings a test may change."""
+        """The underlying transport, for tests that change its options."""
         self.redis = client
         self.prefix = prefix
         self.keys = ShardKeys(prefix)
@@ -73,15 +73,15 @@ class Shard:
         return 5 + (time.monotonic() - self._created) * 1000
 
     async def publish(self, group: str, *payloads: bytes, priority: int = 0) -> list[str]:
-        """Publish the payloads one after the other; return the messages' ids."""
+        """Publish the payloads in order and return the message ids."""
         return [await self.transport.publish(group, body, priority) for body in payloads or [b"1"]]
 
     async def publish_many(self, messages: Sequence[tuple[str, bytes, int]]) -> list[str]:
-        """Publish (group, payload, tier) by the thousand; return the messages' ids."""
+        """Publish (group, payload, tier) tuples in bulk and return the message ids."""
         envelopes = [envelope(group, body, tier) for group, body, tier in messages]
         for start in range(0, len(envelopes), 1000):
             await self.transport.publish_envelopes(envelopes[start : start + 1000])
-        return [sent.id for sent in envelopes]
+        return [message.id for message in envelopes]
 
     async def claim(self) -> Any:
         """Lease the group that has waited longest; return the lease, or None."""
@@ -95,7 +95,7 @@ class Shard:
         visibility: float = ONE_HOUR,
         **options: Any,
     ) -> Turned:
-        """Settle, and claim what is due."""
+        """Settle deliveries and claim due groups."""
         return await self.transport.turn(
             worker, settlements, want, visibility=visibility, **options
         )
@@ -105,16 +105,16 @@ class Shard:
         return await self.transport.perform(build(self.prefix, *args, **options))
 
     async def count(self, operation: Awaitable[object]) -> dict[str, int]:
-        """Return how often an operation sent each command, its script's among them."""
+        """Count the commands that an operation runs, including those inside scripts."""
         self.redis.config_resetstat()
         await operation
-        told = self.redis.info("commandstats")
-        # The first to count in a minute lets that minute's figures expire.
-        left_out = ("cmdstat_info", "cmdstat_config|resetstat", "cmdstat_expire")
-        return {name: row["calls"] for name, row in told.items() if name not in left_out}
+        stats = self.redis.info("commandstats")
+        # EXPIRE only runs for the first counter update of each minute.
+        excluded = ("cmdstat_info", "cmdstat_config|resetstat", "cmdstat_expire")
+        return {name: row["calls"] for name, row in stats.items() if name not in excluded}
 
     async def follow(self, flow: Generator[ScriptCall[Any], Any, T], reply: Any = None) -> T:
-        """Perform an operation that takes several calls, from its first call or a reply on."""
+        """Run a flow to completion. Pass `reply` to resume one that has already started."""
         try:
             while True:
                 reply = await self.transport.perform(flow.send(reply))
@@ -122,13 +122,13 @@ class Shard:
             return end.value
 
     async def redrive(self, *, to_tail: bool = False) -> int:
-        """Put up to a hundred dead letters back, the oldest first; return how many it were."""
+        """Redrive up to 100 dead letters, oldest first, and return how many were redriven."""
         entries = [entry.decode() for entry, _ in self.redis.xrange(self.named("dead"), count=100)]
         return await self.perform(calls.redrive, entries, to_tail=to_tail)
 
     @contextmanager
     def row(self, name: object) -> Iterator[None]:
-        """Try one row of a table on an empty server; a failure names the row."""
+        """Run one case of a table-driven test on an empty database."""
         self.redis.flushdb()
         with row(name):
             yield
@@ -141,23 +141,23 @@ class Shard:
         return leases
 
     def expire_lease(self, group: str) -> None:
-        """Do what time would: the lock is gone and the deadline has passed."""
+        """Simulate lease expiry by deleting the lock and making the group due."""
         tier, _ = self.place(group)
         self.redis.delete(self.keys.lock(group))
         self.make_due(group, tier)
 
     def make_due(self, group: str, tier: int) -> None:
-        """Move a group's moment into the past."""
+        """Move a group's due time into the past."""
         self.redis.zadd(self.keys.ready(tier), {group: self.now_ms() - 1000})
 
     def place(self, group: str) -> tuple[int, float]:
-        """Return the one tier that a group stands in, and its score there."""
-        found = self.places(group)
-        assert len(found) == 1, f"{group!r} stands in {found}"
-        return found[0]
+        """Return a group's tier and score, asserting that it is in exactly one ready set."""
+        entries = self.places(group)
+        assert len(entries) == 1, f"{group!r} is in {entries}"
+        return entries[0]
 
     def places(self, group: str) -> list[tuple[int, float]]:
-        """Return each tier that a group stands in, with its score there."""
+        """Return (tier, score) for each ready set that contains the group."""
         member = group.encode(errors="surrogateescape")
         scores = [(tier, self.redis.zscore(self.keys.ready(tier), member)) for tier in range(5)]
         return [(tier, score) for tier, score in scores if score is not None]
@@ -172,49 +172,46 @@ class Shard:
         return self.redis.llen(self.keys.fifo(group).encode(errors="surrogateescape"))
 
     def named(self, name: str) -> str:
-        """Return the full name of one of the shard's own keys."""
+        """Return the full name of a shard-level key."""
         return self.keys.named(name)
 
     def names(self) -> set[str]:
         """Return the shard's keys without their prefix."""
-        found = self.redis.keys("*")
+        keys = self.redis.keys("*")
         return {
-            key.decode(errors="surrogateescape").removeprefix(self.prefix + ":") for key in found
+            key.decode(errors="surrogateescape").removeprefix(self.prefix + ":") for key in keys
         }
 
     def dump(self, *, without: str = "") -> dict[str, tuple[str, Any, int]]:
-        """Return everything that the server holds: type, content and expiry of each key.
-
-        What begins with a name may be left out.
-        """
-        left_out = self.named(without).encode() if without else b"-"
+        """Return the type, value and expiry of every key, except those starting with `without`."""
+        excluded = self.named(without).encode() if without else b"-"
         return {
-            key.decode(errors="surrogateescape"): (kind.decode(), _CONTENT[kind](found), expiry)
-            for key, kind, found, expiry in self.redis.eval(READ_ALL, 0)
-            if not key.startswith(left_out)
+            key.decode(errors="surrogateescape"): (kind.decode(), _DECODERS[kind](value), expiry)
+            for key, kind, value, expiry in self.redis.eval(READ_ALL, 0)
+            if not key.startswith(excluded)
         }
 
     def expiry(self, key: str | bytes) -> int:
-        """Return the epoch-ms at which a key expires, -1 for never."""
+        """Return a key's expiry in epoch milliseconds, or -1 if it has none."""
         return self.redis.execute_command("PEXPIRETIME", key)
 
 
 @contextmanager
 def row(name: object) -> Iterator[None]:
-    """Try one row of a table; a failure names the row."""
+    """Run one case of a table-driven test, adding its name to any failure."""
     try:
         yield
     except BaseException as error:
-        error.add_note(f"in the row {name!r}")
+        error.add_note(f"Test case: {name!r}")
         raise
 
 
 async def until(attempt: Callable[[], Awaitable[Any]], *, seconds: float = 20.0) -> Any:
-    """Return the first answer of an attempt that is true; raise TimeoutError without one."""
+    """Poll `attempt` and return its first truthy result, or raise TimeoutError."""
     async with asyncio.timeout(seconds):
         while True:
-            if answer := await attempt():
-                return answer
+            if result := await attempt():
+                return result
             await asyncio.sleep(0.01)
 
 
@@ -224,11 +221,11 @@ def envelope(group: str, body: bytes = b"1", tier: int = 0) -> Envelope:
 
 
 @contextmanager
-def open_client(url: str, *, emptied: bool = True) -> Iterator[redis.Redis]:
-    """Give a plain client of a server, which is emptied first."""
+def open_client(url: str, *, flush: bool = True) -> Iterator[redis.Redis]:
+    """Yield a redis-py client, flushing the database first by default."""
     client = redis.Redis.from_url(url, retry=None)
     try:
-        if emptied:
+        if flush:
             client.flushdb()
         yield client
     finally:
@@ -237,12 +234,12 @@ def open_client(url: str, *, emptied: bool = True) -> Iterator[redis.Redis]:
 
 @asynccontextmanager
 async def open_transport(mode: str, url: str, prefix: str, **options: Any) -> AsyncIterator[Any]:
-    """Give a transport to a server by URL, to be awaited whichever executor it is."""
-    with contextmanager(_handed_in)(mode, url) as client:
+    """Yield a sync or async transport for a URL. Either way, its methods are awaitable."""
+    with contextmanager(_project_client)(mode, url) as client:
         transport: Any = (
             AsyncRedisTransport(client, prefix, **options)
             if mode == "async"
-            else InThreads(RedisTransport(client, prefix, **options))
+            else ThreadedTransport(RedisTransport(client, prefix, **options))
         )
         try:
             yield transport
@@ -251,14 +248,14 @@ async def open_transport(mode: str, url: str, prefix: str, **options: Any) -> As
 
 
 @asynccontextmanager
-async def reach_fake(mode: str, prefix: str) -> AsyncIterator[Shard]:
-    """Give a shard that lives in this process, as users' unit tests have it."""
+async def open_fake_shard(mode: str, prefix: str) -> AsyncIterator[Shard]:
+    """Yield a shard backed by fakeredis."""
     server = fakeredis.FakeServer()
     raw_client = fakeredis.FakeRedis(server=server)
     transport: Any = (
         AsyncRedisTransport(fakeredis.FakeAsyncRedis(server=server), prefix)
         if mode == "async"
-        else InThreads(RedisTransport(fakeredis.FakeRedis(server=server), prefix))
+        else ThreadedTransport(RedisTransport(fakeredis.FakeRedis(server=server), prefix))
     )
     try:
         yield Shard(transport, raw_client, prefix)
@@ -268,18 +265,17 @@ async def reach_fake(mode: str, prefix: str) -> AsyncIterator[Shard]:
 
 
 def load_scripts(client: redis.Redis) -> None:
-    """Have the server know every script, so that no call needs its EVAL fallback."""
+    """Preload all scripts, so that no call falls back to EVAL."""
     for name in scripts.names():
         client.script_load(scripts.load(name).source)
 
 
-def _handed_in(mode: str, url: str) -> Iterator[Any]:
-    # A transport opens connections of its own; this client is only asked where to. Being told
-    # to retry, it would send a turn twice.
+def _project_client(mode: str, url: str) -> Iterator[Any]:
+    # Enable retries on purpose. A transport that inherited them would send a fetch twice.
     errors: list[type[Exception]] = [redis.ConnectionError, redis.TimeoutError]
     if mode == "async":
-        patience = AsyncRetry(ConstantBackoff(0.01), 5)
-        yield redis.asyncio.Redis.from_url(url, retry=patience, retry_on_error=errors)
+        retry = AsyncRetry(ConstantBackoff(0.01), 5)
+        yield redis.asyncio.Redis.from_url(url, retry=retry, retry_on_error=errors)
         return
     client = redis.Redis.from_url(url, retry=Retry(ConstantBackoff(0.01), 5), retry_on_error=errors)
     try:
@@ -303,15 +299,15 @@ end
 return found"""
 
 
-def _by_name(flat: list[bytes]) -> dict[bytes, bytes]:
+def _pairs_to_dict(flat: list[bytes]) -> dict[bytes, bytes]:
     return dict(zip(flat[::2], flat[1::2], strict=True))
 
 
-_CONTENT: dict[bytes, Callable[[Any], Any]] = {
+_DECODERS: dict[bytes, Callable[[Any], Any]] = {
     b"string": bytes,
     b"list": list,
-    b"hash": _by_name,
-    b"zset": lambda flat: {member: float(score) for member, score in _by_name(flat).items()},
+    b"hash": _pairs_to_dict,
+    b"zset": lambda flat: {member: float(score) for member, score in _pairs_to_dict(flat).items()},
     b"set": set,
     b"stream": list,
 }

@@ -1,4 +1,4 @@
-"""How does a test go through a table, and tell every row that failed?"""
+"""Run table-driven tests and report every failing case."""
 
 from __future__ import annotations
 
@@ -7,17 +7,19 @@ from contextlib import AbstractContextManager, contextmanager
 
 import pytest
 
-LONGEST_NAME = 100
+MAX_NAME_LENGTH = 100
 
 
 @contextmanager
 def collect_failures() -> Iterator[Callable[[str], AbstractContextManager[None]]]:
-    """Give a context for each row, which keeps its failure; raise all failures at the end.
+    """Yield a context manager that records a case's failure, and raise all failures at the end.
 
-    with collect_failures() as row:
-        for name, case in CASES.items():
-            with row(name):
-                ...
+    Example::
+
+        with collect_failures() as row:
+            for name, case in CASES.items():
+                with row(name):
+                    ...
     """
     failures: dict[str, BaseException] = {}
 
@@ -26,9 +28,9 @@ def collect_failures() -> Iterator[Callable[[str], AbstractContextManager[None]]
         try:
             yield
         except (Exception, pytest.fail.Exception) as failure:
-            # A name that is no text could not be printed.
-            name = name.encode(errors="backslashreplace").decode()[:LONGEST_NAME]
-            failure.add_note(f"This was the row {name}.")
+            # Escape surrogates, which cannot be printed.
+            name = name.encode(errors="backslashreplace").decode()[:MAX_NAME_LENGTH]
+            failure.add_note(f"Test case: {name}")
             failures[name] = failure
 
     yield row

@@ -15,19 +15,19 @@ from groupqueue.exceptions import InvalidArgument
 from tests.transport.shards import Shard
 
 
-async def test_hands_limits_a_turn_like_free_threads(proxied_shard: Shard):
+async def test_hands_is_alias_of_free_threads(proxied_shard: Shard):
     shard = proxied_shard
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(6)])
     shard.redis.delete(shard.named("wake"))
 
-    turned = await shard.transport.turn("worker", [], 10, visibility=30, hands=0)
+    result = await shard.transport.turn("worker", [], 10, visibility=30, hands=0)
 
-    assert len(turned.leases) == 3
+    assert len(result.leases) == 3
     with pytest.raises(InvalidArgument, match="not both"):
         await shard.transport.turn("worker", [], 1, visibility=30, hands=0, free_threads=0)
 
 
-async def test_min_priority_ignores_lower_tiers_and_leaves_their_hints(proxied_shard: Shard):
+async def test_min_priority_ignores_lower_tiers_and_keeps_wakeup_signals(proxied_shard: Shard):
     wait = proxied_shard.transport.wait_for_hint
     await proxied_shard.publish("low", priority=1)
     assert await wait(0.01, min_priority=2) is False
@@ -49,8 +49,8 @@ def test_renamed_fields_can_be_read_passed_and_replaced():
         lease._replace(place="b", lane="c")
 
     removed = [RemovedMessage("group", "id")]
-    turned = Turned([], [], 0, buried=removed)
-    assert turned.buried == turned.dead_lettered == removed
+    result = Turned([], [], 0, buried=removed)
+    assert result.buried == result.dead_lettered == removed
 
 
 def test_has_options():

@@ -1,6 +1,6 @@
-"""Do connections end with the event loop or the process's wish, and come back when needed?
+"""Tests for closing connections, explicitly and at event loop shutdown.
 
-Each warning is an error here, so that nothing that is left open goes unnoticed.
+Warnings are errors, so a leaked connection fails the test.
 """
 
 from __future__ import annotations
@@ -17,37 +17,37 @@ import groupqueue
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from tests.servers import Server, wait_until
 
-OURS = "closing"
+CLIENT_NAME = "closing"
 
 
 @pytest.fixture
-def named(default_server: Server, settings: Any) -> str:
-    """Have connections to the default queue's server bear a name; return its URL."""
-    url = f"{default_server.url}?client_name={OURS}"
+def named_url(default_server: Server, settings: Any) -> str:
+    """Set a client name on the default queue's connections and return its URL."""
+    url = f"{default_server.url}?client_name={CLIENT_NAME}"
     settings.GROUPQUEUE = {"default": {"CONNECTION": url}}
     return url
 
 
-def is_open(client: redis.Redis, number: int) -> bool:
-    """Say whether so many of our connections are open."""
-    return sum(connected["name"] == OURS for connected in client.client_list()) == number
+def has_connections(client: redis.Redis, count: int) -> bool:
+    """Return whether exactly `count` named connections are open."""
+    return sum(connected["name"] == CLIENT_NAME for connected in client.client_list()) == count
 
 
-async def publish(number: int = 5) -> None:
-    """Publish so much at once, each over a connection of its own."""
-    published = (groupqueue.apublish("topic", n, group=None) for n in range(number))
+async def publish(count: int = 5) -> None:
+    """Publish `count` messages concurrently, each on its own connection."""
+    published = (groupqueue.apublish("topic", n, group=None) for n in range(count))
     await asyncio.gather(*published)
 
 
-def test_connections_end_with_their_event_loop(default_client: redis.Redis, named: str):
+def test_connections_close_with_event_loop(default_client: redis.Redis, named_url: str):
     def run_in_steps() -> None:
-        # As test runners and web servers do it.
+        # Test runners and web servers reuse a loop like this.
         with asyncio.Runner() as runner:
             runner.run(publish())
-            assert not is_open(default_client, 0)
+            assert not has_connections(default_client, 0)
             runner.run(publish())
 
-    async def break_off() -> None:
+    async def exit_with_pending_task() -> None:
         asyncio.get_running_loop().create_task(publish())
         await publish(1)
 
@@ -55,45 +55,47 @@ def test_connections_end_with_their_event_loop(default_client: redis.Redis, name
         lambda: asyncio.run(publish()),
         async_to_sync(groupqueue.get_queue().asnapshot),
         run_in_steps,
-        lambda: asyncio.run(break_off()),
+        lambda: asyncio.run(exit_with_pending_task()),
     ):
         run()
-        wait_until(lambda: is_open(default_client, 0), "the end of all connections")
+        wait_until(lambda: has_connections(default_client, 0), "all connections to close")
     gc.collect()
 
 
-async def test_a_transport_of_the_callers_own_is_closed_as_well(
-    default_client: redis.Redis, named: str, queue_prefix: str
+async def test_user_created_transport_closes_with_event_loop(
+    default_client: redis.Redis, named_url: str, queue_prefix: str
 ):
     def use_in_a_loop() -> None:
-        transport = AsyncRedisTransport(redis.asyncio.Redis.from_url(named), queue_prefix)
+        transport = AsyncRedisTransport(redis.asyncio.Redis.from_url(named_url), queue_prefix)
         for _ in range(2):
             asyncio.run(transport.publish("group", b"1"))
 
     await asyncio.to_thread(use_in_a_loop)
 
-    wait_until(lambda: is_open(default_client, 0), "the end of all connections")
+    wait_until(lambda: has_connections(default_client, 0), "all connections to close")
 
 
-async def test_connections_can_be_closed_and_come_back(default_client: redis.Redis, named: str):
+async def test_connections_reopen_after_close(default_client: redis.Redis, named_url: str):
     for _ in range(2):
         await asyncio.to_thread(groupqueue.publish, "topic", 1, group="group")
         await publish(2)
-        assert not is_open(default_client, 0)
+        assert not has_connections(default_client, 0)
 
         groupqueue.close()
-        wait_until(lambda: is_open(default_client, 2), "the end of the sync connection")
+        wait_until(lambda: has_connections(default_client, 2), "the sync connection to close")
         await groupqueue.aclose()
-        wait_until(lambda: is_open(default_client, 0), "the end of all connections")
+        wait_until(lambda: has_connections(default_client, 0), "all connections to close")
 
 
-async def test_connections_of_former_settings_are_closed(
-    default_client: redis.Redis, named: str, settings: Any
+async def test_settings_change_closes_old_connections(
+    default_client: redis.Redis, named_url: str, settings: Any
 ):
     await publish(3)
-    settings.GROUPQUEUE = {"default": {"CONNECTION": named, "ARRIVAL": "front"}}
+    settings.GROUPQUEUE = {"default": {"CONNECTION": named_url, "ARRIVAL": "front"}}
 
     await publish(1)
 
-    await asyncio.to_thread(wait_until, lambda: is_open(default_client, 1), "one connection")
+    await asyncio.to_thread(
+        wait_until, lambda: has_connections(default_client, 1), "one connection"
+    )
     await groupqueue.aclose()

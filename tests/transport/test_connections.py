@@ -1,4 +1,4 @@
-"""Does the setting CONNECTION lead to the right server, once per process and event loop?"""
+"""Tests for resolving the CONNECTION setting and caching transports."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ from tests.transport.shards import row
 
 
 def configured(connection: object, **keys: object) -> Any:
-    """Give the settings a queue of that connection."""
+    """Override the default queue's settings."""
     return override_settings(GROUPQUEUE={"default": {"CONNECTION": connection, **keys}})
 
 
 @pytest.fixture(autouse=True)
-def _forgotten() -> Iterator[None]:
+def _reset_transports() -> Iterator[None]:
     yield
     connections.reset_transports()
 
 
 def make_client() -> redis.Redis:
-    """Stand for a project's own factory."""
+    """A valid client factory."""
     return redis.Redis(host="made.invalid", port=7, db=2)
 
 
 def make_text() -> str:
-    """Stand for a factory that is none."""
+    """An invalid factory that returns a URL instead of a client."""
     return "redis://localhost"
 
 
 ready_client = redis.Redis(host="ready.invalid", port=8)
-HERE = "tests.transport.test_connections"
+MODULE = "tests.transport.test_connections"
 CACHES = {
     "default": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"},
     "queue": {
@@ -58,41 +58,41 @@ CACHES = {
 }
 
 
-def test_a_connection_leads_to_its_server_and_no_password_is_shown():
-    for connection, where in (
+def test_location_resolves_connection_and_hides_password():
+    for connection, expected in (
         ("redis://here.invalid:7001/3", "redis://here.invalid:7001/3"),
         ("redis://user:secret@here.invalid/1", "redis://here.invalid:6379/1"),
         ("unix:///run/x.sock?db=4", "unix:///run/x.sock?db=4"),
-        (f"{HERE}.make_client", "redis://made.invalid:7/2"),
-        (f"{HERE}.ready_client", "redis://ready.invalid:8/0"),
+        (f"{MODULE}.make_client", "redis://made.invalid:7/2"),
+        (f"{MODULE}.ready_client", "redis://ready.invalid:8/0"),
         (make_client, "redis://made.invalid:7/2"),
         ("queue", "redis://cache.invalid:7002/5"),
     ):
         with row(connection), override_settings(CACHES=CACHES), configured(connection):
-            assert location("default") == where
+            assert location("default") == expected
 
 
-def test_a_connection_that_leads_nowhere_is_an_error_naming_its_path():
-    for connection, named in (
+def test_invalid_connection_error_names_setting():
+    for connection, pattern in (
         ("redis://here:port/0", "CONNECTION"),
         ("default", "django-redis"),
         ("no_such_cache", "no_such_cache"),
         ("tests.no_such_module.client", "no_such_module"),
-        (f"{HERE}.no_such_name", "no_such_name"),
-        (f"{HERE}.make_text", "redis.Redis"),
+        (f"{MODULE}.no_such_name", "no_such_name"),
+        (f"{MODULE}.make_text", "redis.Redis"),
         (lambda: None, "None"),
     ):
-        with row(named), configured(connection):
-            with pytest.raises(ConfigurationError, match=named) as refusal:
+        with row(pattern), configured(connection):
+            with pytest.raises(ConfigurationError, match=pattern) as excinfo:
                 new_transport("default")
-            assert "GROUPQUEUE['default']['CONNECTION']" in str(refusal.value)
+            assert "GROUPQUEUE['default']['CONNECTION']" in str(excinfo.value)
 
-    for ask in (get_transport, new_transport, location):
+    for function in (get_transport, new_transport, location):
         with pytest.raises(UnknownQueue, match="nowhere"):
-            ask("nowhere")
+            function("nowhere")
 
 
-def test_looking_where_a_queue_lives_and_asking_without_patience_leave_no_connection(
+def test_location_and_fail_fast_calls_do_not_leak_connections(
     default_client: redis.Redis, default_server: Server
 ):
     gc.collect()
@@ -105,15 +105,15 @@ def test_looking_where_a_queue_lives_and_asking_without_patience_leave_no_connec
 
     gc.collect()
     assert len(base._transports) <= alive
-    # Fewer, if one of an earlier test was still on its way out.
+    # There may be fewer if an earlier test's connection was still closing.
     wait_until(lambda: len(default_client.client_list()) <= connected, "no other connections")
 
 
-def test_a_process_has_one_transport_per_queue_until_its_settings_change(
+def test_transport_is_cached_until_settings_change(
     default_client: redis.Redis, default_server: Server
 ):
-    two = {name: {"CONNECTION": default_server.url} for name in ("default", "other")}
-    with override_settings(GROUPQUEUE=two):
+    queues = {name: {"CONNECTION": default_server.url} for name in ("default", "other")}
+    with override_settings(GROUPQUEUE=queues):
         before = get_transport()
         assert before is get_transport("default")
         assert get_transport("other") is not before
@@ -125,7 +125,7 @@ def test_a_process_has_one_transport_per_queue_until_its_settings_change(
         assert default_client.zscore("gq:{default:0}:ready:0", "group") == 0
 
 
-def test_projects_with_a_prefix_each_can_share_a_database(
+def test_prefixes_isolate_projects_in_one_database(
     default_client: redis.Redis, default_server: Server
 ):
     async def publish_from_loop() -> None:
@@ -144,7 +144,7 @@ def test_projects_with_a_prefix_each_can_share_a_database(
     assert all(key.startswith(b"shop-staging:{default:0}:") for key in default_client.keys("*"))
 
 
-def test_each_event_loop_has_a_transport_of_its_own(default_client: redis.Redis):
+def test_async_transport_is_cached_per_event_loop(default_client: redis.Redis):
     seen = []
 
     async def use() -> None:

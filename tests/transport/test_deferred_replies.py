@@ -1,4 +1,4 @@
-"""Can a call be sent now and its reply be awaited later, whatever comes in between?"""
+"""Tests for `RedisTransport.begin()`, which sends a call and reads its reply later."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.transport.shards import ONE_HOUR
 
 @pytest.fixture
 def transport(server: Server, queue_prefix: str) -> Iterator[RedisTransport]:
-    """A transport to a shared server that knows the script."""
+    """A transport for the shared server, with the script already loaded."""
     transport = RedisTransport(redis.Redis.from_url(server.url), queue_prefix)
     begin(transport)()
     yield transport
@@ -29,31 +29,31 @@ def transport(server: Server, queue_prefix: str) -> Iterator[RedisTransport]:
 
 
 def begin(transport: RedisTransport, want: int = 1) -> Callable[[], list[str]]:
-    """Begin a turn; what is returned waits for the groups that it claims."""
+    """Send a fetch and return a function that waits for the claimed groups."""
     call = calls.turn(transport.prefix, "worker", [], want, visibility_ms=3_600_000)
-    answer = transport.begin(call)
-    return lambda: [lease.group for lease in answer().leases]
+    get_reply = transport.begin(call)
+    return lambda: [lease.group for lease in get_reply().leases]
 
 
 def claimable(transport: RedisTransport) -> list[str]:
-    """Return the groups that a call claims which is made as a whole."""
-    turned = transport.turn("another", [], 5, visibility=ONE_HOUR)
-    return [lease.group for lease in turned.leases]
+    """Claim groups with a regular blocking call and return their names."""
+    result = transport.turn("another", [], 5, visibility=ONE_HOUR)
+    return [lease.group for lease in result.leases]
 
 
-def test_what_was_sent_is_done_before_its_reply_is_awaited(transport: RedisTransport):
+def test_call_runs_before_reply_is_read(transport: RedisTransport):
     for group in ("a", "b", "c"):
         transport.publish(group, b"1")
 
-    answers = [begin(transport) for _ in range(3)]
+    pending = [begin(transport) for _ in range(3)]
 
-    # A call in between has a connection of its own.
+    # An intervening call uses a separate connection.
     assert claimable(transport) == []
-    # Each reply goes to its caller, in whatever order they ask.
-    assert sorted(answer() for answer in reversed(answers)) == [["a"], ["b"], ["c"]]
+    # Replies can be read in any order.
+    assert sorted(get_reply() for get_reply in reversed(pending)) == [["a"], ["b"], ["c"]]
 
 
-def test_a_reply_that_is_never_awaited_is_no_other_callers(transport: RedisTransport):
+def test_unread_reply_does_not_affect_later_calls(transport: RedisTransport):
     transport.publish("a", b"1")
     begin(transport)
 
@@ -66,41 +66,39 @@ def test_leases_can_be_decoded_later(transport: RedisTransport):
     transport.publish("a", b"body", priority=3)
     call = calls.turn(transport.prefix, "worker", [], 1, visibility_ms=60_000, decode_leases=False)
 
-    turned = transport.begin(call)()
+    result = transport.begin(call)()
 
-    assert turned.leases == []
-    [row] = turned.rows
+    assert result.leases == []
+    [row] = result.rows
     lease = calls.decode_lease(row)
     assert (lease.group, lease.payload, lease.priority) == ("a", b"body", 3)
     assert calls.decode_token(row) == lease.token
 
 
-def test_a_server_that_does_not_know_the_script_is_sent_it(transport: RedisTransport):
+def test_unknown_script_falls_back_to_eval(transport: RedisTransport):
     transport.publish("a", b"1")
     transport.client.script_flush()
 
     assert begin(transport)() == ["a"]
 
 
-def test_an_error_comes_with_the_answer(transport: RedisTransport, tmp_path: Path):
+def test_errors_are_raised_when_reply_is_read(transport: RedisTransport, tmp_path: Path):
     transport.client.set(f"{transport.prefix}:holders", "a string")
-    answer = begin(transport)
+    get_reply = begin(transport)
     with pytest.raises(WrongKeyType):
-        answer()
+        get_reply()
 
     (tmp_path / "file").touch()
     for client in (
         redis.Redis(port=free_port()),
-        embedded_client(tmp_path / "file" / "in which there can be no server"),
+        embedded_client(tmp_path / "file" / "impossible-directory"),
     ):
-        answer = begin(RedisTransport(client, "gq:{default:0}"))
+        get_reply = begin(RedisTransport(client, "gq:{default:0}"))
         with pytest.raises(ServerUnavailable):
-            answer()
+            get_reply()
 
 
-def test_a_server_that_comes_back_is_asked_over_the_same_connection(
-    spare_server: Server, queue_prefix: str
-):
+def test_connection_is_reused_after_server_restart(spare_server: Server, queue_prefix: str):
     transport = RedisTransport(redis.Redis.from_url(spare_server.url), queue_prefix)
     begin(transport)()
     spare_server.kill()
@@ -110,11 +108,11 @@ def test_a_server_that_comes_back_is_asked_over_the_same_connection(
     spare_server.start()
 
     assert begin(transport)() == []
-    assert len(transport.client.client_list()) <= 2  # this question has one of its own
+    assert len(transport.client.client_list()) <= 2  # CLIENT LIST uses a second connection.
     transport.close()
 
 
-def test_a_call_that_is_broken_off_while_it_is_sent_costs_no_connection(
+def test_interrupted_send_does_not_leak_connection(
     transport: RedisTransport, monkeypatch: pytest.MonkeyPatch
 ):
     connections = len(transport.client.client_list())
@@ -133,9 +131,9 @@ def test_a_call_that_is_broken_off_while_it_is_sent_costs_no_connection(
     wait_until(lambda: len(transport.client.client_list()) <= connections, "no other connections")
 
 
-def test_failure_10_a_call_whose_reply_was_lost_is_not_repeated(proxy: Proxy, queue_prefix: str):
+def test_failure_10_lost_reply_is_not_retried(proxy: Proxy, queue_prefix: str):
     transport = RedisTransport(redis.Redis.from_url(proxy.url), queue_prefix)
-    begin(transport)()  # from now on the server knows the script
+    begin(transport)()  # Loads the script.
     transport.publish("a", b"1")
     proxy.commands.clear()
     proxy.lose_reply()
@@ -149,7 +147,7 @@ def test_failure_10_a_call_whose_reply_was_lost_is_not_repeated(proxy: Proxy, qu
     transport.close()
 
 
-def test_where_no_connection_is_kept_at_hand_the_call_is_made_with_the_answer():
+def test_begin_works_without_direct_connections():
     client: Any = fakeredis.FakeRedis()
     transport = RedisTransport(client, "gq:{default:0}")
     transport.publish("a", b"1")

@@ -1,4 +1,4 @@
-"""Is the embedded server started once, shared, kept alive, and gone with its last user?"""
+"""Tests for the lifecycle of the embedded server."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ if child == 0:
     embedded.release()
     sys.exit()
 os.waitpid(child, 0)
-print("a child has left", flush=True)
+print("child exited", flush=True)
 sys.stdin.readline()
 if os.fork() == 0:
-    print("a child stays", flush=True)
+    print("child running", flush=True)
     sys.stdin.readline()
     sys.exit()
 """
 
-CARELESS_USER = """
+CLOSES_DESCRIPTORS = """
 import os, sys
 from pathlib import Path
 from groupqueue.transport.embedded import ensure_running
@@ -61,7 +61,7 @@ sys.stdin.readline()
 
 
 class Process:
-    """Another process of the project, told what to do through its pipes."""
+    """A subprocess that uses the server and is controlled through its pipes."""
 
     def __init__(self, program: str, directory: Path) -> None:
         self._popen = subprocess.Popen(
@@ -71,44 +71,44 @@ class Process:
             text=True,
         )
 
-    def answer(self) -> str:
-        """Return its next line, which it prints once it is ready."""
+    def read_line(self) -> str:
+        """Wait for the next line of output."""
         assert self._popen.stdout is not None
         return self._popen.stdout.readline().strip()
 
-    def go_on(self) -> None:
-        """Let it do what comes next."""
+    def advance(self) -> None:
+        """Advance the process to its next step."""
         assert self._popen.stdin is not None
         self._popen.stdin.write("\n")
         self._popen.stdin.flush()
 
     def wait(self) -> None:
-        """Return when the process itself has ended; its children may live on."""
+        """Wait for the process to exit. Its children may keep running."""
         self._popen.wait()
 
-    def leave(self) -> None:
-        """Let it end in good order."""
+    def stop(self) -> None:
+        """Tell the process to exit cleanly."""
         self._popen.communicate("\n")
 
     def kill(self) -> None:
-        """End it without a chance to clean up."""
+        """Kill the process without letting it clean up."""
         self._popen.kill()
         self._popen.communicate()
 
 
 @pytest.fixture
 def directory(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
-    """A data directory whose server has ended when the test ends."""
+    """A data directory whose server is stopped at teardown."""
     directory = tmp_path / getattr(request, "param", "server")
     yield directory
     embedded.release()
     if directory.is_dir():
-        wait_until_gone(directory)
+        wait_until_stopped(directory)
 
 
 @pytest.fixture
 def start(directory: Path) -> Iterator[Callable[[str], Process]]:
-    """Start processes that end with the test."""
+    """A factory for processes that are killed at teardown."""
     with ExitStack() as stack:
 
         def start(program: str = USER) -> Process:
@@ -120,18 +120,18 @@ def start(directory: Path) -> Iterator[Callable[[str], Process]]:
 
 
 def connect(directory: Path) -> redis.Redis:
-    """Return a client of the server of a directory."""
+    """Return a client for the server in `directory`."""
     return redis.Redis(unix_socket_path=str(embedded.socket_path(directory)), retry=None)
 
 
-def ask(directory: Path, *command: str) -> object:
-    """Return the server's answer to one command."""
+def execute(directory: Path, *command: str) -> object:
+    """Run one command and return its reply."""
     with connect(directory) as client:
         return client.execute_command(*command)
 
 
 def option(directory: Path, name: str) -> str:
-    """Return how the server is configured."""
+    """Return the value of a server option."""
     with connect(directory) as client:
         return client.config_get(name)[name]
 
@@ -142,21 +142,13 @@ def server_pid(directory: Path) -> int:
         return client.info("server")["process_id"]
 
 
-def restarted_since(directory: Path, pid: int) -> bool:
-    """Return whether another server process answers."""
-    try:
-        return server_pid(directory) != pid
-    except redis.RedisError:
-        return False
-
-
-def keeper_pid(directory: Path) -> int:
-    """Return the pid of the process that looks after the server."""
+def daemon_pid(directory: Path) -> int:
+    """Return the pid of the daemon that supervises the server."""
     return int((directory / "keeper.lock").read_text())
 
 
 def is_in_use(directory: Path) -> bool:
-    """Return whether any process holds the server."""
+    """Return whether any process holds a user lock."""
     descriptor = daemon.open_lock(directory / "users.lock")
     try:
         return not daemon.try_lock(descriptor)
@@ -164,101 +156,99 @@ def is_in_use(directory: Path) -> bool:
         os.close(descriptor)
 
 
-def is_gone(directory: Path) -> bool:
-    """Return whether neither server nor keeper is left."""
-    answer = daemon.probe(embedded.socket_path(directory))
-    return answer is daemon.PingResult.ABSENT and not daemon.is_running(directory)
+def is_stopped(directory: Path) -> bool:
+    """Return whether both the server and its daemon have exited."""
+    state = daemon.probe(embedded.socket_path(directory))
+    return state is daemon.PingResult.ABSENT and not daemon.is_running(directory)
 
 
-def wait_until_gone(directory: Path) -> None:
-    wait_until(lambda: is_gone(directory), f"the server of {directory} has ended")
+def wait_until_stopped(directory: Path) -> None:
+    wait_until(lambda: is_stopped(directory), f"the server in {directory} to exit")
 
 
-def test_processes_that_start_at_once_share_a_server_that_ends_with_the_last_of_them(
-    directory, start
-):
+def test_server_is_shared_and_stops_with_last_user(directory, start):
     first, second = start(), start()
-    assert first.answer() == second.answer() == str(embedded.socket_path(directory))
-    assert ask(directory, "SET", "kept", "yes") is True
-    assert log_of_starts(directory) == 1
+    assert first.read_line() == second.read_line() == str(embedded.socket_path(directory))
+    assert execute(directory, "SET", "kept", "yes") is True
+    assert count_starts(directory) == 1
     pid = server_pid(directory)
 
-    first.leave()
+    first.stop()
     assert server_pid(directory) == pid
     second.kill()
-    wait_until_gone(directory)
+    wait_until_stopped(directory)
 
     embedded.ensure_running(directory)
-    assert ask(directory, "GET", "kept") == b"yes"
+    assert execute(directory, "GET", "kept") == b"yes"
 
 
-def test_a_user_who_comes_while_the_server_is_leaving_gets_a_new_one(directory):
+def test_connecting_during_shutdown_starts_new_server(directory):
     for _ in range(3):
         embedded.ensure_running(directory)
-        assert ask(directory, "PING") is True
+        assert execute(directory, "PING") is True
         embedded.release()
 
 
-def test_a_killed_server_comes_back_with_its_data_when_it_is_asked_for(directory):
+def test_killed_server_restarts_with_its_data(directory):
     embedded.ensure_running(directory)
-    ask(directory, "SET", "kept", "yes")
+    execute(directory, "SET", "kept", "yes")
 
     for _ in range(2):
         os.kill(server_pid(directory), signal.SIGKILL)
         embedded.ensure_running(directory)
 
-    assert ask(directory, "GET", "kept") == b"yes"
+    assert execute(directory, "GET", "kept") == b"yes"
 
 
-def test_a_server_whose_keeper_was_killed_gets_a_keeper_again(directory):
+def test_killed_daemon_is_replaced(directory):
     embedded.ensure_running(directory)
-    ask(directory, "SET", "kept", "yes")
-    os.kill(keeper_pid(directory), signal.SIGKILL)
-    wait_until(lambda: not daemon.is_running(directory), "the keeper has ended")
+    execute(directory, "SET", "kept", "yes")
+    os.kill(daemon_pid(directory), signal.SIGKILL)
+    wait_until(lambda: not daemon.is_running(directory), "the daemon to exit")
 
     embedded.ensure_running(directory)
 
     assert daemon.is_running(directory)
-    assert ask(directory, "GET", "kept") == b"yes"
+    assert execute(directory, "GET", "kept") == b"yes"
 
 
-def test_a_terminated_keeper_takes_its_server_along_and_a_removed_directory_is_made_anew(
+def test_terminated_daemon_stops_server_and_directory_is_recreated(
     directory,
 ):
     embedded.ensure_running(directory)
 
-    os.kill(keeper_pid(directory), signal.SIGTERM)
-    wait_until_gone(directory)
+    os.kill(daemon_pid(directory), signal.SIGTERM)
+    wait_until_stopped(directory)
     directory.rename(directory.with_name("moved"))
     embedded.ensure_running(directory)
 
-    assert ask(directory, "DBSIZE") == 0
+    assert execute(directory, "DBSIZE") == 0
 
 
-def test_a_forked_child_is_a_user_of_its_own(directory, start):
+def test_forked_child_holds_its_own_lock(directory, start):
     parent = start(PARENT)
 
-    assert parent.answer() == "a child has left"
+    assert parent.read_line() == "child exited"
     assert is_in_use(directory)
-    parent.go_on()
-    assert parent.answer() == "a child stays"
+    parent.advance()
+    assert parent.read_line() == "child running"
     parent.wait()
     assert is_in_use(directory)
-    assert ask(directory, "PING") is True
+    assert execute(directory, "PING") is True
 
-    parent.leave()  # Its child reads the same pipe.
-    wait_until_gone(directory)
+    parent.stop()  # Its child reads the same pipe.
+    wait_until_stopped(directory)
 
 
-def test_a_process_that_has_closed_all_its_files_takes_hold_again(directory, start):
-    user = start(CARELESS_USER)
+def test_lock_is_reacquired_after_descriptors_are_closed(directory, start):
+    user = start(CLOSES_DESCRIPTORS)
 
-    assert user.answer() == str(embedded.socket_path(directory))
+    assert user.read_line() == str(embedded.socket_path(directory))
 
     assert is_in_use(directory)
 
 
-def test_a_server_that_runs_is_not_started_again_even_if_it_hangs(directory):
+def test_frozen_server_is_not_restarted(directory):
     path = embedded.ensure_running(directory)
     pid = server_pid(directory)
 
@@ -271,7 +261,7 @@ def test_a_server_that_runs_is_not_started_again_even_if_it_hangs(directory):
     assert server_pid(directory) == pid
 
 
-def test_a_lock_that_another_process_keeps_is_named(directory, monkeypatch):
+def test_lock_timeout_names_lock_file(directory, monkeypatch):
     monkeypatch.setattr(embedded, "LOCK_TIMEOUT_SECONDS", 0.1)
     directory.mkdir(mode=0o700)
     for name in ("users.lock", "start.lock"):
@@ -285,32 +275,32 @@ def test_a_lock_that_another_process_keeps_is_named(directory, monkeypatch):
 
 
 @pytest.mark.parametrize("directory", ["server", "d" * 100], ids=["short", "deep"], indirect=True)
-def test_a_removed_socket_comes_back_with_the_data(directory):
+def test_deleted_socket_is_restored_without_data_loss(directory):
     path = embedded.ensure_running(directory)
-    ask(directory, "SET", "kept", "yes")
+    execute(directory, "SET", "kept", "yes")
 
     path.unlink()
     embedded.ensure_running(directory)
 
-    assert ask(directory, "GET", "kept") == b"yes"
+    assert execute(directory, "GET", "kept") == b"yes"
     assert daemon.is_running(directory)
 
 
-def test_a_server_whose_directory_was_removed_makes_way_for_the_next_one(directory):
+def test_server_is_replaced_after_directory_is_removed(directory):
     path = embedded.ensure_running(directory)
     pid = server_pid(directory)
     directory.rename(directory.with_name("moved"))
 
     embedded.ensure_running(directory)
 
-    wait_until(lambda: not is_alive(pid), "the end of the server without a directory")
+    wait_until(lambda: not is_alive(pid), "the old server to exit")
     assert path.exists()
-    assert ask(directory, "PING") is True
-    assert log_of_starts(directory) == 1
+    assert execute(directory, "PING") is True
+    assert count_starts(directory) == 1
 
 
 def is_alive(pid: int) -> bool:
-    """Return whether the process exists and is no zombie."""
+    """Return whether the process exists."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -318,44 +308,42 @@ def is_alive(pid: int) -> bool:
     return True
 
 
-def log_of_starts(directory: Path) -> int:
-    """Return how often a server of the directory has come up."""
+def count_starts(directory: Path) -> int:
+    """Return the number of server starts in the log."""
     return (directory / "valkey.log").read_text().count("Ready to accept connections")
 
 
-def end_everything(directory: Path) -> None:
-    """Kill the server and its keeper, which would start another one."""
-    os.kill(keeper_pid(directory), signal.SIGKILL)
+def kill_server_and_daemon(directory: Path) -> None:
+    """Kill both the server and its daemon."""
+    os.kill(daemon_pid(directory), signal.SIGKILL)
     os.kill(server_pid(directory), signal.SIGKILL)
-    wait_until_gone(directory)
+    wait_until_stopped(directory)
 
 
-def test_a_transport_brings_back_a_server_that_was_killed_together_with_its_keeper(
-    directory, settings
-):
+def test_transport_restarts_killed_server_and_daemon(directory, settings):
     settings.GROUPQUEUE = {"default": {"CONNECTION": f"embedded://{directory}"}}
     transport = get_transport()
     transport.publish("group", b"1")
-    end_everything(directory)
+    kill_server_and_daemon(directory)
 
     transport.publish("group", b"2")
 
-    assert ask(directory, "LLEN", "gq:{default:0}:q:group") == 2
+    assert execute(directory, "LLEN", "gq:{default:0}:q:group") == 2
 
 
-async def test_an_async_transport_brings_it_back_too(directory, settings):
+async def test_async_transport_restarts_killed_server_and_daemon(directory, settings):
     settings.GROUPQUEUE = {"default": {"CONNECTION": f"embedded://{directory}"}}
     transport = get_async_transport()
     await transport.publish("group", b"1")
-    await asyncio.to_thread(end_everything, directory)
+    await asyncio.to_thread(kill_server_and_daemon, directory)
 
     await transport.publish("group", b"2")
     await transport.close()
 
-    assert ask(directory, "LLEN", "gq:{default:0}:q:group") == 2
+    assert execute(directory, "LLEN", "gq:{default:0}:q:group") == 2
 
 
-def test_no_server_is_started_before_the_first_call(directory, settings):
+def test_server_starts_lazily(directory, settings):
     settings.GROUPQUEUE = {"default": {"CONNECTION": f"embedded://{directory}"}}
 
     get_transport()
@@ -376,26 +364,24 @@ def test_directory_and_socket_are_made_private(directory):
         assert stat.S_IMODE(file.stat().st_mode) & 0o077 == 0, file
 
 
-def test_a_directory_of_other_things_is_refused(directory):
+def test_directory_with_unrelated_files_is_rejected(directory):
     directory.mkdir(mode=0o755)
     (directory / "manage.py").touch()
 
-    with pytest.raises(ServerUnavailable, match="holds other files"):
+    with pytest.raises(ServerUnavailable, match="unrelated files"):
         embedded.ensure_running(directory)
 
     assert stat.S_IMODE(directory.stat().st_mode) == 0o755
 
 
-async def test_a_publish_to_a_server_that_cannot_start_stores_nothing_and_says_so(
-    directory, settings, monkeypatch
-):
+async def test_publish_reports_startup_failure(directory, settings, monkeypatch):
     settings.GROUPQUEUE = {"default": {"CONNECTION": f"embedded://{directory}"}}
     directory.mkdir(mode=0o755)
     (directory / "manage.py").touch()
 
-    with pytest.raises(ServerUnavailable, match=r"holds other files.*; nothing was stored$"):
+    with pytest.raises(ServerUnavailable, match=r"unrelated files.*; nothing was stored$"):
         get_transport().publish("group", b"1")
-    with pytest.raises(ServerUnavailable, match=r"holds other files.*; nothing was stored$"):
+    with pytest.raises(ServerUnavailable, match=r"unrelated files.*; nothing was stored$"):
         await get_async_transport().publish("group", b"1")
 
     monkeypatch.setattr(tempfile, "tempdir", f"/tmp/{'t' * 100}")
@@ -405,7 +391,7 @@ async def test_a_publish_to_a_server_that_cannot_start_stores_nothing_and_says_s
     monkeypatch.undo()  # The teardown of `directory` may need the temporary directory.
 
 
-def test_the_server_keeps_every_write_evicts_nothing_and_cuts_its_log(directory):
+def test_persistence_eviction_and_log_truncation(directory):
     directory.mkdir(mode=0o700)
     with (directory / "valkey.log").open("wb") as log:
         log.truncate(daemon.MAX_LOG_BYTES + 1)
@@ -418,7 +404,7 @@ def test_the_server_keeps_every_write_evicts_nothing_and_cuts_its_log(directory)
     assert (directory / "valkey.log").stat().st_size < daemon.MAX_LOG_BYTES
 
 
-def test_a_path_too_long_for_a_socket_gets_a_short_private_one(tmp_path, directory):
+def test_long_socket_path_falls_back_to_private_temp_directory(tmp_path, directory):
     deep = tmp_path / ("d" * 60) / ("e" * 60)
     try:
         path = embedded.ensure_running(deep)
@@ -426,15 +412,15 @@ def test_a_path_too_long_for_a_socket_gets_a_short_private_one(tmp_path, directo
         assert path.is_relative_to(tempfile.gettempdir())
         assert len(os.fsencode(path)) <= embedded.MAX_SOCKET_PATH_BYTES
         assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
-        assert ask(deep, "PING") is True
+        assert execute(deep, "PING") is True
         assert (deep / "appendonlydir").is_dir()
     finally:
         embedded.release()
-        wait_until_gone(deep)
+        wait_until_stopped(deep)
     assert not path.parent.exists()
 
 
-def test_a_socket_directory_that_is_a_link_or_open_to_others_is_refused(tmp_path):
+def test_unsafe_socket_directory_is_rejected(tmp_path):
     deep = tmp_path / ("d" * 60) / ("e" * 60)
     planted = embedded.socket_path(deep).parent
     planted.mkdir(mode=0o700)
@@ -452,8 +438,8 @@ def test_a_socket_directory_that_is_a_link_or_open_to_others_is_refused(tmp_path
         planted.unlink()
 
 
-def test_a_machine_without_a_server_is_told_the_way_out(directory, monkeypatch):
-    for module, name, value, told in [
+def test_missing_binary_error_suggests_fix(directory, monkeypatch):
+    for module, name, value, pattern in [
         (
             embedded.importlib.util,
             "find_spec",
@@ -465,11 +451,11 @@ def test_a_machine_without_a_server_is_told_the_way_out(directory, monkeypatch):
     ]:
         with monkeypatch.context() as patched:
             patched.setattr(module, name, value)
-            with row(name), pytest.raises(ServerUnavailable, match=told):
+            with row(name), pytest.raises(ServerUnavailable, match=pattern):
                 embedded.ensure_running(directory)
 
 
-def test_a_server_that_cannot_start_says_why(directory):
+def test_startup_error_includes_server_log(directory):
     directory.mkdir(mode=0o700)
     (directory / "appendonlydir").write_text("in the way")
 
@@ -477,7 +463,7 @@ def test_a_server_that_cannot_start_says_why(directory):
         embedded.ensure_running(directory)
 
 
-def test_a_url_names_its_directory():
+def test_parse_embedded_url():
     for url, directory in [
         ("embedded:///var/lib/queue", Path("/var/lib/queue")),
         ("embedded://data/queue", Path("data/queue")),
@@ -487,10 +473,10 @@ def test_a_url_names_its_directory():
         assert embedded.parse_embedded_url(url) == directory
 
 
-def test_another_url_is_refused_by_name():
+def test_invalid_url_is_rejected():
     for url in ["embedded://", "redis://localhost", "embedded:/x", "", "embedded://a\0b"]:
         with row(url):
-            with pytest.raises(ConfigurationError) as refusal:
+            with pytest.raises(ConfigurationError) as excinfo:
                 embedded.parse_embedded_url(url)
 
-            assert repr(url) in str(refusal.value)
+            assert repr(url) in str(excinfo.value)

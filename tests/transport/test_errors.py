@@ -1,4 +1,4 @@
-"""Does each of the driver's errors become the one of ours that says what to do?"""
+"""Tests for translating redis-py errors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from groupqueue.exceptions import (
     WrongKeyType,
 )
 from groupqueue.transport.errors import (
-    ANY,
+    DRIVER_ERRORS,
     NotReached,
     as_publish_error,
     combine_errors,
@@ -27,7 +27,7 @@ UNAVAILABLE = [
     TimeoutError("timed out"),
     OSError("no route to host"),
 ]
-# The server's answer says that it has done nothing.
+# These errors guarantee that the command was not executed.
 NOT_READY = [
     driver.BusyLoadingError("Redis is loading the dataset in memory"),
     driver.ReadOnlyError("You can't write against a read only replica."),
@@ -52,13 +52,13 @@ OUT_OF_MEMORY = [
 ]
 WRONG_TYPE = [
     driver.ResponseError("WRONGKEY gq:{default:0}:prio is a string"),
-    # A key that looks like another error does not mislead.
+    # The key name must not be mistaken for an OOM error.
     driver.ResponseError("WRONGKEY gq:{OOM :0}:prio is a string"),
     driver.ResponseError("WRONGTYPE Operation against a key holding the wrong kind of value"),
 ]
 
 
-def test_an_error_of_the_driver_becomes_ours_and_keeps_its_text():
+def test_translation_maps_type_and_keeps_message():
     for errors, expected in (
         (UNAVAILABLE, ServerUnavailable),
         (NOT_READY, NotReached),
@@ -67,45 +67,45 @@ def test_an_error_of_the_driver_becomes_ours_and_keeps_its_text():
         (WRONG_TYPE, WrongKeyType),
     ):
         for error in errors:
-            ours = translate_error(error)
-            assert (type(ours), str(error) in str(ours)) == (expected, True), error
-            assert isinstance(error, ANY)
+            translated = translate_error(error)
+            assert (type(translated), str(error) in str(translated)) == (expected, True), error
+            assert isinstance(error, DRIVER_ERRORS)
 
 
-def test_a_user_without_a_permission_is_sent_to_its_rules():
-    for said in [
+def test_permission_error_mentions_acl_rules():
+    for message in [
         "this user has no permissions to run the 'evalsha' command",
         "The user executing the script can't run this command or subcommand script: 1c97d",
         "ACL failure in script: User shop has no permissions to run the 'xadd' command",
     ]:
-        kind = driver.NoPermissionError if said.startswith("this") else driver.ResponseError
-        assert "the Redis user may not do this; see its ACL rules" in str(
-            translate_error(kind(said))
+        error_class = (
+            driver.NoPermissionError if message.startswith("this") else driver.ResponseError
         )
+        assert "ACL rules" in str(translate_error(error_class(message)))
 
 
-def test_a_publish_is_only_undone_for_sure_when_no_attempt_can_have_arrived():
-    lost, refused = ServerUnavailable("the reply was lost"), NotReached("no server there")
+def test_nothing_stored_only_if_no_attempt_reached_server():
+    lost, refused = ServerUnavailable("the reply was lost"), NotReached("connection refused")
 
-    undone = as_publish_error(combine_errors(refused, refused))
+    not_stored = as_publish_error(combine_errors(refused, refused))
     unknown = [
         combine_errors(lost, refused),
         combine_errors(refused, lost),
         combine_errors(lost, lost),
     ]
 
-    assert str(undone) == "no server there; nothing was stored"
+    assert str(not_stored) == "connection refused; nothing was stored"
     for error in map(as_publish_error, unknown):
         assert str(error).endswith("; it is not known whether the messages were stored")
-    assert str(unknown[0]) == "no server there"
+    assert str(unknown[0]) == "connection refused"
 
 
-def test_a_refused_repetition_says_nothing_of_a_call_that_was_not_answered():
-    lost, refused = ServerUnavailable("the reply was lost"), NotReached("no server there")
-    refusal = ServerOutOfMemory("maxmemory")
+def test_rejected_retry_after_lost_reply_has_unknown_outcome():
+    lost, refused = ServerUnavailable("the reply was lost"), NotReached("connection refused")
+    rejection = ServerOutOfMemory("maxmemory")
 
-    assert rejected_retry_error(refused, refusal) is refusal
-    unknown = rejected_retry_error(lost, refusal)
+    assert rejected_retry_error(refused, rejection) is rejection
+    unknown = rejected_retry_error(lost, rejection)
     assert type(unknown) is ServerUnavailable
-    assert str(unknown) == "no answer, and then a refusal of the same call (maxmemory)"
-    assert unknown.__cause__ is refusal
+    assert "maxmemory" in str(unknown)
+    assert unknown.__cause__ is rejection

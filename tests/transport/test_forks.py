@@ -1,4 +1,4 @@
-"""Can a forked child work, whatever the parent's threads were doing at the fork?"""
+"""Tests for forking while the parent's threads are using groupqueue."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from groupqueue.transport import connections
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server
-from tests.transport.shards import InThreads
+from tests.transport.shards import ThreadedTransport
 
 DEADLINE_SECONDS = 60
 
@@ -48,13 +48,13 @@ def publish_everywhere(group):
     publish("topic", {}, group=group)
     own.publish(group, b"1")
 
-def go_on_publishing(group):
+def publish_forever(group):
     while True:
         publish_everywhere(group)
 
-publish_everywhere("parent")  # imports what it needs, as imports hold locks of their own
+publish_everywhere("parent")  # Trigger lazy imports first, since they hold locks too.
 for number in range(6):
-    threading.Thread(target=go_on_publishing, args=(f"parent-{number}",), daemon=True).start()
+    threading.Thread(target=publish_forever, args=(f"parent-{number}",), daemon=True).start()
 
 pids = []
 for number in range(children):
@@ -65,9 +65,9 @@ for number in range(children):
         os._exit(0)
     pids.append(pid)
 
-give_up_at = time.monotonic() + float(sys.argv[3])
+deadline = time.monotonic() + float(sys.argv[3])
 ended = []
-while len(ended) < children and time.monotonic() < give_up_at:
+while len(ended) < children and time.monotonic() < deadline:
     pid, status = os.waitpid(-1, os.WNOHANG)
     if pid:
         ended.append(status)
@@ -83,70 +83,68 @@ os._exit(0)
 """
 
 
-def test_failure_19_children_forked_while_threads_publish_can_publish(
-    server: Server, redis_client: redis.Redis
-):
+def test_failure_19_fork_while_threads_are_publishing(server: Server, redis_client: redis.Redis):
     children = 10
 
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", PROGRAM, server.url, str(children), str(DEADLINE_SECONDS)],
         capture_output=True,
         text=True,
         check=False,
     )
 
-    assert (done.stdout, done.stderr) == (f"{children}\n", "")
+    assert (result.stdout, result.stderr) == (f"{children}\n", "")
     assert redis_client.llen("gq:{default:0}:q:child") == 2 * children
     assert redis_client.llen("gq:{own:0}:q:child") == children
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 @pytest.mark.parametrize("mode", ["sync", "async"])
-async def test_failure_19_a_forked_child_shares_no_connection_with_its_parent(
+async def test_failure_19_child_does_not_share_parent_connections(
     server: Server, redis_client: redis.Redis, queue_prefix: str, mode: str
 ):
     transport: Any = (
         AsyncRedisTransport(redis.asyncio.Redis.from_url(server.url), queue_prefix)
         if mode == "async"
-        else InThreads(RedisTransport(redis.Redis.from_url(server.url), queue_prefix))
+        else ThreadedTransport(RedisTransport(redis.Redis.from_url(server.url), queue_prefix))
     )
-    bare = getattr(transport, "bare", transport)
+    unwrapped = getattr(transport, "unwrapped", transport)
 
     async def connection_after(body: bytes) -> int:
         await transport.publish("group", body)
-        identifier = bare.client.client_id()
-        return await identifier if mode == "async" else identifier
+        client_id = unwrapped.client.client_id()
+        return await client_id if mode == "async" else client_id
 
-    own = await connection_after(b"parent")
-    reading, writing = os.pipe()
+    parent_id = await connection_after(b"parent")
+    reader, writer = os.pipe()
 
     def work() -> None:
-        # An event loop of a child's own; the parent's belongs to the parent.
+        # The child must not use the parent's event loop.
         gc.collect()
         asyncio.set_event_loop(None)
         asyncio._set_running_loop(None)
         if mode == "sync":
-            bare.publish("group", b"child")
-            os.write(writing, b"%d" % bare.client.client_id())
-            bare.close()
+            unwrapped.publish("group", b"child")
+            os.write(writer, b"%d" % unwrapped.client.client_id())
+            unwrapped.close()
         else:
-            os.write(writing, b"%d" % asyncio.run(connection_after(b"child")))
+            os.write(writer, b"%d" % asyncio.run(connection_after(b"child")))
 
-    assert in_a_child(work) == 0
+    assert run_in_child(work) == 0
 
-    assert int(os.read(reading, 100)) != own
-    os.close(reading)
-    os.close(writing)
-    # Nor has the child's end cost the parent its own.
-    assert await connection_after(b"parent again") == own
+    assert int(os.read(reader, 100)) != parent_id
+    os.close(reader)
+    os.close(writer)
+    # The parent's connection survives the child's exit.
+    assert await connection_after(b"parent again") == parent_id
     await transport.close()
-    # Under one publisher's name the child's call would pass for a repetition of its parent's.
+    # With a shared publisher name, one of the calls would have been dropped as a retry.
     assert redis_client.llen(f"{queue_prefix}:q:group") == 3
     assert len(redis_client.keys(f"{queue_prefix}:publisher:*")) == 2
 
 
-def in_a_child(work: Callable[[], object]) -> int:
-    """Return the exit status of a forked child that did the work."""
+def run_in_child(work: Callable[[], object]) -> int:
+    """Call `work` in a forked child and return its exit status."""
     pid = os.fork()
     if pid == 0:
         try:
@@ -154,8 +152,8 @@ def in_a_child(work: Callable[[], object]) -> int:
         except BaseException:
             os._exit(1)
         os._exit(0)
-    give_up_at = time.monotonic() + DEADLINE_SECONDS
-    while time.monotonic() < give_up_at:
+    deadline = time.monotonic() + DEADLINE_SECONDS
+    while time.monotonic() < deadline:
         ended, status = os.waitpid(pid, os.WNOHANG)
         if ended:
             return status
@@ -165,8 +163,8 @@ def in_a_child(work: Callable[[], object]) -> int:
 
 
 @contextmanager
-def held_by_a_thread(lock: Any) -> Iterator[None]:
-    """Have another thread hold a lock."""
+def held_in_thread(lock: Any) -> Iterator[None]:
+    """Hold a lock in another thread."""
     held, free = threading.Event(), threading.Event()
 
     def hold() -> None:
@@ -185,14 +183,12 @@ def held_by_a_thread(lock: Any) -> Iterator[None]:
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-def test_a_child_does_not_wait_for_a_pool_that_a_thread_of_its_parent_had_locked(
-    server: Server, redis_client: redis.Redis, queue_prefix: str
-):
+def test_fork_while_pool_lock_is_held(server: Server, redis_client: redis.Redis, queue_prefix: str):
     transport = RedisTransport(redis.Redis.from_url(server.url), queue_prefix)
     transport.publish("group", b"parent")
 
-    with held_by_a_thread(transport.client.connection_pool._lock):
-        assert in_a_child(lambda: transport.publish("group", b"child")) == 0
+    with held_in_thread(transport.client.connection_pool._lock):
+        assert run_in_child(lambda: transport.publish("group", b"child")) == 0
 
     transport.publish("group", b"parent again")
     transport.close()
@@ -200,21 +196,21 @@ def test_a_child_does_not_wait_for_a_pool_that_a_thread_of_its_parent_had_locked
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-def test_a_child_does_not_wait_for_a_lock_of_ours_that_a_thread_of_its_parent_held():
+def test_fork_while_transport_cache_lock_is_held():
     connections.reset_transports()
 
-    with held_by_a_thread(connections._lock):
-        assert in_a_child(connections.get_transport) == 0
+    with held_in_thread(connections._lock):
+        assert run_in_child(connections.get_transport) == 0
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-def test_a_child_does_not_wait_for_a_signal_that_a_thread_of_its_parent_was_sending():
+def test_fork_while_signal_lock_is_held():
     def receiver(**_arguments: object) -> None:
-        """Be there, so that the signal is sent."""
+        """The signal is only sent if it has a receiver."""
 
     message_published.connect(receiver)
     try:
-        with held_by_a_thread(message_published.lock):
-            assert in_a_child(lambda: signals.send(message_published, None)) == 0
+        with held_in_thread(message_published.lock):
+            assert run_in_child(lambda: signals.send(message_published, None)) == 0
     finally:
         message_published.disconnect(receiver)

@@ -1,4 +1,4 @@
-"""Does a call whose reply, or request, was lost have one effect, however it is repeated?"""
+"""Tests that a call takes effect only once when its request or reply is lost."""
 
 from __future__ import annotations
 
@@ -22,24 +22,20 @@ TRIES = len(RETRY_DELAYS_SECONDS) + 1
 # Publishing ------------------------------------------------------------------------------
 
 
-async def test_failure_16_a_publish_is_repeated_through_several_losses_and_has_one_effect(
-    proxied_shard: Shard, proxy: Proxy
-):
+async def test_failure_16_retried_publish_is_stored_once(proxied_shard: Shard, proxy: Proxy):
     proxy.lose_reply()
     proxy.lose_request()
     proxy.lose_reply()
 
-    [identifier] = await proxied_shard.publish("group", b"once")
+    [message_id] = await proxied_shard.publish("group", b"once")
 
     assert proxy.commands.count("EVALSHA") == 4
     [element] = proxied_shard.redis.lrange(proxied_shard.keys.fifo("group"), 0, -1)
-    assert element[:32].decode() == identifier
+    assert element[:32].decode() == message_id
     assert proxied_shard.redis.hgetall(proxied_shard.named("backlog")) == {b"0": b"1"}
 
 
-async def test_a_publish_that_stays_without_an_answer_says_that_it_may_have_been_stored(
-    proxied_shard: Shard, proxy: Proxy
-):
+async def test_publish_without_reply_reports_unknown_outcome(proxied_shard: Shard, proxy: Proxy):
     proxy.lose_reply(times=TRIES)
 
     with pytest.raises(ServerUnavailable, match="not known whether the messages were stored"):
@@ -49,9 +45,7 @@ async def test_a_publish_that_stays_without_an_answer_says_that_it_may_have_been
     assert proxied_shard.depth("group") == 1
 
 
-async def test_an_original_that_arrives_after_its_repetition_and_others_has_no_second_effect(
-    proxied_shard: Shard, proxy: Proxy
-):
+async def test_delayed_original_request_is_ignored(proxied_shard: Shard, proxy: Proxy):
     proxy.hold_request()
     await proxied_shard.publish("group", b"1", b"2")
     while lease := await proxied_shard.claim():
@@ -64,7 +58,7 @@ async def test_an_original_that_arrives_after_its_repetition_and_others_has_no_s
     assert stat(proxied_shard, "published") == 2
 
 
-async def test_what_follows_an_unanswered_publish_is_not_taken_for_its_repetition(
+async def test_publish_after_lost_request_is_not_treated_as_retry(
     proxied_shard: Shard, proxy: Proxy
 ):
     await proxied_shard.publish("group", b"before")
@@ -76,7 +70,7 @@ async def test_what_follows_an_unanswered_publish_is_not_taken_for_its_repetitio
     await proxied_shard.publish("group", b"after")
     proxy.deliver_held()
 
-    # The unanswered one may still arrive; neither hides the other.
+    # The delayed request is stored as well: neither is treated as a retry of the other.
     bodies = proxied_shard.redis.lrange(proxied_shard.keys.fifo("group"), 0, -1)
     assert [body[58:] for body in bodies] == [b"before", b"after", b"unanswered"]
 
@@ -84,9 +78,7 @@ async def test_what_follows_an_unanswered_publish_is_not_taken_for_its_repetitio
 # Claiming and settling -------------------------------------------------------------------
 
 
-async def test_failure_09_an_ack_is_sent_again_and_pops_one_message(
-    proxied_shard: Shard, proxy: Proxy
-):
+async def test_failure_09_retried_ack_removes_one_message(proxied_shard: Shard, proxy: Proxy):
     await proxied_shard.publish("group", b"1", b"2", b"3")
     lease = await proxied_shard.claim()
     proxy.lose_request()
@@ -96,17 +88,15 @@ async def test_failure_09_an_ack_is_sent_again_and_pops_one_message(
 
     lease = await proxied_shard.claim()
     proxy.lose_reply()
-    # The repetition cannot tell its first try's success from a lost lease, and says so.
+    # The retry cannot distinguish a successful first attempt from a lost lease.
     with pytest.raises(OutcomeUnknown):
         await proxied_shard.transport.ack(lease)
 
     assert proxied_shard.depth("group") == 1
 
 
-async def test_failure_16_a_settlement_whose_reply_was_lost_has_one_effect(
-    proxied_shard: Shard, proxy: Proxy
-):
-    for name, end in {
+async def test_failure_16_retried_settlement_is_applied_once(proxied_shard: Shard, proxy: Proxy):
+    for name, make_settlement in {
         "acked": Settlement.ack,
         "retried": lambda lease: Settlement.retry(lease, 0, "boom"),
         "released": Settlement.release,
@@ -119,13 +109,13 @@ async def test_failure_16_a_settlement_whose_reply_was_lost_has_one_effect(
             proxy.lose_reply()
 
             with pytest.raises(OutcomeUnknown):
-                await proxied_shard.transport.settle(end(lease))
+                await proxied_shard.transport.settle(make_settlement(lease))
 
             assert stat(proxied_shard, name) == 1
             assert proxied_shard.depth("group") == (2 if name in ("acked", "dead") else 3)
 
 
-async def test_failure_10_a_turn_whose_reply_was_lost_is_not_repeated_and_can_be_recovered(
+async def test_failure_10_lost_fetch_is_recovered_instead_of_retried(
     proxied_shard: Shard, proxy: Proxy
 ):
     await proxied_shard.publish_many(
@@ -154,9 +144,7 @@ async def test_failure_10_a_turn_whose_reply_was_lost_is_not_repeated_and_can_be
     }
 
 
-async def test_a_wait_whose_reply_was_lost_is_an_error_and_the_next_one_works(
-    proxied_shard: Shard, proxy: Proxy
-):
+async def test_wait_recovers_after_lost_reply(proxied_shard: Shard, proxy: Proxy):
     proxy.lose_reply(command="BLPOP")
 
     with pytest.raises(ServerUnavailable):
@@ -165,11 +153,11 @@ async def test_a_wait_whose_reply_was_lost_is_an_error_and_the_next_one_works(
     assert await proxied_shard.transport.wait_for_hint(0.01) is False
 
 
-# What an operator asks for -------------------------------------------------------------------
+# Operator actions -------------------------------------------------------------------
 
 
-async def asked_for(shard: Shard, name: str) -> calls.ScriptCall[Any]:
-    """Prepare what an operator wants to change; return the call that does."""
+async def prepare_action(shard: Shard, name: str) -> calls.ScriptCall[Any]:
+    """Set up the state for an operator action and return its call."""
     if name == "cancel":
         return calls.cancel(shard.prefix, *await send(shard, scheduled("group")))
     first, _ = await shard.publish("group", b"1", b"2")
@@ -177,33 +165,33 @@ async def asked_for(shard: Shard, name: str) -> calls.ScriptCall[Any]:
         await shard.claim()
     if name == "resume":
         await shard.perform(calls.pause, "group", "why")
-    more = {"pause": ["why"], "skip": [first]}.get(name, [])
-    return getattr(calls, name)(shard.prefix, "group", *more)
+    extra_args = {"pause": ["why"], "skip": [first]}.get(name, [])
+    return getattr(calls, name)(shard.prefix, "group", *extra_args)
 
 
-async def test_an_operators_repeated_call_has_one_effect_and_says_what_it_did(shard: Shard):
+async def test_operator_actions_are_idempotent(shard: Shard):
     for name in ("pause", "resume", "skip", "release", "cancel"):
         with shard.row(name):
-            call = await asked_for(shard, name)
+            call = await prepare_action(shard, name)
             assert call.repeatable
-            done = await shard.transport.perform(call)
-            assert done in (True, "ok")
-            # The name of an operation is soon forgotten.
-            forgotten = shard.redis.pttl(f"{shard.prefix}:publisher:{call.arguments[-1]}")
-            assert 0 < forgotten <= 600_000
+            result = await shard.transport.perform(call)
+            assert result in (True, "ok")
+            # The record of the operation id expires.
+            ttl_ms = shard.redis.pttl(f"{shard.prefix}:publisher:{call.arguments[-1]}")
+            assert 0 < ttl_ms <= 600_000
             before = shard.dump()
 
             for _ in range(2):
-                assert await shard.transport.perform(call) == done
+                assert await shard.transport.perform(call) == result
                 assert shard.dump() == before
 
-            # Another call is another operation: there is nothing left to do.
+            # A new operation id is not a retry, and finds nothing to change.
             another = replace(call, arguments=[*call.arguments[:-1], new_id()])
             assert await shard.transport.perform(another) in (False, "moved", "not scheduled")
 
 
-async def test_a_repeated_release_does_not_end_the_lease_that_was_given_in_between(shard: Shard):
-    call = await asked_for(shard, "release")
+async def test_retried_release_does_not_end_newer_lease(shard: Shard):
+    call = await prepare_action(shard, "release")
     await shard.transport.perform(call)
     lease = await shard.claim()
 

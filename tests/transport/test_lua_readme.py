@@ -1,4 +1,4 @@
-"""Is the page about the scripts true to the scripts?"""
+"""Tests that the tables and the ACL rule in lua/README.md match the scripts."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ from tests.transport.shards import Shard
 KEY_ROWS = {row[0].strip("`"): row[1] for row in lua_files.table("Keys")}
 
 
-def test_every_key_that_the_scripts_touch_is_in_the_table_and_no_other():
+def test_key_table_matches_scripts():
     listed = {re.sub(r"<.*", "", name) for name in KEY_ROWS}
 
     assert listed == lua_files.keys_in_code()
 
 
-def test_every_script_is_in_the_table_with_its_flags_and_no_other():
+def test_script_table_matches_headers():
     rows = {row[0].strip("`"): row[1] for row in lua_files.table("Scripts")}
 
     assert rows == {name: lua_files.header(name).flags for name in lua_files.script_names()}
 
 
-def test_every_command_that_is_sent_is_among_the_permissions_and_no_other():
+def test_acl_rule_matches_commands():
     sent = {f"+{command.lower()}" for command in lua_files.commands()}
 
     assert set(lua_files.permissions()) == sent | {"+eval", "+evalsha", "+blpop", "+info", "+ping"}
 
 
-def row_of(name: str) -> str:
-    """Return the table's name for a key that a server holds."""
+def find_entry(name: str) -> str:
+    """Return the entry in the key table that matches a real key."""
     for listed in KEY_ROWS:
         pattern = re.escape(listed).replace("<tier>", "[0-4]").replace("<minute>", r"\d+")
         if re.fullmatch(re.sub(r"<\w+>", ".+", pattern), name, re.DOTALL):
@@ -46,17 +46,17 @@ def row_of(name: str) -> str:
     raise AssertionError(f"{name} is not in the table")
 
 
-def test_the_table_of_keys_names_every_counter():
+def test_key_table_lists_all_counters():
     [row] = [row for row in lua_files.table("Keys") if row[0] == "`stats`"]
 
     assert set(re.findall(r"\w+", row[2].partition(":")[2])) == lua_files.counters()
 
 
-async def test_a_server_holds_each_key_of_the_table_in_its_type_and_no_other(sync_shard: Shard):
+async def test_key_types_match_server(sync_shard: Shard):
     shard = sync_shard
-    found: dict[str, str] = {}
+    key_types: dict[str, str] = {}
 
-    def look() -> None:
+    def record_key_types() -> None:
         keys = shard.redis.keys("*")
         with shard.redis.pipeline(transaction=False) as pipeline:
             for key in keys:
@@ -64,40 +64,40 @@ async def test_a_server_holds_each_key_of_the_table_in_its_type_and_no_other(syn
             kinds = pipeline.execute()
         for key, kind in zip(keys, kinds, strict=True):
             name = key.decode(errors="surrogateescape").partition("}:")[2]
-            found[row_of(name)] = kind.decode()
+            key_types[find_entry(name)] = kind.decode()
 
     for prepare in OPERATIONS.values():
         shard.redis.flushdb()
         operation = await prepare(shard)
-        look()
+        record_key_types()
         await operation(shard)
-        look()
+        record_key_types()
     await shard.publish_many([("many", b"1", 0)] * 200)
-    look()
+    record_key_types()
     shard.redis.flushdb()
     await shard.publish("group")
     [lease] = (await shard.transport.turn("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.unhandled(lease, 0, "gone"))
-    look()
+    record_key_types()
     [lease] = (await shard.transport.turn("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.retry(lease, 0, is_outage=True).with_details("t"))
-    look()
+    record_key_types()
     [lease] = (await shard.transport.turn("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.halt(lease, "why"))
     call = calls.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=60_000)
     await shard.transport.perform(call)
     shard.redis.incrby(shard.named("fence"), 3_600_000_000)  # the clock goes back by an hour
     await shard.turn(visibility=30)
-    look()
+    record_key_types()
     shard.redis.flushdb()
     await send(shard, scheduled(group_in_shard(1, 2)))
 
     def perform(call: calls.ScriptCall[object]) -> object:
-        look()
-        return mover.perform(call)
+        record_key_types()
+        return transport.perform(call)
 
     queue = shard.prefix.removeprefix("gq:{").removesuffix(":0}")
-    with closing(RedisTransport(shard.redis, shard.prefix)) as mover:
+    with closing(RedisTransport(shard.redis, shard.prefix)) as transport:
         calls.run_flow(Resharding(Shards(queue), 2, print).flow(), perform, print)
 
-    assert found == KEY_ROWS
+    assert key_types == KEY_ROWS

@@ -1,10 +1,11 @@
-"""Is a server that is away, refuses or comes back told apart, and used again when it can be?"""
+"""Tests for server outages, rejected connections and recovery."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import socket
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,25 +19,28 @@ from tests.transport.operations import OPERATIONS
 from tests.transport.proxy import Proxy
 from tests.transport.shards import ONE_HOUR, Shard, open_client, open_transport, row, until
 
-executors = pytest.mark.parametrize("mode", MODES)
+both_modes = pytest.mark.parametrize("mode", MODES)
 
 
-def waiting(client: redis.Redis) -> int:
-    """Return how many clients wait at the server."""
+def count_blocked_clients(client: redis.Redis) -> int:
     return client.info("clients")["blocked_clients"]
 
 
-@executors
+@both_modes
 @pytest.mark.usefixtures("instant_retries")
-async def test_a_server_that_is_not_there_is_unavailable_and_nothing_was_stored(
-    mode: str, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
+async def test_unreachable_server_stores_nothing(
+    mode: str, queue_prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    def know_no_host(*_: object, **__: object) -> Any:
+    def fail_lookup(*_: object, **__: object) -> Any:
         raise socket.gaierror(-2, "Name or service not known")
 
-    for url in (f"redis://127.0.0.1:{free_port()}", "unix:///no.sock", "redis://no-host.invalid"):
+    for url in (
+        f"redis://127.0.0.1:{free_port()}",
+        f"unix://{tmp_path}/s",
+        "redis://no-host.invalid",
+    ):
         if "invalid" in url:
-            monkeypatch.setattr(socket, "getaddrinfo", know_no_host)
+            monkeypatch.setattr(socket, "getaddrinfo", fail_lookup)
         async with open_transport(mode, url, queue_prefix) as transport:
             with row(url):
                 with pytest.raises(ServerUnavailable, match=r"; nothing was stored$"):
@@ -46,8 +50,8 @@ async def test_a_server_that_is_not_there_is_unavailable_and_nothing_was_stored(
                         await call
 
 
-@executors
-async def test_an_impatient_caller_asks_once(
+@both_modes
+async def test_fail_fast_call_is_not_retried(
     mode: str, proxy: Proxy, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("groupqueue.transport.driver.clients.FAIL_FAST_TIMEOUT_SECONDS", ONE_HOUR)
@@ -62,9 +66,9 @@ async def test_an_impatient_caller_asks_once(
         assert proxy.commands.count("EVALSHA") == 1
 
 
-@executors
+@both_modes
 @pytest.mark.usefixtures("long_waits")
-async def test_failure_22_a_server_that_was_killed_and_came_back_is_used_again(
+async def test_failure_22_transport_reconnects_after_server_restart(
     mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
     async with open_transport(mode, spare_server.url, queue_prefix) as transport:
@@ -74,7 +78,9 @@ async def test_failure_22_a_server_that_was_killed_and_came_back_is_used_again(
         while await transport.wait_for_hint(0.001):
             pass
         wait = asyncio.create_task(transport.wait_for_hint(ONE_HOUR))
-        await asyncio.to_thread(wait_until, lambda: waiting(raw_client) == 1, "the wait")
+        await asyncio.to_thread(
+            wait_until, lambda: count_blocked_clients(raw_client) == 1, "the client to block"
+        )
         spare_server.kill()
         with pytest.raises(ServerUnavailable):
             await wait
@@ -83,39 +89,41 @@ async def test_failure_22_a_server_that_was_killed_and_came_back_is_used_again(
 
         spare_server.start()
 
-        # What was answered is kept, the lease too; the scripts are not.
+        # Messages and leases survive the restart, but the script cache doesn't.
         assert await transport.ack(lease) == 1
         assert await transport.wait_for_hint(2) is True
-        following = await transport.claim("worker", 3600)
-        assert (following.payload, following.token > lease.token) == (b"2", True)
+        next_lease = await transport.claim("worker", 3600)
+        assert (next_lease.payload, next_lease.token > lease.token) == (b"2", True)
 
-        # So it is when the connections alone are lost.
+        # The transport also recovers when only its connections are killed.
         raw_client.client_kill_filter(_type="normal", skipme=True)
-        assert await transport.renew([following], 3600) == []
+        assert await transport.renew([next_lease], 3600) == []
         raw_client.client_kill_filter(_type="normal", skipme=True)
-        assert await transport.ack(following) == 0
+        assert await transport.ack(next_lease) == 0
 
 
-@executors
+@both_modes
 @pytest.mark.usefixtures("long_waits")
-async def test_failure_29_all_connections_to_a_demoted_primary_are_dropped_at_once(
+async def test_failure_29_connections_to_demoted_primary_are_closed(
     mode: str, spare_server: Server, raw_client: redis.Redis, server: Server, queue_prefix: str
 ):
     for name, attempt in {
-        "a publish": lambda transport: transport.publish("group", b"2"),
-        "a claim": lambda transport: transport.claim("worker", 30),
-        "a wait": lambda transport: transport.wait_for_hint(0.01),
+        "publish": lambda transport: transport.publish("group", b"2"),
+        "claim": lambda transport: transport.claim("worker", 30),
+        "wait": lambda transport: transport.wait_for_hint(0.01),
     }.items():
         with row(name), Proxy(spare_server.port) as proxy, open_client(server.url) as new:
             async with open_transport(mode, proxy.url, queue_prefix) as transport:
                 waits = [asyncio.create_task(transport.wait_for_hint(ONE_HOUR)) for _ in range(5)]
                 await asyncio.to_thread(
-                    wait_until, lambda: waiting(raw_client) == 5, "five to wait"
+                    wait_until,
+                    lambda: count_blocked_clients(raw_client) == 5,
+                    "five blocked clients",
                 )
                 raw_client.rpush(f"{queue_prefix}:wake", *["1"] * 5)
                 await asyncio.gather(*waits)
 
-                # The address leads to another server; connections stay where they are.
+                # New connections go to another server, while existing ones stay open.
                 raw_client.replicaof("127.0.0.1", str(free_port()))
                 proxy.redirect_to(server.port)
                 with contextlib.suppress(ServerUnavailable):
@@ -124,16 +132,16 @@ async def test_failure_29_all_connections_to_a_demoted_primary_are_dropped_at_on
                 await asyncio.to_thread(
                     wait_until,
                     lambda: len(raw_client.client_list(_type="normal")) == 1,
-                    "no connection but the test's to the old primary",
+                    "the connections to the old primary to close",
                 )
                 await transport.publish("group", b"3")
                 assert new.lindex(f"{queue_prefix}:q:group", -1).endswith(b"3")
             raw_client.replicaof("NO", "ONE")
 
 
-@executors
+@both_modes
 @pytest.mark.usefixtures("instant_retries")
-async def test_a_replica_is_unavailable_until_it_is_promoted(
+async def test_replica_is_unavailable_until_it_is_promoted(
     mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
     raw_client.replicaof("127.0.0.1", str(free_port()))
@@ -148,8 +156,8 @@ async def test_a_replica_is_unavailable_until_it_is_promoted(
         assert (await transport.claim("worker", 30)).payload == b"1"
 
 
-async def test_a_server_busy_with_a_script_is_unavailable(spare_shard: Shard, spare_server: Server):
-    def run_for_ever() -> str:
+async def test_server_busy_with_a_script_is_unavailable(spare_shard: Shard, spare_server: Server):
+    def run_forever() -> str:
         """Keep the server busy until the script is killed; return its error."""
         with redis.Redis.from_url(spare_server.url, retry=None, socket_timeout=60) as client:
             with pytest.raises(redis.ResponseError) as killed:
@@ -164,18 +172,18 @@ async def test_a_server_busy_with_a_script_is_unavailable(spare_shard: Shard, sp
         return False
 
     spare_shard.redis.config_set("busy-reply-threshold", 1)
-    endless = asyncio.create_task(asyncio.to_thread(run_for_ever))
+    endless = asyncio.create_task(asyncio.to_thread(run_forever))
     assert await until(is_busy)
     spare_shard.redis.script_kill()
     assert "killed" in await endless
     assert await spare_shard.claim() is None
 
 
-@executors
-async def test_wrong_credentials_and_missing_permissions_are_refusals_that_say_so(
+@both_modes
+async def test_auth_and_acl_errors_raise_server_refused(
     mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
-    for rules, password, named in (
+    for rules, password, pattern in (
         ("~* +@all", "wrong", "credentials"),
         ("~* +@all -evalsha", "right", "evalsha"),
         ("~other:* +@all", "right", "key"),
@@ -184,9 +192,9 @@ async def test_wrong_credentials_and_missing_permissions_are_refusals_that_say_s
         raw_client.execute_command("ACL", "SETUSER", "app", "reset", "on", ">right", *rules.split())
         url = spare_server.url.replace("redis://", f"redis://app:{password}@")
         async with open_transport(mode, url, queue_prefix) as transport:
-            with row(rules), pytest.raises(ServerRefused, match=f"(?i){named}") as refusal:
+            with row(rules), pytest.raises(ServerRefused, match=f"(?i){pattern}") as excinfo:
                 await transport.publish("group", b"1")
-            assert f"{password}@" not in str(refusal.value)
+            assert f"{password}@" not in str(excinfo.value)
 
     raw_client.config_set("requirepass", "secret")
     async with open_transport(mode, spare_server.url, queue_prefix) as transport:
@@ -195,10 +203,10 @@ async def test_wrong_credentials_and_missing_permissions_are_refusals_that_say_s
 
 
 @pytest.mark.parametrize("kind", available_kinds())
-async def test_a_user_with_the_documented_permissions_can_do_everything_on_a_clusters_node(
+async def test_documented_acl_allows_all_operations_on_cluster_node(
     kind: Kind, tmp_path_factory: pytest.TempPathFactory
 ):
-    # Its bus would listen 10,000 ports higher, where another program may be.
+    # The default cluster bus port, 10,000 higher, may be in use.
     bus = ["--cluster-enabled", "yes", "--cluster-port", str(free_port())]
     server = start_server(kind, tmp_path_factory.mktemp("cluster"), extra_args=bus)
     try:
@@ -207,7 +215,7 @@ async def test_a_user_with_the_documented_permissions_can_do_everything_on_a_clu
             await asyncio.to_thread(
                 wait_until,
                 lambda: "cluster_state:ok" in str(raw_client.execute_command("CLUSTER", "INFO")),
-                "the cluster to be of one mind",
+                "the cluster to be ready",
             )
             rules = ("on", ">pass", "~gq:*", "-@all", *permissions())
             raw_client.execute_command("ACL", "SETUSER", "app", *rules)

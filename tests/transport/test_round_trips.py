@@ -1,4 +1,4 @@
-"""Does each operation take one round trip, and does the server know the script but once?"""
+"""Tests that each operation takes one round trip, and that scripts are sent only once."""
 
 from __future__ import annotations
 
@@ -26,9 +26,7 @@ async def test_every_operation_is_one_command(proxied_shard: Shard, proxy: Proxy
                 assert "cmdstat_eval" not in statistics
 
 
-async def test_a_server_that_does_not_know_a_script_is_sent_it_once(
-    proxied_shard: Shard, proxy: Proxy
-):
+async def test_unknown_script_is_sent_once(proxied_shard: Shard, proxy: Proxy):
     proxied_shard.redis.script_flush()
 
     await proxied_shard.publish("group")
@@ -37,7 +35,7 @@ async def test_a_server_that_does_not_know_a_script_is_sent_it_once(
     assert proxy.commands == ["EVALSHA", "EVAL", "EVALSHA"]
 
 
-async def test_failure_22_every_operation_goes_on_after_the_scripts_were_flushed(real_shard: Shard):
+async def test_failure_22_operations_survive_script_flush(real_shard: Shard):
     with collect_failures() as row:
         for name, prepare in OPERATIONS.items():
             with row(name):
@@ -47,7 +45,7 @@ async def test_failure_22_every_operation_goes_on_after_the_scripts_were_flushed
 
                 await operation(real_shard)
 
-                shas = [scripts.load(each).sha for each in scripts.names()]
+                shas = [scripts.load(script).sha for script in scripts.names()]
                 assert sum(real_shard.redis.script_exists(*shas)) == 1
 
 

@@ -24,13 +24,13 @@ def test_only_included_sections_are_sent():
     assert assemble(SCRIPT, library) == "#!lua\nA\n"
 
 
-def test_a_shared_section_is_included_once():
+def test_shared_section_is_included_once():
     library = "--@define a\n--@include c\nA\n--@define b\n--@include c\nB\n--@define c\nC\n"
 
     assert assemble(f"{SCRIPT}--@include b\n", library) == "#!lua\nC\nA\nB\n"
 
 
-def test_the_includes_of_a_lazy_section_are_local_to_it():
+def test_includes_of_a_lazy_section_are_local_to_it():
     library = "--@define a\n--@include b\nA\n--@define b\nB\n"
 
     assert assemble("-- FLAGS\n--@lazy a\n--@include b\nX\n", library) == (
@@ -38,7 +38,7 @@ def test_the_includes_of_a_lazy_section_are_local_to_it():
     )
 
 
-def test_a_section_can_have_the_name_of_a_script():
+def test_section_can_have_the_name_of_a_script():
     assert assemble("-- FLAGS\n--@include x\nX\n", "--@define x\nA\n") == "#!lua\nA\nX\n"
 
 
@@ -68,7 +68,7 @@ def test_invalid_sources_are_rejected(script, library, error):
 
 
 @pytest.mark.parametrize(("file", "text"), [("x.lua", SCRIPT), ("_library.lua", "--@define x\n")])
-def test_a_duplicate_name_is_reported_with_both_files(file, text):
+def test_duplicate_name_is_reported_with_both_files(file, text):
     with (
         lua_files.override({f"one/{file}": text, f"two/{file}": text}),
         pytest.raises(ValueError, match=f"'x'.*one/{file}.*two/{file}"),
@@ -77,7 +77,7 @@ def test_a_duplicate_name_is_reported_with_both_files(file, text):
 
 
 @pytest.mark.parametrize("name", ["no-such-script", "_shard", "open_shard"])
-def test_an_unknown_script_is_reported_by_name(name):
+def test_unknown_script_is_reported_by_name(name):
     with pytest.raises(FileNotFoundError, match=name):
         scripts.load(name)
 

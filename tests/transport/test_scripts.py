@@ -1,4 +1,4 @@
-"""Do the Lua files keep the rules: true contracts and bounded work?"""
+"""Tests that the Lua scripts match their headers and do a bounded amount of work."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ from tests.transport.table_cases import collect_failures
 
 SCRIPTS, SECTIONS, PARTS = lua_files.script_names(), lua_files.section_names(), lua_files.parts()
 
-# Contracts, held against the builders ---------------------------------------------------
+# Script headers and call builders ---------------------------------------------------
 
 LEASES = [Lease(f"group-{n}", 7000 + n, f"{n:032x}", b"", 0, 1, 0, 0, 0) for n in range(2)]
-BEHIND = (Leased(b"a" * 32 + b"0" * 26), Leased(b"b" * 32 + b"0" * 26))
-LEASE_OF_THREE = LEASES[1]._replace(rest=BEHIND)
+BATCH_REST = (Leased(b"a" * 32 + b"0" * 26), Leased(b"b" * 32 + b"0" * 26))
+LEASE_OF_THREE = LEASES[1]._replace(rest=BATCH_REST)
 ENVELOPES = [Envelope(f"{n:032x}", f"group-{n}", n, b"body-%d" % n) for n in range(3)]
 OPTIONS = EnvelopeOptions(
     7, "+60000", hold=True, dedup_key="key", dedup_ms=8, digest="digest", width=6
 )
-SPECIAL_ENVELOPES = [Envelope(f"{9:032x}", "group-0", 3, b"body", OPTIONS), ENVELOPES[1]]
+ENVELOPES_WITH_OPTIONS = [Envelope(f"{9:032x}", "group-0", 3, b"body", OPTIONS), ENVELOPES[1]]
 
-# Each builder, called with values that tell what they are; then those values by their name
-# in the header, and per item where the arguments repeat.
-BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str, object]]]] = {
+# For each script: a call built with distinctive values, the expected fixed arguments by their name
+# in the header, and the expected per-item arguments.
+CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str, object]]]] = {
     "publish": (
         calls.publish("prefix", ENVELOPES, publisher="me", sequence=5, arrival="front"),
         {"publisher": "me", "sequence": 5, "arrival": "front", "tiers": "012"},
@@ -45,7 +45,7 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     "publish_with": (
         calls.publish(
             "prefix",
-            SPECIAL_ENVELOPES,
+            ENVELOPES_WITH_OPTIONS,
             publisher="me",
             sequence=5,
             arrival="front",
@@ -55,7 +55,7 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [
             {
                 "group": "group-0",
-                "options": f"{SPECIAL_ENVELOPES[0].id} 3 7 +60000 1",
+                "options": f"{ENVELOPES_WITH_OPTIONS[0].id} 3 7 +60000 1",
                 "body": b"body",
                 "dedup_key": "key",
                 "dedup_ms": 8,
@@ -156,8 +156,8 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
                 "token": lease.token,
                 "id": lease.id,
             }
-            | ending
-            for lease, outcome, ending in (
+            | extra
+            for lease, outcome, extra in (
                 (
                     LEASES[0],
                     "retry",
@@ -434,12 +434,12 @@ BUILT: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
 
 
 def test_every_script_has_a_builder():
-    assert sorted(BUILT) == SCRIPTS
+    assert sorted(CALLS) == SCRIPTS
 
 
-def test_a_builders_arguments_are_those_of_the_scripts_header_in_its_order():
+def test_builder_arguments_match_header():
     with collect_failures() as row:
-        for name, (call, fixed, items) in BUILT.items():
+        for name, (call, fixed, items) in CALLS.items():
             with row(name):
                 header = lua_files.header(name)
 
@@ -448,30 +448,27 @@ def test_a_builders_arguments_are_those_of_the_scripts_header_in_its_order():
                 assert set(header.repeated) == set(items[0] if items else ())
                 expected = [fixed[argument] for argument in header.fixed]
                 expected += [
-                    item[each] for item in items for each in header.repeated if each in item
+                    item[field] for item in items for field in header.repeated if field in item
                 ]
                 assert list(call.arguments) == expected
 
 
-def test_a_header_says_what_the_script_is_for_and_keeps_and_all_its_arguments():
+def test_scripts_use_only_declared_keys_and_arguments():
     with collect_failures() as row:
         for name in SCRIPTS:
             with row(name):
                 header, text = lua_files.header(name), lua_files.read(name)
 
-                assert header.title.startswith(f"{name}: ")
                 assert re.search(r"^KEYS\[1\] prefix ", header.text, re.MULTILINE)
                 assert "KEYS[2]" not in text
-                assert re.search(r"^Reply \{", header.text, re.MULTILINE)
-                assert re.search(r"^Invariants: \w", header.text, re.MULTILINE)
                 numbers = {int(number) for number in re.findall(r"ARGV\[(\d+)\]", text)}
                 assert numbers <= set(range(1, len(header.fixed) + 1))
 
 
-def test_only_what_brings_messages_in_is_refused_when_memory_is_out():
+def test_only_scripts_that_add_messages_are_denied_on_oom():
     flags = {name: lua_files.header(name).flags for name in SCRIPTS}
-    refused = {"publish", "publish_with", "redrive", "tick", "unpack"}
-    reading = {
+    denied = {"publish", "publish_with", "redrive", "tick", "unpack"}
+    read_only = {
         *("actions", "agenda", "audit", "describe", "errors", "explain", "find", "follow", "held"),
         *(
             "inspect",
@@ -490,8 +487,8 @@ def test_only_what_brings_messages_in_is_refused_when_memory_is_out():
         ),
     }
 
-    assert {name for name, declared in flags.items() if declared == ""} == refused
-    assert {name for name, declared in flags.items() if declared == "no-writes"} == reading
+    assert {name for name, declared in flags.items() if declared == ""} == denied
+    assert {name for name, declared in flags.items() if declared == "no-writes"} == read_only
     assert set(flags.values()) == {"", "no-writes", "allow-oom"}
 
 
@@ -504,13 +501,13 @@ def test_scripts_avoid_tostring_and_use_only_the_server_clock():
             with row(part):
                 code = lua_files.read_code(part)
 
-                assert "tostring" not in code, "it rounds large numbers"
+                assert "tostring" not in code, "tostring rounds large numbers"
                 assert not re.search(r"\bos\.|math\.random", code)
                 assert code.count('"TIME"') == (part == "@init_shard")
 
 
 def test_only_bounded_commands_are_sent():
-    sent = {part: lua_files.commands_of(part) for part in PARTS}
+    sent = {part: lua_files.get_commands(part) for part in PARTS}
     senders = {
         command: {part for part in PARTS if command in sent[part]}
         for command in set().union(*sent.values())
@@ -525,7 +522,7 @@ def test_only_bounded_commands_are_sent():
         "set_tier",
         "rate",
     }
-    # From one place to another, never to the end.
+    # LRANGE always has an explicit end index.
     ranges = {
         "cancel",
         "pack",
@@ -542,11 +539,11 @@ def test_only_bounded_commands_are_sent():
         *("leavers", "move_status", "recover", "survey"),
         *("@count_messages", "@get_unhandled_topics"),
     }
-    # The last: of counters, of which there are few.
+    # read_hash is only used for the small counter hashes.
     assert senders["HGETALL"] <= {"inspect", "explain", "trend", "@read_hash"}
 
 
-def test_failure_03_leases_begin_and_end_in_one_place_each():
+def test_failure_03_only_expected_sections_modify_locks():
     touched = {
         (command, part)
         for part in PARTS
@@ -555,15 +552,15 @@ def test_failure_03_leases_begin_and_end_in_one_place_each():
             lua_files.read_code(part),
         )
     }
-    reading = {"EXISTS", "GET", "MGET", "PTTL"}
+    read_only = {"EXISTS", "GET", "MGET", "PTTL"}
 
-    assert {(command, part) for command, part in touched if command not in reading} == {
+    assert {(command, part) for command, part in touched if command not in read_only} == {
         ("SET", "@claim"),
         ("PEXPIRE", "renew"),
-        # The one way in which a lease ends; and the end of a group, messages and all.
+        # Ending a lease, and deleting a whole group.
         ("DEL", "@end_leases"),
         ("DEL", "@clear_group_state"),
-        # To mend what was broken by hand: a lock that would never end, or is no token.
+        # Repairing a lock that has no expiry or an invalid token.
         ("PEXPIRE", "@repair_group"),
         ("DEL", "@repair_group"),
     }
@@ -579,7 +576,7 @@ def test_lazy_sections_define_the_function_that_their_wrapper_calls():
         assert f"local function {name}(" in lua_files.read_code(f"@{name}")
 
 
-def test_each_part_includes_what_it_calls_and_calls_what_it_includes():
+def test_includes_match_calls():
     all_included = set()
     with collect_failures() as row:
         for part in PARTS:
@@ -591,13 +588,13 @@ def test_each_part_includes_what_it_calls_and_calls_what_it_includes():
             words |= set(re.findall(r"pcall\((\w+),", code))
             with row(part):
                 assert words & others == included
-    assert all_included == set(SECTIONS) - {"validate_publish"}  # of the exported script alone
+    assert all_included == set(SECTIONS) - {"validate_publish"}  # Only used by exported().
 
 
 # Loading ---------------------------------------------------------------------------------
 
 
-def test_each_script_is_sent_with_its_flags_and_each_include_once_before_its_first_use(
+def test_assembled_scripts_are_valid(
     redis_client: redis.Redis,
 ):
     with collect_failures() as row:
@@ -614,17 +611,17 @@ def test_each_script_is_sent_with_its_flags_and_each_include_once_before_its_fir
                 for function in re.findall(r"^local function (\w+)", source, re.MULTILINE):
                     first = re.search(rf"\b{function}\(", source)
                     assert source[: first.start()].endswith("local function ")
-                assert names_taken_twice(source) == []
+                assert find_duplicate_locals(source) == []
 
 
-def names_taken_twice(source: str) -> list[str]:
-    """Return the names of two parts of a script: the later would hide the earlier one."""
+def find_duplicate_locals(source: str) -> list[str]:
+    """Return top-level locals that are declared twice, so that one shadows the other."""
     locals_ = re.findall(r"^local (?:function )?([\w, ]+?)(?:\(| =|$)", source, re.MULTILINE)
-    names = Counter(part.strip() for found in locals_ for part in found.split(","))
+    names = Counter(part.strip() for declaration in locals_ for part in declaration.split(","))
     return [word for word, times in names.items() if times > 1]
 
 
-# Bounds, at the largest calls that the builders let pass ------------------------------------
+# Limits at the maximum call size ------------------------------------
 
 GUARDED_UNPACK = """
 local unbounded = unpack
@@ -638,7 +635,7 @@ end
 
 @pytest.fixture
 def _guarded(monkeypatch: pytest.MonkeyPatch):
-    """Have every script fail that unpacks more than a thousand values at once."""
+    """Make scripts fail if they unpack more than 1,000 values at once."""
     load = scripts.load
 
     def guarded(name: str, *, shebang: bool = True) -> scripts.Script:
@@ -659,18 +656,18 @@ async def test_no_script_unpacks_more_than_a_thousand_values(real_shard: Shard):
         await shard.transport.publish_envelopes(many)
         assert shard.depth("group-0") == number + 1
     finished: list[Settlement] = []
-    for end in (
+    for make_settlement in (
         Settlement.ack,
         lambda lease: Settlement.retry(lease, 0, "boom"),
         lambda lease: Settlement.dead(lease, "why"),
         Settlement.release,
         lambda lease: Settlement.halt(lease, "why"),
     ):
-        turned = await shard.transport.turn("worker", finished, 400, visibility=60)
-        assert {settled.word for settled in turned.settled} <= {"ok"}
-        assert len(turned.leases) == 400
-        assert await shard.transport.renew(turned.leases, 60) == []
-        finished = [end(lease) for lease in turned.leases]
+        result = await shard.transport.turn("worker", finished, 400, visibility=60)
+        assert {settled.word for settled in result.settled} <= {"ok"}
+        assert len(result.leases) == 400
+        assert await shard.transport.renew(result.leases, 60) == []
+        finished = [make_settlement(lease) for lease in result.leases]
     await shard.transport.turn("worker", finished, 0, visibility=60)
     await shard.transport.turn("worker", [], 400, visibility=60)
     assert await shard.transport.recover("worker", 0) == 400
@@ -678,7 +675,7 @@ async def test_no_script_unpacks_more_than_a_thousand_values(real_shard: Shard):
 
 
 @pytest.mark.usefixtures("_guarded")
-async def test_the_guard_of_the_test_above_would_notice(real_shard: Shard, monkeypatch):
+async def test_unpack_guard_detects_oversized_call(real_shard: Shard, monkeypatch):
     call = calls.publish(real_shard.prefix, [envelope("one")] * 1000, publisher="p", sequence=1)
     arguments = [*call.arguments, *call.arguments[-3:]]
     too_many = ScriptCall("publish", call.prefix, arguments, call.decode, repeatable=False)

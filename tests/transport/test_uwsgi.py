@@ -91,7 +91,7 @@ signals.message_published.connect(lambda **kwargs: None, weak=False)
 for lock, function in (
     (connections._lock, lambda: asyncio.run(apublish("topic", 4, group="child"))),
     (signals.message_published.lock, lambda: signals.send(signals.message_published, None)),
-    (embedded._guard, embedded.release),
+    (embedded._mutex, embedded.release),
 ):
     with lock:
         in_child(function)
@@ -111,7 +111,7 @@ def application(environ, start_response):
 
 
 @pytest.mark.usefixtures("redis_client")
-def test_a_child_gets_its_own_ids_connections_and_locks(server: Server):
+def test_child_gets_its_own_ids_connections_and_locks(server: Server):
     result = subprocess.run(
         [sys.executable, "-c", SETUP % server.url + FORKS],
         capture_output=True,
@@ -122,7 +122,7 @@ def test_a_child_gets_its_own_ids_connections_and_locks(server: Server):
     assert result.returncode == 0, result.stderr
 
 
-def test_the_embedded_server_starts_when_sys_executable_is_uwsgi(
+def test_embedded_server_starts_when_sys_executable_is_uwsgi(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(sys, "executable", str(tmp_path / "uwsgi"))

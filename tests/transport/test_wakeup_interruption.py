@@ -1,4 +1,4 @@
-"""Can a wait for a hint be broken off, and does that leave nothing behind?"""
+"""Tests for interrupting the wait for a wake-up signal."""
 
 from __future__ import annotations
 
@@ -27,39 +27,36 @@ def transport(
     transport.close()
 
 
-def waiting(raw_client: redis.Redis) -> int:
-    """Return how many clients wait at the server."""
+def count_blocked_clients(raw_client: redis.Redis) -> int:
     return raw_client.info("clients")["blocked_clients"]
 
 
-def test_a_wait_goes_on_until_a_hint_comes_or_its_timeout_has_passed(
-    transport: RedisTransport, raw_client: redis.Redis
-):
+def test_wait_ends_on_wakeup_or_timeout(transport: RedisTransport, raw_client: redis.Redis):
     assert transport.wait_for_hint(0.01, goes_on=lambda: True) is False
-    told: list[bool] = []
+    results: list[bool] = []
     waiter = threading.Thread(
-        target=lambda: told.append(transport.wait_for_hint(ONE_HOUR, goes_on=lambda: True))
+        target=lambda: results.append(transport.wait_for_hint(ONE_HOUR, goes_on=lambda: True))
     )
     waiter.start()
-    wait_until(lambda: waiting(raw_client) == 1, "the wait")
+    wait_until(lambda: count_blocked_clients(raw_client) == 1, "the client to block")
 
     transport.publish("group", b"1")
 
     waiter.join()
-    assert told == [True]
+    assert results == [True]
 
 
-def test_a_wait_that_is_broken_off_leaves_nothing_behind(
+def test_transport_is_usable_after_interrupted_wait(
     transport: RedisTransport, raw_client: redis.Redis
 ):
     def interrupt() -> bool:
         raise KeyboardInterrupt
 
-    asked = itertools.count(1)
-    assert transport.wait_for_hint(ONE_HOUR, goes_on=lambda: next(asked) < 3) is False
-    assert next(asked) == 4
-    wait_until(lambda: not waiting(raw_client), "the end of the wait")
-    # Neither the hint nor the connection went with it.
+    polls = itertools.count(1)
+    assert transport.wait_for_hint(ONE_HOUR, goes_on=lambda: next(polls) < 3) is False
+    assert next(polls) == 4
+    wait_until(lambda: not count_blocked_clients(raw_client), "the client to unblock")
+    # The interrupted wait must not consume the next signal or break the connection.
     transport.publish("group", b"1")
     assert transport.wait_for_hint(ONE_HOUR, goes_on=lambda: True) is True
     lease = transport.claim("worker", ONE_HOUR)
@@ -72,7 +69,7 @@ def test_a_wait_that_is_broken_off_leaves_nothing_behind(
     assert transport.claim("worker", ONE_HOUR) is not None
 
 
-def test_a_server_that_falls_silent_or_goes_away_is_an_error(
+def test_frozen_or_killed_server_raises(
     transport: RedisTransport, spare_server: Server, monkeypatch: pytest.MonkeyPatch
 ):
     assert transport.wait_for_hint(0.01, goes_on=lambda: True) is False
@@ -80,7 +77,7 @@ def test_a_server_that_falls_silent_or_goes_away_is_an_error(
     try:
         with monkeypatch.context() as patch:
             patch.setattr("groupqueue.transport.redis.SOCKET_TIMEOUT_SECONDS", 0.01)
-            with pytest.raises(ServerUnavailable, match="overdue"):
+            with pytest.raises(ServerUnavailable, match="blocking command"):
                 transport.wait_for_hint(0.01, goes_on=lambda: True)
     finally:
         spare_server.resume()
@@ -96,7 +93,7 @@ def test_a_server_that_falls_silent_or_goes_away_is_an_error(
     spare_server.start()
 
 
-def test_where_the_pool_knows_the_way_a_wait_cannot_be_broken_off(transport: RedisTransport):
+def test_wait_is_not_interruptible_without_direct_connections(transport: RedisTransport):
     faked = RedisTransport(fakeredis.FakeRedis(), "gq:{q:0}")
 
     assert transport.breaks_off

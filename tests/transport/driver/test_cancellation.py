@@ -1,4 +1,4 @@
-"""Does a cancelled call leave no reply behind that the next caller would take for its own?"""
+"""Tests that a cancelled call leaves no stale reply for the next caller."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from tests.servers import Server
 ROUNDS = 90
 
 
-def foreign_leases(count: int) -> list[Lease]:
-    """Return leases that no worker holds; renewing them is answered by as many words."""
+def unknown_leases(count: int) -> list[Lease]:
+    """Return leases that nobody holds. The reply to renewing them has one entry per lease."""
     return [Lease(f"nobody-{n}", n, "0" * 32, b"", 0, 1, 0, 0, 0) for n in range(count)]
 
 
-async def test_failure_20_the_next_caller_gets_its_own_reply_wherever_a_call_was_cancelled(
+async def test_failure_20_cancelled_call_leaves_no_stale_reply(
     server: Server, redis_client: redis.Redis, queue_prefix: str
 ):
     transport = AsyncRedisTransport(redis.asyncio.Redis.from_url(server.url), queue_prefix)
     number = cancelled = 0
-    # How many calls are quicker than their cancellation depends on the machine.
+    # How many calls finish before they are cancelled depends on the machine.
     while number < ROUNDS or cancelled <= ROUNDS / 10:
         call = asyncio.create_task(transport.publish(f"group-{number}", b"x" * 200_000))
         for _ in range(number % 15):
@@ -35,13 +35,13 @@ async def test_failure_20_the_next_caller_gets_its_own_reply_wherever_a_call_was
             await call
         cancelled += call.cancelled()
 
-        leases = foreign_leases(1 + number % 7)
+        leases = unknown_leases(1 + number % 7)
         assert await transport.renew(leases, 30) == leases
         number += 1
     await transport.close()
 
 
-async def test_failure_20_cancelled_waits_leave_nothing_for_the_next_caller(
+async def test_failure_20_cancelled_wait_leaves_no_stale_reply(
     server: Server, redis_client: redis.Redis, queue_prefix: str
 ):
     transport = AsyncRedisTransport(redis.asyncio.Redis.from_url(server.url), queue_prefix)
@@ -60,27 +60,29 @@ async def test_failure_20_cancelled_waits_leave_nothing_for_the_next_caller(
     await transport.close()
 
 
-async def test_calls_that_run_beside_cancelled_ones_get_their_own_replies(
+async def test_cancellation_does_not_affect_concurrent_calls(
     server: Server, redis_client: redis.Redis, queue_prefix: str
 ):
     transport = AsyncRedisTransport(redis.asyncio.Redis.from_url(server.url), queue_prefix)
 
-    async def steady(count: int) -> None:
-        leases = foreign_leases(count)
+    async def renew_repeatedly(count: int) -> None:
+        leases = unknown_leases(count)
         for _ in range(10):
             assert await transport.renew(leases, 30) == leases
 
-    async def fickle(number: int) -> None:
+    async def publish_with_timeouts(number: int) -> None:
         for step in range(10):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(0.0005 * (step % 5)):
                     await transport.publish(f"group-{number}", b"1")
 
-    await asyncio.gather(*(steady(n) for n in range(1, 9)), *(fickle(n) for n in range(8)))
+    await asyncio.gather(
+        *(renew_repeatedly(n) for n in range(1, 9)), *(publish_with_timeouts(n) for n in range(8))
+    )
     await transport.close()
 
 
-async def test_a_cancelled_publish_keeps_later_ones_from_passing_for_its_repetition(
+async def test_publish_after_cancellation_is_not_treated_as_retry(
     server: Server, redis_client: redis.Redis, queue_prefix: str
 ):
     transport = AsyncRedisTransport(redis.asyncio.Redis.from_url(server.url), queue_prefix)

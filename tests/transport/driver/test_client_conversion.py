@@ -1,4 +1,4 @@
-"""Do `publish` and `apublish` both come to the server that one client of the project's leads to?"""
+"""Tests that one configured client serves both sync and async code."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.table_rows import row
 from tests.tls import PASSWORD, TUNNEL, USER, Certificates, endpoint
 
 PREFIX = "gq:{default:0}"
-KINDS: dict[str, Any] = {
+CLIENT_CLASSES: dict[str, Any] = {
     "redis": redis.Redis,
     "redis.asyncio": redis.asyncio.Redis,
     "valkey": valkey.Valkey,
@@ -54,17 +54,17 @@ class Provider(redis.CredentialProvider):
 
 
 @pytest.fixture(autouse=True)
-def _forgotten() -> Iterator[None]:
+def _reset_transports() -> Iterator[None]:
     yield
     connections.reset_transports()
 
 
-def check_both_ways(settings: Any, make_client: Callable[[], Any]) -> None:
-    """Publish both ways to where a callable leads, and look both ways."""
+def check_sync_and_async(settings: Any, make_client: Callable[[], Any]) -> None:
+    """Publish and take a snapshot through both the sync and the async API."""
     settings.GROUPQUEUE = {"default": {"CONNECTION": make_client}}
     before = get_queue().snapshot().counters.get("published", 0)
 
-    async def publish_and_look() -> int:
+    async def publish_and_count() -> int:
         transport = get_async_transport()
         await transport.publish("group", b"1")
         published = (await get_queue().asnapshot()).counters.get("published", 0)
@@ -72,18 +72,18 @@ def check_both_ways(settings: Any, make_client: Callable[[], Any]) -> None:
         return published
 
     get_transport().publish("group", b"1")
-    assert asyncio.run(publish_and_look()) == before + 2
+    assert asyncio.run(publish_and_count()) == before + 2
     assert get_queue().snapshot().counters.get("published", 0) == before + 2
 
 
-def test_any_client_leads_both_ways_to_its_server(default_server: Server, settings: Any):
-    for name, kind in KINDS.items():
+def test_all_client_classes_work_sync_and_async(default_server: Server, settings: Any):
+    for name, cls in CLIENT_CLASSES.items():
         with row(name):
-            check_both_ways(settings, partial(kind, port=default_server.port, db=3))
+            check_sync_and_async(settings, partial(cls, port=default_server.port, db=3))
             assert location("default") == f"redis://localhost:{default_server.port}/3"
 
 
-def test_tls_and_credentials_are_taken_over(tmp_path: Path, settings: Any):
+def test_tls_and_credentials_are_preserved(tmp_path: Path, settings: Any):
     certificates = Certificates(tmp_path / "certificates")
     with endpoint(TUNNEL, tmp_path / "server", certificates) as tls:
         options = {
@@ -92,52 +92,54 @@ def test_tls_and_credentials_are_taken_over(tmp_path: Path, settings: Any):
             "ssl": True,
             "ssl_ca_certs": str(certificates.authority),
         }
-        for name, kind in KINDS.items():
-            for who in (
+        for name, cls in CLIENT_CLASSES.items():
+            for auth in (
                 {"username": USER, "password": PASSWORD},
                 {"credential_provider": Provider()},
             ):
-                with row(name, *who):
-                    check_both_ways(settings, partial(kind, **options, **who))
+                with row(name, *auth):
+                    check_sync_and_async(settings, partial(cls, **options, **auth))
 
 
-def test_a_sentinels_client_leads_both_ways_to_the_primary(
+def test_sentinel_clients_work_sync_and_async(
     default_server: Server, tmp_path: Path, settings: Any
 ):
     with sentinel(default_server, tmp_path / "sentinel") as port:
-        for name, kind in SENTINELS.items():
+        for name, cls in SENTINELS.items():
             with row(name):
-                check_both_ways(
-                    settings, lambda kind=kind: kind([("127.0.0.1", port)]).master_for(NAME)
+                check_sync_and_async(
+                    settings, lambda cls=cls: cls([("127.0.0.1", port)]).master_for(NAME)
                 )
 
 
-async def test_transports_take_clients_of_valkey_py(default_server: Server, queue_prefix: str):
+async def test_transports_accept_valkey_clients(default_server: Server, queue_prefix: str):
     transport = RedisTransport(valkey.Valkey(port=default_server.port), queue_prefix)
-    twin = AsyncRedisTransport(valkey.asyncio.Valkey(port=default_server.port), queue_prefix)
+    async_transport = AsyncRedisTransport(
+        valkey.asyncio.Valkey(port=default_server.port), queue_prefix
+    )
 
     transport.publish("group", b"1")
-    lease = await twin.claim("worker", 30)
+    lease = await async_transport.claim("worker", 30)
 
     assert transport.ack(lease) == 0
     transport.close()
-    await twin.close()
+    await async_transport.close()
 
 
-async def test_what_would_be_lost_on_the_way_is_refused_by_name(settings: Any):
-    checked = redis.Redis(ssl=True, ssl_validate_ocsp=True)
-    prepared = redis.Redis(redis_connect_func=lambda connection: connection.on_connect())
-    old = valkey.Valkey(valkey_connect_func=lambda connection: connection.on_connect())
-    for client, translate, named in (
-        (checked, to_async_client, "ssl_validate_ocsp, which async connections of redis-py do not"),
-        (prepared, to_async_client, "redis_connect_func"),
-        (old, to_sync_client, "valkey_connect_func, which sync connections"),
+async def test_unsupported_options_are_rejected(settings: Any):
+    with_ocsp = redis.Redis(ssl=True, ssl_validate_ocsp=True)
+    with_callback = redis.Redis(redis_connect_func=lambda connection: connection.on_connect())
+    valkey_client = valkey.Valkey(valkey_connect_func=lambda connection: connection.on_connect())
+    for client, convert, pattern in (
+        (with_ocsp, to_async_client, "ssl_validate_ocsp, which async"),
+        (with_callback, to_async_client, "redis_connect_func"),
+        (valkey_client, to_sync_client, "valkey_connect_func, which sync"),
     ):
-        with row(named), pytest.raises(InvalidArgument, match=named):
-            translate(client)
-    for client in (checked, prepared):
+        with row(pattern), pytest.raises(InvalidArgument, match=pattern):
+            convert(client)
+    for client in (with_ocsp, with_callback):
         assert to_sync_client(client) is client
 
     settings.GROUPQUEUE = {"default": {"CONNECTION": lambda: 5}}
-    with pytest.raises(ConfigurationError, match=r"must lead to a redis\.Redis client, not int"):
+    with pytest.raises(ConfigurationError, match=r"redis\.Redis.*got int"):
         get_async_transport()

@@ -1,4 +1,4 @@
-"""Do calls find their shard's primary in a real cluster, also while it changes?"""
+"""Tests for routing on a real cluster, including slot migration and failover."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ from tests.servers import Server, available_kinds, free_port, wait_until
 from tests.transport.proxy import Proxy
 from tests.transport.shards import ONE_HOUR, row
 
-Reach = Callable[..., Any]
-MODES = (RedisTransport, AsyncRedisTransport)
+TransportFactory = Callable[..., Any]
+TRANSPORTS = (RedisTransport, AsyncRedisTransport)
 
 
 @pytest.fixture(scope="module", params=available_kinds())
@@ -46,35 +46,35 @@ def cluster(
 
 
 @pytest.fixture
-async def open_transport(queue_prefix: str) -> AsyncIterator[Reach]:
-    """Makes transports that know nothing of their cluster but its URL."""
-    made: list[Any] = []
+async def open_transport(queue_prefix: str) -> AsyncIterator[TransportFactory]:
+    """A factory for transports that start with an empty slot map."""
+    transports: list[Any] = []
 
-    def make(url: str, mode: type = RedisTransport, **options: Any) -> Any:
+    def make(url: str, transport_class: type = RedisTransport, **options: Any) -> Any:
         options.setdefault("failover_patience", 300)
-        made.append(mode(cluster_from_url(url, "URL"), queue_prefix, **options))
-        return made[-1]
+        transports.append(transport_class(cluster_from_url(url, "URL"), queue_prefix, **options))
+        return transports[-1]
 
     yield make
-    for transport in made:
-        await done(transport.close)
+    for transport in transports:
+        await call_async(transport.close)
 
 
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let no node count as silent for being slow."""
+    """Prevent fail-fast timeouts on a slow machine."""
     monkeypatch.setattr("groupqueue.transport.driver.clients.FAIL_FAST_TIMEOUT_SECONDS", ONE_HOUR)
 
 
-async def done(method: Callable[..., Any], *given: Any, **named: Any) -> Any:
-    """Call a method of either mode, and leave the event loop free."""
+async def call_async(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call a sync or async method without blocking the event loop."""
     if inspect.iscoroutinefunction(method):
-        return await method(*given, **named)
-    return await asyncio.to_thread(method, *given, **named)
+        return await method(*args, **kwargs)
+    return await asyncio.to_thread(method, *args, **kwargs)
 
 
-def waiting(cluster: Cluster, prefix: str) -> int:
-    """Return how many messages of `group` the shard's primary has."""
+def group_depth(cluster: Cluster, prefix: str) -> int:
+    """Return the number of messages in `group` on the shard's primary."""
     return send_command(cluster.get_primary(prefix), "LLEN", f"{prefix}:q:group")
 
 
@@ -83,20 +83,20 @@ def claim(prefix: str) -> calls.ScriptCall[Any]:
     return calls.claim(prefix, "worker", visibility_ms=3_600_000)
 
 
-def test_a_url_names_hosts_user_and_options_and_is_shown_without_them(settings: Any):
+def test_cluster_url_is_parsed_and_displayed_without_credentials(settings: Any):
     url = "rediss+cluster://app:p%2C,w@a.example:7000,[::1]:7001,b_2/0?ssl_ca_certs=/ca.pem"
     settings.GROUPQUEUE = {"default": {"CONNECTION": url}}
 
     assert connections.location("default") == "rediss+cluster://a.example:7000,[::1]:7001,b_2:6379"
-    wanted = {"username": "app", "password": "p,,w", "ssl_ca_certs": "/ca.pem"}
-    assert wanted.items() <= connections.get_transport().connection_options.items()
+    expected = {"username": "app", "password": "p,,w", "ssl_ca_certs": "/ca.pem"}
+    assert expected.items() <= connections.get_transport().connection_options.items()
 
 
-def test_a_wrong_url_is_refused_with_the_reason_and_without_its_password():
+def test_invalid_url_is_rejected_without_leaking_password():
     for rest, reason in (
         (":sesame@", "host number 1"),
         (":sesame@a,", "host number 2"),
-        (":sesame@a, b", "commas alone"),
+        (":sesame@a, b", "commas only"),
         (":sesame@a..b", "host number 1"),
         (":sesame@a:70000", "name:port"),
         (":sesame@::1", "IPv6"),
@@ -104,57 +104,67 @@ def test_a_wrong_url_is_refused_with_the_reason_and_without_its_password():
         (":sesame@a?db=2", "database 0"),
         (":sesame@a?colour=red", "colour"),
         (":sesame@a?ssl_ca_certs=x", r"rediss\+cluster://"),
-        ("app:12?sesame=@a", "an @ behind"),
-        ("app:sesame/x@a", "an @ behind"),
+        ("app:12?sesame=@a", "unexpected @"),
+        ("app:sesame/x@a", "unexpected @"),
         (":sesame@a,:sesame@b", "once, before"),
         ("a,redis://b", "host number 2"),
     ):
-        with row(rest), pytest.raises(ConfigurationError, match=reason) as refusal:
+        with row(rest), pytest.raises(ConfigurationError, match=reason) as excinfo:
             connections.check_url(f"redis+cluster://{rest}", "CONNECTION")
-        assert "sesame" not in "".join(traceback.format_exception(refusal.value))
-    with pytest.raises(ConfigurationError, match=r"several hosts take redis\+cluster://"):
+        assert "sesame" not in "".join(traceback.format_exception(excinfo.value))
+    with pytest.raises(ConfigurationError, match=r"multiple hosts require redis\+cluster://"):
         connections.check_url("redis://a:1,b:2", "CONNECTION")
 
 
-def test_the_wrong_kind_of_url_says_which_is_right(
-    cluster: Cluster, default_server: Server, open_transport: Reach, queue_prefix: str
+def test_wrong_url_scheme_suggests_correct_one(
+    cluster: Cluster, default_server: Server, open_transport: TransportFactory, queue_prefix: str
 ):
     [other] = set(cluster.nodes) - {cluster.get_primary(queue_prefix)}
     with closing(RedisTransport(redis.Redis.from_url(other.url), queue_prefix)) as plain:
-        for ask in (lambda: plain.publish("group", b"1"), lambda: preflight.check_transport(plain)):
-            with pytest.raises(ServerRefused, match=r"write redis\+cluster://.*MOVED"):
-                ask()
-    with pytest.raises(ServerRefused, match="not part of a cluster: write redis://"):
+        for operation in (
+            lambda: plain.publish("group", b"1"),
+            lambda: preflight.check_transport(plain),
+        ):
+            with pytest.raises(ServerRefused, match=r"use redis\+cluster://.*MOVED"):
+                operation()
+    with pytest.raises(ServerRefused, match="not part of a cluster: use redis://"):
         open_transport(f"redis+cluster://{HOST}:{default_server.port}").publish("group", b"1")
 
 
-@pytest.mark.parametrize("mode", MODES)
-async def test_one_transport_serves_all_shards_though_a_host_is_gone(
-    mode: type, cluster: Cluster, open_transport: Reach
+@pytest.mark.parametrize("transport_class", TRANSPORTS)
+async def test_all_shards_are_served_despite_dead_seed(
+    transport_class: type, cluster: Cluster, open_transport: TransportFactory
 ):
-    transport = open_transport(f"{cluster.url},{HOST}:{free_port()}", mode, patient=False)
-    prefixes = [f"gq:{{{mode.__name__}:{shard}}}" for shard in range(8)]
+    transport = open_transport(
+        f"{cluster.url},{HOST}:{free_port()}", transport_class, patient=False
+    )
+    prefixes = [f"gq:{{{transport_class.__name__}:{shard}}}" for shard in range(8)]
 
     for prefix in prefixes:
-        await done(transport.publish_envelopes, [raw_envelope("group", b"1", 0)], prefix=prefix)
-        assert await done(transport.wait_for_hint, 1, prefix=prefix)
-        assert (await done(transport.perform, claim(prefix))).payload == b"1"
+        await call_async(
+            transport.publish_envelopes, [raw_envelope("group", b"1", 0)], prefix=prefix
+        )
+        assert await call_async(transport.wait_for_hint, 1, prefix=prefix)
+        assert (await call_async(transport.perform, claim(prefix))).payload == b"1"
 
-    assert len({await done(transport.client_of, prefix) for prefix in prefixes}) == 2
+    assert len({await call_async(transport.client_of, prefix) for prefix in prefixes}) == 2
 
 
-async def test_patient_calls_wait_for_a_moving_slot_and_the_others_follow_it_later(
-    cluster: Cluster, open_transport: Reach, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
+async def test_only_patient_calls_wait_for_slot_migration(
+    cluster: Cluster,
+    open_transport: TransportFactory,
+    queue_prefix: str,
+    monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
     source = cluster.get_primary(queue_prefix)
-    hurried = dataclasses.replace(calls.relay(queue_prefix), patient=False)
+    fail_fast_call = dataclasses.replace(calls.relay(queue_prefix), patient=False)
     first, second, third = (open_transport(cluster.url) for _ in range(3))
     first.publish("group", b"1")
     send_command(source, "DEL", f"{queue_prefix}:wake")
-    impatient = [
-        (lambda: first.begin(calls.relay(queue_prefix))(),),  # noqa: PLW0108 - begun each time
-        (second.perform, hurried),
+    fail_fast_calls = [
+        (lambda: first.begin(calls.relay(queue_prefix))(),),  # noqa: PLW0108 - calls begin() each time
+        (second.perform, fail_fast_call),
         (third.wait_for_hint, 0.001),
         (
             open_transport(cluster.url, patient=False).renew,
@@ -164,48 +174,53 @@ async def test_patient_calls_wait_for_a_moving_slot_and_the_others_follow_it_lat
     ]
 
     with cluster.moving(queue_prefix):
-        for call in impatient:
+        for call in fail_fast_calls:
             with pytest.raises(ServerUnavailable, match="is moving"):
-                await done(*call)
+                await call_async(*call)
         patient = []
-        for mode in MODES:
+        for transport_class in TRANSPORTS:
             with pytest.raises(ServerUnavailable, match=r"is moving.*nothing was stored"):
-                await done(
-                    open_transport(cluster.url, mode, failover_patience=0.03).publish, "group", b""
+                await call_async(
+                    open_transport(cluster.url, transport_class, failover_patience=0.03).publish,
+                    "group",
+                    b"",
                 )
-            transport, pausing = open_transport(cluster.url, mode), threading.Semaphore(0)
-            tell_of_waiting(transport, pausing.release)
+            transport, retrying = (
+                open_transport(cluster.url, transport_class),
+                threading.Semaphore(0),
+            )
+            on_retry(transport, retrying.release)
             for call in ((transport.publish, "group", b"2"), (transport.claim, "other", 1)):
-                patient.append(asyncio.create_task(done(*call)))
-                await asyncio.to_thread(pausing.acquire)
+                patient.append(asyncio.create_task(call_async(*call)))
+                await asyncio.to_thread(retrying.acquire)
 
     await asyncio.gather(*patient)
-    for call in impatient:
-        await done(*call)
-    assert waiting(cluster, queue_prefix) == 3
+    for call in fail_fast_calls:
+        await call_async(*call)
+    assert group_depth(cluster, queue_prefix) == 3
     assert send_command(source, "KEYS", f"{queue_prefix}*") == []
 
 
-def tell_of_waiting(transport: Any, send_command: Callable[[], object]) -> None:
-    """Have a function called whenever the first attempt of a call has failed."""
-    repeated = transport._repeated
-    transport._repeated = lambda *given: (send_command(), repeated(*given))[1]
+def on_retry(transport: Any, callback: Callable[[], object]) -> None:
+    """Run `callback` whenever the first attempt of a call fails."""
+    retry_flow = transport._retry_flow
+    transport._retry_flow = lambda *args: (callback(), retry_flow(*args))[1]
 
 
-@pytest.mark.parametrize("mode", MODES)
-async def test_a_cluster_that_is_not_there_has_stored_nothing(mode: type, open_transport: Reach):
+@pytest.mark.parametrize("transport_class", TRANSPORTS)
+async def test_unreachable_cluster_stores_nothing(
+    transport_class: type, open_transport: TransportFactory
+):
     transport = open_transport(
-        f"redis+cluster://{HOST}:{free_port()}", mode, failover_patience=0.03
+        f"redis+cluster://{HOST}:{free_port()}", transport_class, failover_patience=0.03
     )
 
     with pytest.raises(ServerUnavailable, match="nothing was stored"):
-        await done(transport.publish, "group", b"1")
+        await call_async(transport.publish, "group", b"1")
 
 
-async def test_a_drivers_client_says_where_the_cluster_is_and_how_to_reach_its_nodes(
-    cluster: Cluster, settings: Any
-):
-    for number, kind in enumerate(
+async def test_cluster_client_provides_seeds_and_address_remap(cluster: Cluster, settings: Any):
+    for number, client_class in enumerate(
         (
             redis.RedisCluster,
             redis.asyncio.RedisCluster,
@@ -217,13 +232,16 @@ async def test_a_drivers_client_says_where_the_cluster_is_and_how_to_reach_its_n
         settings.GROUPQUEUE = {queue: {"CONNECTION": clients.pop}}
         prefix = conf.get_config(queue).prefix
         port = cluster.get_primary(prefix).port
-        with row(kind), Proxy(port) as proxy:
+        with row(client_class), Proxy(port) as proxy:
             ports = {port: int(proxy.url.split(":")[2].removesuffix("/0"))}
-            client = kind(
+            client = client_class(
                 HOST,
                 port,
                 decode_responses=True,
-                address_remap=lambda at, ports=ports: (at[0], ports.get(at[1], at[1])),
+                address_remap=lambda address, ports=ports: (
+                    address[0],
+                    ports.get(address[1], address[1]),
+                ),
             )
             clients.append(client)
 
@@ -236,43 +254,43 @@ async def test_a_drivers_client_says_where_the_cluster_is_and_how_to_reach_its_n
                 connections.get_transport(queue).claim("worker", 1)
 
             assert proxy.commands.count("EVALSHA") == 5
-            assert waiting(cluster, prefix) == 2
+            assert group_depth(cluster, prefix) == 2
             await connections.aclose()
-            await done(getattr(client, "aclose", client.close))
+            await call_async(getattr(client, "aclose", client.close))
 
 
-def test_each_primary_with_a_shard_is_checked_once_and_named(cluster: Cluster, settings: Any):
+def test_preflight_checks_each_primary_once(cluster: Cluster, settings: Any):
     settings.GROUPQUEUE = {"checked": {"CONNECTION": cluster.url, "SHARDS": 16, "CONFIRM": 1}}
     last = conf.get_config("checked").shards.prefixes[-1]
     send_command(cluster.get_primary(last), "HSET", f"{last}:meta", "schema", 999)
 
-    found = {
+    findings = {
         finding.text.partition(": ")[0]: finding.id for finding in preflight.check_queue("checked")
     }
     [schema] = [finding for finding in doctor.check_queue("checked") if finding.id == "schema"]
 
-    assert found == {f"node {HOST}:{node.port}": "few-replicas" for node in cluster.nodes}
+    assert findings == {f"node {HOST}:{node.port}": "few-replicas" for node in cluster.nodes}
     assert schema.text.startswith(f"node {HOST}:{cluster.get_primary(last).port}: shard {last}: ")
     with cluster.moving(last):
-        assert sorted(one.id for one in preflight.check_queue("checked")) == [
+        assert sorted(finding.id for finding in preflight.check_queue("checked")) == [
             "few-replicas",
             "no-answer",
         ]
 
 
-def test_a_user_needs_to_ask_for_slots_and_with_confirm_to_wait(
-    cluster: Cluster, open_transport: Reach
+def test_cluster_slots_and_wait_permissions_are_required(
+    cluster: Cluster, open_transport: TransportFactory
 ):
-    def permit(*rules: str) -> None:
+    def grant(*rules: str) -> None:
         for node in cluster.nodes:
             send_command(node, "ACL", "SETUSER", "app", *rules)
 
     url = cluster.url.replace("//", "//app:pass@")
-    permit("on", ">pass", "~gq:*", *(f"+{name}" for name in COMMANDS))
+    grant("on", ">pass", "~gq:*", *(f"+{name}" for name in COMMANDS))
     [finding] = preflight.check_transport(open_transport(url))
     assert "+cluster|slots" in finding.hint
 
-    permit("+cluster|slots")
+    grant("+cluster|slots")
     assert preflight.check_transport(open_transport(url)) == []
     [finding] = preflight.check_transport(open_transport(url, confirm=1))
     assert "~gq:* +wait." in finding.hint
@@ -280,24 +298,25 @@ def test_a_user_needs_to_ask_for_slots_and_with_confirm_to_wait(
         open_transport(url.replace("pass", "wrong")).publish("group", b"1")
 
 
-def test_what_a_projects_tests_have_left_goes_from_all_primaries(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-):
+def test_cleanup_covers_all_primaries(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     for key in (f"left:test-{run}:{{q:{shard}}}:meta" for run in "ab" for shard in range(8)):
         send_command(cluster.get_primary(key), "SET", key, "")
     monkeypatch.setattr(key_isolation, "is_finished_run", "test-a".__eq__)
 
     cleanup._clear(cluster_from_url(cluster.url, "URL"), "left")
 
-    left = [key[:11] for node in cluster.nodes for key in send_command(node, "KEYS", "left:*")]
-    assert left == [b"left:test-b"] * 8
+    remaining = [key[:11] for node in cluster.nodes for key in send_command(node, "KEYS", "left:*")]
+    assert remaining == [b"left:test-b"] * 8
 
 
 @pytest.mark.long
-async def test_calls_leave_a_primary_that_hangs_for_the_replica_that_takes_over(
-    tmp_path: Path, open_transport: Reach, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
+async def test_calls_fail_over_from_frozen_primary(
+    tmp_path: Path,
+    open_transport: TransportFactory,
+    queue_prefix: str,
+    monkeypatch: pytest.MonkeyPatch,
 ):
-    def gets_through() -> bool:
+    def is_reachable() -> bool:
         try:
             return bool(worker.begin(calls.relay(queue_prefix))())
         except ServerUnavailable:
@@ -306,27 +325,27 @@ async def test_calls_leave_a_primary_that_hangs_for_the_replica_that_takes_over(
     with running_cluster(available_kinds()[0], tmp_path, primaries=1, replicas=1) as cluster:
         monkeypatch.setattr("groupqueue.transport.driver.clients.SOCKET_TIMEOUT_SECONDS", 0.5)
         publishers, worker = (
-            [open_transport(cluster.url, each) for each in MODES],
+            [open_transport(cluster.url, item) for item in TRANSPORTS],
             open_transport(cluster.url),
         )
         for transport in (*publishers, worker):
-            await done(transport.perform, calls.relay(queue_prefix))
+            await call_async(transport.perform, calls.relay(queue_prefix))
 
         with cluster.without(cluster.get_primary(queue_prefix), hangs=True):
-            sent = asyncio.gather(*(done(each.publish, "group", b"1") for each in publishers))
-            assert not gets_through()
-            with pytest.raises(ServerUnavailable, match="does not answer"):
+            sent = asyncio.gather(*(call_async(item.publish, "group", b"1") for item in publishers))
+            assert not is_reachable()
+            with pytest.raises(ServerUnavailable, match="not responding"):
                 worker.wait_for_hint(1)
             cluster.fail_over(queue_prefix, "TAKEOVER")
             await sent
-            wait_until(gets_through, "the new primary to be found")
+            wait_until(is_reachable, "the new primary to be found")
 
-        assert waiting(cluster, queue_prefix) == 2
+        assert group_depth(cluster, queue_prefix) == 2
 
 
 @pytest.mark.long
-async def test_nodes_are_reached_through_tls(
-    tmp_path: Path, open_transport: Reach, queue_prefix: str
+async def test_cluster_over_tls(
+    tmp_path: Path, open_transport: TransportFactory, queue_prefix: str
 ):
     certificates, port = tls.Certificates(tmp_path / "certificates"), free_port()
     url = f"rediss+cluster://{HOST}:{port}"
@@ -335,12 +354,16 @@ async def test_nodes_are_reached_through_tls(
         tls._tunnel(port, cluster.nodes[0].port, certificates),
     ):
         send_command(cluster.nodes[0], "CONFIG", "SET", "cluster-announce-port", port)
-        for mode, kind in zip(MODES, (redis.asyncio.RedisCluster, redis.RedisCluster), strict=True):
-            client = kind(HOST, port, ssl=True, ssl_ca_certs=str(certificates.authority))
-            by_url = open_transport(f"{url}?ssl_ca_certs={certificates.authority}", mode)
-            for transport in (by_url, mode(client, queue_prefix)):
-                await done(transport.publish, "group", b"1")
-                await done(transport.close)
-            await done(getattr(client, "aclose", client.close))
+        for transport_class, client_class in zip(
+            TRANSPORTS, (redis.asyncio.RedisCluster, redis.RedisCluster), strict=True
+        ):
+            client = client_class(HOST, port, ssl=True, ssl_ca_certs=str(certificates.authority))
+            by_url = open_transport(f"{url}?ssl_ca_certs={certificates.authority}", transport_class)
+            for transport in (by_url, transport_class(client, queue_prefix)):
+                await call_async(transport.publish, "group", b"1")
+                await call_async(transport.close)
+            await call_async(getattr(client, "aclose", client.close))
             with pytest.raises(ServerUnavailable, match=r"(?i)certificate.*nothing was stored"):
-                await done(open_transport(url, mode, patient=False).publish, "group", b"1")
+                await call_async(
+                    open_transport(url, transport_class, patient=False).publish, "group", b"1"
+                )

@@ -1,4 +1,4 @@
-"""Do connections go over to new credentials before the old ones end?"""
+"""Tests for credential rotation and TCP keepalive."""
 
 from __future__ import annotations
 
@@ -19,33 +19,33 @@ from groupqueue.transport.driver.credentials import SharedCredentials, ThreadedP
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server
 from tests.transport.conftest import MODES
-from tests.transport.shards import InThreads, row
+from tests.transport.shards import ThreadedTransport, row
 
 USER = "app"
 
 
-class Tokens(redis.CredentialProvider):
-    """A provider whose tokens change when a test says so, or each time."""
+class TokenProvider(redis.CredentialProvider):
+    """A provider whose token changes on demand, or on every call."""
 
     def __init__(self) -> None:
         self.token = "first"
-        self.each_time: Iterator[int] | None = None
+        self.counter: Iterator[int] | None = None
         self.failure: Exception | None = None
-        self.asked = 0
+        self.call_count = 0
 
     def get_credentials(self) -> tuple[str, str]:
         """Return the user and the token."""
-        self.asked += 1
+        self.call_count += 1
         if self.failure:
             raise self.failure
-        return USER, self.token if self.each_time is None else f"token-{next(self.each_time)}"
+        return USER, self.token if self.counter is None else f"token-{next(self.counter)}"
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Give the time by which credentials age; it stands still until a test changes it."""
+    """A fake clock for the credentials module, advanced by the test."""
     now = [1000.0]
-    # Each look at it takes a moment.
+    # Each reading advances the clock by a microsecond.
     ticks = itertools.count()
     monkeypatch.setattr(
         credentials, "time", type("", (), {"monotonic": lambda: now[0] + next(ticks) / 1e6})
@@ -60,35 +60,35 @@ def transport(
     raw_client: redis.Redis,
     clock: list[float],
 ) -> Any:
-    """A transport whose user is let in with any token, and the provider of its tokens."""
+    """A transport whose user accepts any token, and its credential provider."""
     raw_client.execute_command("ACL", "SETUSER", USER, "on", "nopass", "~gq:*", "+@all")
-    tokens = Tokens()
+    tokens = TokenProvider()
     options: Any = {"port": spare_server.port, "credential_provider": tokens, "client_name": USER}
-    made: Any = (
+    instance: Any = (
         AsyncRedisTransport(redis.asyncio.Redis(**options), "gq:{q:0}")
         if request.param == "async"
-        else InThreads(RedisTransport(redis.Redis(**options), "gq:{q:0}"))
+        else ThreadedTransport(RedisTransport(redis.Redis(**options), "gq:{q:0}"))
     )
-    return made, tokens
+    return instance, tokens
 
 
 def connection_ids(raw_client: redis.Redis) -> list[str]:
-    """Return the server's numbers of the transport's connections."""
+    """Return the client ids of the transport's connections."""
     return [client["id"] for client in raw_client.client_list() if client["name"] == USER]
 
 
-async def test_a_connection_is_opened_anew_once_there_are_new_credentials(
+async def test_new_credentials_trigger_reconnect(
     transport: Any, raw_client: redis.Redis, clock: list[float]
 ):
     transport, tokens = transport
     await transport.publish("group", b"1")
     [first] = connection_ids(raw_client)
 
-    # It is not asked all the time, and the same credentials change nothing.
+    # The provider is polled once per interval, and unchanged credentials cause no reconnect.
     clock[0] += credentials.REFRESH_INTERVAL_SECONDS
     for _ in range(3):
         await transport.publish("group", b"2")
-    assert (connection_ids(raw_client), tokens.asked) == ([first], 2)
+    assert (connection_ids(raw_client), tokens.call_count) == ([first], 2)
 
     tokens.token = "second"
     await transport.publish("group", b"3")
@@ -102,11 +102,11 @@ async def test_a_connection_is_opened_anew_once_there_are_new_credentials(
     await transport.close()
 
 
-async def test_a_token_that_is_new_each_time_is_no_reason_to_open_anew_each_time(
+async def test_ever_changing_token_reconnects_once_per_interval(
     transport: Any, raw_client: redis.Redis, clock: list[float]
 ):
     transport, tokens = transport
-    tokens.each_time = itertools.count()
+    tokens.counter = itertools.count()
     seen = set()
     for _ in range(3):
         for _ in range(5):
@@ -118,7 +118,7 @@ async def test_a_token_that_is_new_each_time_is_no_reason_to_open_anew_each_time
     assert len(seen) == 3
 
 
-async def test_a_provider_that_fails_ends_no_connection_and_opens_none(
+async def test_provider_failure_only_affects_new_connections(
     transport: Any, raw_client: redis.Redis, clock: list[float]
 ):
     transport, tokens = transport
@@ -140,40 +140,40 @@ async def test_a_provider_that_fails_ends_no_connection_and_opens_none(
     assert raw_client.llen("gq:{q:0}:q:group") == 3
 
 
-async def test_a_provider_for_coroutines_is_awaited():
-    class Both(Tokens):
+async def test_async_provider_is_awaited():
+    class SyncAndAsync(TokenProvider):
         async def get_credentials_async(self) -> tuple[str, str]:
             return USER, "awaited"
 
-    class Awaited(redis.CredentialProvider):
-        get_credentials_async = Both.get_credentials_async
+    class AsyncOnly(redis.CredentialProvider):
+        get_credentials_async = SyncAndAsync.get_credentials_async
 
-    assert await SharedCredentials(Both()).get_credentials_async() == (USER, "awaited")
-    assert await ThreadedProvider(Awaited()).get_credentials_async() == (USER, "awaited")
-    assert await SharedCredentials(Tokens()).get_credentials_async() == (USER, "first")
+    assert await SharedCredentials(SyncAndAsync()).get_credentials_async() == (USER, "awaited")
+    assert await ThreadedProvider(AsyncOnly()).get_credentials_async() == (USER, "awaited")
+    assert await SharedCredentials(TokenProvider()).get_credentials_async() == (USER, "first")
 
 
 # Keepalive ------------------------------------------------------------------------------------
 
 
-async def test_a_tcp_connection_is_kept_alive_unless_that_was_decided(default_server: Server):
+async def test_tcp_keepalive_is_enabled_by_default(default_server: Server):
     port = default_server.port
     for options, idle_seconds in (
         ({"socket_keepalive": None, "socket_keepalive_options": None}, 30),
         ({"socket_keepalive": True, "socket_keepalive_options": {socket.TCP_KEEPIDLE: 77}}, 77),
         ({"socket_keepalive": False}, 0),
     ):
-        ours = clone_client(redis.Redis(port=port, **options))
-        connection: Any = ours.connection_pool.get_connection()
-        twin = clone_async_client(redis.asyncio.Redis(port=port, **options))
-        async_connection: Any = await twin.connection_pool.get_connection()
+        client = clone_client(redis.Redis(port=port, **options))
+        connection: Any = client.connection_pool.get_connection()
+        async_client = clone_async_client(redis.asyncio.Redis(port=port, **options))
+        async_connection: Any = await async_client.connection_pool.get_connection()
         sockets = connection._sock, async_connection._writer.get_extra_info("socket")
         with row(options):
-            for found in sockets:
-                is_running = found.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-                assert bool(is_running) == bool(idle_seconds)
+            for sock in sockets:
+                is_enabled = sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+                assert bool(is_enabled) == bool(idle_seconds)
                 if idle_seconds:
-                    idle = found.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+                    idle = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
                     assert idle == idle_seconds
-        ours.connection_pool.disconnect()
-        await twin.connection_pool.disconnect()
+        client.connection_pool.disconnect()
+        await async_client.connection_pool.disconnect()

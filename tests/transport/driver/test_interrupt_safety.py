@@ -1,4 +1,4 @@
-"""Does a call that a signal handler breaks off leave nothing behind for the next one?"""
+"""Tests that a call interrupted by a signal handler doesn't affect the next call."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import redis
 
 from tests.servers import Server
 
-# Each call has an answer of its own length, so that another call's would show.
+# Replies vary in length, so that reading another call's reply is detected.
 PROGRAM = """
 import json, random, signal, sys
 if sys.argv[3] == "without hiredis":
@@ -35,17 +35,17 @@ def interrupt(number, frame):
     if armed:
         raise Interrupted
 
-transport.publish("group", b"1")  # on a slow machine no later one may get through
+transport.publish("group", b"1")  # On a slow machine, every later publish may be interrupted.
 transport.close()
 signal.signal(signal.SIGALRM, interrupt)
 signal.setitimer(signal.ITIMER_REAL, 0.001, 0.0007)
 interrupted = wrong = 0
 while interrupted < 600:
-    asked = leases[: random.randint(1, 9)]
+    requested = leases[: random.randint(1, 9)]
     try:
         try:
             armed = True
-            lost = transport.renew(asked, 30)
+            lost = transport.renew(requested, 30)
             transport.publish("group", b"1")
         finally:
             armed = False
@@ -55,27 +55,27 @@ while interrupted < 600:
         if interrupted % 50 == 0:
             transport.close()
     else:
-        wrong += lost != asked
+        wrong += lost != requested
 signal.setitimer(signal.ITIMER_REAL, 0)
 print(json.dumps({"interrupted": interrupted, "wrong": wrong}))
 """
 
 
 @pytest.mark.parametrize("hiredis", ["with hiredis", "without hiredis"])
-def test_failure_20_every_call_gets_its_own_reply_wherever_signal_handlers_raised(
+def test_failure_20_interrupted_call_leaves_no_stale_reply(
     spare_server: Server, raw_client: redis.Redis, queue_prefix: str, hiredis: str
 ):
     raw_client.flushall()
 
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", PROGRAM, f"{spare_server.url}?db=3", queue_prefix, hiredis],
         capture_output=True,
         text=True,
         check=False,
     )
 
-    # What is raised in a destructor ends on stderr.
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout) == {"interrupted": 600, "wrong": 0}
-    # Without its whole handshake a connection would have led to database 0.
+    # Don't check stderr: exceptions raised in destructors are printed there.
+    assert result.returncode == 0, result.stderr
+    assert json.loads(result.stdout) == {"interrupted": 600, "wrong": 0}
+    # A connection with an incomplete handshake would have written to database 0.
     assert list(raw_client.info("keyspace")) == ["db3"]

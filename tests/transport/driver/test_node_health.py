@@ -33,7 +33,7 @@ from tests.servers import (
     start_server,
     wait_until,
 )
-from tests.transport.driver.test_clusters import done
+from tests.transport.driver.test_clusters import call_async
 
 Connect = Callable[..., Any]
 
@@ -67,7 +67,7 @@ def shards_on(cluster: Cluster, node: Server) -> list[str]:
 
 async def send(transport: Any, prefix: str = "") -> None:
     """Publish one message."""
-    await done(transport.publish_envelopes, [raw_envelope("group", b"1", 0)], prefix=prefix)
+    await call_async(transport.publish_envelopes, [raw_envelope("group", b"1", 0)], prefix=prefix)
 
 
 async def send_eventually(transport: Any, prefix: str = "") -> None:
@@ -108,9 +108,7 @@ def rejecting_writes(server: Server) -> Iterator[None]:
 
 
 @pytest.mark.long
-async def test_patience_is_spent_once_per_node_and_restored_on_recovery(
-    cluster: Cluster, connect: Connect
-):
+async def test_failover_wait_is_per_node_and_resets_on_recovery(cluster: Cluster, connect: Connect):
     (first, *others), (healthy, *_) = (shards_on(cluster, node) for node in cluster.nodes)
     transport = connect(cluster.url, FAILOVER_PATIENCE=0.2)
     attempts = record_attempts(transport)
@@ -130,7 +128,7 @@ async def test_patience_is_spent_once_per_node_and_restored_on_recovery(
     assert not transport._health.outages
 
 
-async def test_transports_share_the_patience_behind_sentinel(
+async def test_transports_share_failover_wait_with_sentinel(
     spare_server: Server, connect: Connect, tmp_path: Path
 ):
     with sentinel(spare_server, tmp_path / "sentinel") as port:
@@ -160,7 +158,7 @@ def test_concurrent_waits_count_once_and_old_outages_expire(monkeypatch: pytest.
     assert nodes.record_wait(None, since=999).waited_seconds == 1
 
 
-async def test_outbox_calls_pause_only_once_for_a_dead_server(
+async def test_outbox_calls_back_off_once_for_dead_server(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(base, "RETRY_DELAYS_SECONDS", (0.0, 0.02, 0.02))
@@ -171,38 +169,36 @@ async def test_outbox_calls_pause_only_once_for_a_dead_server(
     for shard in range(2):
         attempts.clear()
         with pytest.raises(ServerUnavailable):
-            await done(transport.perform, calls.relay(f"gq:{{health:{shard}}}"))
+            await call_async(transport.perform, calls.relay(f"gq:{{health:{shard}}}"))
 
     assert len(attempts) == 2
 
 
-async def test_a_frozen_server_costs_one_timeout_for_all_shards(
+async def test_frozen_server_times_out_once_for_all_shards(
     spare_server: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", 0.2)
     transport = connect(spare_server.url)
 
     with frozen(spare_server):
-        for shard, message in enumerate(["Timeout", "does not answer", "does not answer"]):
+        for shard, message in enumerate(["Timeout", "not responding", "not responding"]):
             with pytest.raises(ServerUnavailable, match=message):
-                await done(transport.perform, calls.relay(f"gq:{{health:{shard}}}"))
+                await call_async(transport.perform, calls.relay(f"gq:{{health:{shard}}}"))
 
     wait_until(lambda: not transport._health.is_frozen(None), "the probe to notice the recovery")
 
 
 @pytest.mark.long
-async def test_a_frozen_node_is_skipped_by_all_transports_until_it_responds(
-    cluster: Cluster, connect: Connect
-):
+async def test_frozen_node_is_skipped_until_it_responds(cluster: Cluster, connect: Connect):
     affected, (healthy, *_) = (shards_on(cluster, node) for node in cluster.nodes)
     transport = connect(cluster.url, FAILOVER_PATIENCE=0.01)
     await send(transport, healthy)
 
     with frozen(cluster.nodes[0]):
-        with pytest.raises(ServerUnavailable, match="did not answer within"):
+        with pytest.raises(ServerUnavailable, match="did not respond within"):
             await connections.get_async_transport().perform_within(calls.relay(affected[0]), 0.05)
         for prefix in affected:
-            with pytest.raises(ServerUnavailable, match="does not answer; nothing was stored"):
+            with pytest.raises(ServerUnavailable, match="not responding; nothing was stored"):
                 await send(transport, prefix)
         await send(transport, healthy)
 
@@ -210,7 +206,7 @@ async def test_a_frozen_node_is_skipped_by_all_transports_until_it_responds(
 
 
 @pytest.mark.long
-async def test_a_frozen_seed_does_not_fail_the_first_call(
+async def test_frozen_seed_does_not_fail_the_first_call(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", DEADLINE_SECONDS)
@@ -224,7 +220,7 @@ async def test_a_frozen_seed_does_not_fail_the_first_call(
     transport.cluster.discovery_order = lambda: [(HOST, seed.port), *[(HOST, other.port)] * 100]
 
     with frozen(seed):
-        assert await done(transport.perform, calls.relay(prefix))
+        assert await call_async(transport.perform, calls.relay(prefix))
 
 
 def test_discovery_falls_back_to_the_normal_timeout():
@@ -234,14 +230,14 @@ def test_discovery_falls_back_to_the_normal_timeout():
     timeouts = []
     for address, is_quick in search:
         timeouts.append("short" if is_quick else "normal")
-        with search.asking(address):
+        with search.track_query(address):
             raise redis.TimeoutError
 
     assert (timeouts[0], timeouts[-1]) == ("short", "normal")
 
 
 @pytest.mark.long
-async def test_an_unknown_endpoint_is_not_taken_for_the_asked_host(
+async def test_unknown_endpoint_does_not_resolve_to_queried_host(
     cluster: Cluster, connect: Connect
 ):
     def prefer(endpoint_type: str) -> None:
@@ -257,7 +253,7 @@ async def test_an_unknown_endpoint_is_not_taken_for_the_asked_host(
             ServerUnavailable, match=r"cluster-announce-hostname.*nothing was stored"
         ):
             await send(transport, prefix)
-        prefer("unknown-endpoint")  # This does mean the asked host.
+        prefer("unknown-endpoint")  # This does mean the queried host.
         await send(transport, prefix)
     finally:
         prefer("ip")
@@ -272,7 +268,7 @@ def count_waits(server: Server) -> int:
 
 
 @pytest.mark.long
-async def test_missing_replicas_are_awaited_once_per_node_and_never_confirm(
+async def test_missing_replicas_are_awaited_once_per_node(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(replication, "WAIT_MS", 1)
@@ -290,12 +286,12 @@ async def test_missing_replicas_are_awaited_once_per_node_and_never_confirm(
                 assert send_command(node, "LLEN", f"{prefix}:q:group") == 1
             assert count_waits(node) == 1
         with pytest.raises(NotConfirmed, match="within 1 ms"):
-            await done(transport.perform, replace(calls.relay(prefix), replicas=1))
+            await call_async(transport.perform, replace(calls.relay(prefix), replicas=1))
     with pytest.raises(NotConfirmed, match="within 1 ms"):
         await send(transport, prefix)
 
 
-def test_a_syncing_replica_does_not_satisfy_confirm(
+def test_syncing_replica_does_not_satisfy_confirm(
     own_server: Server, settings: Any, tmp_path: Path
 ):
     settings.GROUPQUEUE = {"default": {"CONNECTION": own_server.url, "CONFIRM": 1}}
@@ -323,7 +319,9 @@ async def test_publish_many_waits_for_missing_replicas_once(
     count_waits(default_server)
 
     with pytest.raises(NotConfirmed) as error:
-        await done(publish, [Outgoing("topic", 1, group=f"group-{number}") for number in range(16)])
+        await call_async(
+            publish, [Outgoing("topic", 1, group=f"group-{number}") for number in range(16)]
+        )
 
     assert len(error.value.ids) == 16
     assert count_waits(default_server) == 1

@@ -1,4 +1,4 @@
-"""Does the product go on with a redis-py that has renamed what it never promised to keep?"""
+"""Tests for compatibility with a redis-py release that renames its undocumented methods."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.servers import Server
 
-# The driver's source is read with other names, as a later release may have them.
+# Rename the methods in redis-py's source at import time.
 PROGRAM = r"""
 import importlib.machinery, re, sys
 
@@ -60,12 +60,12 @@ work(embedded_client(Path(directory)))
 """
 
 
-def test_renamed_methods_of_the_driver_make_calls_slower_and_not_wrong(
+def test_transport_works_without_undocumented_methods(
     server: Server, queue_prefix: str, tmp_path: Path
 ) -> None:
     arguments = [server.url, queue_prefix, str(tmp_path / "embedded")]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", PROGRAM, *arguments], capture_output=True, text=True, check=False
     )
 
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr

@@ -1,4 +1,4 @@
-"""Does a publish with CONFIRM return only when a replica has its messages, and else say so?"""
+"""Tests for waiting for replicas with the CONFIRM setting."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ pytestmark = pytest.mark.usefixtures("long_waits", "instant_retries")
 def replica(spare_server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """A replica of `spare_server`."""
     send_command(spare_server, "CONFIG", "SET", "repl-diskless-sync", "no")
-    follows = ("--replicaof", HOST, str(spare_server.port))
-    server = start_server(spare_server.kind, tmp_path_factory.mktemp("replica"), extra_args=follows)
+    options = ("--replicaof", HOST, str(spare_server.port))
+    server = start_server(spare_server.kind, tmp_path_factory.mktemp("replica"), extra_args=options)
     try:
         wait_until(lambda: is_in_sync(server), "the replica")
         yield server
@@ -45,8 +45,8 @@ def replica(spare_server: Server, tmp_path_factory: pytest.TempPathFactory) -> I
 
 
 @contextmanager
-def behind(replica: Server) -> Iterator[None]:
-    """Have a replica stay connected and take nothing in."""
+def lagging(replica: Server) -> Iterator[None]:
+    """Suspend a replica, so that it stays connected but acknowledges nothing."""
     replica.pause()
     try:
         with pytest.MonkeyPatch.context() as patch:
@@ -56,13 +56,13 @@ def behind(replica: Server) -> Iterator[None]:
         replica.resume()
 
 
-async def in_thread(*given: Any, **named: Any) -> str:
-    """Publish by the sync mode."""
-    return await asyncio.to_thread(publish, *given, **named)
+async def sync_publish(*args: Any, **kwargs: Any) -> str:
+    """Run the sync `publish()` in a thread."""
+    return await asyncio.to_thread(publish, *args, **kwargs)
 
 
-@pytest.mark.parametrize("send", [in_thread, apublish])
-async def test_a_publish_returns_once_the_replica_has_it_or_names_what_may_be_lost(
+@pytest.mark.parametrize("send", [sync_publish, apublish])
+async def test_publish_waits_for_replica_or_raises_not_confirmed(
     send: Any, spare_server: Server, replica: Server, settings: Any, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(WAIT_MS, 3_600_000)
@@ -73,8 +73,8 @@ async def test_a_publish_returns_once_the_replica_has_it_or_names_what_may_be_lo
     first = await send("topic", 1, group=group, dedup_key=group)
     assert send_command(replica, "LLEN", key) == 1
 
-    with behind(replica):
-        with pytest.raises(NotConfirmed, match=r"replicas answered.*may be lost") as new:
+    with lagging(replica):
+        with pytest.raises(NotConfirmed, match=r"0 of 1 replicas") as new:
             await send("topic", 2, group=group)
         with pytest.raises(NotConfirmed) as duplicate:
             await send("topic", 1, group=group, dedup_key=group)
@@ -85,13 +85,13 @@ async def test_a_publish_returns_once_the_replica_has_it_or_names_what_may_be_lo
     assert pickle.loads(pickle.dumps(duplicate.value)).ids == [first]
 
 
-def test_a_repetition_that_writes_nothing_is_confirmed_no_sooner_and_workers_do_not_wait(
+def test_retried_publish_waits_for_replica_but_ack_does_not(
     spare_server: Server, replica: Server, queue_prefix: str
 ):
     call = calls.publish(queue_prefix, [raw_envelope("group", b"1", 0)], publisher="p", sequence=1)
     transport = RedisTransport(redis.Redis.from_url(spare_server.url), queue_prefix, confirm=1)
 
-    with behind(replica), closing(transport):
+    with lagging(replica), closing(transport):
         for _ in range(2):
             transport.close()
             with pytest.raises(NotConfirmed):
@@ -99,28 +99,28 @@ def test_a_repetition_that_writes_nothing_is_confirmed_no_sooner_and_workers_do_
         assert transport.ack(transport.claim("worker", ONE_HOUR)) == 0
 
 
-async def test_a_primary_that_is_demoted_during_the_wait_leaves_the_outcome_unknown(
+async def test_demotion_during_wait_leaves_outcome_unknown(
     own_server: Server, settings: Any, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(WAIT_MS, 3_600_000)
     send_command(own_server, "ACL", "SETUSER", "default", "-wait")
     settings.GROUPQUEUE = {"default": {"CONNECTION": own_server.url, "CONFIRM": 1}}
-    with pytest.raises(NotConfirmed, match="could not be asked"):
+    with pytest.raises(NotConfirmed, match="could not wait"):
         publish("topic", 1, group=None)
     send_command(own_server, "ACL", "SETUSER", "default", "+wait")
 
-    sent = [asyncio.create_task(send("topic", 1, group=None)) for send in (in_thread, apublish)]
+    tasks = [asyncio.create_task(send("topic", 1, group=None)) for send in (sync_publish, apublish)]
     await asyncio.to_thread(
         wait_until, lambda: b"blocked_clients:2" in send_command(own_server, "INFO"), "both to wait"
     )
     send_command(own_server, "REPLICAOF", HOST, free_port())
 
-    for each in sent:
+    for task in tasks:
         with pytest.raises(ServerUnavailable, match="not known whether"):
-            await each
+            await task
 
 
-async def test_all_shards_get_their_messages_though_none_can_confirm(
+async def test_unconfirmed_publish_reaches_all_shards(
     default_server: Server,
     default_client: redis.Redis,
     settings: Any,

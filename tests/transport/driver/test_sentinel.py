@@ -1,4 +1,4 @@
-"""Do calls follow what Sentinel says, and wait while it knows no primary?"""
+"""Tests for failover with Sentinel."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from groupqueue.exceptions import ServerUnavailable
 from tests.clusters import HOST, send_command
 from tests.sentinel import NAME, sentinel
 from tests.servers import Server, free_port
-from tests.transport.driver.test_clusters import done, tell_of_waiting
+from tests.transport.driver.test_clusters import call_async, on_retry
 
 
-async def test_publishers_leave_a_former_primary_that_still_serves_and_wait_for_a_new_one(
+async def test_publishers_follow_sentinel_failover(
     default_server: Server,
     own_server: Server,
     tmp_path: Path,
@@ -31,7 +31,9 @@ async def test_publishers_leave_a_former_primary_that_still_serves_and_wait_for_
     key, waiting = f"{queue_prefix}:q:group", threading.Semaphore(0)
 
     def publish() -> asyncio.Future[list[str]]:
-        return asyncio.gather(*(done(each.publish, "group", b"1") for each in both))
+        return asyncio.gather(
+            *(call_async(transport.publish, "group", b"1") for transport in transports)
+        )
 
     with (
         sentinel(default_server, tmp_path / "sentinel") as port,
@@ -39,30 +41,30 @@ async def test_publishers_leave_a_former_primary_that_still_serves_and_wait_for_
     ):
         client = redis.sentinel.Sentinel([(HOST, port)]).master_for(NAME)
         async_client = redis.asyncio.sentinel.Sentinel([(HOST, port)]).master_for(NAME)
-        both = (
+        transports = (
             RedisTransport(client, queue_prefix),
             AsyncRedisTransport(async_client, queue_prefix),
         )
-        hasty = RedisTransport(client, queue_prefix, failover_patience=0.01)
+        fail_fast = RedisTransport(client, queue_prefix, failover_patience=0.01)
         await publish()
 
         raw_client.sentinel_remove(NAME)
-        await publish()  # by the connections that there are
+        await publish()  # Existing connections still work.
         with pytest.raises(ServerUnavailable, match="nothing was stored"):
-            hasty.publish("group", b"1")
+            fail_fast.publish("group", b"1")
 
         raw_client.sentinel_monitor(NAME, HOST, own_server.port, 1)
         await publish()
 
         send_command(own_server, "REPLICAOF", HOST, free_port())
-        for each in both:
-            tell_of_waiting(each, waiting.release)
+        for transport in transports:
+            on_retry(transport, waiting.release)
         sent = publish()
-        for _ in both:
+        for _ in transports:
             await asyncio.to_thread(waiting.acquire)
         send_command(own_server, "REPLICAOF", "NO", "ONE")
         await sent
 
-        for each in (*both, hasty):
-            await done(each.close)
+        for transport in (*transports, fail_fast):
+            await call_async(transport.close)
     assert [send_command(server, "LLEN", key) for server in (default_server, own_server)] == [4, 4]
