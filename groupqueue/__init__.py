@@ -7,6 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from groupqueue import exceptions as exceptions
+    from groupqueue.core.calls import Settlement as Settlement
+    from groupqueue.core.calls import Turned as Turned
+    from groupqueue.core.codec import Codec as Codec
+    from groupqueue.core.codec import Content as Content
+    from groupqueue.core.codec import JSONCodec as JSONCodec
     from groupqueue.core.delivery import Delivery as Delivery
     from groupqueue.core.inspection.details import Agenda as Agenda
     from groupqueue.core.inspection.details import DeadLetter as DeadLetter
@@ -16,13 +21,16 @@ if TYPE_CHECKING:
     from groupqueue.core.inspection.details import Peeked as Peeked
     from groupqueue.core.inspection.details import Scheduled as Scheduled
     from groupqueue.core.inspection.details import StoredMessage as StoredMessage
+    from groupqueue.core.inspection.message_status import MessageStatus as MessageStatus
     from groupqueue.core.inspection.ranking import RankedGroups as RankedGroups
+    from groupqueue.core.inspection.search import SearchResult as SearchResult
     from groupqueue.core.inspection.snapshot import GroupView as GroupView
     from groupqueue.core.inspection.snapshot import HeldGroups as HeldGroups
     from groupqueue.core.inspection.snapshot import Snapshot as Snapshot
     from groupqueue.core.inspection.snapshot import TierView as TierView
     from groupqueue.core.inspection.snapshot import WorkerView as WorkerView
     from groupqueue.core.inspection.trends import Trend as Trend
+    from groupqueue.core.messages import Lease as Lease
     from groupqueue.core.messages import Message as Message
     from groupqueue.core.messages import Outgoing as Outgoing
     from groupqueue.core.operations.audit_log import Action as Action
@@ -35,11 +43,13 @@ if TYPE_CHECKING:
     from groupqueue.exceptions import Reject as Reject
     from groupqueue.exceptions import Retry as Retry
     from groupqueue.exceptions import Snooze as Snooze
+    from groupqueue.handlers import Handler as Handler
     from groupqueue.handlers import handler as handler
     from groupqueue.publishing import apublish as apublish
     from groupqueue.publishing import apublish_many as apublish_many
     from groupqueue.publishing import publish as publish
     from groupqueue.publishing import publish_many as publish_many
+    from groupqueue.queues import PartialQueue as PartialQueue
     from groupqueue.queues import Queue as Queue
     from groupqueue.queues import get_queue as get_queue
     from groupqueue.transport.async_redis import AsyncRedisTransport as AsyncRedisTransport
@@ -57,6 +67,8 @@ _EXPORTS = {
     "AsyncRedisTransport": "groupqueue.transport.async_redis",
     "Audit": "groupqueue.core.operations.integrity",
     "BulkJob": "groupqueue.core.operations.bulk_jobs",
+    "Codec": "groupqueue.core.codec",
+    "Content": "groupqueue.core.codec",
     "DeadLetter": "groupqueue.core.inspection.details",
     "Delivery": "groupqueue.core.delivery",
     "ErrorOverview": "groupqueue.core.operations.error_summary",
@@ -64,12 +76,17 @@ _EXPORTS = {
     "Fault": "groupqueue.core.operations.integrity",
     "GroupView": "groupqueue.core.inspection.snapshot",
     "HaltFilter": "groupqueue.core.operations.halted_groups",
+    "Handler": "groupqueue.handlers",
     "HeldGroups": "groupqueue.core.inspection.snapshot",
+    "JSONCodec": "groupqueue.core.codec",
     "JobView": "groupqueue.core.operations.bulk_jobs",
+    "Lease": "groupqueue.core.messages",
     "LetterFilter": "groupqueue.core.inspection.details",
     "Letters": "groupqueue.core.inspection.details",
     "Message": "groupqueue.core.messages",
+    "MessageStatus": "groupqueue.core.inspection.message_status",
     "Outgoing": "groupqueue.core.messages",
+    "PartialQueue": "groupqueue.queues",
     "Peeked": "groupqueue.core.inspection.details",
     "Queue": "groupqueue.queues",
     "RankedGroups": "groupqueue.core.inspection.ranking",
@@ -77,11 +94,14 @@ _EXPORTS = {
     "Reject": "groupqueue.exceptions",
     "Retry": "groupqueue.exceptions",
     "Scheduled": "groupqueue.core.inspection.details",
+    "SearchResult": "groupqueue.core.inspection.search",
+    "Settlement": "groupqueue.core.calls",
     "Snapshot": "groupqueue.core.inspection.snapshot",
     "Snooze": "groupqueue.exceptions",
     "StoredMessage": "groupqueue.core.inspection.details",
     "TierView": "groupqueue.core.inspection.snapshot",
     "Trend": "groupqueue.core.inspection.trends",
+    "Turned": "groupqueue.core.calls",
     "WorkerView": "groupqueue.core.inspection.snapshot",
     "aclose": "groupqueue.transport.connections",
     "apublish": "groupqueue.publishing",
@@ -99,6 +119,8 @@ __all__ = [
     "AsyncRedisTransport",
     "Audit",
     "BulkJob",
+    "Codec",
+    "Content",
     "DeadLetter",
     "Delivery",
     "ErrorOverview",
@@ -106,12 +128,17 @@ __all__ = [
     "Fault",
     "GroupView",
     "HaltFilter",
+    "Handler",
     "HeldGroups",
+    "JSONCodec",
     "JobView",
+    "Lease",
     "LetterFilter",
     "Letters",
     "Message",
+    "MessageStatus",
     "Outgoing",
+    "PartialQueue",
     "Peeked",
     "Queue",
     "RankedGroups",
@@ -119,11 +146,14 @@ __all__ = [
     "Reject",
     "Retry",
     "Scheduled",
+    "SearchResult",
+    "Settlement",
     "Snapshot",
     "Snooze",
     "StoredMessage",
     "TierView",
     "Trend",
+    "Turned",
     "WorkerView",
     "__version__",
     "aclose",
