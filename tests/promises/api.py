@@ -1,8 +1,9 @@
 """Describe the installed package's public API, and compare it with that of a release.
 
-To record a release, run this file from a checkout of it:
+To record a release, run this file from a checkout of it. Pass the earlier releases' files to
+record only what is new:
 
-    PYTHONPATH=. python ../groupqueue/tests/promises/api.py > api-<release>.json
+    PYTHONPATH=. python ../groupqueue/tests/promises/api.py tests/promises/api-*.json > api-new.json
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ import importlib
 import inspect
 import json
 import os
+import re
 import sys
 from collections.abc import Iterator
 from inspect import Parameter
+from pathlib import Path
 from typing import Any
 
 import django
@@ -76,6 +79,18 @@ def find_breaks(released: dict[str, str], current: dict[str, str]) -> list[str]:
         for name, old in released.items()
         if name not in current or not _is_compatible(old, current[name])
     ]
+
+
+def find_additions(earlier: dict[str, str], current: dict[str, str]) -> dict[str, str]:
+    """Return the new or changed entries. Members of a re-exported class are not repeated."""
+
+    def strip_module(name: str) -> str:
+        return re.sub(r"^[a-z_.]+(?=[A-Z]\w*\.)", "", name)
+
+    known = {(strip_module(name), value) for name, value in earlier.items()}
+    return {
+        name: value for name, value in current.items() if (strip_module(name), value) not in known
+    }
 
 
 def _is_compatible(old: str, new: str) -> bool:
@@ -164,4 +179,7 @@ def _is_ours(value: object) -> bool:
 if __name__ == "__main__":
     os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"
     django.setup()
-    sys.stdout.write(json.dumps(describe(), indent=1, sort_keys=True) + "\n")
+    api = describe()
+    for file in sys.argv[1:]:
+        api = find_additions(json.loads(Path(file).read_text()), api)
+    sys.stdout.write(json.dumps(api, indent=1, sort_keys=True) + "\n")
