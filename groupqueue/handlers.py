@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, 
 from contextvars import ContextVar
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -22,11 +22,10 @@ from groupqueue import conf, signals
 from groupqueue.core.calls import MAX_BATCH
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.message_validation import validate_topic
-from groupqueue.core.messages import Envelope, Publication
+from groupqueue.core.messages import DedupBy, Envelope
 from groupqueue.core.payload_types import PayloadConverter, PayloadType, get_payload_type
 from groupqueue.core.retries import OnExhausted, RetryPolicy
 from groupqueue.core.schedules import Missed, Overlap, Schedule, build_schedule
-from groupqueue.core.signatures import copy_method_signature
 from groupqueue.core.source_locations import CallSite, call_sites, wrapped_callables
 from groupqueue.exceptions import (
     ConfigurationError,
@@ -166,8 +165,25 @@ class Handler(Generic[R_co]):
         """
         return config.handler_timeout if self.timeout_seconds is None else self.timeout_seconds
 
-    @copy_method_signature(Publication)
-    def publish(self, payload: Any, **options: Any) -> str:
+    def publish(
+        self,
+        payload: Any,
+        *,
+        group: str | None,
+        priority: int | None = None,
+        headers: Mapping[str, Any] | None = None,
+        delay: float | datetime.timedelta | None = None,
+        eta: datetime.datetime | None = None,
+        hold: bool = False,
+        dedup_key: str | None = None,
+        dedup_window: float | datetime.timedelta | None = None,
+        dedup_by: DedupBy | None = None,
+        expires_in: float | datetime.timedelta | None = None,
+        width: int | None = None,
+        queue: str | None = None,
+        on_commit: bool = True,
+        using: str | None = None,
+    ) -> str:
         """Publish a message to this handler's topic.
 
         Takes the same options and raises the same exceptions as `groupqueue.publish`, except that
@@ -177,44 +193,109 @@ class Handler(Generic[R_co]):
             The message id.
         """
         publish, _ = _get_publish_functions()
-        return publish(self.topic, payload, **{"queue": self.queue} | options)
+        return publish(
+            self.topic,
+            payload,
+            group=group,
+            priority=priority,
+            headers=headers,
+            delay=delay,
+            eta=eta,
+            hold=hold,
+            dedup_key=dedup_key,
+            dedup_window=dedup_window,
+            dedup_by=dedup_by,
+            expires_in=expires_in,
+            width=width,
+            queue=self.queue if queue is None else queue,
+            on_commit=on_commit,
+            using=using,
+        )
 
-    @copy_method_signature(Publication)
-    async def apublish(self, payload: Any, **options: Any) -> str:
+    async def apublish(
+        self,
+        payload: Any,
+        *,
+        group: str | None,
+        priority: int | None = None,
+        headers: Mapping[str, Any] | None = None,
+        delay: float | datetime.timedelta | None = None,
+        eta: datetime.datetime | None = None,
+        hold: bool = False,
+        dedup_key: str | None = None,
+        dedup_window: float | datetime.timedelta | None = None,
+        dedup_by: DedupBy | None = None,
+        expires_in: float | datetime.timedelta | None = None,
+        width: int | None = None,
+        queue: str | None = None,
+        on_commit: bool = True,
+        using: str | None = None,
+    ) -> str:
         """Async version of `publish`."""
         _, apublish = _get_publish_functions()
-        return await apublish(self.topic, payload, **{"queue": self.queue} | options)
-
-
-class PolicyOptions(TypedDict, total=False):
-    """The keyword arguments shared by the overloads of `handler`."""
-
-    queue: str
-    max_attempts: int | None
-    max_crashes: int | None
-    backoff: Backoff | None
-    max_block: float | datetime.timedelta | None
-    on_exhausted: OnExhausted | None
-    on_error: Mapping[type[BaseException], ErrorPolicy] | None
-    timeout: float | None
-    cron: str | None
-    every: float | datetime.timedelta | str | None
-    timezone: str | None
-    group: str | None
-    missed: Missed | None
-    overlap: Overlap | None
-    once: bool | str
+        return await apublish(
+            self.topic,
+            payload,
+            group=group,
+            priority=priority,
+            headers=headers,
+            delay=delay,
+            eta=eta,
+            hold=hold,
+            dedup_key=dedup_key,
+            dedup_window=dedup_window,
+            dedup_by=dedup_by,
+            expires_in=expires_in,
+            width=width,
+            queue=self.queue if queue is None else queue,
+            on_commit=on_commit,
+            using=using,
+        )
 
 
 @overload
 def handler(
-    topic: str, *, batch: None = None, **options: Unpack[PolicyOptions]
+    topic: str,
+    *,
+    queue: str = "default",
+    batch: None = None,
+    max_attempts: int | None = None,
+    max_crashes: int | None = None,
+    backoff: Backoff | None = None,
+    max_block: float | datetime.timedelta | None = None,
+    on_exhausted: OnExhausted | None = None,
+    on_error: Mapping[type[BaseException], ErrorPolicy] | None = None,
+    timeout: float | None = None,
+    cron: str | None = None,
+    every: float | datetime.timedelta | str | None = None,
+    timezone: str | None = None,
+    group: str | None = None,
+    missed: Missed | None = None,
+    overlap: Overlap | None = None,
+    once: bool | str = False,
 ) -> Callable[[Callable[[Delivery], R]], Handler[R]]: ...
 
 
 @overload
 def handler(
-    topic: str, *, batch: int, **options: Unpack[PolicyOptions]
+    topic: str,
+    *,
+    queue: str = "default",
+    batch: int,
+    max_attempts: int | None = None,
+    max_crashes: int | None = None,
+    backoff: Backoff | None = None,
+    max_block: float | datetime.timedelta | None = None,
+    on_exhausted: OnExhausted | None = None,
+    on_error: Mapping[type[BaseException], ErrorPolicy] | None = None,
+    timeout: float | None = None,
+    cron: str | None = None,
+    every: float | datetime.timedelta | str | None = None,
+    timezone: str | None = None,
+    group: str | None = None,
+    missed: Missed | None = None,
+    overlap: Overlap | None = None,
+    once: bool | str = False,
 ) -> Callable[[Callable[[list[Delivery]], R]], Handler[R]]: ...
 
 

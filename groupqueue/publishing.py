@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import datetime
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -20,10 +21,9 @@ from groupqueue.core.calls import Duplicates, Flow, ScriptCall, arun_flow, run_f
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_options import build_envelope_options
 from groupqueue.core.message_validation import priority_to_tier, validate_group, validate_topic
-from groupqueue.core.messages import Envelope, EnvelopeOptions, Outgoing, Publication
+from groupqueue.core.messages import DedupBy, Envelope, EnvelopeOptions, Outgoing
 from groupqueue.core.replication_timeout import shared_replica_wait
 from groupqueue.core.router import Batch, Shards
-from groupqueue.core.signatures import copy_signature
 from groupqueue.core.topology import colocate_id
 from groupqueue.exceptions import (
     GroupQueueError,
@@ -45,8 +45,25 @@ MAX_MESSAGES_PER_CALL = 500
 MAX_BYTES_PER_CALL = 4 * 1024 * 1024
 
 
-@copy_signature(Publication)
-def publish(topic: str, payload: Any, **options: Any) -> str:
+def publish(
+    topic: str,
+    payload: Any,
+    *,
+    group: str | None,
+    priority: int | None = None,
+    headers: Mapping[str, Any] | None = None,
+    delay: float | datetime.timedelta | None = None,
+    eta: datetime.datetime | None = None,
+    hold: bool = False,
+    dedup_key: str | None = None,
+    dedup_window: float | datetime.timedelta | None = None,
+    dedup_by: DedupBy | None = None,
+    expires_in: float | datetime.timedelta | None = None,
+    width: int | None = None,
+    queue: str = "default",
+    on_commit: bool = True,
+    using: str | None = None,
+) -> str:
     """Publish a message.
 
     The message is validated and encoded immediately. Inside `atomic()`, it is sent after the
@@ -95,17 +112,60 @@ def publish(topic: str, payload: Any, **options: Any) -> str:
         ServerUnavailable: If Redis cannot be reached.
         ServerOutOfMemory: If Redis has reached its memory limit.
     """
-    message = Publication(topic, payload, **options)
-    queue, on_commit, using = message.queue, message.on_commit, message.using
+    message = Outgoing(
+        topic,
+        payload,
+        group=group,
+        priority=priority,
+        headers=headers,
+        delay=delay,
+        eta=eta,
+        hold=hold,
+        dedup_key=dedup_key,
+        dedup_window=dedup_window,
+        dedup_by=dedup_by,
+        expires_in=expires_in,
+        width=width,
+    )
     envelopes = [_prepare(get_config(queue), message)]
     return _get_ids(envelopes, _dispatch(queue, envelopes, on_commit=on_commit, using=using))[0]
 
 
-@copy_signature(Publication)
-async def apublish(topic: str, payload: Any, **options: Any) -> str:
+async def apublish(
+    topic: str,
+    payload: Any,
+    *,
+    group: str | None,
+    priority: int | None = None,
+    headers: Mapping[str, Any] | None = None,
+    delay: float | datetime.timedelta | None = None,
+    eta: datetime.datetime | None = None,
+    hold: bool = False,
+    dedup_key: str | None = None,
+    dedup_window: float | datetime.timedelta | None = None,
+    dedup_by: DedupBy | None = None,
+    expires_in: float | datetime.timedelta | None = None,
+    width: int | None = None,
+    queue: str = "default",
+    on_commit: bool = True,
+    using: str | None = None,
+) -> str:
     """Async version of `publish`."""
-    message = Publication(topic, payload, **options)
-    queue, on_commit, using = message.queue, message.on_commit, message.using
+    message = Outgoing(
+        topic,
+        payload,
+        group=group,
+        priority=priority,
+        headers=headers,
+        delay=delay,
+        eta=eta,
+        hold=hold,
+        dedup_key=dedup_key,
+        dedup_window=dedup_window,
+        dedup_by=dedup_by,
+        expires_in=expires_in,
+        width=width,
+    )
     envelopes = [await aprepare(_prepare, get_config(queue), message)]
     return _get_ids(
         envelopes, await _adispatch(queue, envelopes, on_commit=on_commit, using=using)

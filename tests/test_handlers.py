@@ -11,18 +11,20 @@ import tomllib
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_overloads
+from unittest import mock
 
 import pytest
 from django.test import override_settings
 
 import groupqueue
-from groupqueue import Delivery, handler, handlers, publishing
+from groupqueue import Delivery, Outgoing, handler, handlers, publishing
 from groupqueue.conf import get_config
 from groupqueue.core.codec import Content
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.exceptions import HandlerError, Reject, Retry
+from groupqueue.testing import capture_published
 from tests.table_rows import row
 
 if TYPE_CHECKING:
@@ -444,34 +446,39 @@ def test_invalid_on_error_is_rejected() -> None:
 # Publishing ----------------------------------------------------------------------------
 
 
-def test_handler_publish_uses_its_topic_and_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    calls: list[tuple[tuple[object, ...], dict[str, object]]] = []
-
-    def publish(*args: object, **options: object) -> str:
-        calls.append((args, options))
-        return "id"
-
-    monkeypatch.setattr(handlers, "_publish_functions", (publish, None))
+async def test_handler_publish_defaults_to_its_queue(settings: Settings) -> None:
+    settings.GROUPQUEUE = dict.fromkeys(["default", "billing"], settings.GROUPQUEUE["default"])
     instance = handler("orders.paid", queue="billing")(noop)
 
-    assert instance.publish({"id": 17}, group="order-17", priority=3) == "id"
-    assert instance.publish({"id": 18}, group=None, queue="default") == "id"
+    with capture_published() as published:
+        ids = [
+            instance.publish(1, group="g"),
+            instance.publish(2, group="g", queue="default"),
+            await instance.apublish(3, group="g"),
+            await instance.apublish(4, group="g", queue="default"),
+        ]
 
-    assert calls == [
-        (("orders.paid", {"id": 17}), {"group": "order-17", "queue": "billing", "priority": 3}),
-        (("orders.paid", {"id": 18}), {"group": None, "queue": "default"}),
-    ]
+    assert [message.id for message in published] == ids
+    assert [message.queue for message in published] == ["billing", "default"] * 2
 
 
-async def test_handler_apublish(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def publish(topic: str, payload: Any, **options: Any) -> str:
-        return f"{topic} {payload} {options}"
-
-    monkeypatch.setattr(handlers, "_publish_functions", (None, publish))
+async def test_publish_functions_forward_every_option(monkeypatch: pytest.MonkeyPatch) -> None:
+    prepare = mock.Mock()
+    dispatch, adispatch = mock.Mock(return_value={}), mock.AsyncMock(return_value={})
+    monkeypatch.setattr(publishing, "_prepare", prepare)
+    monkeypatch.setattr(publishing, "_dispatch", dispatch)
+    monkeypatch.setattr(publishing, "_adispatch", adispatch)
+    options = {name: object() for name in inspect.signature(Outgoing).parameters if name != "topic"}
+    commit_options = {"on_commit": False, "using": "other"}
     instance = handler("orders.paid")(noop)
 
-    published = await instance.apublish(17, group="order-17")
-    assert published == "orders.paid 17 {'queue': 'default', 'group': 'order-17'}"
+    instance.publish(**options, **commit_options)
+    await instance.apublish(**options, **commit_options)
+
+    assert [call.args[1] for call in prepare.call_args_list] == [
+        Outgoing("orders.paid", **options)
+    ] * 2
+    assert dispatch.call_args.kwargs == adispatch.call_args.kwargs == commit_options
 
 
 def test_handler_publish_requires_installed_app(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -481,18 +488,23 @@ def test_handler_publish_requires_installed_app(monkeypatch: pytest.MonkeyPatch)
         handler("orders.paid")(noop).publish(17, group="order-17")
 
 
-def test_publish_signatures_match() -> None:
-    expected = inspect.signature(publishing.publish).parameters
-    assert {"group", "priority", "delay", "queue", "on_commit"} <= expected.keys()
+def get_parameters(function: Callable[..., Any], *ignored: str) -> list[inspect.Parameter]:
+    return [p for p in inspect.signature(function).parameters.values() if p.name not in ignored]
 
-    for function, omitted in [
-        (publishing.apublish, []),
-        (handlers.Handler.publish, ["topic"]),
-        (handlers.Handler.apublish, ["topic"]),
-    ]:
-        parameters = dict(inspect.signature(function).parameters)
-        parameters.pop("self", None)
-        assert parameters == {name: expected[name] for name in expected if name not in omitted}
+
+def test_publish_signatures_match() -> None:
+    publish = publishing.publish
+
+    assert get_parameters(publish, "queue", "on_commit", "using") == get_parameters(Outgoing)
+    assert get_parameters(publishing.apublish) == get_parameters(publish)
+    for method in (handlers.Handler.publish, handlers.Handler.apublish):
+        assert get_parameters(method, "self", "queue") == get_parameters(publish, "topic", "queue")
+
+
+def test_handler_overloads_match() -> None:
+    overloads = [get_parameters(overload, "batch") for overload in get_overloads(handler)]
+
+    assert overloads == [get_parameters(handler, "batch")] * 2
 
 
 # Discovery -----------------------------------------------------------------------------

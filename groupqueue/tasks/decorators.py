@@ -76,18 +76,38 @@ def task(function: Callable[P, R], /) -> GroupTask[P, R]: ...
 
 @overload
 def task(
-    *, group: Group | None = None, takes_context: Literal[False] = False, **options: Any
+    *,
+    group: Group | None = None,
+    priority: int = 0,
+    queue_name: str = "default",
+    backend: str = "default",
+    takes_context: Literal[False] = False,
+    **options: Any,
 ) -> Callable[[Callable[P, R]], GroupTask[P, R]]: ...
 
 
 @overload
 def task(
-    *, group: Group | None = None, takes_context: Literal[True], **options: Any
+    *,
+    group: Group | None = None,
+    priority: int = 0,
+    queue_name: str = "default",
+    backend: str = "default",
+    takes_context: Literal[True],
+    **options: Any,
 ) -> Callable[[Callable[Concatenate[TaskContext[Any, Any], P], R]], GroupTask[P, R]]: ...
 
 
 def task(
-    function: Callable[..., Any] | None = None, /, *, group: Group | None = None, **options: Any
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    group: Group | None = None,
+    priority: int = 0,
+    queue_name: str = "default",
+    backend: str = "default",
+    takes_context: bool = False,
+    **options: Any,
 ) -> Any:
     """Define a task like Django's `@task`, with an optional group.
 
@@ -114,6 +134,10 @@ def task(
     Raises:
         InvalidTask: If an option is invalid, or the backend doesn't support groups.
     """
+
+    options.update(
+        priority=priority, queue_name=queue_name, backend=backend, takes_context=takes_context
+    )
 
     def decorator(function: Callable[..., Any]) -> Any:
         instance: Any = compat.task(**options)(function)

@@ -6,14 +6,14 @@ import contextlib
 import datetime
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Any, overload
+from typing import Any, TypedDict, Unpack, overload
 from unittest import mock
 
 from groupqueue import publishing
 from groupqueue.conf import get_config
 from groupqueue.core.calls import Duplicates, ScriptCall
 from groupqueue.core.message_options import encode_due_time
-from groupqueue.core.messages import Envelope, Outgoing, from_epoch_ms
+from groupqueue.core.messages import DedupBy, Envelope, Outgoing, from_epoch_ms
 from groupqueue.testing import transactions
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_async_transport, get_transport
@@ -48,6 +48,25 @@ class PublishedMessage(Outgoing):
         return _describe(self.topic, details)
 
 
+class MessageCriteria(TypedDict, total=False):
+    """The `PublishedMessage` fields that captured messages can be filtered by."""
+
+    id: str
+    queue: str
+    payload: Any
+    group: str | None
+    priority: int | None
+    headers: Mapping[str, Any] | None
+    delay: float | datetime.timedelta | None
+    eta: datetime.datetime | None
+    hold: bool
+    dedup_key: str | None
+    dedup_window: float | datetime.timedelta | None
+    dedup_by: DedupBy | None
+    expires_in: float | datetime.timedelta | None
+    width: int | None
+
+
 class PublishedMessages(Sequence[PublishedMessage]):
     """The sequence of messages captured by `capture_published`, in the order they were sent."""
 
@@ -77,7 +96,9 @@ class PublishedMessages(Sequence[PublishedMessage]):
         """
         return [message.topic for message in self]
 
-    def matching(self, topic: str | None = None, **criteria: Any) -> list[PublishedMessage]:
+    def matching(
+        self, topic: str | None = None, **criteria: Unpack[MessageCriteria]
+    ) -> list[PublishedMessage]:
         """Filter the captured messages.
 
         Args:
@@ -105,7 +126,7 @@ class PublishedMessages(Sequence[PublishedMessage]):
         ]
 
     def assert_published(
-        self, topic: str, *, count: int | None = None, **criteria: Any
+        self, topic: str, *, count: int | None = None, **criteria: Unpack[MessageCriteria]
     ) -> list[PublishedMessage]:
         """Assert that a matching message was published.
 

@@ -10,9 +10,14 @@ import pytest
 from tests.promises.api import describe, find_breaks
 
 
-@pytest.mark.parametrize("release", ["acc2091", "ce9bbe3"])
+@pytest.mark.parametrize("release", ["acc2091", "ce9bbe3", "b23485e"])
 def test_released_api_is_kept(release: str) -> None:
     released = json.loads(Path(__file__).with_name(f"api-{release}.json").read_text())
+    if release == "ce9bbe3":
+        # These advertised the default of publish(), but always used the handler's own queue.
+        for method in ("publish", "apublish"):
+            name = f"groupqueue.handlers.Handler.{method}"
+            released[name] = released[name].replace("queue='default'", "queue=None")
 
     breaks = find_breaks(released, describe())
 

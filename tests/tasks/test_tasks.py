@@ -204,6 +204,14 @@ def test_invalid_group_is_rejected_at_definition(
         task(group="order:{order_id}")(shop.charge.func)
 
 
+def test_decorator_forwards_options(settings: Settings) -> None:
+    settings.TASKS = settings.TASKS | {"other": {"BACKEND": BACKEND, "QUEUES": []}}
+    options = {"priority": 5, "queue_name": "mail", "backend": "other", "takes_context": True}
+
+    for kwargs in ({}, options):
+        assert task(**kwargs)(shop.come_back.func) == compat.task(**kwargs)(shop.come_back.func)
+
+
 def test_priority_and_run_after_map_to_message_options() -> None:
     run_after = datetime.datetime(2100, 1, 1, tzinfo=datetime.UTC)
     with capture_published() as published:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import datetime
 import functools
 import importlib.util
@@ -57,6 +58,7 @@ from groupqueue.testing import (
     run_until_empty,
     runner,
 )
+from groupqueue.testing.capture import MessageCriteria, PublishedMessage
 from groupqueue.transport.connections import get_async_transport, get_transport
 from groupqueue.transport.diagnostics import preflight
 from tests.servers import Server
@@ -1349,3 +1351,9 @@ def test_missing_dependency_error_names_the_extra(monkeypatch: pytest.MonkeyPatc
 def test_unknown_criterion_is_rejected() -> None:
     with capture_published() as published, pytest.raises(TypeError, match=r"'prio'.*priority"):
         published.assert_published("orders.paid", prio=1, count=0)
+
+
+def test_criteria_cover_all_message_fields() -> None:
+    names = {field.name for field in dataclasses.fields(PublishedMessage)}
+
+    assert set(MessageCriteria.__annotations__) == names - {"topic"}
