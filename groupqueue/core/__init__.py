@@ -1,1 +1,1 @@
-"""What a queue operation is, as data: pure code without I/O, clock or Django."""
+"""Queue operations described as data, with no dependency on I/O, the clock or Django."""

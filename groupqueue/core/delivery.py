@@ -1,4 +1,4 @@
-"""What is a handler given: a message, and what is known of its delivery?"""
+"""The `Delivery` object that handlers receive."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from groupqueue.core.codec import Content
 from groupqueue.core.messages import Lease, Leased, Message, from_epoch_ms
 
 if TYPE_CHECKING:
-    # A plain `Delivery` has payloads of any type. Python has such defaults from 3.13 on.
+    # A bare `Delivery` means `Delivery[Any]`. TypeVar only supports defaults since Python 3.13.
     from typing_extensions import TypeVar
 
     P_co = TypeVar("P_co", covariant=True, default=Any)
@@ -21,13 +21,26 @@ else:
 
 @final
 class Delivery(Generic[P_co]):
-    """One hand-over of a message to a handler.
+    """A message as passed to a handler, with details of the current attempt.
 
-    `Delivery[OrderPaid]` in a handler's annotation has each payload checked and made an OrderPaid.
+    Annotate the handler's argument as `Delivery[OrderPaid]` to validate each payload and convert it
+    to that type.
 
-    A message can be delivered more than once: detect that by its `id`, or use `once=True`.
-    A long handler should check `lease_lost` periodically and return when it is true, because
-    another worker may already be handling the message.
+    A message can be delivered more than once. Use its `id` to detect duplicates, or declare the
+    handler with `once=True`. A long-running handler should check `lease_lost` periodically and
+    return when it is true, because another worker may already be handling the message.
+
+    Args:
+        lease: The lease that covers the message.
+        content: The decoded message body.
+        queue: Name of the queue.
+        leased: The stored message, if it isn't the first in its lease.
+
+    Example::
+
+        @handler("orders.paid")
+        def send_receipt(delivery: Delivery[OrderPaid]) -> None:
+            email_receipt(delivery.payload.order_id)
     """
 
     __slots__ = (
@@ -44,7 +57,6 @@ class Delivery(Generic[P_co]):
     def __init__(
         self, lease: Lease, content: Content, queue: str, leased: Leased | None = None
     ) -> None:
-        """Take the lease of the message; `leased` is the message unless it is the lease's head."""
         self._lease = lease
         self._content = content
         self._queue = queue
@@ -55,7 +67,7 @@ class Delivery(Generic[P_co]):
 
     @property
     def message(self) -> Message:
-        """The message."""
+        """The full message, including its priority and timestamps."""
         if self._message is None:
             self._message = build_message(self.lease, self._content)
         return self._message
@@ -67,35 +79,35 @@ class Delivery(Generic[P_co]):
 
     @property
     def attempt(self) -> int:
-        """Which attempt of a handler this is, 1 for the first; crashes do not count."""
+        """The attempt number, starting at 1. Crashes don't count as attempts."""
         return self.lease.failures + 1
 
     @property
     def deliveries(self) -> int:
-        """How often the message was handed over, this time included."""
+        """The number of times the message has been delivered, including this time."""
         return self.lease.deliveries
 
     @property
     def crashes(self) -> int:
-        """How many earlier deliveries ended without a result."""
+        """The number of earlier deliveries that ended without an outcome."""
         return self.lease.crashes
 
     @property
     def fencing_token(self) -> int:
-        """The lease's number: larger than that of every earlier lease of the group."""
+        """A number that increases with each lease of the group, for rejecting stale writes."""
         return self._lease.token
 
     @property
     def lease_lost(self) -> bool:
-        """Whether the worker knows that it has lost the lease."""
+        """Whether the worker has detected that it no longer holds the lease."""
         return self._is_lost
 
     @property
     def lease(self) -> Lease:
-        """The lease under which the message was handed over."""
+        """The lease under which the message was delivered."""
         if self._leased is None:
             return self._lease
-        if self._own_lease is None:  # few handlers look at it
+        if self._own_lease is None:  # Built lazily because few handlers use it.
             self._own_lease = self._lease.of(self._leased)
         return self._own_lease
 
@@ -116,7 +128,7 @@ class Delivery(Generic[P_co]):
 
     @property
     def payload(self) -> P_co:
-        """The message's payload, in the type that the handler's annotation names, if any."""
+        """The message's payload, converted to the handler's annotated type if it has one."""
         payload: P_co = self._content.payload
         return payload
 
@@ -131,21 +143,21 @@ class Delivery(Generic[P_co]):
         return self._is_acknowledged
 
     def acknowledge(self) -> None:
-        """Say that this message of a batch is done, even if the handler fails later.
+        """Mark this message of a batch as handled, even if the handler fails later.
 
-        When the handler then raises an error, the acknowledged messages at the start of the batch
-        are finished. The error counts for the first message that was not acknowledged. A handler
-        that returns has finished the whole batch and need not call this.
+        If the handler raises an exception, the acknowledged messages at the start of the batch are
+        removed from the queue, and the failure is attributed to the first unacknowledged message.
+        Returning normally acknowledges the whole batch.
         """
         self._is_acknowledged = True
 
     def take_back(self) -> None:
-        """Forget that it was acknowledged: what its handler wrote is rolled back."""
+        """Undo `acknowledge()`. The worker calls this when the handler's transaction rolls back."""
         self._is_acknowledged = False
 
     @property
     def place(self) -> bytes:
-        """What the queue calls the place of the lease: the group, or a wide group's message."""
+        """The key that the lease is stored under. See `Lease.key`."""
         return self._lease.key
 
     @property
@@ -154,15 +166,15 @@ class Delivery(Generic[P_co]):
         return [self._lease.id, *(leased.id for leased in self._lease.rest)]
 
     def convert_payload(self, read: Callable[[Any], Any]) -> None:
-        """Replace the payload by what `read` makes of it; for the worker, before the handler."""
+        """Replace the payload with `read(payload)`. The worker calls this before the handler."""
         self._content = self._content._replace(payload=read(self._content.payload))
 
     def mark_lost(self) -> None:
-        """Note that the lease is lost; the worker's lease keeper calls this in its own thread."""
+        """Mark the lease as lost. The worker calls this from its lease renewal thread."""
         self._is_lost = True
 
     def __repr__(self) -> str:
-        # Without the payload, so that a delivery may be logged.
+        # Omit the payload so that deliveries are safe to log.
         return (
             f"<Delivery of {self.topic!r} {self.id} in group {self.group!r},"
             f" attempt {self.attempt}>"
@@ -170,7 +182,7 @@ class Delivery(Generic[P_co]):
 
 
 def build_message(lease: Lease, content: Content) -> Message:
-    """Return the head of a lease as a message, given its decoded body."""
+    """Build a Message from a lease and its decoded body."""
     return Message(
         id=lease.id,
         group=lease.group,

@@ -1,7 +1,7 @@
-"""What has been handled, as numbers that can be added up: how much, and how long it took.
+"""Per-topic counters and duration histograms that can be summed across workers.
 
-Lengths of time are counted by steps of a tenth of a decade, from 1 µs on. So a percentile is right
-to about an eighth, whatever the lengths are, and the figures of a minute stay short.
+Durations use logarithmic bins, ten per decade, starting at 1 µs. This keeps each minute's data
+small and percentiles accurate to about 12% at any scale.
 """
 
 from __future__ import annotations
@@ -13,67 +13,68 @@ from collections.abc import Sequence
 from itertools import repeat
 
 TopicStats = Counter[int | str]
-"""Of one topic: how many messages were "handled", how many attempts have "failed", and how many of
-both took how long, by steps."""
+"""One topic's "handled" and "failed" counts, plus a count for each duration bin."""
 
-_STEPS_PER_DECADE = 10
-_LIMITS = tuple(10 ** (step / _STEPS_PER_DECADE) / 1e6 for step in range(101))
-# More of them would cost time and tell the same.
-_MOST_LOOKED_AT = 1000
-# For histograms: 1 ms, 2 ms, 5 ms … 1000 s, each with the step that ends there.
+_BINS_PER_DECADE = 10
+_BIN_EDGES = tuple(10 ** (index / _BINS_PER_DECADE) / 1e6 for index in range(101))
+# A larger sample would take longer without improving accuracy.
+_MAX_SAMPLES = 1000
+# Prometheus bucket bounds (1 ms, 2 ms, 5 ms … 1000 s), each with the bin that ends there.
 _BUCKETS = [
-    (f"{digit * 10.0**decade:g}", 10 * (decade + 6) + step)
+    (f"{digit * 10.0**decade:g}", 10 * (decade + 6) + index)
     for decade in range(-3, 4)
-    for digit, step in ((1, 0), (2, 3), (5, 7))
+    for digit, index in ((1, 0), (2, 3), (5, 7))
 ][:-2]
-_FIGURE = re.compile(r"([a-z]+|\d{1,3})=(\d{1,15})")
+_STAT_PATTERN = re.compile(r"([a-z]+|\d{1,3})=(\d{1,15})")
 
 
 def bin_durations(seconds: Sequence[float]) -> TopicStats:
-    """Count lengths of time by steps; of very many, each for several."""
-    each = 1 + len(seconds) // _MOST_LOOKED_AT
-    steps = Counter(map(bisect_right, repeat(_LIMITS), seconds[::each]))
-    return TopicStats({step: count * each for step, count in steps.items()})
+    """Count durations by bin, sampling large inputs."""
+    stride = 1 + len(seconds) // _MAX_SAMPLES
+    bins = Counter(map(bisect_right, repeat(_BIN_EDGES), seconds[::stride]))
+    return TopicStats({index: count * stride for index, count in bins.items()})
 
 
-def percentile(figures: TopicStats, share: float) -> float:
-    """Return how many seconds that share took at most, about; 0 if nothing took any time."""
-    steps = sorted(name for name in figures if isinstance(name, int))
-    left = share * sum(figures[step] for step in steps)
-    for step in steps:
-        left -= figures[step]
-        if left <= 0:
-            return _middle(step)
+def percentile(stats: TopicStats, quantile: float) -> float:
+    """Estimate the duration in seconds at a quantile from 0 to 1. Return 0 if there is no data."""
+    bins = sorted(name for name in stats if isinstance(name, int))
+    remaining = quantile * sum(stats[index] for index in bins)
+    for index in bins:
+        remaining -= stats[index]
+        if remaining <= 0:
+            return _bin_midpoint(index)
     return 0.0
 
 
-def cumulative_buckets(figures: TopicStats) -> list[tuple[str, float]]:
-    """Return how many took at most how many seconds, as the histograms of Prometheus have it."""
-    steps = {name: count for name, count in figures.items() if isinstance(name, int)}
-    upto = [
-        (limit, float(sum(count for step, count in steps.items() if step <= last)))
+def cumulative_buckets(stats: TopicStats) -> list[tuple[str, float]]:
+    """Return the (upper bound, cumulative count) pairs of a Prometheus histogram."""
+    bins = {name: count for name, count in stats.items() if isinstance(name, int)}
+    buckets = [
+        (limit, float(sum(count for index, count in bins.items() if index <= last)))
         for limit, last in _BUCKETS
     ]
-    return [*upto, ("+Inf", float(sum(steps.values())))]
+    return [*buckets, ("+Inf", float(sum(bins.values())))]
 
 
-def total_seconds(figures: TopicStats) -> float:
-    """Return how long all of it took together, about."""
-    return sum(count * _middle(name) for name, count in figures.items() if isinstance(name, int))
+def total_seconds(stats: TopicStats) -> float:
+    """Estimate the sum of all durations."""
+    return sum(
+        count * _bin_midpoint(name) for name, count in stats.items() if isinstance(name, int)
+    )
 
 
-def _middle(step: int) -> float:
-    return float(10 ** ((step - 0.5) / _STEPS_PER_DECADE) / 1e6)
+def _bin_midpoint(index: int) -> float:
+    return float(10 ** ((index - 0.5) / _BINS_PER_DECADE) / 1e6)
 
 
-def encode_stats(figures: TopicStats) -> str:
-    """Write figures as the scripts add them up."""
-    return " ".join(f"{name}={count}" for name, count in figures.items())
+def encode_stats(stats: TopicStats) -> str:
+    """Encode statistics for the `report` script."""
+    return " ".join(f"{name}={count}" for name, count in stats.items())
 
 
 def decode_stats(text: str) -> TopicStats:
-    """Read what `encode_stats` wrote; anything else counts for nothing."""
-    found = TopicStats()
-    for name, count in _FIGURE.findall(text):
-        found[int(name) if name.isdecimal() else name] += int(count)
-    return found
+    """Decode the output of `encode_stats()`, ignoring malformed entries."""
+    stats = TopicStats()
+    for name, count in _STAT_PATTERN.findall(text):
+        stats[int(name) if name.isdecimal() else name] += int(count)
+    return stats

@@ -1,4 +1,4 @@
-"""How are messages and publishers identified? By a UUIDv7 (RFC 9562) in 32 hex digits."""
+"""Generate message and publisher ids: UUIDv7 (RFC 9562) as 32 hex digits."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ _seeded_pid = 0
 
 
 def get_timestamp_ms(identifier: str) -> int:
-    """Return when an identifier was made, by the clock of the machine that made it."""
+    """Return an id's creation time, according to the machine that generated it."""
     return int(identifier[:12], 16)
 
 
 def new_id() -> str:
-    """Return a new identifier: unique, also after a fork, and sorting by the time it was made."""
+    """Return a unique, time-ordered id. Safe to call after a fork."""
     if os.getpid() != _seeded_pid:
         # Forked without Python's hooks, as by uWSGI. The generator is thread-local and any thread
         # may be the one that inherited the parent's, so reseeding once wouldn't be enough.

@@ -1,4 +1,4 @@
-"""Which keys does a shard of a queue have in Redis?"""
+"""Redis key names for the shards of a queue."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from groupqueue.exceptions import ConfigurationError
 
 DEFAULT_PREFIX = "gq"
-# Nothing that ends a hash tag or means something in patterns, as those of SCAN and ACL rules. And
-# no colon: the keys of one prefix never match `<another prefix>:*`.
+# Excludes braces, which delimit hash tags, and the glob characters of SCAN and ACL patterns. Also
+# excludes colons, so that the keys of one prefix never match `<another prefix>:*`.
 NAME_PATTERN = re.compile(r"[A-Za-z0-9_.\-]{1,64}")
 NAME_RULE = "1 to 64 letters, digits, '_', '.' and '-'"
 
@@ -17,13 +17,13 @@ NAME_RULE = "1 to 64 letters, digits, '_', '.' and '-'"
 def shard_prefix(queue: str, shard: int = 0, *, prefix: str = DEFAULT_PREFIX) -> str:
     """Return the prefix of a shard's keys; its braces are a Redis Cluster hash tag."""
     if not NAME_PATTERN.fullmatch(queue):
-        raise ConfigurationError(f"{queue!r} is no queue name: {NAME_RULE}")
+        raise ConfigurationError(f"queue name must consist of {NAME_RULE}, got {queue!r}")
     return f"{prefix}:{{{queue}:{shard}}}"
 
 
 @dataclass(frozen=True, slots=True)
 class ShardKeys:
-    """The names of one shard's keys. Those of a group end with its id, unchanged."""
+    """The key names of one shard. Per-group keys end with the unescaped group name."""
 
     prefix: str
 
@@ -36,13 +36,13 @@ class ShardKeys:
         return f"{self.prefix}:lock:{group}"
 
     def ready(self, tier: int) -> str:
-        """ZSET: the groups of a tier by the epoch-ms at which each is next claimable."""
+        """ZSET: a tier's groups, scored by the time in epoch ms when each can next be claimed."""
         return f"{self.prefix}:ready:{tier}"
 
     def worker(self, worker_id: str) -> str:
-        """HASH: how a worker describes itself."""
+        """HASH: the fields of a worker's last heartbeat."""
         return f"{self.prefix}:worker:{worker_id}"
 
     def named(self, name: str) -> str:
-        """Any of the keys that a shard has one of, such as `prio` or `dead`."""
+        """Return the name of a shard-wide key, such as `prio` or `dead`."""
         return f"{self.prefix}:{name}"

@@ -7,7 +7,7 @@ from groupqueue.exceptions import InvalidMessage
 
 
 def validate_group(group: object) -> str:
-    """Return the group id; raise InvalidMessage unless it has 1 to 512 bytes of UTF-8."""
+    """Return the group name. Raise InvalidMessage unless it is 1 to 512 bytes of UTF-8."""
     if not isinstance(group, str):
         raise InvalidMessage(f"group must be a str, not {group!r}")
     try:
@@ -23,7 +23,7 @@ def validate_group(group: object) -> str:
 
 
 def validate_topic(topic: object) -> str:
-    """Return the topic; raise InvalidMessage unless it is a str of 1 to 200 characters."""
+    """Return the topic. Raise InvalidMessage unless it is a string of 1 to 200 characters."""
     if not isinstance(topic, str):
         raise InvalidMessage(f"topic must be a str, not {topic!r}")
     if not 0 < len(topic) <= MAX_TOPIC_LENGTH:
@@ -35,8 +35,8 @@ def validate_topic(topic: object) -> str:
 
 
 def priority_to_tier(priority: object) -> int:
-    """Return the tier of a priority, which is an integer: the nearest one from 0 to 4."""
+    """Clamp an integer priority to a tier from 0 to 4."""
     if not isinstance(priority, int) or isinstance(priority, bool):
-        raise InvalidMessage(f"priority must be an integer, 0 to 4, not {priority!r}")
-    # int() makes a plain number of a member of Django's IntegerChoices.
+        raise InvalidMessage(f"priority must be an integer from 0 to 4, got {priority!r}")
+    # int() converts IntegerChoices members to plain integers.
     return min(max(int(priority), LOWEST_TIER), HIGHEST_TIER)

@@ -1,4 +1,4 @@
-"""What is a message: when it is published, in the queue, and in a handler?"""
+"""Representations of a message during publishing, storage and delivery."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ MAX_GROUP_BYTES = 512
 MAX_TOPIC_LENGTH = 200
 
 DedupBy = Literal["content", "key"]
-"""What makes a message with a known dedup key a duplicate: equal content, or the key alone."""
+"""Whether a duplicate must have the same content, or only the same dedup key."""
 
 MAX_TIMESTAMP_MS = 253_402_214_400_000  # 9999-12-31
 
-# An element of a group's list begins with the id, when it was published and when it expires. Both
-# moments are epoch ms, or zeros for never. Then comes the body.
+# Each element of a group's list consists of the id, the publish time, the expiry time and the body.
+# Times are in epoch milliseconds; an expiry of zero means never.
 ID_LENGTH, TIMESTAMP_LENGTH = 32, 13
 HEADER_LENGTH = ID_LENGTH + 2 * TIMESTAMP_LENGTH
 
 SLOT_SEPARATOR = b"\xff"
-"""A started message of a wide group is stored as a group of its own. That group's name is the wide
-group's name, this byte and the message's id. UTF-8 has no such byte."""
+"""A started message of a concurrent group is stored as a subgroup, whose name is the group name,
+this byte and the message id. The byte never occurs in valid UTF-8."""
 
 
 def split_slot(group: bytes) -> tuple[bytes, bytes]:
-    """Split the name under which a started message is stored into its wide group and its id.
+    """Split a subgroup name into the group name and message id.
 
-    Any other group's name is returned whole, with an empty id.
+    An ordinary group name is returned unchanged, with an empty id.
     """
     if group[-ID_LENGTH - 1 : -ID_LENGTH] == SLOT_SEPARATOR:
         return group[: -ID_LENGTH - 1], group[-ID_LENGTH:]
@@ -44,7 +44,18 @@ def split_slot(group: bytes) -> tuple[bytes, bytes]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Message:
-    """One message as a handler sees it; immutable."""
+    """An immutable message, available to handlers as `Delivery.message`.
+
+    Attributes:
+        id: The unique id returned by `publish()`.
+        group: The group within which the message is ordered.
+        topic: The topic, which selects the handler.
+        payload: The decoded payload.
+        headers: Metadata published with the message.
+        priority: The group's priority tier, from 0 (lowest) to 4.
+        published_at: When the message was published, according to the server's clock.
+        expires_at: When the message expires if it hasn't been delivered, or None.
+    """
 
     id: str
     group: str
@@ -56,13 +67,34 @@ class Message:
     expires_at: datetime.datetime | None
 
 
-# Not frozen: making one would take four times as long.
+# Not frozen, because that would make instantiation four times slower.
 @dataclass(slots=True)
 class Outgoing:
-    """One message to publish: `Outgoing("orders.paid", {"id": 17}, group="order-17")`.
+    """A message to pass to `publish_many()`.
 
-    Its fields are all options of a message, for every function that publishes. core.message_options
-    checks them.
+    Fields are validated on publishing. Durations are given in seconds or as a timedelta.
+
+    Attributes:
+        topic: The topic, which selects the handler.
+        payload: Any value that the queue's codec can encode.
+        group: The group within which the message is ordered. None puts it in its own group.
+        priority: From 0 (lowest) to 4. Only applies if the group is empty. Defaults to the
+            DEFAULT_PRIORITY setting.
+        headers: Metadata to store with the message.
+        delay: Time until the message is due. Mutually exclusive with `eta`.
+        eta: When the message is due.
+        hold: Whether a delayed message joins its group immediately, blocking later messages until
+            it is due.
+        dedup_key: Only the first message with this key within `dedup_window` is stored.
+        dedup_window: How long the key is kept. Defaults to the DEDUP_WINDOW setting.
+        dedup_by: With "content", reusing a key for different content raises `DedupConflict`. With
+            "key", it counts as a duplicate. Defaults to the DEDUP_BY setting.
+        expires_in: Discard the message if it hasn't been delivered within this time.
+        width: Number of the group's messages that may be handled concurrently, from 1 to 1,000.
+
+    Example::
+
+        publish_many([Outgoing("orders.paid", {"id": 17}, group="order-17")])
     """
 
     topic: str
@@ -81,31 +113,33 @@ class Outgoing:
 
     @property
     def options(self) -> dict[str, Any]:
-        """The options that were given, without group, priority and headers."""
+        """The options that are set, excluding group, priority and headers."""
         values = _read_options(self)
-        if values == _NO_OPTIONS:  # nearly always
+        if values == _NO_OPTIONS:  # The common case.
             return {}
-        given = zip(_OPTIONS, values, strict=True)
+        options = zip(_OPTIONS, values, strict=True)
         return {
-            name: value for name, value in given if value or (value is not None and name != "hold")
+            name: value
+            for name, value in options
+            if value or (value is not None and name != "hold")
         }
 
     @property
     def has_options(self) -> bool:
-        """Whether `options` is not empty."""
+        """Whether any of `options` is set."""
         return bool(self.options)
 
 
 @dataclass(slots=True)
 class Publication(Outgoing):
-    """What `publish` takes: a message, its queue, and whether it waits for a commit."""
+    """The arguments of `publish()`: a message, its queue and its transaction behaviour."""
 
     queue: str = field(kw_only=True, default="default")
     on_commit: bool = field(kw_only=True, default=True)
     using: str | None = field(kw_only=True, default=None)
 
 
-# Python's error for a wrong argument shows this name.
+# This name appears in the TypeError for an unexpected argument.
 Publication.__init__.__qualname__ = "publish"
 
 # All fields but topic, payload, group, priority and headers.
@@ -115,24 +149,24 @@ _read_options = attrgetter(*_OPTIONS)
 
 
 class EnvelopeOptions(NamedTuple):
-    """One message's options as they are sent; see the script publish_with."""
+    """A message's options, encoded for the `publish_with` script."""
 
     expires_ms: int | None = None
-    """How long from now until it expires."""
+    """Time until the message expires."""
     due: str = ""
-    """"+<ms from now>", "<epoch ms>", or empty for at once."""
+    """Either "+<ms from now>" or "<epoch ms>". Empty if the message is due immediately."""
     hold: bool = False
     dedup_key: str = ""
     dedup_ms: int | None = None
     digest: str = ""
-    """A hash of the content: the same key with another digest is a conflict. After a `*` it is only
-    noted: the key alone decides."""
+    """A content hash for detecting dedup conflicts. With a `*` prefix, it is stored but not
+    compared."""
     width: int | None = None
-    """How many messages of the group may be in flight at once; None changes nothing."""
+    """The group's concurrency limit, or None to leave it unchanged."""
 
 
 class Envelope(NamedTuple):
-    """One message ready to be sent, with its encoded body and its tier."""
+    """An encoded message that is ready to be sent."""
 
     id: str
     group: str
@@ -140,13 +174,13 @@ class Envelope(NamedTuple):
     body: bytes
     options: EnvelopeOptions | None = None
     topic: str = ""
-    """Empty when the caller gave the transport an encoded body."""
+    """Empty if the caller passed an encoded body directly to the transport."""
     given: Mapping[str, Any] = MappingProxyType({})
-    """The options as the publisher gave them, for `capture_published`."""
+    """The publisher's original options, for `capture_published()`."""
 
 
 class Leased(bytes):
-    """A message behind the head of a lease of several: its element, decoded when it is needed."""
+    """A message that follows the head in a batch lease, decoded on demand."""
 
     __slots__ = ()
 
@@ -157,42 +191,48 @@ class Leased(bytes):
 
     @property
     def payload(self) -> bytes:
-        """The body as published."""
+        """The encoded body."""
         return get_body(self)
 
 
 class Lease(NamedTuple):
-    """A group's head, leased to a worker until the visibility timeout ends.
+    """A worker's exclusive claim on a group's first message, valid until the visibility timeout.
 
-    With a batch it has some of the messages behind the head as well.
+    A batch lease also covers some of the following messages.
+
+    Attributes:
+        group: The group's name.
+        token: The fencing token, greater than that of every earlier lease on the shard.
+        id: The message's id.
+        payload: The encoded body.
+        priority: The group's priority tier.
+        deliveries: Number of times the message has been delivered, including this time.
+        failures: Number of those deliveries that failed.
+        published_ms: Publish time in epoch milliseconds.
+        expires_ms: Expiry time in epoch milliseconds, or 0 if the message doesn't expire.
+        rest: The remaining messages of a batch, in order.
+        failing_since_ms: Server time of the first failure, or 0.
+        is_alone: Whether batching is suspended to isolate the message that crashed a worker.
+        lane: The slot (the stored message id) in a concurrent group, otherwise an empty string.
+        outages: Number of failures caused by transient errors.
+        outage_since_ms: Server time of the first transient error, or 0.
     """
 
     group: str
     token: int
-    """The fencing token: larger than that of every earlier lease of the shard."""
     id: str
     payload: bytes
-    """The body as published; the codec decodes it."""
     priority: int
     deliveries: int
-    """How often this message was handed over, this time included."""
     failures: int
-    """How many of those hand-overs a handler reported as failed."""
     published_ms: int
     expires_ms: int
     rest: tuple[Leased, ...] = ()
-    """The leased messages behind the head, in order."""
     failing_since_ms: int = 0
-    """When a handler first reported the message as failed, on the server's clock; 0 for never."""
     is_alone: bool = False
-    """Whether the head is leased without those behind it, because a worker crashed with all of
-    them: only so can it be found out which one is to blame."""
     lane: str = ""
-    """For a started message of a wide group, its id as it is stored; else empty."""
     outages: int = 0
-    """How many of the failures were trouble outside; see core.transient_errors."""
     outage_since_ms: int = 0
-    """When the first of these was reported, on the server's clock; 0 for never."""
 
     @property
     def place(self) -> str:
@@ -201,21 +241,21 @@ class Lease(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        """The name that is leased: of the group, or of a wide group's started message."""
+        """The name that the lease is stored under: the group, plus the slot if it has one."""
         group = self.group.encode(errors="surrogateescape")
-        lane = self.lane.encode(errors="surrogateescape")
-        return group + SLOT_SEPARATOR + lane if lane else group
+        slot = self.lane.encode(errors="surrogateescape")
+        return group + SLOT_SEPARATOR + slot if slot else group
 
     @property
     def crashes(self) -> int:
-        """How many earlier deliveries ended without a result."""
+        """The number of earlier deliveries that ended without an outcome."""
         return self.deliveries - 1 - self.failures
 
     def of(self, leased: Leased) -> Lease:
-        """Return the lease as if one message behind the head were leased alone, the first time."""
-        identifier, published_ms, expires_ms, body = split_element(leased)
+        """Return a single-message lease for an item of `rest`, counted as a first delivery."""
+        message_id, published_ms, expires_ms, body = split_element(leased)
         return new_lease(
-            self.group, self.token, identifier, body, self.priority, 1, 0, published_ms, expires_ms
+            self.group, self.token, message_id, body, self.priority, 1, 0, published_ms, expires_ms
         )
 
 
@@ -225,31 +265,30 @@ accept_field_alias(Lease, "place", "lane")
 
 
 def split_element(element: bytes) -> tuple[str, int, int, bytes]:
-    """Return id, published ms, expires ms (0 for never) and body of a list element.
+    """Split a list element into id, publish time, expiry time (0 for never) and body.
 
-    Another program may have written an element without a valid beginning. The whole of it is then
-    returned as the body. No codec accepts that, so the worker treats it as a corrupt message.
+    If the header is malformed, the whole element is returned as the body. The codec then rejects
+    it, and the worker treats it as a corrupt message.
     """
-    identifier = element[:ID_LENGTH].decode("utf-8", "surrogateescape")
-    moments = element[ID_LENGTH:HEADER_LENGTH]
-    if len(moments) == 2 * TIMESTAMP_LENGTH and moments.isdigit():
-        published_ms, expires_ms = int(moments[:TIMESTAMP_LENGTH]), int(moments[TIMESTAMP_LENGTH:])
-        return identifier, published_ms, expires_ms, element[HEADER_LENGTH:]
-    return identifier, 0, 0, element
+    message_id = element[:ID_LENGTH].decode("utf-8", "surrogateescape")
+    timestamps = element[ID_LENGTH:HEADER_LENGTH]
+    if len(timestamps) == 2 * TIMESTAMP_LENGTH and timestamps.isdigit():
+        published_ms, expires_ms = (
+            int(timestamps[:TIMESTAMP_LENGTH]),
+            int(timestamps[TIMESTAMP_LENGTH:]),
+        )
+        return message_id, published_ms, expires_ms, element[HEADER_LENGTH:]
+    return message_id, 0, 0, element
 
 
 def get_body(element: bytes) -> bytes:
-    """Return only the body; see `split_element`."""
-    moments = element[ID_LENGTH:HEADER_LENGTH]
-    is_whole = len(moments) == 2 * TIMESTAMP_LENGTH and moments.isdigit()
-    return element[HEADER_LENGTH:] if is_whole else element
+    """Return the body of a list element. See `split_element()`."""
+    timestamps = element[ID_LENGTH:HEADER_LENGTH]
+    has_header = len(timestamps) == 2 * TIMESTAMP_LENGTH and timestamps.isdigit()
+    return element[HEADER_LENGTH:] if has_header else element
 
 
 def from_epoch_ms(milliseconds: float) -> datetime.datetime:
-    """Return a moment of the server's clock, in epoch ms, as an aware datetime in UTC.
-
-    A moment outside the calendar, which only another program can have written, becomes the first
-    or the last one of the calendar.
-    """
-    known = min(max(milliseconds, 0), MAX_TIMESTAMP_MS)
-    return datetime.datetime.fromtimestamp(known / 1000, tz=datetime.UTC)
+    """Convert epoch milliseconds to an aware UTC datetime, clamping out-of-range values."""
+    clamped = min(max(milliseconds, 0), MAX_TIMESTAMP_MS)
+    return datetime.datetime.fromtimestamp(clamped / 1000, tz=datetime.UTC)

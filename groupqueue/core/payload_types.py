@@ -1,7 +1,7 @@
-"""Which type do a handler's annotations give its payloads, and what turns them into it?
+"""Convert payloads to the type in a handler's annotation, such as `Delivery[OrderPaid]`.
 
-`Delivery[OrderPaid]` names it. Annotations are read when they are first needed, not when a handler
-is declared: by then all modules are loaded, and an annotation that means nothing breaks no import.
+Annotations are resolved on first use rather than at declaration. All modules are loaded by then,
+and an invalid annotation cannot break an import.
 """
 
 from __future__ import annotations
@@ -18,59 +18,64 @@ from groupqueue.exceptions import GroupQueueError
 
 MAX_REPORTED_ERRORS = 5
 MAX_WRAPPERS = 100
-"""How many decorators are looked through: some objects have every attribute, without end."""
+"""The limit on unwrapping decorators, since objects such as mocks can be unwrapped forever."""
 
 PayloadConverter = Callable[[Any], Any]
 
 
 class PayloadMismatch(GroupQueueError):
-    """A payload is not what its handler's annotation says."""
+    """A payload does not match its handler's annotation."""
 
 
 class PayloadType(NamedTuple):
-    """What a handler's annotations say of its payloads."""
+    """The result of inspecting a handler's annotations."""
 
     read: PayloadConverter | None = None
-    """Returns a decoded payload as the type, or raises Misfit; None to hand it over as it is."""
+    """Converts a decoded payload or raises PayloadMismatch. None if no conversion applies."""
     fault: str = ""
-    """Why a type that is named cannot be used."""
+    """Why the annotated type cannot be used."""
     hint: str = ""
 
 
-class _Unusable(Exception):
-    """A type cannot be used, for this reason, and this is what helps."""
+class _UnsupportedType(Exception):
+    """The annotated type cannot be used. The arguments are the reason and a hint."""
 
 
 def get_payload_type(function: object) -> PayloadType:
-    """Return what a handler's function wants its payloads to be; never raises an error."""
+    """Inspect a handler's annotations. Problems are reported in the result, never raised."""
     try:
-        wanted = _wanted(function)
-        return PayloadType() if wanted is None else PayloadType(_reader(wanted))
-    except _Unusable as error:
+        payload_type = _find_payload_type(function)
+        return (
+            PayloadType() if payload_type is None else PayloadType(_build_converter(payload_type))
+        )
+    except _UnsupportedType as error:
         return PayloadType(None, *error.args)
-    except Exception as error:  # a type may be anything, and do anything when looked at
+    except Exception as error:  # Inspecting a type can run arbitrary code.
         reason, *_ = str(error).splitlines() or [type(error).__name__]
-        return PayloadType(None, f"the type that it names cannot be used: {reason}")
+        return PayloadType(None, f"its payload type cannot be used: {reason}")
 
 
 # Finding the type ------------------------------------------------------------------------
 
 
-def _wanted(function: Any) -> Any:
-    """Return X for `Delivery[X]` and lists of them; None for all that means a plain Delivery."""
+def _find_payload_type(function: Any) -> Any:
+    """Return X for `Delivery[X]` or `list[Delivery[X]]`, or None if the payload is untyped."""
     try:
-        function = _innermost(function)
+        function = _unwrap(function)
         # Decorators and methods may have more parameters than the delivery.
-        named = (_named_by(annotation, function) for annotation in _annotations(function))
-        return next((wanted for wanted in named if wanted is not None), None)
-    except _Unusable:
+        candidates = (
+            _resolve_annotation(annotation, function)
+            for annotation in _parameter_annotations(function)
+        )
+        return next((payload_type for payload_type in candidates if payload_type is not None), None)
+    except _UnsupportedType:
         raise
-    except Exception:  # It is no usual function, and has worked without a type so far.
+    except Exception:  # Treat callables that cannot be inspected as untyped.
         return None
 
 
-def _innermost(function: Any) -> Any:
-    """Return the function itself, without decorators, given arguments and the object it is of."""
+def _unwrap(function: Any) -> Any:
+    """Return the function underlying any decorators, partials and bound methods."""
     for _ in range(MAX_WRAPPERS):
         if isinstance(function, functools.partial):
             function = function.func
@@ -85,117 +90,131 @@ def _innermost(function: Any) -> Any:
     return function
 
 
-def _annotations(function: Any) -> Iterator[object]:
-    """Yield the annotations of the parameters."""
+def _parameter_annotations(function: Any) -> Iterator[object]:
     try:
         annotations: Mapping[str, object] = getattr(function, "__annotations__", {})
-    except NameError:  # Python 3.14 evaluates all of them here, and one is for type checkers only
-        library = importlib.import_module("annotationlib")
-        annotations = library.get_annotations(function, format=library.Format.STRING)
+    except NameError:  # Python 3.14 evaluates annotations here, including type-only imports.
+        annotationlib = importlib.import_module("annotationlib")
+        annotations = annotationlib.get_annotations(function, format=annotationlib.Format.STRING)
     return (annotation for name, annotation in annotations.items() if name != "return")
 
 
-def _named_by(annotation: object, function: Any) -> Any:
-    """Return what an annotation names; see `_wanted`."""
+def _resolve_annotation(annotation: object, function: Any) -> Any:
+    """Evaluate an annotation and return its payload type, if any."""
 
     def annotated() -> None: ...
 
     annotated.__annotations__ = {"it": annotation}
-    # Often a module imports Delivery for type checkers only.
-    names = {"Delivery": Delivery} | getattr(function, "__globals__", {})
+    # Delivery is often imported only under TYPE_CHECKING.
+    namespace = {"Delivery": Delivery} | getattr(function, "__globals__", {})
     try:
-        hint = get_type_hints(annotated, names, include_extras=True)["it"]
+        hint = get_type_hints(annotated, namespace, include_extras=True)["it"]
     except Exception as error:
         text = annotation if isinstance(annotation, str) else repr(annotation)
         if "Delivery[" not in text:
             return None
-        raise _Unusable(
+        raise _UnsupportedType(
             f"its annotation {text!r} cannot be resolved: {error}",
             "Define or import the type at the top of the module, not under TYPE_CHECKING.",
         ) from error
-    return _payload_in(hint)
+    return _extract_payload_type(hint)
 
 
-def _payload_in(hint: Any) -> Any:
-    hint = getattr(hint, "__value__", hint)  # of `type Orders = list[Delivery[Order]]`
-    origin, parts = get_origin(hint), get_args(hint)
+def _extract_payload_type(hint: Any) -> Any:
+    hint = getattr(hint, "__value__", hint)  # Resolve `type Orders = ...` aliases.
+    origin, args = get_origin(hint), get_args(hint)
     if origin is Delivery:
-        [wanted] = parts
-        return None if wanted in (Any, object) or isinstance(wanted, TypeVar) else wanted
-    return _payload_in(parts[0]) if len(parts) == 1 or origin is Annotated else None
+        [payload_type] = args
+        return (
+            None
+            if payload_type in (Any, object) or isinstance(payload_type, TypeVar)
+            else payload_type
+        )
+    return _extract_payload_type(args[0]) if len(args) == 1 or origin is Annotated else None
 
 
-# Turning payloads into it ------------------------------------------------------------------
+# Converting payloads -----------------------------------------------------------------------
 
 
-def _reader(wanted: Any) -> PayloadConverter:
-    name = getattr(wanted, "__name__", None) if isinstance(wanted, type) else None
-    name = name or str(wanted)
-    convert = _by_pydantic(wanted) if _has_pydantic(wanted) else _by_msgspec(wanted, name)
+def _build_converter(payload_type: Any) -> PayloadConverter:
+    name = getattr(payload_type, "__name__", None) if isinstance(payload_type, type) else None
+    name = name or str(payload_type)
+    convert = (
+        _pydantic_converter(payload_type)
+        if _uses_pydantic(payload_type)
+        else _msgspec_converter(payload_type, name)
+    )
 
     def read(payload: Any) -> Any:
         try:
             return convert(payload)
-        except Exception as error:  # a type may have checks of the project's own
-            raise PayloadMismatch(f"the payload is no {name}: {_told(error)}") from error
+        except Exception as error:  # Custom validators may raise any exception.
+            raise PayloadMismatch(
+                f"the payload is not a valid {name}: {_format_validation_error(error)}"
+            ) from error
 
     return read
 
 
-def _has_pydantic(wanted: Any) -> bool:
-    return hasattr(wanted, "__pydantic_validator__") or any(map(_has_pydantic, get_args(wanted)))
+def _uses_pydantic(payload_type: Any) -> bool:
+    return hasattr(payload_type, "__pydantic_validator__") or any(
+        map(_uses_pydantic, get_args(payload_type))
+    )
 
 
-def _by_pydantic(wanted: Any) -> PayloadConverter:
+def _pydantic_converter(payload_type: Any) -> PayloadConverter:
     pydantic, core = importlib.import_module("pydantic"), importlib.import_module("pydantic_core")
-    adapter = pydantic.TypeAdapter(wanted)
-    if hasattr(adapter, "rebuild"):  # from 2.10 on; it says now which field has an unknown type
+    adapter = pydantic.TypeAdapter(payload_type)
+    if hasattr(adapter, "rebuild"):  # pydantic 2.10+. Reports undefined field types early.
         adapter.rebuild()
 
     def convert(payload: Any) -> Any:
-        # As JSON: a strict model takes text for a date, or a list for a tuple, only from there.
+        # Strict models only accept strings for dates, and lists for tuples, in JSON mode.
         return adapter.validate_json(core.to_json(payload))
 
     return convert
 
 
-def _by_msgspec(wanted: Any, name: str) -> PayloadConverter:
+def _msgspec_converter(payload_type: Any, name: str) -> PayloadConverter:
     try:
         msgspec = importlib.import_module("msgspec")
         inspection = importlib.import_module("msgspec.inspect")
     except ImportError as error:
-        raise _Unusable(
-            f"Delivery[{name}] takes msgspec, which is not installed",
+        raise _UnsupportedType(
+            f"Delivery[{name}] requires msgspec, which is not installed",
             "pip install 'groupqueue[msgspec]'",
         ) from error
-    foreign = next(_foreign(inspection.type_info(wanted), inspection.CustomType, set()), None)
-    if foreign is not None:
-        raise _Unusable(
-            f"no payload can become {foreign.__name__}, as Delivery[{name}] asks",
+    unsupported = next(
+        _find_unsupported_types(inspection.type_info(payload_type), inspection.CustomType, set()),
+        None,
+    )
+    if unsupported is not None:
+        raise _UnsupportedType(
+            f"Delivery[{name}] uses the unsupported type {unsupported.__name__}",
             "Use a dataclass, a TypedDict, a msgspec Struct or a pydantic model.",
         )
-    return functools.partial(msgspec.convert, type=wanted, str_keys=True)
+    return functools.partial(msgspec.convert, type=payload_type, str_keys=True)
 
 
-def _foreign(part: Any, custom: type, seen: set[int]) -> Iterator[type]:
-    """Yield the classes in msgspec's description of a type that it cannot make."""
-    if isinstance(part, custom):
-        yield part.cls  # type: ignore[attr-defined]
-    elif id(part) not in seen:  # a type may contain itself
-        seen.add(id(part))
-        if isinstance(part, tuple):
-            inner = part
+def _find_unsupported_types(node: Any, custom: type, seen: set[int]) -> Iterator[type]:
+    """Yield the classes in a msgspec type description that msgspec cannot construct."""
+    if isinstance(node, custom):
+        yield node.cls  # type: ignore[attr-defined]
+    elif id(node) not in seen:  # Types can be recursive.
+        seen.add(id(node))
+        if isinstance(node, tuple):
+            children = node
         else:
-            inner = tuple(getattr(part, name) for name in getattr(part, "__struct_fields__", ()))
-        for each in inner:
-            yield from _foreign(each, custom, seen)
+            children = tuple(getattr(node, name) for name in getattr(node, "__struct_fields__", ()))
+        for child in children:
+            yield from _find_unsupported_types(child, custom, seen)
 
 
-def _told(error: Exception) -> str:
-    """Return an error's text; of pydantic's without the payload, which may be secret."""
+def _format_validation_error(error: Exception) -> str:
+    """Format an error, omitting the possibly sensitive input values that pydantic includes."""
     if type(error).__module__.partition(".")[0] != "pydantic_core" or not hasattr(error, "errors"):
         return str(error)
     return "; ".join(
-        ": ".join(filter(None, (".".join(map(str, one["loc"])), one["msg"])))
-        for one in error.errors()[:MAX_REPORTED_ERRORS]
+        ": ".join(filter(None, (".".join(map(str, detail["loc"])), detail["msg"])))
+        for detail in error.errors()[:MAX_REPORTED_ERRORS]
     )

@@ -1,4 +1,4 @@
-"""What does a rate such as "10/m" mean, by which settings and operators limit deliveries?"""
+"""Parse and format rate limits such as "10/m"."""
 
 from __future__ import annotations
 
@@ -7,71 +7,75 @@ from typing import NamedTuple
 
 from groupqueue.exceptions import InvalidArgument
 
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-_MOST_PERIODS_SHOWN = 100
+_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_MAX_DISPLAY_PERIODS = 100
 MAX_REFILL_DAYS = 3660
-"""Ten years: more is a typing error, and would be too large for the server's exact numbers."""
+"""Ten years. A longer period is probably a typo and would exceed Lua's integer precision."""
 MAX_DIGITS = 18
-"""A longer number in a server's reply was written by another program."""
+"""Longer numbers in a reply are treated as corrupt."""
 _RATE = re.compile(
     r"(?P<count>[0-9]{1,9})/(?P<periods>[0-9]{0,6})(?P<unit>[smhd])(?::(?P<burst>[0-9]{1,9}))?"
 )
 
 
 class Rate(NamedTuple):
-    """One message each interval, and up to `burst` at once after a pause."""
+    """A limit of one message per interval, with bursts of up to `burst` after an idle period."""
 
     interval_us: int
     burst: int = 1
 
     @property
     def argument(self) -> str:
-        """The rate as the scripts read it."""
+        """The rate encoded as a script argument."""
         return f"{self.interval_us} {self.burst}"
 
     @property
     def text(self) -> str:
-        """The rate as people write it, in the shortest way: "10/m", "1/7s", "12/h:4"."""
+        """The shortest human-readable form, such as "10/m", "1/7s" or "12/h:4"."""
         exact = f"{self.interval_us / 1_000_000:.6f}".rstrip("0").rstrip(".")
-        ways = [f"1/{exact}s"]
-        for periods in range(_MOST_PERIODS_SHOWN, 0, -1):
-            for unit, seconds in _SECONDS.items():
+        candidates = [f"1/{exact}s"]
+        for periods in range(_MAX_DISPLAY_PERIODS, 0, -1):
+            for unit, seconds in _UNIT_SECONDS.items():
                 count = -(periods * seconds * -1_000_000 // self.interval_us)
                 if _interval_us(count, periods * seconds) == self.interval_us:
-                    ways.append(f"{count}/{periods if periods > 1 else ''}{unit}")
-        shortest = min(reversed(ways), key=len)
+                    candidates.append(f"{count}/{periods if periods > 1 else ''}{unit}")
+        shortest = min(reversed(candidates), key=len)
         return f"{shortest}:{self.burst}" if self.burst > 1 else shortest
 
 
 class Rates(NamedTuple):
-    """How often messages of a queue may be delivered, as its settings say."""
+    """The rate limits from a queue's settings."""
 
     queue: Rate | None = None
-    """The rate of the whole queue."""
+    """The limit for the queue as a whole."""
     group: Rate | None = None
-    """The rate of each group."""
+    """The limit for each group."""
 
 
 NO_RATES = Rates()
 
 
 def parse_rate(text: str) -> Rate:
-    """Return what "10/m" means: ten messages a minute, one every six seconds.
+    """Parse a rate such as "10/m": ten messages per minute, or one every six seconds.
 
-    The unit is s, m, h or d, perhaps with a number of them: "1/5m". "10/m:4" lets four go
-    at once after a pause, as the generic cell rate algorithm does (ITU-T I.371). Raises
-    InvalidArgument.
+    The unit is s, m, h or d, with an optional multiplier as in "1/5m". "10/m:4" allows bursts of
+    four, following the generic cell rate algorithm (ITU-T I.371).
+
+    Raises:
+        InvalidArgument: If the rate is malformed or out of range.
     """
-    found = _RATE.fullmatch(text.replace(" ", "")) if isinstance(text, str) else None
-    if found is None:
-        raise InvalidArgument(f'{text!r} is no rate: write "10/m", "5/s", "1/5m" or "10/m:4"')
-    count, periods = int(found["count"]), int(found["periods"] or 1)
-    burst = int(found["burst"] or 1)
+    match = _RATE.fullmatch(text.replace(" ", "")) if isinstance(text, str) else None
+    if match is None:
+        raise InvalidArgument(
+            f'invalid rate {text!r}: use a format such as "10/m", "5/s", "1/5m" or "10/m:4"'
+        )
+    count, periods = int(match["count"]), int(match["periods"] or 1)
+    burst = int(match["burst"] or 1)
     if not (count and periods and burst):
-        raise InvalidArgument(f"{text!r} is no rate: each of its numbers is 1 or more")
-    rate = Rate(_interval_us(count, periods * _SECONDS[found["unit"]]), burst)
+        raise InvalidArgument(f"invalid rate {text!r}: every number must be at least 1")
+    rate = Rate(_interval_us(count, periods * _UNIT_SECONDS[match["unit"]]), burst)
     if rate.interval_us * burst > MAX_REFILL_DAYS * 86_400_000_000:
-        raise InvalidArgument(f"{text!r} is no rate: it would take more than ten years")
+        raise InvalidArgument(f"invalid rate {text!r}: the refill period must not exceed ten years")
     return rate
 
 
@@ -81,7 +85,7 @@ def _interval_us(count: int, seconds: int) -> int:
 
 
 def format_rate(argument: bytes) -> str:
-    """Return a rate from the scripts as people write it; "none" and "" are returned as they are."""
+    """Format a stored rate for display. "none" and "" are returned unchanged."""
     interval, _, burst = argument.partition(b" ")
     if all(part.isdigit() and len(part) <= MAX_DIGITS and int(part) for part in (interval, burst)):
         return Rate(int(interval), int(burst)).text

@@ -1,7 +1,8 @@
-"""How does a call find its shard, also while the number of shards changes?
+"""Route calls to shards, including during resharding.
 
-A process goes by its setting, and each call says so. A shard whose layout is another one refuses
-the call. Then the process learns the layout and calls again, unless its setting is out of date.
+Each call carries the shard layout that was used to route it, initially derived from the SHARDS
+setting. A shard with a different layout rejects the call. The process then refreshes its layout and
+retries, unless its setting is out of date.
 """
 
 from __future__ import annotations
@@ -26,15 +27,15 @@ from groupqueue.exceptions import (
 
 T = TypeVar("T")
 ShardOperation = Callable[[str], ScriptCall[T] | Flow[T]]
-"""Describes what to do in a shard, given its prefix. It is asked again after a refusal."""
+"""Builds a call or flow from a shard's prefix. Called again if the shard rejects the call."""
 
-# A group that moves refuses calls for some ms, or a second if the move is broken off.
-PAUSE_SECONDS, MAX_REJECTIONS = 0.01, 300
-_OF_A_SERVER = (ServerOutOfMemory, ServerRefused, ServerUnavailable, WrongKeyType)
+# A migrating group rejects calls for a few milliseconds, or a second if resharding is interrupted.
+RETRY_DELAY_SECONDS, MAX_REJECTIONS = 0.01, 300
+_SERVER_ERRORS = (ServerOutOfMemory, ServerRefused, ServerUnavailable, WrongKeyType)
 
 
 class Batch(NamedTuple):
-    """Messages that are to be published in one shard."""
+    """Messages to publish to one shard."""
 
     prefix: str
     route: tuple[str, ...]
@@ -42,21 +43,21 @@ class Batch(NamedTuple):
 
 
 class Shards:
-    """The shards of a queue, as a process knows them. Its flows raise WrongShards."""
+    """A process's view of a queue's shards. Flows raise WrongShards if SHARDS is out of date."""
 
     def __init__(self, queue: str, setting: int = 1, *, prefix: str = DEFAULT_PREFIX) -> None:
         self.queue = queue
         self.setting = setting
         self.layout = Layout(setting)
-        self._stem = shard_prefix(queue, prefix=prefix).removesuffix("0}")
+        self._prefix_base = shard_prefix(queue, prefix=prefix).removesuffix("0}")
 
     def prefix(self, shard: int) -> str:
-        """Return what the keys of a shard begin with."""
-        return f"{self._stem}{shard}}}"
+        """Return a shard's key prefix."""
+        return f"{self._prefix_base}{shard}}}"
 
     def number(self, prefix: str) -> int:
-        """Return which shard has a prefix."""
-        return int(prefix[len(self._stem) : -1])
+        """Return the shard number for a key prefix."""
+        return int(prefix[len(self._prefix_base) : -1])
 
     @property
     def prefixes(self) -> list[str]:
@@ -65,7 +66,7 @@ class Shards:
 
     @property
     def reshard_command(self) -> str:
-        """The command that finishes a change, and moves groups to where they belong."""
+        """The command that completes resharding and moves any misplaced groups."""
         return self.command_for(self.layout.shards, allow_former=self.layout.is_changing)
 
     def command_for(self, shards: int, *, allow_former: bool = True) -> str:
@@ -74,214 +75,220 @@ class Shards:
         return f"{command}{' --allow-former' * allow_former} --queue {self.queue}"
 
     def at(self, shard: int, make: ShardOperation[T]) -> Flow[T]:
-        """Do something in one shard."""
-        return self._learning(lambda layout: self._routed(shard, make, layout))
+        """Run an operation on one shard."""
+        return self._retry_on_layout_change(lambda layout: self._run_routed(shard, make, layout))
 
     def each(self, make: ShardOperation[T]) -> Flow[list[T]]:
-        """Do something in every shard; return the results in the shards' order."""
+        """Run an operation on every shard and return the results in shard order."""
         results: list[T] = []
         while len(results) < self.layout.in_use:
             results.append((yield from self.at(len(results), make)))
         return results
 
     def of_group(self, group: str, make: ShardOperation[T], *, adds: bool = False) -> Flow[T]:
-        """Do something in the shard that has a group; wait while it is between two.
+        """Run an operation on a group's shard, waiting if the group is being migrated.
 
-        What only `adds` to the group waits no longer than a publish.
+        Set `adds` for append-only operations, which are blocked no longer than a publish.
         """
-        about = f"+{group}" if adds else f"#{group}"
+        subject = f"+{group}" if adds else f"#{group}"
 
         def attempt(layout: Layout) -> Flow[T]:
             has_left = False
             for _ in range(MAX_REJECTIONS):
                 shard = layout.shard_of(group, has_left=has_left)
                 try:
-                    return (yield from self._routed(shard, make, layout, about))
-                except GroupMigrating as refusal:
-                    has_left |= refusal.has_left
-                    if not refusal.has_left:
-                        yield PAUSE_SECONDS
-            raise self._under_way(f"group {group!r}")
+                    return (yield from self._run_routed(shard, make, layout, subject))
+                except GroupMigrating as error:
+                    has_left |= error.has_left
+                    if not error.has_left:
+                        yield RETRY_DELAY_SECONDS
+            raise self._resharding_error(f"group {group!r} is being moved to another shard")
 
-        return self._learning(attempt)
+        return self._retry_on_layout_change(attempt)
 
     def of_groups(
         self, groups: Sequence[str], make: Callable[[str, list[int]], Flow[Sequence[T]]]
     ) -> Flow[list[T]]:
-        """Have one result for each group, in their order, with as few calls as can be.
+        """Return one result per group, in order, batching the calls by shard.
 
-        `make` is given a shard's prefix and the numbers of its groups in the sequence.
+        `make` receives a shard's prefix and the indexes in `groups` that belong to that shard.
         """
         results: dict[int, T] = {}
 
         def attempt(layout: Layout) -> Flow[list[T]]:
-            together: dict[int, list[int]] = {}
-            for number, group in enumerate(groups):
-                if number not in results:
-                    key = number if layout.is_changing else layout.shard_of(group)
-                    together.setdefault(key, []).append(number)
-            for key, numbers in together.items():
+            indexes_by_key: dict[int, list[int]] = {}
+            for index, group in enumerate(groups):
+                if index not in results:
+                    key = index if layout.is_changing else layout.shard_of(group)
+                    indexes_by_key.setdefault(key, []).append(index)
+            for key, indexes in indexes_by_key.items():
 
-                def ask(prefix: str, numbers: list[int] = numbers) -> Flow[Sequence[T]]:
-                    return make(prefix, numbers)
+                def operation(prefix: str, indexes: list[int] = indexes) -> Flow[Sequence[T]]:
+                    return make(prefix, indexes)
 
                 if layout.is_changing:
-                    found = yield from self.of_group(groups[key], ask)
+                    shard_results = yield from self.of_group(groups[key], operation)
                 else:
-                    found = yield from self._routed(key, ask, layout)
-                results.update(zip(numbers, found, strict=True))
-            return [results[number] for number in range(len(groups))]
+                    shard_results = yield from self._run_routed(key, operation, layout)
+                results.update(zip(indexes, shard_results, strict=True))
+            return [results[index] for index in range(len(groups))]
 
-        return self._learning(attempt)
+        return self._retry_on_layout_change(attempt)
 
     def of_message(
         self, message_id: str, make: ShardOperation[T], is_found: Callable[[T], bool]
     ) -> Flow[T]:
-        """Ask shard after shard for a message, the likeliest first; return the last answer."""
+        """Try shards until one has the message, most likely first, and return the last result."""
 
         def attempt(layout: Layout) -> Flow[T]:
-            # Twice around, as the message may move to a shard that was asked before.
+            # Make two passes while resharding: the message may move to a shard already visited.
             steps = layout.in_use * (2 if layout.is_changing else 1)
             first, step = layout.shard_of(message_id), 0
             for _ in range(steps + MAX_REJECTIONS):
                 try:
-                    answer = yield from self._routed((first + step) % layout.in_use, make, layout)
+                    result = yield from self._run_routed(
+                        (first + step) % layout.in_use, make, layout
+                    )
                 except GroupMigrating:
-                    yield PAUSE_SECONDS
+                    yield RETRY_DELAY_SECONDS
                     continue
                 step += 1
-                if is_found(answer) or step == steps:
-                    return answer
-            raise self._under_way(f"message {message_id}")
+                if is_found(result) or step == steps:
+                    return result
+            raise self._resharding_error(f"message {message_id} is being moved to another shard")
 
-        calls.validate_string(message_id, "a message's id")
-        return self._learning(attempt)
+        calls.validate_string(message_id, "message_id")
+        return self._retry_on_layout_change(attempt)
 
     def spread(self, envelopes: Sequence[Envelope]) -> Generator[Any, Any, None]:
-        """Have messages published: a flow that also yields a Batch for each shard."""
+        """Return a publishing flow that yields a Batch for each shard, as well as script calls."""
         unsent = envelopes
 
         def attempt(layout: Layout) -> Generator[Any, Any, None]:
             nonlocal unsent
-            left: set[str] = set()
+            migrated_ids: set[str] = set()
             for _ in range(len(unsent) + MAX_REJECTIONS):
                 sent: list[Envelope] = []
                 try:
-                    for batch in self._batches(layout, unsent, left):
+                    for batch in self._split_by_shard(layout, unsent, migrated_ids):
                         yield batch
                         sent += batch.envelopes
                     return
-                except MessagesMigrating as refusal:
-                    left |= refusal.left
-                    if not refusal.left:
-                        yield PAUSE_SECONDS
+                except MessagesMigrating as error:
+                    migrated_ids |= error.left
+                    if not error.left:
+                        yield RETRY_DELAY_SECONDS
                 finally:
                     if len(sent) < len(unsent):
-                        done = {each.id for each in sent}
-                        unsent = [each for each in unsent if each.id not in done]
-            raise self._under_way("nothing was stored for a group that")
+                        sent_ids = {envelope.id for envelope in sent}
+                        unsent = [envelope for envelope in unsent if envelope.id not in sent_ids]
+            raise self._resharding_error(
+                "cannot publish to a group that is being moved to another shard"
+            )
 
-        return self._learning(attempt)
+        return self._retry_on_layout_change(attempt)
 
     def learn(self, refusal: WrongShards | None = None) -> Flow[Layout]:
-        """Take on the queue's layout; a queue that was never used gets that of the setting.
+        """Refresh the shard layout. An unused queue is initialized from the SHARDS setting.
 
-        Shard 0 and the shard that has refused a call end with the newer one of their layouts.
-        If shard 0 is unavailable, a newer layout from the refusal is used: every shard checks it.
+        Shard 0 and the shard that rejected the call both adopt the newer of their layouts. If shard
+        0 is unavailable, a newer layout from the rejection is used, which is safe because every
+        shard validates it.
         """
-        theirs = refusal.stored if refusal else ""
-        first = Layout(self.setting, version=1).stored if self.setting > 1 else ""
-        offered = Layout.read(theirs)
+        reported = refusal.stored if refusal else ""
+        initial = Layout(self.setting, version=1).stored if self.setting > 1 else ""
+        offered = Layout.read(reported)
         is_newer = offered.version > self.layout.version
         is_usable = is_newer and self.setting in (offered.shards, offered.former)
-        call = _unconfirmed(calls.layout(self.prefix(0), theirs, if_unused=first))
+        call = _unconfirmed(calls.layout(self.prefix(0), reported, if_unused=initial))
         try:
             layout = yield dataclasses.replace(call, patient=not is_usable)
         except ServerUnavailable:
             if not is_usable:
                 raise
             layout = offered
-        if refusal and refusal.shard and layout.stored != theirs:
+        if refusal and refusal.shard and layout.stored != reported:
             yield _unconfirmed(calls.layout(self.prefix(refusal.shard), layout.stored))
         if self.setting not in (layout.shards, layout.former):
             raise WrongShards(
                 f"GROUPQUEUE[{self.queue!r}]['SHARDS'] is {self.setting} in this process, but the"
-                f" queue has {layout.shards}: set it to {layout.shards} and start the process"
-                f" anew, or change the queue by `{self.command_for(self.setting)}`"
+                f" queue has {layout.shards}: set it to {layout.shards} and restart the process,"
+                f" or reshard the queue with `{self.command_for(self.setting)}`"
             )
         self.layout = layout
         return self.layout
 
     def refuse_while_changing(self, what: str) -> None:
-        """Raise ServerUnavailable while groups move; to be called in a `ShardOperation`."""
+        """Raise ServerUnavailable during resharding. Call this inside a `ShardOperation`."""
         if self.layout.is_changing:
-            raise self._under_way(f"{what} has to wait: a part of the queue")
+            raise self._resharding_error(
+                f"{what} cannot run while groups are being moved to another shard"
+            )
 
-    def _learning(self, attempt: Callable[[Layout], Flow[T]]) -> Flow[T]:
+    def _retry_on_layout_change(self, attempt: Callable[[Layout], Flow[T]]) -> Flow[T]:
         for _ in range(MAX_REJECTIONS):
             try:
                 return (yield from attempt(self.layout))
-            except WrongShards as refusal:
-                yield from self.learn(refusal)
+            except WrongShards as error:
+                yield from self.learn(error)
         return (yield from attempt(self.layout))
 
-    def _routed(
-        self, shard: int, make: ShardOperation[T], layout: Layout, about: str = "#"
+    def _run_routed(
+        self, shard: int, operation: ShardOperation[T], layout: Layout, subject: str = "#"
     ) -> Flow[T]:
-        """Have each call of a flow say why it goes to this shard."""
+        """Run an operation on a shard, adding routing information to each call."""
         prefix = self.prefix(shard)
-        route = (_route(prefix, layout), calls.encode_name(f"{prefix}:{about}"))
-        made = make(prefix)
-        flow = _alone(made) if isinstance(made, ScriptCall) else made
+        route = (_route_key(prefix, layout), calls.encode_name(f"{prefix}:{subject}"))
+        call_or_flow = operation(prefix)
+        flow = _as_flow(call_or_flow) if isinstance(call_or_flow, ScriptCall) else call_or_flow
         try:
             step = next(flow)
             while True:
                 if isinstance(step, ScriptCall):
                     step = dataclasses.replace(step, route=route)
                 try:
-                    answer = yield step
+                    result = yield step
                 except (WrongShards, GroupMigrating):
                     raise
                 except GroupQueueError as error:
-                    if layout.in_use > 1 and isinstance(error, _OF_A_SERVER):
+                    if layout.in_use > 1 and isinstance(error, _SERVER_ERRORS):
                         error.args = (f"shard {shard}: {error}",)
                     step = flow.throw(error)
                 else:
-                    step = flow.send(answer)
-        except StopIteration as end:
-            return cast(T, end.value)
+                    step = flow.send(result)
+        except StopIteration as stop:
+            return cast(T, stop.value)
 
-    def _batches(
-        self, layout: Layout, envelopes: Sequence[Envelope], left: set[str]
+    def _split_by_shard(
+        self, layout: Layout, envelopes: Sequence[Envelope], migrated_ids: set[str]
     ) -> list[Batch]:
-        """Sort messages by shard; those that have left theirs come last, as more may follow."""
+        """Batch messages by shard. Redirected ones go last, since more may yet be redirected."""
         if layout.is_single:
             return [Batch(self.prefix(0), (), envelopes)]
-        together: dict[tuple[bool, str], list[Envelope]] = {}
+        by_shard: dict[tuple[bool, str], list[Envelope]] = {}
         for envelope in envelopes:
-            has_left = envelope.id in left
+            has_left = envelope.id in migrated_ids
             prefix = self.prefix(layout.shard_of(envelope.group, has_left=has_left))
-            together.setdefault((has_left, prefix), []).append(envelope)
+            by_shard.setdefault((has_left, prefix), []).append(envelope)
         return [
-            Batch(prefix, (_route(prefix, layout),), together[has_left, prefix])
-            for has_left, prefix in sorted(together, key=lambda key: key[0])
+            Batch(prefix, (_route_key(prefix, layout),), by_shard[has_left, prefix])
+            for has_left, prefix in sorted(by_shard, key=lambda key: key[0])
         ]
 
-    def _under_way(self, what: str) -> ServerUnavailable:
+    def _resharding_error(self, problem: str) -> ServerUnavailable:
         return ServerUnavailable(
-            f"{what} is on its way to another shard. Try again; if the move was broken off, run"
-            f" `{self.reshard_command}`"
+            f"{problem}. Try again or, if resharding was interrupted, run `{self.reshard_command}`"
         )
 
 
-def _route(prefix: str, layout: Layout) -> str:
+def _route_key(prefix: str, layout: Layout) -> str:
     return f"{prefix}:#{layout.text}"
 
 
 def _unconfirmed(call: ScriptCall[T]) -> ScriptCall[T]:
-    """Learning must not depend on replicas: a layout that is lost is passed on again."""
+    """Don't wait for replicas. A layout lost in a failover is propagated again."""
     return dataclasses.replace(call, confirmed=False)
 
 
-def _alone(call: ScriptCall[T]) -> Flow[T]:
+def _as_flow(call: ScriptCall[T]) -> Flow[T]:
     return cast(T, (yield call))

@@ -1,4 +1,4 @@
-"""When does a handler's schedule tick, and what becomes of a tick that was missed?"""
+"""Cron and interval schedules for periodic handlers."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ Overlap = Literal["queue", "skip"]
 ScheduleState = Literal["active", "halted", "paused", "unavailable"]
 
 MIN_INTERVAL_SECONDS = 1
-"""A message's payload gives its tick in whole seconds."""
-_ANY_DAY = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
+"""Tick payloads have a resolution of one second."""
+_REFERENCE_DATE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """Ticks a whole number of lengths after the beginning of 1970 in UTC, such as each quarter."""
+    """A schedule that ticks at fixed intervals, aligned to the Unix epoch."""
 
     length_ms: int
 
     @property
     def zone(self) -> datetime.tzinfo:
-        """The time zone in which a message tells its tick."""
+        """The time zone of the timestamp in the tick payload."""
         return datetime.UTC
 
     def __str__(self) -> str:
         return f"every {validators.format_duration(self.length_ms / 1000)}"
 
     def latest(self, now: datetime.datetime) -> datetime.datetime | None:
-        """Return the last tick that is not after a moment."""
+        """Return the last tick at or before `now`."""
         return _EPOCH + (now - _EPOCH) // self._length * self._length
 
     def following(self, now: datetime.datetime) -> datetime.datetime | None:
-        """Return the first tick after a moment."""
+        """Return the first tick after `now`."""
         return _EPOCH + ((now - _EPOCH) // self._length + 1) * self._length
 
     @property
@@ -51,10 +51,10 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class Cron:
-    """Ticks when the clocks of a time zone show what a cron expression says.
+    """A schedule defined by a cron expression in a time zone.
 
-    As with Debian's cron, a fixed time that is left out in spring ticks right after the gap, and
-    one that comes twice in autumn ticks the first time.
+    As in Debian's cron, a fixed time skipped by a DST change ticks right after the gap, and a
+    repeated time ticks only on its first occurrence.
     """
 
     expression: str
@@ -64,18 +64,18 @@ class Cron:
         return f"{self.expression} {self.zone}"
 
     def latest(self, now: datetime.datetime) -> datetime.datetime | None:
-        """Return the last tick that is not after a moment; None when there was none."""
+        """Return the last tick at or before `now`, or None if there is none."""
         latest = None
-        # In an hour that comes twice, the library counts on from its first time.
+        # During a repeated DST hour, cronsim iterates from the first occurrence.
         for tick in self._ticks(now):
             if tick > now:
                 break
             latest = tick
-        # With a fraction of a second, the second itself counts.
+        # The extra microsecond makes the reverse search include the current second.
         return latest or next(self._ticks(now.replace(microsecond=1), reverse=True), None)
 
     def following(self, now: datetime.datetime) -> datetime.datetime | None:
-        """Return the first tick after a moment; None when none comes any more."""
+        """Return the first tick after `now`, or None if there is none."""
         return next((tick for tick in self._ticks(now) if tick > now), None)
 
     def _ticks(
@@ -88,7 +88,7 @@ class Cron:
             # cronsim applies the DST rule only to five fields, so iterate in wall-clock time.
             start = start.replace(tzinfo=None)
         # Yield UTC, because datetimes in the same zone are compared by their wall-clock time.
-        for tick in _library().CronSim(self.expression, start, reverse=reverse):
+        for tick in _import_cronsim().CronSim(self.expression, start, reverse=reverse):
             yield self._first_occurrence(tick) if is_fixed_time else tick.astimezone(datetime.UTC)
 
     def _first_occurrence(self, wall_time: datetime.datetime) -> datetime.datetime:
@@ -105,43 +105,50 @@ _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
-    """When a handler's topic gets a message by itself, and in which group."""
+    """When a periodic handler's messages are published, and to which group."""
 
     times: Interval | Cron
     group: str
     missed: Missed
-    """What is published for ticks that came while no worker ran: one message, or none."""
+    """Whether ticks missed while no worker was running produce one message or none."""
     overlap: Overlap
-    """What becomes of a tick whose predecessor's message is not done: it queues up, or is left
-    out."""
+    """Whether a tick is queued or skipped while the previous tick's message is unfinished."""
 
 
 def tick_payload(tick: datetime.datetime) -> dict[str, str]:
-    """Return the payload of a tick's message, which says when it was due."""
+    """Return the payload of a periodic message, which contains its scheduled time."""
     return {"tick": tick.isoformat(timespec="seconds")}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Upcoming:
-    """When a topic gets its next message by itself, and what became of the last tick."""
+    """The status of a periodic handler's schedule.
+
+    Attributes:
+        topic: The handler's topic.
+        group: The group that its messages are published to.
+        times: The schedule, such as "0 3 * * * Europe/Berlin" or "every 15m".
+        missed: The handler's `missed` option.
+        overlap: The handler's `overlap` option.
+        next_at: Time of the next tick, or None if the cron expression has no future matches.
+        last_at: Time of the last tick, or None before the first.
+        became: The last tick's outcome. Either "published" or the reason it was skipped, which is
+            "new" (it predates the schedule), "late", "running" or "full". Empty before the first.
+        state: "active", "halted", "paused" or "unavailable". Nothing runs while the group is halted
+            or paused, even though ticks may be published.
+        backlog: Number of messages in the group, or None if its shard is unavailable.
+    """
 
     topic: str
     group: str
     times: str
-    """Such as "0 3 * * * Europe/Berlin" or "every 15m"."""
     missed: Missed
     overlap: Overlap
     next_at: datetime.datetime | None
-    """None when its cron expression names no day that comes any more."""
     last_at: datetime.datetime | None
-    """None when it has not ticked yet."""
     became: str
-    """"published", or why no message was: "new" (the tick was before the schedule), "late",
-    "running" or "full"; empty when it has not ticked yet."""
     state: ScheduleState = "active"
-    """Nothing runs while the group is halted or paused, even though ticks may be published."""
     backlog: int | None = field(default=None, compare=False)
-    """The number of messages in the group; None if its shard is unavailable."""
 
 
 def build_schedule(
@@ -154,29 +161,35 @@ def build_schedule(
     missed: Missed | None,
     overlap: Overlap | None,
 ) -> Schedule | None:
-    """Return what a handler's options say; None without `cron` and `every`.
+    """Build a schedule from a handler's options, or return None if the handler isn't periodic.
 
-    With `cron` there has to be a `timezone`. Raises ConfigurationError, which names the option.
+    Raises:
+        ConfigurationError: If an option is invalid, or `cron` is given without `timezone`.
     """
 
     def path(name: str) -> str:
         return f"@handler({topic!r}, {name}=…)"
 
     if cron is None and every is None:
-        further = {"timezone": timezone, "group": group, "missed": missed, "overlap": overlap}
-        for name, value in further.items():
+        dependent_options = {
+            "timezone": timezone,
+            "group": group,
+            "missed": missed,
+            "overlap": overlap,
+        }
+        for name, value in dependent_options.items():
             if value is not None:
-                raise ConfigurationError(f"{path(name)} goes with cron or every")
+                raise ConfigurationError(f"{path(name)} requires cron or every")
         return None
     if cron is not None and every is not None:
-        raise ConfigurationError(f"{path('cron')} and every exclude each other")
+        raise ConfigurationError(f"{path('cron')} cannot be combined with every")
     times: Interval | Cron
     if every is not None:
         if timezone is not None:
-            raise ConfigurationError(f"{path('timezone')} goes with cron, not with every")
-        times = Interval(_checked_length(path("every"), every))
+            raise ConfigurationError(f"{path('timezone')} applies to cron, not to every")
+        times = Interval(_validate_interval(path("every"), every))
     else:
-        times = _checked_cron(path("cron"), cron, _checked_zone(path("timezone"), timezone))
+        times = _validate_cron(path("cron"), cron, _validate_timezone(path("timezone"), timezone))
     try:
         validate_group(topic if group is None else group)
     except InvalidMessage as error:
@@ -189,45 +202,45 @@ def build_schedule(
     )
 
 
-def _checked_length(path: str, every: object) -> int:
-    length = validators.parse_duration(every) if isinstance(every, str) else every
-    if length is None:
-        raise validators.invalid_value(path, "a length of time such as '90s', '15m' or '2h'", every)
-    seconds = validators.long_seconds(path, length)
+def _validate_interval(path: str, every: object) -> int:
+    duration = validators.parse_duration(every) if isinstance(every, str) else every
+    if duration is None:
+        raise validators.invalid_value(path, "a duration such as '90s', '15m' or '2h'", every)
+    seconds = validators.long_seconds(path, duration)
     if seconds < MIN_INTERVAL_SECONDS:
-        raise validators.invalid_value(path, f"{MIN_INTERVAL_SECONDS} second or more", every)
+        raise validators.invalid_value(path, f"at least {MIN_INTERVAL_SECONDS} second", every)
     return round(seconds * 1000)
 
 
-def _checked_zone(path: str, name: object) -> ZoneInfo:
+def _validate_timezone(path: str, name: object) -> ZoneInfo:
     try:
         if isinstance(name, str):
             return ZoneInfo(name)
-    except (LookupError, ValueError, OSError):  # OSError: it is a folder of the database
+    except (LookupError, ValueError, OSError):  # OSError: a directory such as "Europe".
         pass
     raise validators.invalid_value(path, "the name of a time zone such as 'Europe/Berlin'", name)
 
 
-def _checked_cron(path: str, expression: object, zone: datetime.tzinfo) -> Cron:
-    demand = "a cron expression such as '0 3 * * *'"
+def _validate_cron(path: str, expression: object, zone: datetime.tzinfo) -> Cron:
+    expected = "a cron expression such as '0 3 * * *'"
     if not isinstance(expression, str):
-        raise validators.invalid_value(path, demand, expression)
-    library = _library(path)
+        raise validators.invalid_value(path, expected, expression)
+    cronsim = _import_cronsim(path)
     try:
-        ticks = library.CronSim(expression, _ANY_DAY)
-    except library.CronSimError as error:
+        ticks = cronsim.CronSim(expression, _REFERENCE_DATE)
+    except cronsim.CronSimError as error:
         raise ConfigurationError(
-            f"{validators.invalid_value(path, demand, expression)}: {error}"
+            f"{validators.invalid_value(path, expected, expression)}: {error}"
         ) from error
     if next(ticks, None) is None:
-        raise ConfigurationError(f"{path}: {expression!r} names no day that ever comes")
+        raise ConfigurationError(f"{path}: {expression!r} never matches any date")
     return Cron(" ".join(expression.split()), zone)
 
 
-def _library(path: str = "cron") -> Any:
+def _import_cronsim(path: str = "cron") -> Any:
     try:
         return importlib.import_module("cronsim")
     except ImportError as error:
         raise ConfigurationError(
-            f"{path} takes cronsim, which is not installed: pip install 'groupqueue[cron]'"
+            f"{path} requires cronsim, which is not installed: pip install 'groupqueue[cron]'"
         ) from error

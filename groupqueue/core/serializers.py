@@ -1,4 +1,4 @@
-"""How is a queue's state written as JSON? With stable names, ISO 8601 and lengths in seconds."""
+"""Serialize queue state for JSON output, with stable keys, ISO 8601 times and seconds."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from groupqueue.core.schedules import Upcoming
 
 
 def snapshot_to_dict(snapshot: Snapshot) -> dict[str, Any]:
-    """Return the numbers of a snapshot, without single groups."""
-    document = snapshot_header_to_dict(snapshot) | {
+    """Serialize a snapshot's totals and workers, omitting individual groups."""
+    data = snapshot_header_to_dict(snapshot) | {
         "tiers": [_fields(tier) for tier in snapshot.tiers],
         "totals": sum_tiers(snapshot.tiers),
         "halted": snapshot.halted,
@@ -34,29 +34,29 @@ def snapshot_to_dict(snapshot: Snapshot) -> dict[str, Any]:
         "workers": [_fields(worker) for worker in snapshot.workers],
     }
     if snapshot.shards or snapshot.worker_count > len(snapshot.workers):
-        document["worker_count"] = snapshot.worker_count
+        data["worker_count"] = snapshot.worker_count
     if snapshot.shards:
-        document["shards"] = [_shard_document(part) for part in snapshot.shards]
-    return document
+        data["shards"] = [_shard_to_dict(shard) for shard in snapshot.shards]
+    return data
 
 
 def snapshot_header_to_dict(snapshot: Snapshot) -> dict[str, Any]:
-    """Return when a snapshot was taken, and whether the queue was stopped then."""
+    """Serialize a snapshot's time and whether the queue was stopped or rate-limited."""
     return {
-        "taken_at": _plain(snapshot.taken_at),
-        "stopped_since": _plain(snapshot.stopped_since),
+        "taken_at": _to_json_value(snapshot.taken_at),
+        "stopped_since": _to_json_value(snapshot.stopped_since),
         "stopped_reason": snapshot.stopped_reason,
         "is_rate_limited": snapshot.is_rate_limited,
     }
 
 
-def _shard_document(part: Snapshot) -> dict[str, Any]:
+def _shard_to_dict(shard: Snapshot) -> dict[str, Any]:
     return {
-        "shard": part.shard,
-        **sum_tiers(part.tiers),
-        "halted": part.halted,
-        "dead_letters": part.dead_letters,
-        "stopped_since": _plain(part.stopped_since),
+        "shard": shard.shard,
+        **sum_tiers(shard.tiers),
+        "halted": shard.halted,
+        "dead_letters": shard.dead_letters,
+        "stopped_since": _to_json_value(shard.stopped_since),
     }
 
 
@@ -80,43 +80,43 @@ def place_document(place: MessageLocation) -> dict[str, Any]:
     return _fields(place)
 
 
-def explanation_to_dict(found: Explanation) -> dict[str, Any]:
-    """Return a group's state, the reason for it, and the worker that has the lease."""
-    return group_document(found.group) | {
-        "state": found.state,
-        "reason": found.reason,
-        "groups_ahead": found.groups_ahead,
-        "groups_above": found.groups_above,
-        "leased_since": _plain(found.leased_since),
-        "holder_fields": dict(found.holder),
-        "abandoned": [_fields(worker) for worker in found.abandoned],
-        "stopped_since": _plain(found.stopped_since),
-        "stopped_reason": found.stopped_reason,
-        **({} if found.shard is None else {"shard": found.shard}),
+def explanation_to_dict(explanation: Explanation) -> dict[str, Any]:
+    """Serialize a group's state, the reason for it and its lease holder."""
+    return group_document(explanation.group) | {
+        "state": explanation.state,
+        "reason": explanation.reason,
+        "groups_ahead": explanation.groups_ahead,
+        "groups_above": explanation.groups_above,
+        "leased_since": _to_json_value(explanation.leased_since),
+        "holder_fields": dict(explanation.holder),
+        "abandoned": [_fields(worker) for worker in explanation.abandoned],
+        "stopped_since": _to_json_value(explanation.stopped_since),
+        "stopped_reason": explanation.stopped_reason,
+        **({} if explanation.shard is None else {"shard": explanation.shard}),
     }
 
 
 def message_to_dict(message: StoredMessage, *, with_payload: bool = False) -> dict[str, Any]:
-    """Return a message, with payload and headers only if `with_payload` is true."""
-    document = {
+    """Serialize a message. The payload and headers are only included on request."""
+    data = {
         "id": message.id,
         "topic": message.topic,
-        "published_at": _plain(message.published_at),
+        "published_at": _to_json_value(message.published_at),
         "size_bytes": message.size_bytes,
     }
     if with_payload:
-        document["payload"] = json_or_repr(message.payload)
-        document["headers"] = json_or_repr(dict(message.headers))
-    return document
+        data["payload"] = json_or_repr(message.payload)
+        data["headers"] = json_or_repr(dict(message.headers))
+    return data
 
 
 def dead_letter_to_dict(dead_letter: DeadLetter) -> dict[str, Any]:
-    """Return a dead letter."""
+    """Serialize a dead letter without its payload."""
     return _fields(dead_letter) | {"message": message_to_dict(dead_letter.message)}
 
 
 def scheduled_to_dict(scheduled: Scheduled) -> dict[str, Any]:
-    """Return a scheduled message; published with `hold`, it is in its group and None here."""
+    """Serialize a scheduled message. "message" is None if it was published with `hold`."""
     message = scheduled.message
     return _fields(scheduled) | {"message": message_to_dict(message) if message else None}
 
@@ -127,7 +127,7 @@ def action_document(action: Action) -> dict[str, Any]:
 
 
 def job_to_dict(job: JobView) -> dict[str, Any]:
-    """Return a job and how far it is."""
+    """Serialize a bulk job's definition and progress."""
     return _fields(job) | {"asked": json.loads(encode_job(job.asked)) if job.asked else None}
 
 
@@ -137,7 +137,7 @@ def schedule_document(upcoming: Upcoming) -> dict[str, Any]:
 
 
 def fault_to_dict(fault: Fault) -> dict[str, Any]:
-    """Return a fault of a queue's data."""
+    """Serialize an integrity fault."""
     return {name: value for name, value in fault._asdict().items() if value is not None} | {
         "level": fault.level,
         "text": fault.text,
@@ -146,7 +146,7 @@ def fault_to_dict(fault: Fault) -> dict[str, Any]:
 
 
 def json_or_repr(value: Any) -> Any:
-    """Return a payload, or its repr if JSON cannot represent it, as with other codecs."""
+    """Return a value unchanged if it is JSON serializable, otherwise its repr()."""
     try:
         json.dumps(value, allow_nan=False)
     except (TypeError, ValueError, RecursionError):
@@ -156,15 +156,15 @@ def json_or_repr(value: Any) -> Any:
 
 def _fields(value: Any) -> dict[str, Any]:
     return {
-        each.name: _plain(getattr(value, each.name))
-        for each in dataclasses.fields(value)
-        if each.name != "message"
+        field.name: _to_json_value(getattr(value, field.name))
+        for field in dataclasses.fields(value)
+        if field.name != "message"
     }
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, datetime.datetime):
         return value.isoformat(timespec="milliseconds")
     if isinstance(value, tuple):
-        return [_fields(each) for each in value]
+        return [_fields(item) for item in value]
     return dict(value) if isinstance(value, Mapping) else value

@@ -1,7 +1,4 @@
-"""How do functions that take **options show type checkers, editors and help() which there are?
-
-They show the parameters of the class that they make of their arguments.
-"""
+"""Give functions that take `**options` a full signature for type checkers, editors and help()."""
 
 from __future__ import annotations
 
@@ -13,31 +10,37 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def copy_signature(made: Callable[P, object]) -> Callable[[Callable[..., R]], Callable[P, R]]:
-    """Let a function show the parameters of the class `made`; a decorator."""
+def copy_signature(source: Callable[P, object]) -> Callable[[Callable[..., R]], Callable[P, R]]:
+    """Return a decorator that gives a function the parameters of `source`."""
 
     def decorate(function: Callable[..., R]) -> Callable[P, R]:
-        shown: Callable[P, R] = _showing(function, inspect.signature(made).parameters.values())
-        return shown
+        decorated: Callable[P, R] = _set_signature(
+            function, inspect.signature(source).parameters.values()
+        )
+        return decorated
 
     return decorate
 
 
 def copy_method_signature(
-    made: Callable[Concatenate[str, P], object],
+    source: Callable[Concatenate[str, P], object],
 ) -> Callable[[Callable[..., R]], Callable[Concatenate[Any, P], R]]:
-    """The same for a method, without the first parameter, which the method fills in itself."""
+    """Like `copy_signature()` for a method, replacing the first parameter with `self`."""
 
     def decorate(method: Callable[..., R]) -> Callable[Concatenate[Any, P], R]:
-        itself = inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY)
-        _, *further = inspect.signature(made).parameters.values()
-        shown: Callable[Concatenate[Any, P], R] = _showing(method, [itself, *further])
-        return shown
+        self_parameter = inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY)
+        _, *remaining = inspect.signature(source).parameters.values()
+        decorated: Callable[Concatenate[Any, P], R] = _set_signature(
+            method, [self_parameter, *remaining]
+        )
+        return decorated
 
     return decorate
 
 
-def _showing(function: Any, parameters: Iterable[inspect.Parameter]) -> Any:
-    returned = inspect.signature(function).return_annotation
-    function.__signature__ = inspect.Signature(list(parameters), return_annotation=returned)
+def _set_signature(function: Any, parameters: Iterable[inspect.Parameter]) -> Any:
+    return_annotation = inspect.signature(function).return_annotation
+    function.__signature__ = inspect.Signature(
+        list(parameters), return_annotation=return_annotation
+    )
     return function

@@ -28,7 +28,7 @@ class CallSite(NamedTuple):
 def call_sites(frame: FrameType) -> tuple[CallSite, CallSite]:
     """Return the line that a frame is running, and the module-level statement that led to it.
 
-    The second tells apart declarations that a project makes through a decorator of its own.
+    The latter distinguishes declarations made through a project's own wrapper decorator.
     """
     outer = frame
     while outer.f_code.co_name != "<module>" and outer.f_back:
@@ -38,18 +38,18 @@ def call_sites(frame: FrameType) -> tuple[CallSite, CallSite]:
 
 def wrapped_callables(wrapper: object) -> set[object]:
     """Identify the callables that a function closes over, through any number of decorators."""
-    found: set[object] = set()
+    identities: set[object] = set()
     pending, seen = _captured_by(wrapper), {id(wrapper)}
     while pending:
         value = pending.pop()
         if callable(value) and id(value) not in seen:
             seen.add(id(value))
             if isinstance(value, FunctionType):
-                found.add((value.__code__.co_filename, value.__code__.co_firstlineno))
+                identities.add((value.__code__.co_filename, value.__code__.co_firstlineno))
             else:
-                found.add((value if isinstance(value, type) else type(value)).__qualname__)
+                identities.add((value if isinstance(value, type) else type(value)).__qualname__)
             pending += _captured_by(value)
-    return found
+    return identities
 
 
 def _captured_by(value: object) -> list[object]:

@@ -1,4 +1,4 @@
-"""What is recorded of a task, and what does that say of its state?"""
+"""Decode stored task records and derive a task's current state."""
 
 from __future__ import annotations
 
@@ -6,69 +6,69 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple, cast
 
 TaskState = Literal["READY", "RUNNING", "FAILED", "SUCCESSFUL"]
-"""As Django's Tasks framework has them. A task that is to be tried again is READY."""
+"""The states of Django's Tasks framework. A task waiting for a retry is READY."""
 
 
 class TaskEvent(NamedTuple):
-    """Something that has happened to a task."""
+    """A change in a task's state."""
 
     token: int
-    """That of the lease under which it happened."""
+    """The fencing token of the lease under which the change happened."""
     state: TaskState
     at_ms: int
     detail: bytes
-    """The worker that runs it; else its error or value, encoded, if it has one."""
+    """The worker id for RUNNING, otherwise the encoded error or return value, if any."""
 
 
 class TaskRecord(NamedTuple):
-    """What has happened to a task, and where its message is."""
+    """A task's current state and history."""
 
     state: TaskState
     group: str
     body: bytes
-    """The message's body, with what the task was called with."""
+    """The encoded message, which contains the task's arguments."""
     entries: tuple[TaskEvent, ...]
-    """None before the task runs."""
+    """Empty until the task first runs."""
     error: str = ""
-    """Why the message has halted its group, if it has."""
+    """The error that halted the task's group, if any."""
     is_missing: bool = False
     """Whether the message was not found. Only the front of a long group has been searched."""
 
     def events_with_state(self, state: TaskState) -> list[TaskEvent]:
-        """Return the entries that say that the task came into a state."""
-        return [entry for entry in self.entries if entry.state == state]
+        """Return the transitions into the given state."""
+        return [event for event in self.entries if event.state == state]
 
 
 def decode_record(
-    parts: Sequence[bytes], place: str = "", token: int = 0, error: bytes = b""
+    parts: Sequence[bytes], location: str = "", token: int = 0, error: bytes = b""
 ) -> TaskRecord:
-    """Return what a script answered.
+    """Decode a task record from a script reply.
 
-    `place`, the `token` of its group's lease and the last `error` of its head tell what has become
-    of the message. Without a place the latest entry was written just now.
+    The message's `location`, the `token` of its group's lease and its last `error` determine the
+    current state. An empty location means that the latest event has just been written.
     """
     group, body, *lines = parts
-    entries = tuple(map(_entry, lines))
+    events = tuple(map(_decode_event, lines))
     return TaskRecord(
-        _state(entries, place, token),
+        _derive_state(events, location, token),
         group.decode(errors="surrogateescape"),
         body,
-        entries,
-        error.decode(errors="replace") if place == "halted" else "",
-        is_missing=place == "gone",
+        events,
+        error.decode(errors="replace") if location == "halted" else "",
+        is_missing=location == "gone",
     )
 
 
-def _entry(line: bytes) -> TaskEvent:
+def _decode_event(line: bytes) -> TaskEvent:
     token, state, at_ms, detail = line.split(b" ", 3)
     return TaskEvent(int(token), cast(TaskState, state.decode()), int(at_ms), detail)
 
 
-def _state(entries: Sequence[TaskEvent], place: str, token: int) -> TaskState:
-    """Return a task's state now: its worker may have died since it wrote the latest entry."""
-    latest = entries[-1] if entries else None
-    if latest and (not place or latest.state == "SUCCESSFUL" or latest.token == token):
+def _derive_state(events: Sequence[TaskEvent], location: str, token: int) -> TaskState:
+    """Return the current state, allowing for a worker crash since the latest event."""
+    latest = events[-1] if events else None
+    if latest and (not location or latest.state == "SUCCESSFUL" or latest.token == token):
         return latest.state
-    if place in ("halted", "gone"):
+    if location in ("halted", "gone"):
         return "FAILED"
     return "READY"

@@ -8,7 +8,7 @@ MAX_CHAINED_ERRORS = 5
 
 
 def printable(text: str) -> str:
-    """Return the text with an escape for every character that cannot be seen."""
+    """Escape all non-printable characters."""
     if text.isprintable():
         return text
     return "".join(
@@ -17,35 +17,34 @@ def printable(text: str) -> str:
     )
 
 
-def truncate(text: str, most: int) -> str:
-    """Return the text if it has at most so many characters, else its beginning and an ellipsis."""
-    return text if len(text) <= most else f"{text[: most - 1]}…"
+def truncate(text: str, max_length: int) -> str:
+    """Shorten text to `max_length` characters, ending with an ellipsis if it was cut."""
+    return text if len(text) <= max_length else f"{text[: max_length - 1]}…"
 
 
 # Exceptions -------------------------------------------------------------------------------
 
 
 def format_error(error: BaseException) -> str:
-    """Return an error in words, with its cause, or with the errors of which it is a group.
+    """Format an exception along with its causes and, for an exception group, its members.
 
-    "Retry: asked for" or "ExceptionGroup: unhandled errors in a TaskGroup" alone would not say what
-    went wrong, and would be the same for everything.
+    On their own, wrappers such as Retry and ExceptionGroup don't identify the underlying problem.
     """
-    found = [error]
-    for each in found:  # which grows meanwhile
-        cause = each.__cause__
-        if isinstance(each, Retry) and not each.__suppress_context__:
-            cause = each.__context__  # `except Busy: raise Retry(60)` has no cause
-        parts = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-        behind = [one for one in (cause, *parts) if one is not None]
-        found += behind[: MAX_CHAINED_ERRORS - len(found)]
-    # Django's errors have the same text as those of the driver that caused them.
-    return ", from ".join(dict.fromkeys(map(_alone, found)))
+    chain = [error]
+    for current in chain:  # The list grows during iteration.
+        cause = current.__cause__
+        if isinstance(current, Retry) and not current.__suppress_context__:
+            cause = current.__context__  # `except Busy: raise Retry(60)` has no cause
+        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+        related = [exception for exception in (cause, *members) if exception is not None]
+        chain += related[: MAX_CHAINED_ERRORS - len(chain)]
+    # Remove duplicates: Django's database errors repeat the driver's message.
+    return ", from ".join(dict.fromkeys(map(_format_single_error, chain)))
 
 
-def _alone(error: BaseException) -> str:
+def _format_single_error(error: BaseException) -> str:
     name = type(error).__name__
     try:
         return f"{name}: {error}"
-    except Exception:  # its __str__ is the project's code
-        return f"{name}, whose text cannot be shown"
+    except Exception:  # A custom __str__() may raise.
+        return f"{name}: <exception str() failed>"

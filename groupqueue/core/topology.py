@@ -1,4 +1,4 @@
-"""How many shards has a queue, and which of them has a group?"""
+"""The shard layout of a queue and the mapping of groups to shards."""
 
 from __future__ import annotations
 
@@ -12,79 +12,80 @@ from groupqueue.exceptions import GroupQueueError, ServerUnsupported, WrongShard
 MAX_SHARDS = 256
 
 Phase = Literal["", "listing", "moving", "moved"]
-"""How far a change of the number of shards is; see core.operations.resharding."""
+"""The resharding phase. See `core.operations.resharding`."""
 
 _MESSAGE_ID = re.compile(rb"[0-9a-f]{12}7[0-9a-f]{19}")
-_STORED = re.compile(r"(\d{1,15}) ([1-9]\d{0,2})(?: ([1-9]\d{0,2}) (listing|moving|moved))?")
+_STORED_LAYOUT = re.compile(r"(\d{1,15}) ([1-9]\d{0,2})(?: ([1-9]\d{0,2}) (listing|moving|moved))?")
 
-_REFUSAL = re.compile(r"\b(SHARDS|GROUPMOVES|MESSAGESMOVE) (\d+) \[([^]]*)\] ?([^.]*)")
+_ROUTING_ERROR = re.compile(r"\b(SHARDS|GROUPMOVES|MESSAGESMOVE) (\d+) \[([^]]*)\] ?([^.]*)")
 
 
 class Layout(NamedTuple):
-    """The number of a queue's shards, as each of them notes it."""
+    """A queue's shard count and resharding state, as stored on each shard."""
 
     shards: int
     former: int = 0
-    """The number before a change, until processes that have it are refused."""
+    """The previous shard count, for as long as processes may still use it."""
     phase: Phase = ""
     version: int = 0
-    """Grows with each step of a change; 0 where nothing is stored, or it is not known."""
+    """Incremented at each resharding step. 0 if the layout is unknown or not stored."""
 
     @classmethod
     def read(cls, stored: str) -> Layout:
-        """Return what the key `layout` says; a queue without it has one shard."""
-        found = _STORED.fullmatch(stored or "0 1")
-        if found is None:
+        """Parse the value of the `layout` key. An empty value means one shard."""
+        match = _STORED_LAYOUT.fullmatch(stored or "0 1")
+        if match is None:
             raise ServerUnsupported(
-                f"the queue's key layout says {stored[:50]!r}, which no known release writes"
+                f"the queue's layout key has the unrecognized value {stored[:50]!r}"
             )
-        version, shards, former, phase = found.groups("")
+        version, shards, former, phase = match.groups("")
         return cls(int(shards), int(former or 0), cast(Phase, phase), int(version))
 
     @property
     def text(self) -> str:
-        """What a call says of the layout by which its shard was chosen."""
+        """The layout as encoded in a call's route."""
         return f"{self.shards} {self.former} {self.phase}" if self.phase else str(self.shards)
 
     @property
     def stored(self) -> str:
-        """The value of the key `layout`."""
+        """The value to store in the `layout` key."""
         return f"{self.version} {self.text}" if self.version else ""
 
     @property
     def is_single(self) -> bool:
-        """Whether it is what a call without a route goes by: one shard, and no change."""
+        """Whether there is one shard and no resharding, so that calls need no route."""
         return self.shards == 1 and not self.phase
 
     @property
     def is_changing(self) -> bool:
-        """Whether groups are still to move."""
+        """Whether groups are still being migrated."""
         return self.phase in ("listing", "moving")
 
     @property
     def in_use(self) -> int:
-        """How many shards may have groups."""
+        """The number of shards that may contain groups."""
         return max(self.shards, self.former) if self.is_changing else self.shards
 
     def shard_of(self, group: str, *, has_left: bool = False) -> int:
-        """Return which shard to ask for a group: its former one, until that says it has left."""
+        """Return a group's shard. During resharding, this is the old one unless `has_left`."""
         shards = self.former if self.is_changing and not has_left else self.shards
         return shard_hash(group) % shards if shards > 1 else 0
 
 
 def shard_hash(name: str) -> int:
-    """Return the 16 bits that choose a group's shard, as hash_group in lua/sharding/_routing.lua does.
+    """Return a group's 16-bit hash. Must match hash_group in lua/sharding/_routing.lua.
 
-    A message without a group has its id for one, whose end counts as it is: see `colocate_id`.
+    An ungrouped message uses its id as the group name, and the id's last 16 bits are used directly.
+    See `colocate_id()`.
     """
-    whole = split_slot(name.encode(errors="surrogateescape"))[0]
-    if _MESSAGE_ID.fullmatch(whole):
-        return int(whole[-4:], 16)
-    return int.from_bytes(hashlib.sha1(whole, usedforsecurity=False).digest()[-2:])
+    group = split_slot(name.encode(errors="surrogateescape"))[0]
+    if _MESSAGE_ID.fullmatch(group):
+        return int(group[-4:], 16)
+    return int.from_bytes(hashlib.sha1(group, usedforsecurity=False).digest()[-2:])
 
 
 def colocate_id(identifier: str, name: str) -> str:
-    """Return an id that leads to the same shard as a name, for 16 of its random bits."""
+    """Replace an id's last 16 bits so that it maps to the same shard as `name`."""
     return f"{identifier[:-4]}{shard_hash(name):04x}"
 
 
@@ -92,35 +93,35 @@ def colocate_id(identifier: str, name: str) -> str:
 
 
 class GroupMigrating(GroupQueueError):
-    """The group is on its way to another shard, or has left this one; nothing was done."""
+    """The call was rejected because the group is migrating or has migrated to another shard."""
 
     has_left = False
 
 
 class MessagesMigrating(GroupQueueError):
-    """Groups of these messages move to other shards; nothing was stored."""
+    """Nothing was published because some of the groups are migrating to other shards."""
 
     left: frozenset[str] = frozenset()
-    """The ids of those whose groups have left; without any, one is just leaving."""
+    """The ids of messages whose groups have already migrated. Empty if one is still in transit."""
 
 
 def parse_routing_error(text: str) -> GroupQueueError | None:
-    """Return the refusal that a script's error stands for, if any.
+    """Convert a script's error message to a routing exception, or return None if it isn't one.
 
     See reject_call in lua/sharding/_routing.lua.
     """
-    found = _REFUSAL.search(text)
-    if found is None:
+    match = _ROUTING_ERROR.search(text)
+    if match is None:
         return None
-    word, shard, detail, advice = found.groups()
-    if word == "SHARDS":
-        wrong = WrongShards(advice)
-        wrong.shard, wrong.stored = int(shard), detail
-        return wrong
-    if word == "GROUPMOVES":
-        moves = GroupMigrating()
-        moves.has_left = detail == "left"
-        return moves
-    move = MessagesMigrating()
-    move.left = frozenset(detail.split())
-    return move
+    code, shard, detail, message = match.groups()
+    if code == "SHARDS":
+        layout_error = WrongShards(message)
+        layout_error.shard, layout_error.stored = int(shard), detail
+        return layout_error
+    if code == "GROUPMOVES":
+        group_error = GroupMigrating()
+        group_error.has_left = detail == "left"
+        return group_error
+    messages_error = MessagesMigrating()
+    messages_error.left = frozenset(detail.split())
+    return messages_error

@@ -1,15 +1,15 @@
-"""Which errors of a handler are trouble outside: a server that is away, slow or out of reach?
+"""Recognize transient errors, such as timeouts and lost connections to other services.
 
-The classes of libraries are known by name, so that none of them has to be imported.
+Third-party exceptions are matched by name so that their packages don't need to be imported.
 """
 
 from __future__ import annotations
 
 import errno
 
-# Those that databases' drivers, and Django, raise for a lost connection: PEP 249 has the names.
-_NAMES_ANYWHERE = frozenset({"OperationalError", "InterfaceError"})
-_PATHS = frozenset(
+# The PEP 249 exceptions that database drivers and Django raise for a lost connection.
+_TRANSIENT_NAMES = frozenset({"OperationalError", "InterfaceError"})
+_TRANSIENT_PATHS = frozenset(
     {
         "aiohttp.client_exceptions.ClientConnectionError",
         "asyncio.exceptions.IncompleteReadError",
@@ -29,7 +29,7 @@ _PATHS = frozenset(
         "httpx.TimeoutException",
         "redis.exceptions.ClusterDownError",
         "redis.exceptions.ConnectionError",
-        "redis.exceptions.ReadOnlyError",  # of a primary that was just replaced
+        "redis.exceptions.ReadOnlyError",  # Raised by a demoted primary.
         "redis.exceptions.TimeoutError",
         "requests.exceptions.ChunkedEncodingError",
         "requests.exceptions.ConnectionError",
@@ -48,13 +48,13 @@ _PATHS = frozenset(
         "urllib3.exceptions.TimeoutError",
         "valkey.exceptions.ClusterDownError",
         "valkey.exceptions.ConnectionError",
-        "valkey.exceptions.ReadOnlyError",  # of a primary that was just replaced
+        "valkey.exceptions.ReadOnlyError",  # Raised by a demoted primary.
         "valkey.exceptions.TimeoutError",
     }
 )
-# A server has answered, although the class above it in the hierarchy says otherwise.
-_ANSWERS = frozenset({"urllib.error.HTTPError"})
-_UNREACHABLE = frozenset(
+# HTTPError subclasses URLError, but means that the server did respond.
+_EXCLUDED_PATHS = frozenset({"urllib.error.HTTPError"})
+_UNREACHABLE_ERRNOS = frozenset(
     {errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETRESET, errno.ENETUNREACH}
 )
 _READ_ONLY_SQLSTATE = "25006"
@@ -65,8 +65,8 @@ _MYSQL_OPTION_PREVENTS_STATEMENT = 1290  # also raised for options such as --sec
 
 
 def is_read_only(error: BaseException) -> bool:
-    """Return whether this is a driver's error, or Django's, for a write to a read-only database."""
-    if not any(kind.__name__ == "DatabaseError" for kind in type(error).__mro__):
+    """Return whether a Django or driver error was caused by writing to a read-only database."""
+    if not any(base.__name__ == "DatabaseError" for base in type(error).__mro__):
         return False
     for source in (error, error.__cause__):
         if _READ_ONLY_SQLSTATE in (getattr(source, "sqlstate", ""), getattr(source, "pgcode", "")):
@@ -77,22 +77,22 @@ def is_read_only(error: BaseException) -> bool:
     return code in _MYSQL_READ_ONLY
 
 
-def is_outage(error: BaseException, further: tuple[type[BaseException], ...] = ()) -> bool:
-    """Say whether an error is trouble outside; `further` are classes that a project adds.
+def is_outage(error: BaseException, extra_classes: tuple[type[BaseException], ...] = ()) -> bool:
+    """Return whether an error, or its cause, is transient or an instance of `extra_classes`.
 
-    A group of errors is, if all of its errors are; any other, if it was raised from one that is.
+    An exception group is transient if all of its members are.
     """
-    if isinstance(error, further) or is_read_only(error):
+    if isinstance(error, extra_classes) or is_read_only(error):
         return True
     if isinstance(error, BaseExceptionGroup):
-        return all(is_outage(part, further) for part in error.exceptions)
-    if isinstance(error, OSError) and error.errno in _UNREACHABLE:
+        return all(is_outage(member, extra_classes) for member in error.exceptions)
+    if isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:
         return True
-    for kind in type(error).__mro__:
-        path = f"{kind.__module__}.{kind.__qualname__}"
-        if path in _ANSWERS:
+    for base in type(error).__mro__:
+        path = f"{base.__module__}.{base.__qualname__}"
+        if path in _EXCLUDED_PATHS:
             return False
-        if path in _PATHS or kind.__name__ in _NAMES_ANYWHERE:
+        if path in _TRANSIENT_PATHS or base.__name__ in _TRANSIENT_NAMES:
             return True
-    cause = error.__cause__  # as in `raise PartnerAway() from error`
-    return cause is not None and is_outage(cause, further)
+    cause = error.__cause__
+    return cause is not None and is_outage(cause, extra_classes)

@@ -1,7 +1,7 @@
-"""Which operations does a shard offer? Each is described as data: a `ScriptCall`.
+"""Builders for the script calls that a shard supports.
 
-Nothing here talks to a server: a transport performs the calls. The header of
-`groupqueue/lua/<area>/<script>.lua` describes arguments and reply from the script's side.
+Each builder returns a `ScriptCall` for a transport to perform. The arguments and reply of a script
+are documented in the header of `groupqueue/lua/<area>/<script>.lua`.
 """
 
 from groupqueue.core.calls.base import *

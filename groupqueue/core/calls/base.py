@@ -1,4 +1,4 @@
-"""What is a call of a script, what is a flow of calls, and what may their arguments be?"""
+"""Script calls, multi-call flows, and helpers for their arguments and replies."""
 
 from __future__ import annotations
 
@@ -16,80 +16,80 @@ Reply = Any
 MAX_LISTED_PER_CALL = 500
 MAX_ERROR_CHARACTERS = 1000
 MAX_DURATION_SECONDS = 10**9
-# Control characters, and the other characters that end a line.
-_NO_PART_OF_A_LINE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
+# Includes the Unicode line and paragraph separators.
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 
 
 @dataclass(frozen=True, slots=True)
 class ScriptCall(Generic[T]):
-    """One script call, ready to be sent."""
+    """A Lua script invocation and the decoder for its reply."""
 
     script: str
     prefix: str
     arguments: Sequence[Argument]
     decode: Callable[[Reply], T]
     repeatable: bool
-    """Whether sending it again after a lost reply has no second effect."""
+    """Whether the call is idempotent, and so safe to retry after a lost reply."""
     route: Sequence[str | bytes] = ()
-    """Why it goes to this shard, as names of keys that never exist; see core.router."""
+    """Routing information, passed as the names of nonexistent keys. See `core.router`."""
     patient: bool = True
-    """Whether it waits for the end of a failover and outlasts a timeout, if the transport does."""
+    """Whether the transport may retry the call after a timeout or during a failover."""
     confirmed: bool = True
-    """Whether it waits for replicas, where the transport has its script do that."""
+    """Whether the call waits for replicas if CONFIRM applies to its script."""
     replicas: int = 0
-    """If positive, how many replicas must acknowledge it, whatever its script and CONFIRM."""
+    """If positive, the number of replicas that must acknowledge the call. Overrides CONFIRM."""
 
     @property
     def keys(self) -> tuple[str | bytes, ...]:
-        """The script's KEYS, all in the slot of the prefix."""
+        """The script's KEYS, all in the same hash slot as the prefix."""
         return (self.prefix, *self.route)
 
 
 Flow = Generator[ScriptCall[Any] | float, Any, T]
-"""An operation that takes several calls.
+"""A multi-call operation, written once for sync and async transports.
 
-It yields each call, is sent the call's decoded result, and returns the operation's result. A number
-is a pause in seconds. So sync and async code perform the same steps.
+The generator yields each call, receives its decoded reply, and returns the operation's result.
+Yielding a float sleeps for that many seconds.
 """
 
 
 def run_flow(
-    flow: Flow[T], perform: Callable[[ScriptCall[Any]], Any], pause: Callable[[float], object]
+    flow: Flow[T], perform: Callable[[ScriptCall[Any]], Any], sleep: Callable[[float], object]
 ) -> T:
-    """Perform the calls of a flow, one after the other; return its result.
+    """Run a flow to completion and return its result.
 
-    An error of a call is raised where the flow yielded it.
+    If a call fails, its exception is thrown into the generator.
     """
     try:
         step = next(flow)
         while True:
             try:
-                answer = pause(step) if isinstance(step, float) else perform(step)
+                result = sleep(step) if isinstance(step, float) else perform(step)
             except GroupQueueError as error:
                 step = flow.throw(error)
             else:
-                step = flow.send(answer)
-    except StopIteration as end:
-        return cast(T, end.value)
+                step = flow.send(result)
+    except StopIteration as stop:
+        return cast(T, stop.value)
 
 
 async def arun_flow(
     flow: Flow[T],
     perform: Callable[[ScriptCall[Any]], Awaitable[Any]],
-    pause: Callable[[float], Awaitable[None]],
+    sleep: Callable[[float], Awaitable[None]],
 ) -> T:
-    """The async twin of `run_flow`."""
+    """Async version of `run_flow()`."""
     try:
         step = next(flow)
         while True:
             try:
-                answer = await (pause(step) if isinstance(step, float) else perform(step))
+                result = await (sleep(step) if isinstance(step, float) else perform(step))
             except GroupQueueError as error:
                 step = flow.throw(error)
             else:
-                step = flow.send(answer)
-    except StopIteration as end:
-        return cast(T, end.value)
+                step = flow.send(result)
+    except StopIteration as stop:
+        return cast(T, stop.value)
 
 
 def validate_batch_size(items: Sequence[object], most: int, what: str) -> None:
@@ -139,49 +139,49 @@ def validate_string(text: object, name: str) -> None:
 
 
 def truncate_for_storage(text: str) -> str:
-    """Return text as it can be stored: of limited length, and valid UTF-8."""
+    """Truncate text to the storage limit and replace characters that UTF-8 cannot encode."""
     return text[:MAX_ERROR_CHARACTERS].encode(errors="replace").decode()
 
 
 def to_single_line(text: str) -> str:
-    """Return text as it can be stored as a reason: shortened, with spaces for line breaks.
+    """Truncate a reason and replace its line breaks with spaces.
 
-    The scripts store a halt and an operator's pause of the same group as two lines.
+    The scripts use a newline to separate a group's halt reason from its pause reason.
     """
-    validate_string(text, "a reason")
-    return _NO_PART_OF_A_LINE.sub(" ", truncate_for_storage(text)).strip()
+    validate_string(text, "reason")
+    return _CONTROL_CHARACTERS.sub(" ", truncate_for_storage(text)).strip()
 
 
 def chunked(items: Sequence[T], size: int) -> Iterable[Sequence[T]]:
-    """Cut a sequence into pieces of at most `size`."""
+    """Split a sequence into chunks of at most `size` items."""
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
 def encode_name(text: str) -> str | bytes:
-    """Return a name from a server's reply in a form that can be sent back.
+    """Encode a name that came from a reply so that it can be sent back to Redis.
 
-    Another program may have written a name that is not UTF-8. hiredis does not send such a str.
+    Another client may have stored a name that isn't valid UTF-8, and hiredis rejects surrogates.
     """
     return text if text.isascii() else text.encode(errors="surrogateescape")
 
 
 def pairs_to_dict(reply: Reply) -> dict[str, Any]:
-    """Return as a dict what a script answered as name, value, name, value…"""
+    """Convert a flat list of alternating names and values to a dict."""
     pairs = zip(reply[::2], reply[1::2], strict=True)
     return {name.decode(errors="replace"): value for name, value in pairs}
 
 
 def decode_count(reply: Reply) -> int:
-    """Return the number that a script answered."""
+    """Decode a reply that consists of a count."""
     return int(reply[0])
 
 
 def decode_success(reply: Reply) -> bool:
-    """Say whether the script has done its work, now or when the call was sent before."""
+    """Return whether the call succeeded, on this attempt or an earlier one."""
     return decode_status(reply) == "ok"
 
 
 def decode_status(reply: Reply) -> str:
-    """Return the word that a script answered; "repeated" counts as "ok"."""
-    word: str = reply[0].decode()
-    return "ok" if word == "repeated" else word
+    """Decode a reply's status code, treating "repeated" as "ok"."""
+    status: str = reply[0].decode()
+    return "ok" if status == "repeated" else status

@@ -1,4 +1,4 @@
-"""What do operators and workers ask of a shard for the jobs that workers carry out?"""
+"""Script calls that submit, track and stop bulk jobs."""
 
 from __future__ import annotations
 
@@ -17,15 +17,19 @@ from groupqueue.core.calls.base import (
 MAX_TRACKED_PER_CALL = 200
 
 
-def submit(prefix: str, job_id: str, asked: str, upto: str = "") -> ScriptCall[bool]:
-    """Leave a job to the workers; False when there are too many."""
+def submit(prefix: str, job_id: str, definition: str, upto: str = "") -> ScriptCall[bool]:
+    """Submit a bulk job. The result is False if too many jobs are open."""
     return ScriptCall(
-        "submit", prefix, (job_id, asked, upto), lambda reply: reply[0] == b"ok", repeatable=True
+        "submit",
+        prefix,
+        (job_id, definition, upto),
+        lambda reply: reply[0] == b"ok",
+        repeatable=True,
     )
 
 
 def jobs(prefix: str, job_id: str, cursor: str, decode: Callable[[Reply], T]) -> ScriptCall[T]:
-    """Read all jobs, or one with a page of its messages; decoded by core.operations.bulk_jobs."""
+    """Read all jobs, or one job and a page of its tracked messages."""
     return ScriptCall("jobs", prefix, (encode_name(job_id), cursor), decode, repeatable=True)
 
 
@@ -39,9 +43,9 @@ def advance(
     error: str = "",
     messages: Sequence[tuple[str, str]] = (),
 ) -> ScriptCall[str]:
-    """Take a job, or note how far it is, and which messages (group, id) come next.
+    """Claim a job or record its progress, along with the next (group, id) pairs to track.
 
-    The result is "ok"; else "taken", or "ended": the worker has to leave the job alone.
+    The result is "ok", "taken" or "ended". The worker may only continue after "ok".
     """
     arguments: list[Argument] = [
         encode_name(job_id),
@@ -50,13 +54,13 @@ def advance(
         progress,
         truncate_for_storage(error),
     ]
-    for group, identifier in messages:
-        arguments += (encode_name(identifier), encode_name(group))
+    for group, message_id in messages:
+        arguments += (encode_name(message_id), encode_name(group))
     return ScriptCall("advance", prefix, arguments, decode_status, repeatable=True)
 
 
 def stop_job(prefix: str, job_id: str) -> ScriptCall[bool]:
-    """End a job for an operator; False when it had ended by itself, or is unknown."""
+    """Stop a job. The result is False if it has already finished or doesn't exist."""
     call = advance(prefix, job_id, "", state="stopped")
     return ScriptCall(
         call.script,

@@ -1,4 +1,4 @@
-"""What does an audit ask of a shard?"""
+"""Script calls that check and repair a shard's data."""
 
 from __future__ import annotations
 
@@ -17,56 +17,56 @@ from groupqueue.core.calls.base import (
 )
 
 MAX_AUDITED_PER_CALL = 100
-# The same numbers as for the scripts: see is_integer in lua/common/_values.lua.
-_WHOLE_NUMBER = re.compile(rb"(?=.{0,17}\Z)(?:-?\d+)?")
+# Must match is_integer in lua/common/_values.lua.
+_INTEGER = re.compile(rb"(?=.{0,17}\Z)(?:-?\d+)?")
 
 
 class FaultRow(NamedTuple):
-    """One fault as the scripts answer it."""
+    """A fault as reported by the scripts."""
 
     name: str
-    """The group, message, worker or key that has the fault."""
-    word: str
+    """The affected group, message, worker or key."""
+    code: str
     detail: str
 
 
 class SurveyPage(NamedTuple):
-    """A page of a shard's data: go on with the cursor until it is "0"."""
+    """A page of a shard's data. The last page has the cursor "0"."""
 
     cursor: str
     faults: list[FaultRow]
-    """What is wrong with the page's keys."""
+    """Faults in the keys on this page."""
     names: list[str]
     """The groups, messages or workers to check."""
     messages: int
-    """How many messages the page's groups have."""
+    """The number of messages in the groups on this page."""
     backlog: int | None
-    """How many messages the tier has by the shard's own count; None if that is no number."""
-    wide: list[str]
-    """The wide groups on the page that have started messages."""
+    """The tier's stored message count, or None if it isn't an integer."""
+    concurrent_groups: list[str]
+    """The concurrent groups on this page that have started messages."""
 
 
 class CheckResult(NamedTuple):
-    """What an audit found, or a repair mended."""
+    """The faults found by an audit call or fixed by a repair call."""
 
-    done: int
-    """How many of the names were checked, from the first on; ask again for the others."""
+    checked: int
+    """The number of leading names that were checked. The rest need another call."""
     faults: list[FaultRow]
 
 
 def survey(prefix: str, source: str, cursor: str = "0", limit: int = 500) -> ScriptCall[SurveyPage]:
-    """List a page of a shard's data; checks the keys, but no groups and messages."""
+    """List a page of a shard's data, checking keys but not groups or messages."""
 
     def decode(reply: Reply) -> SurveyPage:
-        told = pairs_to_dict(reply)
-        backlog = told["backlog"]
+        fields = pairs_to_dict(reply)
+        backlog = fields["backlog"]
         return SurveyPage(
-            told["cursor"].decode(),
-            _fault_rows(told["faults"]),
-            [name.decode(errors="surrogateescape") for name in told["names"]],
-            told["messages"],
-            int(backlog or 0) if _WHOLE_NUMBER.fullmatch(backlog) else None,
-            [group.decode(errors="surrogateescape") for group in told["wide"]],
+            fields["cursor"].decode(),
+            _decode_faults(fields["faults"]),
+            [name.decode(errors="surrogateescape") for name in fields["names"]],
+            fields["messages"],
+            int(backlog or 0) if _INTEGER.fullmatch(backlog) else None,
+            [group.decode(errors="surrogateescape") for group in fields["wide"]],
         )
 
     arguments = (encode_name(source), cursor, validate_limit(limit))
@@ -74,26 +74,28 @@ def survey(prefix: str, source: str, cursor: str = "0", limit: int = 500) -> Scr
 
 
 def audit(prefix: str, kind: str, names: Sequence[str]) -> ScriptCall[CheckResult]:
-    """Check up to 100 groups, messages or others of one kind by name; see the script."""
-    return _judging("audit", prefix, kind, names)
+    """Check up to 100 objects of one kind, such as groups or messages, by name."""
+    return _build_check("audit", prefix, kind, names)
 
 
 def repair(prefix: str, kind: str, names: Sequence[str]) -> ScriptCall[CheckResult]:
-    """Check and mend in one step; the result says what was mended."""
-    return _judging("repair", prefix, kind, names)
+    """Check and repair objects atomically. The result lists the repaired faults."""
+    return _build_check("repair", prefix, kind, names)
 
 
-def _judging(script: str, prefix: str, kind: str, names: Sequence[str]) -> ScriptCall[CheckResult]:
+def _build_check(
+    script: str, prefix: str, kind: str, names: Sequence[str]
+) -> ScriptCall[CheckResult]:
     validate_batch_size(names, MAX_AUDITED_PER_CALL, "names")
     arguments: list[Argument] = [encode_name(kind), len(names), *map(encode_name, names)]
     return ScriptCall(
         script,
         prefix,
         arguments,
-        lambda reply: CheckResult(reply[0], _fault_rows(reply[1])),
+        lambda reply: CheckResult(reply[0], _decode_faults(reply[1])),
         repeatable=True,
     )
 
 
-def _fault_rows(rows: list[list[bytes]]) -> list[FaultRow]:
+def _decode_faults(rows: list[list[bytes]]) -> list[FaultRow]:
     return [FaultRow(*(part.decode(errors="surrogateescape") for part in row)) for row in rows]

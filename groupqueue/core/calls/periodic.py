@@ -1,4 +1,4 @@
-"""What do workers and operators ask of a shard for periodic messages?"""
+"""Script calls for periodic messages."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from groupqueue.core.rates import MAX_DIGITS
 
 
 class TickResult(NamedTuple):
-    """What became of a tick: a word of the script `tick`, and the server's time."""
+    """The status code returned by the `tick` script, and the server time."""
 
     word: str
     now_ms: int
 
 
 class LastTick(NamedTuple):
-    """The last tick of a schedule; without values when no worker has looked at it yet."""
+    """A schedule's last tick. The fields are empty until a worker first checks the schedule."""
 
     times: str
-    """When the schedule ticked by then, as text."""
+    """The cron expression or interval that was in effect at the time."""
     tick_ms: int
     became: str
 
 
 class LastTicks(NamedTuple):
-    """The last ticks of some schedules, and the server's time."""
+    """The last tick of each requested schedule, and the server time."""
 
     now_ms: int
     ticks: tuple[LastTick, ...]
@@ -45,9 +45,9 @@ def tick(
     arrival: str = "fair",
     max_group_depth: int = 0,
 ) -> ScriptCall[TickResult]:
-    """Publish the message of a tick, unless that was done or decided before.
+    """Publish a tick's message, unless the tick was already published or skipped.
 
-    Without `tick_ms` it is published now, whatever the schedule says.
+    If `tick_ms` is None, publish immediately regardless of the schedule.
     """
     arguments = (
         envelope.topic,
@@ -73,22 +73,19 @@ def tick(
 
 
 def ticks(prefix: str, topics: Sequence[str]) -> ScriptCall[LastTicks]:
-    """Read the last ticks of the schedules of some topics, in their order.
-
-    Without any it only tells the time.
-    """
+    """Read the last tick of each topic's schedule, and the server time."""
     if topics:
         validate_batch_size(topics, MAX_LISTED_PER_CALL, "schedules")
 
     def decode(reply: Reply) -> LastTicks:
-        found = [
+        last_ticks = [
             LastTick(
                 times.decode(errors="replace"),
                 int(tick) if tick.isdigit() and len(tick) <= MAX_DIGITS else 0,
-                became.decode(errors="replace"),
+                outcome.decode(errors="replace"),
             )
-            for times, tick, became in reply[1:]
+            for times, tick, outcome in reply[1:]
         ]
-        return LastTicks(reply[0], tuple(found))
+        return LastTicks(reply[0], tuple(last_ticks))
 
     return ScriptCall("ticks", prefix, (len(topics), *topics), decode, repeatable=True)

@@ -1,4 +1,4 @@
-"""What do publishers ask of a shard?"""
+"""Script calls that publish, cancel and reschedule messages."""
 
 from __future__ import annotations
 
@@ -25,8 +25,7 @@ MAX_MESSAGES_PER_CALL = 1000
 MAX_MESSAGES_WITH_OPTIONS_PER_CALL = 500
 TIER_DIGITS = "01234"
 Duplicates = dict[int, str]
-"""Which messages of a call were left out as duplicates: for each one's number in the call the id of
-the message that was published first with the same dedup key."""
+"""Maps the index of each duplicate in a call to the id of the original message."""
 
 
 def publish(
@@ -39,74 +38,78 @@ def publish(
     max_group_depth: int = 0,
     route: Sequence[str] = (),
 ) -> ScriptCall[Duplicates]:
-    """Store messages, all or none; the result names the duplicates left out.
+    """Publish messages atomically. The result identifies the duplicates that were skipped.
 
-    A repetition under the same publisher and sequence has no second effect. Raises
-    DedupConflict and GroupFull, and InvalidMessage before anything is sent.
+    Retrying with the same publisher and sequence number has no further effect.
+
+    Raises:
+        InvalidMessage: If a message has an empty group.
+        DedupConflict: On decoding, if a dedup key was already used with different content.
+        GroupFull: On decoding, if a group would exceed `max_group_depth`.
     """
     groups = {envelope.group for envelope in envelopes}
     if "" in groups:
-        raise InvalidMessage("a message has an empty group")
+        raise InvalidMessage("group must not be empty")
     if max_group_depth or any(envelope.options is not None for envelope in envelopes):
-        head = (publisher, sequence, arrival, max_group_depth, len(envelopes))
-        return _publish_with(prefix, envelopes, head, route)
+        header = (publisher, sequence, arrival, max_group_depth, len(envelopes))
+        return _publish_with_options(prefix, envelopes, header, route)
     validate_batch_size(envelopes, MAX_MESSAGES_PER_CALL, "messages")
-    tiers, last = "", ""
+    tiers, previous_group = "", ""
     arguments: list[Argument] = [publisher, sequence, arrival, tiers]
-    has_one_each = len(groups) == len(envelopes)
-    for envelope in envelopes if has_one_each else _by_group(envelopes):
-        identifier, group, tier, body = envelope[:4]
-        if group == last:
-            arguments += ("", identifier, body)
+    groups_are_distinct = len(groups) == len(envelopes)
+    for envelope in envelopes if groups_are_distinct else _order_by_group(envelopes):
+        message_id, group, tier, body = envelope[:4]
+        if group == previous_group:
+            arguments += ("", message_id, body)
         else:
-            arguments += (group, identifier, body)
+            arguments += (group, message_id, body)
             tiers += TIER_DIGITS[tier]
-            last = group
+            previous_group = group
     arguments[3] = tiers
     return ScriptCall("publish", prefix, arguments, lambda _: {}, repeatable=True, route=route)
 
 
-def consume_sequence_number(refused: ScriptCall[Any]) -> ScriptCall[bool]:
-    """Make sure that a publish which was sent twice and then refused stores nothing later.
+def consume_sequence_number(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
+    """Prevent a delayed first attempt from taking effect after its retry was rejected.
 
-    Its number is used up by an empty publish, so the first attempt has no effect if it still
-    arrives. The result is False when that attempt had arrived before: the messages are stored.
-    Not repeatable: a repetition would find the number used by this call itself.
+    An empty publish consumes the sequence number. The result is False if the first attempt has
+    already arrived, in which case the messages are stored. This call isn't idempotent: a retry
+    would find the number consumed by the call itself.
     """
-    numbered = refused.arguments[:2]
+    publisher_and_sequence = rejected.arguments[:2]
     return ScriptCall(
         "publish",
-        refused.prefix,
-        [*numbered, "fair", ""],
+        rejected.prefix,
+        [*publisher_and_sequence, "fair", ""],
         lambda reply: bool(reply[0] == b"ok"),
         repeatable=False,
     )
 
 
-def _by_group(envelopes: Iterable[Envelope]) -> Iterable[Envelope]:
-    """Return the messages group by group, the groups in the order of their first message."""
+def _order_by_group(envelopes: Iterable[Envelope]) -> Iterable[Envelope]:
+    """Make each group's messages adjacent, keeping groups in order of first appearance."""
     by_group: dict[str, list[Envelope]] = {}
     for envelope in envelopes:
         by_group.setdefault(envelope.group, []).append(envelope)
     return itertools.chain.from_iterable(by_group.values())
 
 
-def _publish_with(
+def _publish_with_options(
     prefix: str,
     envelopes: Sequence[Envelope],
-    head: tuple[str, int, str, int, int],
+    header: tuple[str, int, str, int, int],
     route: Sequence[str] = (),
     committed_ms: Mapping[str, int] | None = None,
 ) -> ScriptCall[Duplicates]:
     validate_batch_size(envelopes, MAX_MESSAGES_WITH_OPTIONS_PER_CALL, "messages")
-    arguments: list[Argument] = [*head]
+    arguments: list[Argument] = [*header]
     for envelope in envelopes:
         options = envelope.options or EnvelopeOptions()
         expires_ms = "" if options.expires_ms is None else options.expires_ms
-        terms = f"{envelope.id} {envelope.tier} {expires_ms} {options.due} {options.hold:d}"
+        metadata = f"{envelope.id} {envelope.tier} {expires_ms} {options.due} {options.hold:d}"
         if committed_ms:
-            terms += f" {committed_ms[envelope.id]}"
-        arguments += (envelope.group, terms, envelope.body)
+            metadata += f" {committed_ms[envelope.id]}"
+        arguments += (envelope.group, metadata, envelope.body)
         arguments += (
             options.dedup_key,
             "" if options.dedup_ms is None else options.dedup_ms,
@@ -115,34 +118,36 @@ def _publish_with(
         )
 
     def decode(reply: Reply) -> Duplicates:
-        word, number, rest = reply[0], reply[1], reply[2]
-        if word == b"conflict":
-            options = envelopes[number].options or EnvelopeOptions()
-            raise DedupConflict(options.dedup_key, rest.decode(errors="replace"))
-        if word == b"full":
-            raise GroupFull(envelopes[number].group, rest, head[3])
-        return _firsts(rest)
+        status, index, detail = reply[0], reply[1], reply[2]
+        if status == b"conflict":
+            options = envelopes[index].options or EnvelopeOptions()
+            raise DedupConflict(options.dedup_key, detail.decode(errors="replace"))
+        if status == b"full":
+            raise GroupFull(envelopes[index].group, detail, header[3])
+        return _decode_duplicates(detail)
 
     return ScriptCall("publish_with", prefix, arguments, decode, repeatable=True, route=route)
 
 
-def _firsts(pairs: Reply) -> Duplicates:
-    firsts = zip(pairs[::2], pairs[1::2], strict=True)
-    return {number: first.decode(errors="surrogateescape") for number, first in firsts}
+def _decode_duplicates(pairs: Reply) -> Duplicates:
+    duplicates = zip(pairs[::2], pairs[1::2], strict=True)
+    return {
+        index: original_id.decode(errors="surrogateescape") for index, original_id in duplicates
+    }
 
 
 class RelayResult(NamedTuple):
-    """What became of messages from a database, by their numbers."""
+    """The result of publishing outbox rows. Messages are identified by their index in the call."""
 
     is_late: bool
-    """Whether nothing was stored, as their rows were read too long ago."""
+    """Whether the call was rejected because the rows were read too long ago."""
     now_ms: int = 0
-    """The server's time."""
+    """The server time."""
     duplicates: Mapping[int, str] = MappingProxyType({})
     full: Collection[int] = ()
-    """Those that wait on, as their groups are full."""
+    """Messages that stay in the outbox because their groups are full."""
     conflicts: Mapping[int, str] = MappingProxyType({})
-    """Those whose dedup keys stand for other content; with the first ids."""
+    """Messages whose dedup key was used with different content, mapped to the original ids."""
 
 
 def publish_rows(
@@ -157,35 +162,45 @@ def publish_rows(
     max_group_depth: int = 0,
     route: Sequence[str] = (),
 ) -> ScriptCall[RelayResult]:
-    """Store messages from a database, each once.
+    """Publish outbox rows, skipping those that were already published.
 
-    Their rows were there at `read_ms` by the server's clock. `deleted` are earlier messages whose
-    rows are deleted for good. `committed_ms` has each id's commit time by the server's clock;
-    without it, durations count from now.
+    `read_ms` is the server time at which the rows were read. `deleted` lists earlier messages whose
+    rows have been permanently deleted. `committed_ms` maps each id to its commit time on the
+    server's clock; without it, durations are relative to the current time.
     """
-    head = (" ".join((f"@{database}", *deleted)), read_ms, arrival, max_group_depth, len(envelopes))
-    arguments = _publish_with(prefix, envelopes, head, committed_ms=committed_ms).arguments
+    header = (
+        " ".join((f"@{database}", *deleted)),
+        read_ms,
+        arrival,
+        max_group_depth,
+        len(envelopes),
+    )
+    arguments = _publish_with_options(
+        prefix, envelopes, header, committed_ms=committed_ms
+    ).arguments
 
     def decode(reply: Reply) -> RelayResult:
         if reply[0] == b"late":
             return RelayResult(True)
         _, _, duplicates, now_ms, full, conflicts = reply
-        return RelayResult(False, now_ms, _firsts(duplicates), full, _firsts(conflicts))
+        return RelayResult(
+            False, now_ms, _decode_duplicates(duplicates), full, _decode_duplicates(conflicts)
+        )
 
-    # Rows can wait for the end of a failover, and their sender need not.
+    # The rows are safe in the outbox, so the sender doesn't need to wait for a failover.
     return ScriptCall(
         "publish_with", prefix, arguments, decode, repeatable=True, route=route, patient=False
     )
 
 
 class RelayElection(NamedTuple):
-    """What the server says to a worker that offers to send what waits in a database."""
+    """The reply to a worker's request to become the relay for an outbox."""
 
     now_ms: int
     is_elected: bool
-    """Whether this worker is to send it."""
+    """Whether this worker is now the relay."""
     remembered: Sequence[str]
-    """Messages that are remembered; those without rows can be forgotten."""
+    """Ids recorded as relayed. Those whose rows no longer exist can be removed."""
 
 
 def relay(
@@ -196,28 +211,30 @@ def relay(
     *,
     resign: bool = False,
 ) -> ScriptCall[RelayElection]:
-    """Offer to send what waits in a database, and name messages whose rows are deleted for good.
+    """Request the relay role for a database, and report messages whose rows have been deleted.
 
-    Without a database it only tells the time. With `resign` the worker gives up the role.
+    Without a database, only read the server time. With `resign`, give up the role.
     """
 
     def decode(reply: Reply) -> RelayElection:
-        return RelayElection(reply[0], bool(reply[1]), [each.decode() for each in reply[2]])
+        return RelayElection(
+            reply[0], bool(reply[1]), [message_id.decode() for message_id in reply[2]]
+        )
 
     arguments = (database, worker, " ".join(deleted), int(resign))
     return ScriptCall("relay", prefix, arguments, decode, repeatable=True, patient=False)
 
 
 def cancel(prefix: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:
-    """Take a scheduled message back; the result is the script's word, "ok" when it is done."""
-    validate_string(message_id, "a message's id")
+    """Cancel a scheduled message. The result is a status code, "ok" on success."""
+    validate_string(message_id, "message_id")
     arguments = (encode_name(message_id), operation or new_id())
     return ScriptCall("cancel", prefix, arguments, decode_status, repeatable=True)
 
 
 def reschedule(prefix: str, message_id: str, due: str) -> ScriptCall[bool]:
-    """Change when a scheduled message is due; False when it is not scheduled."""
-    validate_string(message_id, "a message's id")
+    """Change a message's due time. The result is False if the message isn't scheduled."""
+    validate_string(message_id, "message_id")
     return ScriptCall(
         "reschedule", prefix, (encode_name(message_id), due), decode_success, repeatable=True
     )

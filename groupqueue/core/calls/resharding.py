@@ -1,4 +1,4 @@
-"""What is asked of a shard about the number of shards, and to change it?"""
+"""Script calls that read the shard layout and migrate groups between shards."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from groupqueue.core.topology import Layout
 
 
 def layout(prefix: str, newer: str = "", *, if_unused: str = "") -> ScriptCall[Layout]:
-    """Offer a shard a layout, and one for the case that it was never used; return its own."""
+    """Propose a layout to a shard and read its current one. An unused shard adopts `if_unused`."""
 
     def decode(reply: Reply) -> Layout:
         return Layout.read(reply[0].decode(errors="replace"))
@@ -61,69 +61,69 @@ def clear_retired(prefix: str, stored_layout: str, cursor: str = "") -> ScriptCa
 
 
 class MigrationPage(NamedTuple):
-    """A page of what a shard has noted as leaving: go on with the cursor until it is empty."""
+    """Progress in listing the groups to migrate. The last page has an empty cursor."""
 
     cursor: str
     last_token: int
     rows: list[tuple[bytes, ...]]
-    """What every shard has to know."""
+    """Records that must be copied to every shard."""
 
 
 def leavers(prefix: str, cursor: str = "") -> ScriptCall[MigrationPage]:
-    """Have a shard note which groups of a page are to leave it."""
+    """Scan a page of a shard's groups and mark those that must migrate."""
 
     def decode(reply: Reply) -> MigrationPage:
-        following, token, rows = reply
-        return MigrationPage(following.decode(), int(token), [tuple(row) for row in rows])
+        next_cursor, token, rows = reply
+        return MigrationPage(next_cursor.decode(), int(token), [tuple(row) for row in rows])
 
     return ScriptCall("leavers", prefix, (cursor,), decode, repeatable=True)
 
 
 def seal(prefix: str, *, commit: bool) -> ScriptCall[bool]:
-    """Prepare or commit the closing of the list of leaving groups; False if it is incomplete."""
+    """Prepare or commit sealing the migration list. The result is False if it is incomplete."""
     return ScriptCall("seal", prefix, (int(commit),), decode_success, repeatable=True)
 
 
 class MigrationBatch(NamedTuple):
-    """What a shard has packed for another one."""
+    """Serialized groups to transfer to another shard."""
 
     groups_left: int
-    """-1 when they are not all listed."""
+    """The number of groups left to migrate, or -1 if the migration list is incomplete."""
     leased: int
-    """How many of the next groups cannot go yet."""
+    """The number of groups that were skipped because they are leased."""
     number: int
     target: int
-    words: list[bytes]
-    """Empty when there is nothing to send now."""
+    data: list[bytes]
+    """Empty if nothing can be sent yet."""
 
 
 def pack(
     prefix: str,
     delivered: int = 0,
-    passed: int = 0,
+    offset: int = 0,
     *,
-    holds: bool = False,
+    pause_busy: bool = False,
     replicated: bool = False,
 ) -> ScriptCall[MigrationBatch]:
-    """Have the next parcel packed, given the number of the last one that was delivered."""
+    """Acknowledge batch number `delivered` and export the next migration batch."""
 
     def decode(reply: Reply) -> MigrationBatch:
-        groups_left, leased, number, target, words = reply
-        return MigrationBatch(groups_left, leased, int(number), int(target), words)
+        groups_left, leased, number, target, data = reply
+        return MigrationBatch(groups_left, leased, int(number), int(target), data)
 
-    arguments = (delivered, passed, int(holds), int(replicated))
+    arguments = (delivered, offset, int(pause_busy), int(replicated))
     return ScriptCall("pack", prefix, arguments, decode, repeatable=True)
 
 
 def unpack(
-    prefix: str, words: Sequence[Argument], sender: int = 0, number: int = 0
+    prefix: str, data: Sequence[Argument], sender: int = 0, number: int = 0
 ) -> ScriptCall[bool]:
-    """Deliver a parcel; False when it has to be offered again."""
-    return ScriptCall("unpack", prefix, (sender, number, *words), decode_success, repeatable=True)
+    """Import a migration batch. The result is False if it must be sent again."""
+    return ScriptCall("unpack", prefix, (sender, number, *data), decode_success, repeatable=True)
 
 
 def lagging(prefix: str, shards: int) -> ScriptCall[list[str]]:
-    """Ask for living workers that serve fewer shards, or know none."""
+    """List live workers that serve fewer than `shards` shards or don't support sharding."""
 
     def decode(reply: Reply) -> list[str]:
         return [worker.decode(errors="replace") for worker in reply]

@@ -1,4 +1,4 @@
-"""How may a worker end a delivery, and what does the server answer?"""
+"""Settlements: the outcomes that a worker can report for a delivery."""
 
 from __future__ import annotations
 
@@ -14,10 +14,20 @@ Outcome = Literal["ack", "retry", "release", "dead", "dead_group", "halt"]
 
 
 class Settlement(NamedTuple):
-    """How a delivery ended; make one with `ack`, `retry` and the other class methods.
+    """The outcome of a delivery. Create one with `ack()`, `retry()` or another class method.
 
-    In a lease of several messages the first `done` are finished. The outcome is that of the next
-    one. Those behind it are handed back as if they had never been delivered.
+    If the lease covers a batch, the first `done` messages are acknowledged, the outcome applies to
+    the next one, and the rest are released as if they had never been delivered.
+
+    Attributes:
+        outcome: What to do with the message.
+        lease: The lease to settle.
+        value: The delay in milliseconds for a retry or release, otherwise the reason.
+        error: Error message shown to operators.
+        done: Number of leading messages to acknowledge.
+        note: For a retry, "outage" if the error was transient. For a release, the topic that the
+            worker has no handler for.
+        details: The topic, followed by the traceback on subsequent lines.
     """
 
     outcome: Outcome
@@ -26,14 +36,16 @@ class Settlement(NamedTuple):
     error: str = ""
     done: int = 0
     note: str = ""
-    """For a retry "outage", if trouble outside was the cause: that has a count of its own. For a
-    release the topic that the worker has no handler for."""
     details: str = ""
-    """The message's topic and, on the next lines, the traceback, for operators."""
 
     @classmethod
     def ack(cls, lease: Lease, done: int = 1) -> Settlement:
-        """Finish the first `done` messages: they leave the queue."""
+        """Acknowledge messages, removing them from the queue.
+
+        Args:
+            lease: The lease to settle.
+            done: Number of leading messages to acknowledge.
+        """
         return cls("ack", lease, "", "", done)
 
     @classmethod
@@ -46,7 +58,18 @@ class Settlement(NamedTuple):
         done: int = 0,
         is_outage: bool = False,
     ) -> Settlement:
-        """Count a failure and park the group; the message stays its head."""
+        """Record a failure and park the group, keeping the message at its head.
+
+        Args:
+            lease: The lease to settle.
+            delay_seconds: Time until the next attempt.
+            error: Error message shown to operators.
+            done: Number of leading messages to acknowledge.
+            is_outage: Whether the error is transient. Transient errors are counted separately.
+
+        Raises:
+            InvalidArgument: If the delay is invalid.
+        """
         delay = str(to_milliseconds(delay_seconds, "delay"))
         note = "outage" if is_outage else ""
         return cls("retry", lease, delay, truncate_for_storage(error), done, note)
@@ -55,53 +78,77 @@ class Settlement(NamedTuple):
     def release(
         cls, lease: Lease, delay_seconds: float = 0, error: str = "", *, done: int = 0
     ) -> Settlement:
-        """Hand the message back as if it had never been delivered; with a delay, park its group."""
+        """Release the message as if it had never been delivered.
+
+        Args:
+            lease: The lease to settle.
+            delay_seconds: How long to park the group.
+            error: Error message shown to operators.
+            done: Number of leading messages to acknowledge.
+
+        Raises:
+            InvalidArgument: If the delay is invalid.
+        """
         delay = str(to_milliseconds(delay_seconds, "delay"))
         return cls("release", lease, delay, truncate_for_storage(error), done)
 
     @classmethod
     def unhandled(cls, lease: Lease, delay_seconds: float, topic: str) -> Settlement:
-        """Hand the message back as this worker has no handler for its topic; park its group."""
+        """Release the message and park its group because this worker has no handler for `topic`."""
         text = f"this worker has no handler for topic {topic!r}"
         release = cls.release(lease, delay_seconds, text)
         return release._replace(note=truncate_for_storage(topic))
 
     @classmethod
     def dead(cls, lease: Lease, reason: str, error: str = "", *, done: int = 0) -> Settlement:
-        """Set the message aside as a dead letter; the group goes on."""
+        """Dead-letter the message so that its group can continue.
+
+        Args:
+            lease: The lease to settle.
+            reason: Short reason, such as "max_attempts".
+            error: Error message shown to operators.
+            done: Number of leading messages to acknowledge.
+        """
         return cls("dead", lease, to_single_line(reason), truncate_for_storage(error), done)
 
     @classmethod
     def dead_group(cls, lease: Lease, reason: str, error: str = "", *, done: int = 0) -> Settlement:
-        """Set the message and all waiting messages of its group aside as dead letters."""
+        """Dead-letter the message and the rest of its group. See `dead()` for the arguments."""
         return cls("dead_group", lease, to_single_line(reason), truncate_for_storage(error), done)
 
     @classmethod
     def halt(cls, lease: Lease, reason: str, error: str = "", *, done: int = 0) -> Settlement:
-        """Stop the group, its order intact, until an operator resumes it."""
+        """Halt the group until an operator resumes it. See `dead()` for the arguments."""
         return cls("halt", lease, to_single_line(reason), truncate_for_storage(error), done)
 
     def with_details(self, topic: str, traceback: str = "") -> Settlement:
-        """Return it with what operators need to find the fault: the end of a long traceback."""
+        """Return a copy with the topic and the last 4,000 characters of the traceback attached."""
         text = f"{to_single_line(topic)}\n{traceback[-MAX_TRACEBACK_CHARACTERS:]}"
         return self._replace(details=text.encode(errors="replace").decode())
 
     @property
     def span(self) -> str:
-        """How many messages of the lease are done, and how many it has, as the script reads it.
+        """The acknowledged and total message counts, encoded for the script.
 
-        Raises InvalidArgument when the outcome does not fit the number done.
+        Raises:
+            InvalidArgument: If `done` is out of range for the outcome.
         """
         leased = 1 + len(self.lease.rest)
         is_ack = self.outcome == "ack"
         if not is_ack <= self.done < leased + is_ack:
-            raise InvalidArgument(f"{self.outcome} with {self.done} of {leased} messages done")
+            raise InvalidArgument(
+                f"cannot {self.outcome} with {self.done} of {leased} messages done"
+            )
         return f"{self.done} {-1 if self.lease.is_alone else leased}"
 
 
 class Settled(NamedTuple):
-    """What the server answered to one settlement."""
+    """The server's response to a settlement.
+
+    Attributes:
+        word: "ok", "stale" if the lease has ended, or "moved" if the group's head has changed.
+        left: Number of messages left in the group. Always 0 unless `word` is "ok".
+    """
 
     word: Literal["ok", "stale", "moved"]
     left: int
-    """Messages left in the group; 0 unless the word is ok."""

@@ -1,4 +1,4 @@
-"""What do workers ask of a shard?"""
+"""Script calls that workers use to claim, renew and settle leases and to send heartbeats."""
 
 from __future__ import annotations
 
@@ -29,45 +29,48 @@ from groupqueue.core.rates import MAX_DIGITS, NO_RATES, Rates
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
 LeaseRow = list[Any]
-"""One lease as it is in a reply; `decode_lease` decodes it."""
+"""A raw lease from a reply. See `decode_lease()`."""
 SCHEMA_VERSION = 2
-"""The newest schema that this release knows: that of a queue with several shards."""
+"""The newest schema version that this release supports. Used by sharded queues."""
 FIRST_SCHEMA_VERSION = 1
-"""What a queue with one shard keeps, so that workers of earlier releases can serve it."""
+"""The schema version of single-shard queues, which older workers can still serve."""
 MAX_LEASES_PER_CALL = 400
 MAX_BATCH = 1000
 MAX_TOPICS_PER_CALL = 100
 ALL_FETCHES = 2**53
-"""Larger than the number of any turn."""
+"""Greater than any fetch sequence number."""
 STILL_PROMOTING = -2
-"""What a turn answers for the wait when it has claimed nothing for that reason."""
+"""The wait time returned by a fetch that is still promoting due scheduled messages."""
 
 
 class RemovedMessage(NamedTuple):
-    """A message that has left its group and will not be delivered."""
+    """A message that was removed from its group without being delivered."""
 
     group: str
     id: str
 
 
 class Turned(NamedTuple):
-    """The result of a turn."""
+    """The result of `turn()`, which settles and claims in one round trip.
+
+    Attributes:
+        settled: The response to each settlement, in order.
+        leases: The new leases, highest priority first.
+        wait_ms: Time until the next group is due: 0 if one is due now, -1 if none has a due time.
+        expired: Messages that expired before delivery.
+        dead_lettered: Messages that were dead-lettered along with the head of their group.
+        rows: The raw leases. Set instead of `leases` if `decode_leases` is false.
+        is_joining: Whether nothing was claimed because due scheduled messages are still being added
+            to their groups. The next call continues that work.
+    """
 
     settled: list[Settled]
-    """One per settlement, in order."""
     leases: list[Lease]
-    """The groups claimed, most urgent first."""
     wait_ms: int
-    """How long until the next group is due; 0: one is due now; -1: no group has a due time."""
     expired: Sequence[RemovedMessage] = ()
-    """Messages that had expired before they were delivered."""
     dead_lettered: Sequence[RemovedMessage] = ()
-    """Messages that were dead-lettered because the head of their group was."""
     rows: Sequence[LeaseRow] = ()
-    """The groups claimed, not decoded yet; only without `decode_leases`, in place of `leases`."""
     is_joining: bool = False
-    """Whether nothing was claimed because scheduled messages that are due are still joining their
-    groups; the next turn goes on with it."""
 
     @property
     def buried(self) -> Sequence[RemovedMessage]:
@@ -79,13 +82,13 @@ accept_field_alias(Turned, "buried", "dead_lettered")
 
 
 class Preference(NamedTuple):
-    """Which groups a turn's claims go to."""
+    """How a fetch divides its claims between priority tiers."""
 
     min_tier: int = 0
     preferred: int = 0
-    """How many of the claims go to urgent groups; the rest go to the longest waiting."""
+    """The number of claims reserved for urgent groups. The rest go to the longest-waiting."""
     threshold: int = -1
-    """Groups from this tier up are urgent; -1: only those of the highest tier that is due."""
+    """The lowest tier that counts as urgent, or -1 for the highest tier with a due group."""
 
 
 def turn(
@@ -102,28 +105,32 @@ def turn(
     rates: Rates = NO_RATES,
     decode_leases: bool = True,
 ) -> ScriptCall[Turned]:
-    """Settle finished deliveries and claim up to `want` groups, in one round trip.
+    """Settle finished deliveries and claim up to `want` groups in one round trip.
 
-    `free_threads` is how many of these groups can be handled at once; None means all. Of the due
-    groups beyond them, half are left to other workers that may be idle. Each lease takes up to
-    `batch` messages of its group.
+    `free_threads` is the number of groups that the worker can start immediately, all of them by
+    default. Half of any further due groups are left for other workers, which may be idle. Each
+    lease covers up to `batch` messages.
 
-    `number` counts the worker's turns. With it `recover` makes sure that a turn whose reply was
-    lost claims nothing if it still arrives; 0 is no number. `rates` apply where an operator has
-    set no other. Without `decode_leases` the result has rows.
+    `number` is the worker's fetch sequence number, or 0 for none. It lets `recover()` invalidate a
+    delayed fetch. `rates` apply unless an operator has overridden them. If `decode_leases` is
+    false, the result contains raw rows instead of leases.
     """
     if not 1 <= batch <= MAX_BATCH:
-        raise InvalidArgument(f"batch {batch}: a lease takes 1 to {MAX_BATCH} messages")
+        raise InvalidArgument(f"batch must be from 1 to {MAX_BATCH}, got {batch}")
     if len(settlements) > MAX_LEASES_PER_CALL or not 0 <= want <= MAX_LEASES_PER_CALL:
         raise InvalidArgument(
-            f"{len(settlements)} settlements, want {want}: at most {MAX_LEASES_PER_CALL} each"
+            f"want and the number of settlements must be from 0 to {MAX_LEASES_PER_CALL}, got"
+            f" want={want} and {len(settlements)} settlements"
         )
     free_threads = want if free_threads is None else free_threads
     if free_threads < 0:
-        raise InvalidArgument(f"{free_threads} free threads: not below 0")
+        raise InvalidArgument(f"free_threads must not be negative, got {free_threads}")
     min_tier, preferred, threshold = preference
     if not (0 <= min_tier <= HIGHEST_TIER and preferred >= 0 and -1 <= threshold <= HIGHEST_TIER):
-        raise InvalidArgument(f"{preference}: tiers are 0 to {HIGHEST_TIER}, -1 is no threshold")
+        raise InvalidArgument(
+            f"min_tier must be from 0 to {HIGHEST_TIER}, threshold from -1 to {HIGHEST_TIER} and"
+            f" preferred at least 0, got {preference}"
+        )
     arguments: list[Argument] = [
         worker_id,
         number,
@@ -139,7 +146,7 @@ def turn(
         len(settlements),
     ]
     _add_settlements(arguments, settlements)
-    decode = _decode_turned if decode_leases else _decode_rows
+    decode = _decode_fetch if decode_leases else _decode_fetch_rows
     return ScriptCall("turn", prefix, arguments, decode, repeatable=False)
 
 
@@ -148,30 +155,30 @@ def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement
         outcome, lease, value, error, done, note, details = settlement
         span = settlement.span if lease.rest or lease.is_alone else ""
         if not span and done != (outcome == "ack"):
-            raise InvalidArgument(f"{outcome} with {done} of 1 messages done")
-        word = f"{outcome} {span}" if span else outcome
-        arguments += (word, _key(lease), lease.token, encode_name(lease.id))
+            raise InvalidArgument(f"cannot {outcome} with {done} of 1 messages done")
+        action = f"{outcome} {span}" if span else outcome
+        arguments += (action, _lease_key(lease), lease.token, encode_name(lease.id))
         if outcome != "ack":
             arguments += (f"{value} {note}" if note else value, error, details)
 
 
 def settle(prefix: str, settlement: Settlement) -> ScriptCall[int]:
-    """End one delivery in any way; the result is the backlog left in its group.
+    """Settle one delivery. The result is the group's remaining backlog.
 
-    Raises StaleLease when the lease has ended.
+    Decoding raises StaleLease if the lease has ended.
     """
 
     def decode(reply: Reply) -> int:
-        return _decode_left(settlement.lease)(reply[0])
+        return _backlog_decoder(settlement.lease)(reply[0])
 
-    asked = turn(prefix, "", [settlement], 0, visibility_ms=1)
-    return ScriptCall(asked.script, prefix, asked.arguments, decode, repeatable=True)
+    call = turn(prefix, "", [settlement], 0, visibility_ms=1)
+    return ScriptCall(call.script, prefix, call.arguments, decode, repeatable=True)
 
 
 def claim(
     prefix: str, worker_id: str, *, visibility_ms: int, min_tier: int = 0
 ) -> ScriptCall[Lease | None]:
-    """Lease the group that has waited longest; None when no group is due."""
+    """Lease the longest-waiting group. The result is None if no group is due."""
 
     def decode(reply: Reply) -> Lease | None:
         return decode_lease(reply[0][0]) if reply[0] else None
@@ -181,69 +188,69 @@ def claim(
 
 
 def ack(prefix: str, lease: Lease) -> ScriptCall[int]:
-    """Finish the leased messages; the result is the backlog left behind them.
+    """Acknowledge all messages in a lease. The result is the group's remaining backlog.
 
-    Raises StaleLease when the lease has ended.
+    Decoding raises StaleLease if the lease has ended.
     """
     if lease.rest or lease.is_alone:
         return settle(prefix, Settlement.ack(lease, 1 + len(lease.rest)))
-    arguments = (_key(lease), lease.token, encode_name(lease.id))
-    return ScriptCall("ack", prefix, arguments, _decode_left(lease), repeatable=True)
+    arguments = (_lease_key(lease), lease.token, encode_name(lease.id))
+    return ScriptCall("ack", prefix, arguments, _backlog_decoder(lease), repeatable=True)
 
 
 def nack(prefix: str, lease: Lease, *, delay_ms: int = 0, error: str = "") -> ScriptCall[int]:
-    """Give the leased head back, to be tried again after a delay.
+    """Record a failure of the leased message and schedule a retry.
 
-    Raises StaleLease when the lease has ended.
+    Decoding raises StaleLease if the lease has ended.
     """
     if lease.rest or lease.is_alone:
         return settle(prefix, Settlement.retry(lease, delay_ms / 1000, error))
     arguments = (
-        _key(lease),
+        _lease_key(lease),
         lease.token,
         encode_name(lease.id),
         delay_ms,
         truncate_for_storage(error),
     )
-    return ScriptCall("nack", prefix, arguments, _decode_left(lease), repeatable=True)
+    return ScriptCall("nack", prefix, arguments, _backlog_decoder(lease), repeatable=True)
 
 
 def recount(prefix: str, lease: Lease, change: Literal[-1, 1]) -> ScriptCall[None]:
-    """Count a leased message as not handed over yet, or as handed over.
+    """Increment or decrement a leased message's delivery count.
 
-    Raises StaleLease when the lease has ended.
+    Decoding raises StaleLease if the lease has ended.
     """
 
     def decode(reply: Reply) -> None:
         if reply[0] != b"ok":
             raise StaleLease(lease, reply[0].decode())
 
-    arguments = (_key(lease), lease.token, encode_name(lease.id), change)
+    arguments = (_lease_key(lease), lease.token, encode_name(lease.id), change)
     return ScriptCall("recount", prefix, arguments, decode, repeatable=False)
 
 
 def renew(prefix: str, leases: Sequence[Lease], *, visibility_ms: int) -> ScriptCall[list[Lease]]:
-    """Push the leases' deadlines out; the result lists those that are lost."""
+    """Extend leases. The result lists those that have been lost."""
     validate_batch_size(leases, MAX_LEASES_PER_CALL, "leases")
 
     def decode(reply: Reply) -> list[Lease]:
-        return [lease for lease, word in zip(leases, reply, strict=True) if word != b"ok"]
+        return [lease for lease, status in zip(leases, reply, strict=True) if status != b"ok"]
 
     arguments: list[Argument] = [visibility_ms, len(leases)]
     for lease in leases:
-        arguments += (_key(lease), lease.token)
+        arguments += (_lease_key(lease), lease.token)
     return ScriptCall("renew", prefix, arguments, decode, repeatable=True)
 
 
 class AdoptionPage(NamedTuple):
-    """One step of an adoption: go on until the cursor is "0" again."""
+    """The result of an `adopt` call. The last page has the cursor "0"."""
 
     cursor: str
     groups: int
 
 
 def adopt(prefix: str, topics: Sequence[str], cursor: str = "0") -> ScriptCall[AdoptionPage]:
-    """Let groups go on that were parked because no worker had a handler for one of these topics."""
+    """Resume groups that were parked because no worker had a handler for one of `topics`."""
     return ScriptCall(
         "adopt",
         prefix,
@@ -254,7 +261,7 @@ def adopt(prefix: str, topics: Sequence[str], cursor: str = "0") -> ScriptCall[A
 
 
 class RecoveryPage(NamedTuple):
-    """One step of a recovery: go on until the cursor is "0" again."""
+    """The result of a `recover` call. The last page has the cursor "0"."""
 
     cursor: str
     released: int
@@ -269,10 +276,10 @@ def recover(
     cursor: str = "0",
     is_dead: bool = False,
 ) -> ScriptCall[RecoveryPage]:
-    """Hand back a worker's leases that it does not know of, because a reply was lost.
+    """Release leases that a worker never received because a reply was lost.
 
-    The worker's turns up to number `upto_turn` claim nothing if they arrive later. If the worker
-    `is_dead`, its leases end as if they had run out: the deliveries count as crashes.
+    Fetches numbered up to `upto_turn` claim nothing if they arrive later. With `is_dead`, the
+    leases are treated as expired, so their deliveries count as crashes.
     """
     return ScriptCall(
         "recover",
@@ -284,59 +291,59 @@ def recover(
 
 
 def trim(prefix: str, *, max_age_ms: int | None, max_count: int | None) -> ScriptCall[int]:
-    """Throw old dead letters away, 500 at most; the result counts them."""
+    """Delete up to 500 dead letters that exceed the retention limits, and count them."""
     arguments = tuple("" if limit is None else limit for limit in (max_age_ms, max_count))
     return ScriptCall("trim", prefix, arguments, decode_count, repeatable=True)
 
 
 class Heartbeat(NamedTuple):
-    """What the server answers to a heartbeat."""
+    """The server's response to a heartbeat."""
 
     schema: int | str
-    """The version of the stored data; text if what is stored is no number."""
+    """The stored schema version, or the raw string if it isn't an integer."""
     workers: int
-    """How many workers the registry has."""
+    """The number of registered workers."""
     unhandled: int
-    """How many groups are parked because no worker had a handler for a topic; see `adopt`."""
+    """The number of groups parked because of a missing handler. See `adopt()`."""
     clock_back_ms: int = 0
-    """How far the server's clock went back, while it has not caught up with its last lease."""
+    """How far the server's clock is behind its latest lease, if the clock was set back."""
     jobs: Sequence[str] = ()
-    """The ids of operators' jobs that no living worker carries out."""
+    """The ids of bulk jobs that no live worker is running."""
     peers: int = 1
-    """About how many living workers have the same field `peer`, this one included."""
+    """The approximate number of live workers with the same `peer` field, including this one."""
     behind: Sequence[int] = ()
-    """Shards where other workers have just left due groups behind."""
+    """Shards on which other workers have recently left due groups unclaimed."""
 
 
 def heartbeat(
     prefix: str, worker_id: str, fields: Mapping[str, str | int], *, kept_ms: int
 ) -> ScriptCall[Heartbeat]:
-    """Enter the worker in the registry, or renew its entry."""
+    """Register a worker or refresh its registration."""
     arguments: list[Argument] = [worker_id, kept_ms, FIRST_SCHEMA_VERSION, len(fields)]
     for name, value in fields.items():
         arguments += (name, value)
 
     def decode(reply: Reply) -> Heartbeat:
-        _, noted, workers, unhandled, clock_back_ms, free_jobs, *fleet = reply
-        is_number = noted.isdigit() and len(noted) <= MAX_DIGITS
-        schema = int(noted) if is_number else noted.decode(errors="replace")
-        jobs = [job_id.decode(errors="replace") for job_id in free_jobs]
+        _, stored_schema, workers, unhandled, clock_back_ms, unclaimed_jobs, *fleet = reply
+        is_number = stored_schema.isdigit() and len(stored_schema) <= MAX_DIGITS
+        schema = int(stored_schema) if is_number else stored_schema.decode(errors="replace")
+        jobs = [job_id.decode(errors="replace") for job_id in unclaimed_jobs]
         return Heartbeat(schema, workers, unhandled, clock_back_ms, jobs, *fleet)
 
     return ScriptCall("heartbeat", prefix, arguments, decode, repeatable=True)
 
 
-def report(prefix: str, work: Sequence[tuple[str, TopicStats]]) -> ScriptCall[None]:
-    """Add what a worker has handled, by topic, to the figures of the running minute."""
-    validate_batch_size(work, MAX_TOPICS_PER_CALL, "topics")
-    arguments: list[Argument] = [len(work)]
-    for topic, figures in work:
-        arguments += (encode_name(topic), encode_stats(figures))
+def report(prefix: str, topic_stats: Sequence[tuple[str, TopicStats]]) -> ScriptCall[None]:
+    """Add a worker's per-topic statistics to the totals for the current minute."""
+    validate_batch_size(topic_stats, MAX_TOPICS_PER_CALL, "topics")
+    arguments: list[Argument] = [len(topic_stats)]
+    for topic, stats in topic_stats:
+        arguments += (encode_name(topic), encode_stats(stats))
     return ScriptCall("report", prefix, arguments, lambda _: None, repeatable=False)
 
 
 def depart(prefix: str, worker_id: str) -> ScriptCall[None]:
-    """Take the worker out of the registry."""
+    """Unregister a worker."""
     return ScriptCall("depart", prefix, (worker_id,), lambda _: None, repeatable=True)
 
 
@@ -347,24 +354,24 @@ def validate_min_priority(min_priority: object) -> int:
     return min_priority
 
 
-def _key(lease: Lease) -> str | bytes:
+def _lease_key(lease: Lease) -> str | bytes:
     return lease.key if lease.lane else encode_name(lease.group)
 
 
 def decode_token(row: LeaseRow) -> int:
-    """Return the fencing token of a lease that has not been decoded."""
+    """Return the fencing token of a raw lease."""
     return int(row[1])
 
 
 def decode_lease(row: LeaseRow) -> Lease:
     """Decode a lease."""
     group, token, deliveries, failures, tier, element = row[:6]
-    identifier, published_ms, expires_ms, body = split_element(element)
-    group, lane = split_slot(group)
+    message_id, published_ms, expires_ms, body = split_element(element)
+    group, slot = split_slot(group)
     lease = new_lease(
         group.decode("utf-8", "surrogateescape"),
         int(token),
-        identifier,
+        message_id,
         body,
         int(tier),
         deliveries,
@@ -372,21 +379,21 @@ def decode_lease(row: LeaseRow) -> Lease:
         published_ms,
         expires_ms,
     )
-    # Few leases need any of the following, and a worker decodes up to a hundred in a row.
+    # This is a hot path, so rarely used fields are only set when present.
     if failures != b"0":
-        # Another program may have written longer numbers.
+        # Another client may have stored oversized numbers.
         numbers = [int(number[:MAX_DIGITS]) for number in failures.split()]
         count, since_ms, outages, outage_since_ms = (*numbers, 0, 0, 0)[:4]
         if outage_since_ms < since_ms:
-            outages = outage_since_ms = 0  # A worker of release 0.1 has left those of another head.
+            outages = outage_since_ms = 0  # Left over from an earlier head by a 0.1 worker.
         lease = lease._replace(
             failures=count,
             failing_since_ms=since_ms,
             outages=outages,
             outage_since_ms=outage_since_ms,
         )
-    if lane:
-        lease = lease._replace(lane=lane.decode(errors="surrogateescape"))
+    if slot:
+        lease = lease._replace(lane=slot.decode(errors="surrogateescape"))
     if len(row) > 6:
         is_alone = row[6:] == [b""]
         rest = () if is_alone else tuple(map(Leased, row[6:]))
@@ -394,34 +401,35 @@ def decode_lease(row: LeaseRow) -> Lease:
     return lease
 
 
-def _decode_turned(reply: Reply) -> Turned:
-    turned = _decode_rows(reply)
-    return turned._replace(leases=[decode_lease(row) for row in turned.rows], rows=())
+def _decode_fetch(reply: Reply) -> Turned:
+    result = _decode_fetch_rows(reply)
+    return result._replace(leases=[decode_lease(row) for row in result.rows], rows=())
 
 
-def _decode_rows(reply: Reply) -> Turned:
-    words, rows, wait_ms = reply[:3]
-    expired = _removed(reply[3]) if len(reply) > 3 else []
-    dead_lettered = _removed(reply[4]) if len(reply) > 4 else []
+def _decode_fetch_rows(reply: Reply) -> Turned:
+    statuses, rows, wait_ms = reply[:3]
+    expired = _decode_removed(reply[3]) if len(reply) > 3 else []
+    dead_lettered = _decode_removed(reply[4]) if len(reply) > 4 else []
     settled = [
-        Settled(words[index].decode(), words[index + 1]) for index in range(0, len(words), 2)
+        Settled(statuses[index].decode(), statuses[index + 1])
+        for index in range(0, len(statuses), 2)
     ]
-    is_joining = wait_ms == STILL_PROMOTING
-    if is_joining:
+    is_promoting = wait_ms == STILL_PROMOTING
+    if is_promoting:
         wait_ms = 0
-    return Turned._make((settled, [], wait_ms, expired, dead_lettered, rows, is_joining))
+    return Turned._make((settled, [], wait_ms, expired, dead_lettered, rows, is_promoting))
 
 
-def _removed(pairs: list[bytes]) -> list[RemovedMessage]:
+def _decode_removed(pairs: list[bytes]) -> list[RemovedMessage]:
     return [
         RemovedMessage(
-            group.decode(errors="surrogateescape"), identifier.decode(errors="surrogateescape")
+            group.decode(errors="surrogateescape"), message_id.decode(errors="surrogateescape")
         )
-        for group, identifier in zip(pairs[::2], pairs[1::2], strict=True)
+        for group, message_id in zip(pairs[::2], pairs[1::2], strict=True)
     ]
 
 
-def _decode_left(lease: Lease) -> Callable[[Reply], int]:
+def _backlog_decoder(lease: Lease) -> Callable[[Reply], int]:
     def decode(reply: Reply) -> int:
         if reply[0] != b"ok":
             raise StaleLease(lease, reply[0].decode())

@@ -1,4 +1,4 @@
-"""How do the snapshots of its shards add up to that of a queue?"""
+"""Merge per-shard snapshots into a snapshot of the whole queue."""
 
 from __future__ import annotations
 
@@ -15,79 +15,82 @@ MAX_UNHANDLED_TOPICS = 100
 
 
 def merge_snapshots(
-    parts: Sequence[Snapshot], limit: int, unavailable: Sequence[int] = ()
+    snapshots: Sequence[Snapshot], limit: int, unavailable: Sequence[int] = ()
 ) -> Snapshot:
-    """Return the snapshot of a queue, with `limit` groups per list."""
-    if len(parts) == 1 and not unavailable:
-        return parts[0]
+    """Merge shard snapshots, keeping at most `limit` groups in each list."""
+    if len(snapshots) == 1 and not unavailable:
+        return snapshots[0]
 
-    def first(name: str, order: Callable[[GroupView], Any]) -> tuple[GroupView, ...]:
-        views = (view for part in parts for view in getattr(part, name))
-        return tuple(sorted(views, key=order)[:limit])
+    def merge_groups(name: str, sort_key: Callable[[GroupView], Any]) -> tuple[GroupView, ...]:
+        views = (view for snapshot in snapshots for view in getattr(snapshot, name))
+        return tuple(sorted(views, key=sort_key)[:limit])
 
-    # What a worker tells shard 0 counts: it need not keep the others up to date.
-    workers = {worker.id: worker for part in reversed(parts) for worker in part.workers}
-    heard = sorted(workers.values(), key=lambda worker: -worker.silent_seconds)
-    stopped = next((part for part in parts if part.stopped_since), parts[0])
+    # Shard 0 takes precedence because a worker's entries on other shards may be stale.
+    workers = {worker.id: worker for snapshot in reversed(snapshots) for worker in snapshot.workers}
+    by_heartbeat = sorted(workers.values(), key=lambda worker: -worker.silent_seconds)
+    stopped = next((snapshot for snapshot in snapshots if snapshot.stopped_since), snapshots[0])
     counters = Counter[str]()
-    for part in parts:
-        counters.update(part.counters)
+    for snapshot in snapshots:
+        counters.update(snapshot.counters)
     return Snapshot(
-        taken_at=parts[0].taken_at,
-        tiers=tuple(map(_tier, zip(*(part.tiers for part in parts), strict=True))),
-        waiting=first("waiting", lambda view: -view.wait_seconds),
-        leased=tuple(
-            _heard(view, parts[0]) for view in first("leased", lambda view: view.token or 0)
+        taken_at=snapshots[0].taken_at,
+        tiers=tuple(
+            map(_merge_tiers, zip(*(snapshot.tiers for snapshot in snapshots), strict=True))
         ),
-        parked=first("parked", lambda view: view.due_at or from_epoch_ms(0)),
-        held=first("held", lambda view: view.state != "halted"),
-        workers=tuple(heard[:MAX_WORKERS_LISTED_PER_CALL]),
-        worker_count=max(len(workers), parts[0].worker_count),
-        workers_alive=parts[0].workers_alive,
+        waiting=merge_groups("waiting", lambda view: -view.wait_seconds),
+        leased=tuple(
+            _with_holder_heartbeat(view, snapshots[0])
+            for view in merge_groups("leased", lambda view: view.token or 0)
+        ),
+        parked=merge_groups("parked", lambda view: view.due_at or from_epoch_ms(0)),
+        held=merge_groups("held", lambda view: view.state != "halted"),
+        workers=tuple(by_heartbeat[:MAX_WORKERS_LISTED_PER_CALL]),
+        worker_count=max(len(workers), snapshots[0].worker_count),
+        workers_alive=snapshots[0].workers_alive,
         counters=dict(counters),
-        leases_counted_fully=all(part.leases_counted_fully for part in parts),
-        halted=sum(part.halted for part in parts),
-        dead_letters=sum(part.dead_letters for part in parts),
+        leases_counted_fully=all(snapshot.leases_counted_fully for snapshot in snapshots),
+        halted=sum(snapshot.halted for snapshot in snapshots),
+        dead_letters=sum(snapshot.dead_letters for snapshot in snapshots),
         stopped_since=stopped.stopped_since,
         stopped_reason=stopped.stopped_reason,
-        rate=next((part.rate for part in parts if part.rate), ""),
-        is_rate_limited=any(part.is_rate_limited for part in parts),
-        unhandled=_unhandled(parts),
-        clock_back_seconds=max(part.clock_back_seconds for part in parts),
-        shards=tuple(parts),
+        rate=next((snapshot.rate for snapshot in snapshots if snapshot.rate), ""),
+        is_rate_limited=any(snapshot.is_rate_limited for snapshot in snapshots),
+        unhandled=_merge_unhandled(snapshots),
+        clock_back_seconds=max(snapshot.clock_back_seconds for snapshot in snapshots),
+        shards=tuple(snapshots),
         unavailable_shards=tuple(unavailable),
     )
 
 
 def sum_tiers(tiers: Sequence[TierView]) -> dict[str, Any]:
-    """Return the sums of the tiers' numbers, and the longest wait of all."""
-    sums = ("groups", "due", "leased", "parked", "held", "messages")
-    return {name: sum(getattr(tier, name) for tier in tiers) for name in sums} | {
+    """Return the total counts and the longest wait across tiers."""
+    summed_fields = ("groups", "due", "leased", "parked", "held", "messages")
+    return {name: sum(getattr(tier, name) for tier in tiers) for name in summed_fields} | {
         "longest_wait_seconds": max(tier.longest_wait_seconds for tier in tiers)
     }
 
 
-def _heard(view: GroupView, registry: Snapshot) -> GroupView:
-    """Take a holder's silence from shard 0: others hear of it only some seconds into a lease."""
+def _with_holder_heartbeat(view: GroupView, registry: Snapshot) -> GroupView:
+    """Use shard 0's heartbeat age. Other shards only get heartbeats seconds into a lease."""
     if registry.shard:  # Shard 0 is unavailable.
         return view
-    silent = {worker.id: worker.silent_seconds for worker in registry.workers}
-    if view.holder in silent:
-        return replace(view, holder_silent_seconds=silent[view.holder])
-    if registry.worker_count > len(silent):  # Those that are not listed were heard of later.
-        return replace(view, holder_silent_seconds=min(silent.values()))
+    heartbeat_ages = {worker.id: worker.silent_seconds for worker in registry.workers}
+    if view.holder in heartbeat_ages:
+        return replace(view, holder_silent_seconds=heartbeat_ages[view.holder])
+    if registry.worker_count > len(heartbeat_ages):  # Unlisted workers have newer heartbeats.
+        return replace(view, holder_silent_seconds=min(heartbeat_ages.values()))
     return view
 
 
-def _tier(parts: Sequence[TierView]) -> TierView:
-    return TierView(tier=parts[0].tier, **sum_tiers(parts))
+def _merge_tiers(tiers: Sequence[TierView]) -> TierView:
+    return TierView(tier=tiers[0].tier, **sum_tiers(tiers))
 
 
-def _unhandled(parts: Sequence[Snapshot]) -> tuple[UnhandledTopic, ...]:
-    found: dict[str, UnhandledTopic] = {}
-    for topic in (topic for part in parts for topic in part.unhandled):
-        known = found.get(topic.topic, replace(topic, groups=0))
-        found[topic.topic] = replace(
-            topic, groups=known.groups + topic.groups, since=min(known.since, topic.since)
+def _merge_unhandled(snapshots: Sequence[Snapshot]) -> tuple[UnhandledTopic, ...]:
+    merged: dict[str, UnhandledTopic] = {}
+    for topic in (topic for snapshot in snapshots for topic in snapshot.unhandled):
+        previous = merged.get(topic.topic, replace(topic, groups=0))
+        merged[topic.topic] = replace(
+            topic, groups=previous.groups + topic.groups, since=min(previous.since, topic.since)
         )
-    return tuple(sorted(found.values(), key=lambda topic: -topic.groups)[:MAX_UNHANDLED_TOPICS])
+    return tuple(sorted(merged.values(), key=lambda topic: -topic.groups)[:MAX_UNHANDLED_TOPICS])

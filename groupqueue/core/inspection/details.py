@@ -1,4 +1,4 @@
-"""What is shown of single groups, messages and dead letters, as named values?"""
+"""Detailed views of individual groups, messages and dead letters."""
 
 from __future__ import annotations
 
@@ -36,11 +36,19 @@ MILLISECOND = datetime.timedelta(milliseconds=1)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredMessage:
-    """One message as it is stored in the queue."""
+    """A message as stored in the queue.
+
+    Attributes:
+        id: The message's id.
+        topic: The topic, or an empty string if the body cannot be decoded.
+        payload: The decoded payload.
+        headers: Metadata published with the message.
+        published_at: When the message was published.
+        size_bytes: Size of the encoded body.
+    """
 
     id: str
     topic: str
-    """Empty when the stored bytes cannot be decoded."""
     payload: Any = field(repr=False)
     headers: Mapping[str, Any] = field(repr=False)
     published_at: datetime.datetime
@@ -48,20 +56,40 @@ class StoredMessage:
 
 
 class Peeked(NamedTuple):
-    """A page of a group's messages."""
+    """A page of a group's messages, returned by `Queue.peek()`.
+
+    Attributes:
+        depth: Total number of messages in the group.
+        messages: The messages on this page, in delivery order.
+    """
 
     depth: int
-    """How many messages the group has in all."""
     messages: tuple[StoredMessage, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadLetter:
-    """A message that was set aside, with its reason, error and counters."""
+    """A message that was removed from its group without being handled successfully.
+
+    Attributes:
+        entry: The entry id, used to redrive or drop it. Starts with the time, in epoch
+            milliseconds, at which it was added to its shard. Ends with `@<shard>` on sharded
+            queues.
+        group: The group that the message belonged to.
+        tier: The group's priority tier at the time.
+        reason: Why it was dead-lettered, such as "max_attempts".
+        error: The last error message.
+        deliveries: Number of times it was delivered.
+        failures: Number of failed attempts.
+        died_at: When it was dead-lettered.
+        message: The original message.
+        traceback: The end of the last traceback. Empty if no exception was raised or the queue
+            already had too many dead letters.
+        redriven: Number of times it has been redriven.
+        first_died_at: When it was first dead-lettered, or None if it has never been redriven.
+    """
 
     entry: str
-    """The entry id, by which it can be redriven or dropped. It begins with the epoch ms at which
-    the message was set aside, or came to its shard. With several shards it ends with "@<shard>"."""
     group: str
     tier: int
     reason: str
@@ -71,99 +99,124 @@ class DeadLetter:
     died_at: datetime.datetime
     message: StoredMessage
     traceback: str = field(default="", repr=False)
-    """The end of the traceback; empty if no code has raised anything, and for very many letters."""
     redriven: int = 0
-    """How often it was put back before."""
     first_died_at: datetime.datetime | None = None
-    """When it was set aside for the first time, if it was redriven since."""
 
     @property
     def entered_at(self) -> datetime.datetime:
-        """When it got its entry id: later than `died_at` if it has come from another shard."""
+        """When the entry id was assigned. Later than `died_at` if resharding moved the entry."""
         return from_epoch_ms(entry_sort_key(self.entry)[0])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scheduled:
-    """A message that is not due yet."""
+    """A message that is not due yet.
+
+    Attributes:
+        id: The message's id.
+        group: The message's group.
+        due_at: When the message becomes due.
+        is_held: Whether it was published with `hold`, and so already has a position in its group.
+        message: The message, or None if `is_held`. Use `Queue.peek()` to read a held message.
+    """
 
     id: str
     group: str
     due_at: datetime.datetime
     is_held: bool
-    """Whether it was published with `hold`: it is in its group already, which waits for it."""
     message: StoredMessage | None
-    """None if it was published with `hold`: `peek` shows it in its group."""
 
 
 class Agenda(NamedTuple):
-    """A page of the scheduled messages."""
+    """A page of scheduled messages.
+
+    Attributes:
+        total: Total number of scheduled messages in the queue.
+        messages: The messages on this page, ordered by due time.
+    """
 
     total: int
-    """How many there are in all."""
     messages: tuple[Scheduled, ...]
 
 
 class Letters(NamedTuple):
-    """A page of the dead letters."""
+    """A page of dead letters, returned by `Queue.dead_letters()`.
+
+    Attributes:
+        total: Total number of dead letters in the queue, regardless of the filter.
+        letters: The dead letters on this page, newest first.
+    """
 
     total: int
-    """How many there are in all."""
     letters: tuple[DeadLetter, ...]
 
     @property
     def until(self) -> datetime.datetime | None:
-        """The moment behind the newest of them, for a filter that leaves out what dies later."""
+        """A value for `LetterFilter.until` that excludes dead letters newer than this page."""
         newest = max((letter.entered_at for letter in self.letters), default=None)
         return newest and newest + MILLISECOND
 
 
-def contains_text(text: str, part: str | None) -> bool:
-    """Say whether a text has a part, in any case, and with spaces for line ends as tables have."""
-    return part is None or _searched(part) in _searched(text)
+def contains_text(text: str, substring: str | None) -> bool:
+    """Return whether text contains a substring, ignoring case and differences in whitespace."""
+    return substring is None or _normalize(substring) in _normalize(text)
 
 
-def _searched(text: str) -> str:
+def _normalize(text: str) -> str:
     return " ".join(text.split()).casefold()
 
 
-def validate_filter_type(wanted: object, kind: type) -> None:
-    """Raise InvalidArgument for anything but a filter of this kind."""
-    if not isinstance(wanted, kind):
-        example = f"{kind.__name__}(topic='orders.paid')"
-        raise InvalidArgument(f"select by a filter such as {example}, not by {wanted!r}")
+def validate_filter_type(selection: object, filter_class: type) -> None:
+    """Raise InvalidArgument unless `selection` is an instance of `filter_class`."""
+    if not isinstance(selection, filter_class):
+        example = f"{filter_class.__name__}(topic='orders.paid')"
+        raise InvalidArgument(f"expected a filter such as {example}, got {selection!r}")
 
 
-def validate_filter_fields(wanted: object) -> None:
-    """Raise InvalidArgument for a field that a filter cannot go by."""
+def validate_filter_fields(selection: object) -> None:
+    """Raise InvalidArgument if a filter has an invalid field."""
     for name in ("group", "topic", "reason", "error", "error_kind", "upto"):
-        value = getattr(wanted, name, None)
+        value = getattr(selection, name, None)
         if value is not None:
             validate_string(value, name)
-        if name == "error" and value is not None and not value.strip():  # It is in every error.
-            raise InvalidArgument("error must not be empty: leave it out to select all")
+        if name == "error" and value is not None and not value.strip():  # Would match everything.
+            raise InvalidArgument("error must not be empty; omit it to match any error")
     for name in ("since", "until"):
-        value = getattr(wanted, name)
+        value = getattr(selection, name)
         if value is not None and getattr(value, "tzinfo", None) is None:
-            raise InvalidArgument(f"{name} must be an aware datetime, not {value!r}")
+            raise InvalidArgument(f"{name} must be an aware datetime, got {value!r}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LetterFilter:
-    """Selects dead letters; a field that is left out selects all."""
+    """Criteria for selecting dead letters. An empty filter matches all of them.
+
+    Attributes:
+        entries: Entry ids to match.
+        group: Exact group name.
+        topic: Exact topic.
+        reason: Exact reason, such as "max_attempts".
+        error: Case-insensitive substring of the error message.
+        since: Match messages dead-lettered at or after this aware datetime.
+        until: Match messages dead-lettered before this aware datetime.
+        upto: A cutoff from `Queue.newest_entries()`. Excludes later dead letters.
+
+    Raises:
+        InvalidArgument: If a field has the wrong type, `error` is blank or a datetime is naive.
+
+    Example::
+
+        get_queue().redrive(LetterFilter(topic="orders.paid", error="timeout"))
+    """
 
     entries: Collection[str] = ()
     group: str | None = None
     topic: str | None = None
     reason: str | None = None
     error: str | None = None
-    """A part of the error's text, in any case."""
     since: datetime.datetime | None = None
-    """Set aside at or after this moment; aware."""
     until: datetime.datetime | None = None
-    """Set aside before this moment; aware."""
     upto: str | None = None
-    """No later than these entry ids, one for each shard, as `Queue.newest_entries` returns them."""
 
     def __post_init__(self) -> None:
         validate_filter_fields(self)
@@ -171,19 +224,22 @@ class LetterFilter:
             parse_cutoff(self.upto)
 
     def refuse_bare_entries(self, shards: int) -> None:
-        """Raise InvalidArgument for an entry id that several shards may have."""
+        """Raise InvalidArgument if the queue is sharded and an entry id has no shard suffix."""
         for entry in self.entries if shards > 1 else ():
             if split_entry(entry)[1] == entry:
                 raise InvalidArgument(
-                    f"the queue has {shards} shards, so an entry id names one, as {entry}@0 does"
+                    f"the queue has {shards} shards, so entry ids need a shard suffix, such as"
+                    f" {entry}@0"
                 )
 
     def in_shard(self, shard: int) -> LetterFilter:
-        """Return the filter for one shard, with entry ids as that shard has them."""
-        own = [entry for named, entry in map(split_entry, self.entries) if named == shard]
+        """Return a copy for one shard, with that shard's local entry ids."""
+        local_ids = [
+            entry for entry_shard, entry in map(split_entry, self.entries) if entry_shard == shard
+        ]
         return replace(
             self,
-            entries=(own or [NO_ENTRY]) if self.entries else (),
+            entries=(local_ids or [NO_ENTRY]) if self.entries else (),
             upto=self.upto and parse_cutoff(self.upto).get(shard, NO_ENTRY),
         )
 
@@ -209,21 +265,21 @@ class LetterFilter:
         )
 
     def before(self, moment_: datetime.datetime | None) -> LetterFilter:
-        """Return the same filter, but without what was set aside at or after a moment."""
+        """Return a copy that excludes messages dead-lettered at or after the given time."""
         return replace(self, until=min(filter(None, (self.until, moment_)), default=None))
 
     @property
     def is_about_time(self) -> bool:
-        """Whether it selects by time alone."""
+        """Whether the filter has no criteria other than time."""
         return not self.entries and {self.group, self.topic, self.reason, self.error} == {None}
 
     def stretches(self, *, newest_first: bool) -> list[tuple[str, str]]:
-        """Return the first and last entry id of each stretch to read, in reading order."""
+        """Return the (first, last) entry id ranges to scan, in reading order."""
         if self.entries:
             entries = sorted(set(self.entries), key=entry_sort_key, reverse=newest_first)
             return [(entry, entry) for entry in entries]
-        oldest = "-" if self.since is None else f"{_milliseconds(self.since)}-0"
-        newest = (self.upto or "+") if self.until is None else _before(self.until)
+        oldest = "-" if self.since is None else f"{_to_epoch_ms(self.since)}-0"
+        newest = (self.upto or "+") if self.until is None else _exclusive_end(self.until)
         return [(newest, oldest) if newest_first else (oldest, newest)]
 
 
@@ -232,136 +288,163 @@ ALL_DEAD_LETTERS = LetterFilter()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Explanation:
-    """A group's state and the reason for it."""
+    """A group's state and the reason for it, returned by `Queue.explain()`.
+
+    Attributes:
+        group: The group's details.
+        state: As in `GroupView`, or "empty" if the group has no messages and is neither paused nor
+            halted.
+        reason: A human-readable explanation of the state.
+        groups_ahead: Number of due groups, in any tier, that have waited longer. 0 unless the group
+            is due.
+        groups_above: Number of due groups in higher tiers. 0 unless the group is due.
+        leased_since: When the current lease began, if there is one.
+        holder: The lease holder's `WorkerView.fields`. Empty if the group isn't leased.
+        stopped_since: When the queue was stopped, or None if it is running.
+        stopped_reason: The reason given for stopping the queue.
+        failed_at: When the head last failed, or None if no failure details were recorded.
+        traceback: The end of that failure's traceback.
+        abandoned: Workers still handling a delivery whose lease has ended, for example after
+            `Queue.release()`. Their results will be rejected. `running` lists only that delivery.
+        shard: The group's shard, or None if the queue isn't sharded.
+    """
 
     group: GroupView
     state: GroupState | Literal["empty"]
-    """The group's state; "empty" if it has no messages and is neither paused nor halted."""
     reason: str
-    """The reason for the state, in one sentence."""
     groups_ahead: int
-    """Due groups that have waited longer, in all tiers; 0 unless the group is due."""
     groups_above: int
-    """Due groups in higher tiers; 0 unless the group is due."""
     leased_since: datetime.datetime | None
     holder: Mapping[str, str]
-    """How the worker with the lease describes itself: host, pid, name…; empty without a lease."""
     stopped_since: datetime.datetime | None
-    """Since when the whole queue is stopped; None while it is not."""
     stopped_reason: str
     failed_at: datetime.datetime | None = None
-    """When the head failed last; None if it has not, or no worker has told more than the error."""
     traceback: str = field(default="", repr=False)
-    """The end of the traceback of that failure."""
     abandoned: tuple[WorkerView, ...] = ()
-    """Workers that are still at a delivery whose lease has ended, as after `release`: its result is
-    to be refused. `running` has that delivery alone."""
     shard: int | None = None
-    """The shard that has the group; None if the queue has only one."""
 
 
 def peek_decoder(codec: Codec) -> Callable[[Any], Peeked]:
-    """Return the decoder of a `peek` reply."""
+    """Return a decoder for `peek` replies."""
     return lambda reply: Peeked(
         reply[0], tuple(decode_message(element, codec) for element in reply[1])
     )
 
 
 def dead_letters_decoder(codec: Codec) -> Callable[[Any], Letters]:
-    """Return the decoder of a `letters` reply."""
+    """Return a decoder for `letters` replies."""
     return lambda reply: Letters(
-        reply[0], tuple(_dead_letter(entry, pairs, codec) for entry, pairs in reply[1])
+        reply[0], tuple(_decode_dead_letter(entry, pairs, codec) for entry, pairs in reply[1])
     )
 
 
 def agenda_decoder(codec: Codec) -> Callable[[Any], Agenda]:
-    """Return the decoder of an `agenda` reply."""
-    return lambda reply: Agenda(reply[0], tuple(_scheduled(row, codec) for row in reply[1]))
+    """Return a decoder for `agenda` replies."""
+    return lambda reply: Agenda(reply[0], tuple(_decode_scheduled(row, codec) for row in reply[1]))
 
 
 def decode_explanation(reply: Any, shard: int | None = None, registry: Any = None) -> Explanation:
-    """Decode an `explain` reply; `registry` is that of shard 0, which hears every heartbeat."""
-    told = pairs_to_dict(reply)
-    now_ms, queue_free_us = told["now_ms"], told["queue_free_us"]
-    view = decode_group(told["group"], now_ms)
-    workers = {each.id: each for each in (decode_worker(row, now_ms) for row in told["at_it"])}
+    """Decode an `explain` reply. `registry` is the reply of shard 0, which has all heartbeats."""
+    fields = pairs_to_dict(reply)
+    now_ms, queue_free_us = fields["now_ms"], fields["queue_free_us"]
+    view = decode_group(fields["group"], now_ms)
+    workers = {
+        worker.id: worker for worker in (decode_worker(row, now_ms) for row in fields["at_it"])
+    }
     if registry:
-        heard = pairs_to_dict(registry)
-        silent = heartbeat_age_seconds(heard["heard_ms"], heard["now_ms"])
-        view, told["holder"] = replace(view, holder_silent_seconds=silent), heard["holder"]
-        # Only the holder keeps the group's shard up to date, and is judged by its exact clock.
-        workers = {name: each for name, each in workers.items() if name == view.holder}
-        workers |= {each.id: each for each in _by_clock(heard, now_ms) if each.id != view.holder}
-    details_ms = decode_int(told["details"].partition(b" ")[0])
-    stopped_since, stopped_reason = decode_stop(told["stopped"])
+        registry_fields = pairs_to_dict(registry)
+        heartbeat_age = heartbeat_age_seconds(
+            registry_fields["heard_ms"], registry_fields["now_ms"]
+        )
+        view, fields["holder"] = (
+            replace(view, holder_silent_seconds=heartbeat_age),
+            registry_fields["holder"],
+        )
+        # Only the lease holder keeps its entry on the group's shard current. Prefer that entry,
+        # since its timestamps need no clock adjustment.
+        workers = {name: worker for name, worker in workers.items() if name == view.holder}
+        workers |= {
+            worker.id: worker
+            for worker in _decode_remote_workers(registry_fields, now_ms)
+            if worker.id != view.holder
+        }
+    details_ms = decode_int(fields["details"].partition(b" ")[0])
+    stopped_since, stopped_reason = decode_stop(fields["stopped"])
     reason = describe_state(view)
-    if told["doomed"]:
-        count, _, behind = decode_text(told["doomed"]).partition(" ")
-        reason += f"; {count} of its messages are to be set aside with message {behind}"
+    if fields["doomed"]:
+        count, _, head_id = decode_text(fields["doomed"]).partition(" ")
+        reason += f"; {count} of its messages will be dead-lettered along with message {head_id}"
     if stopped_since is not None:
-        why = f": {stopped_reason}" if stopped_reason else ""
-        what = "all of the queue" if shard is None else "its shard of the queue"
-        reason = f"{reason}; {what} is stopped{why}"
+        suffix = f": {stopped_reason}" if stopped_reason else ""
+        scope = "the queue" if shard is None else "its shard"
+        reason = f"{reason}; {scope} is stopped{suffix}"
     elif view.state == "due" and decode_int(queue_free_us) > now_ms * 1000:
         wait_seconds = int(queue_free_us) / 1_000_000 - now_ms / 1000
-        reason += f"; the queue's rate lets no message go for another {wait_seconds:.1f} seconds"
-    abandoned = tuple(_abandoned(workers.values(), view, details_ms))
+        reason += (
+            f"; the queue's rate limit blocks deliveries for another {wait_seconds:.1f} seconds"
+        )
+    abandoned = tuple(_find_abandoned(workers.values(), view, details_ms))
     reason += "".join(map(describe_abandoned_delivery, abandoned))
     return Explanation(
         group=view,
-        state=_state(view),
+        state=_get_state(view),
         reason=reason,
-        groups_ahead=told["ahead"],
-        groups_above=told["above"],
-        # A fencing token is the server's clock in µs when the group was claimed, or a little more.
+        groups_ahead=fields["ahead"],
+        groups_above=fields["above"],
+        # A fencing token is approximately the server time of the claim, in microseconds.
         leased_since=None if view.token is None else from_epoch_ms(view.token // 1000),
-        holder={name: decode_text(value) for name, value in pairs_to_dict(told["holder"]).items()},
+        holder={
+            name: decode_text(value) for name, value in pairs_to_dict(fields["holder"]).items()
+        },
         stopped_since=stopped_since,
         stopped_reason=stopped_reason,
         failed_at=from_epoch_ms(details_ms) if details_ms else None,
-        traceback=decode_text(told["details"].partition(b"\n")[2]),
+        traceback=decode_text(fields["details"].partition(b"\n")[2]),
         abandoned=abandoned,
         shard=shard,
     )
 
 
-def _by_clock(told: Mapping[str, Any], now_ms: int) -> Iterator[WorkerView]:
-    """Decode the workers of a reply, with their moments by the clock of another shard."""
-    ahead = (now_ms - told["now_ms"]) * MILLISECOND
-    for worker in (decode_worker(row, told["now_ms"]) for row in told["at_it"]):
-        running = tuple(replace(each, since=each.since + ahead) for each in worker.running)
-        yield replace(worker, seen_at=worker.seen_at + ahead, running=running)
+def _decode_remote_workers(fields: Mapping[str, Any], now_ms: int) -> Iterator[WorkerView]:
+    """Decode workers from another shard's reply, adjusting timestamps to this shard's clock."""
+    clock_offset = (now_ms - fields["now_ms"]) * MILLISECOND
+    for worker in (decode_worker(row, fields["now_ms"]) for row in fields["at_it"]):
+        running = tuple(
+            replace(delivery, since=delivery.since + clock_offset) for delivery in worker.running
+        )
+        yield replace(worker, seen_at=worker.seen_at + clock_offset, running=running)
 
 
-def _abandoned(
+def _find_abandoned(
     workers: Iterable[WorkerView], view: GroupView, failed_ms: int
 ) -> Iterator[WorkerView]:
-    """Find workers that are at a delivery from before the group was claimed or due again."""
+    """Yield workers still running a delivery that predates the group's latest state change."""
     ended_at = [from_epoch_ms(view.token // 1000)] if view.token else [from_epoch_ms(failed_ms)]
     if view.state == "due" and view.due_at:
         ended_at.append(view.due_at)
     for worker in workers:
         running = tuple(
-            each
-            for each in worker.running
-            # Its clock and the server's may differ a little in how long that is.
-            if each.group == view.group
-            and each.since + 0.001 * (worker.seen_at - each.since) + MILLISECOND < max(ended_at)
+            delivery
+            for delivery in worker.running
+            # Allow for drift between the worker's clock and the server's.
+            if delivery.group == view.group
+            and delivery.since + 0.001 * (worker.seen_at - delivery.since) + MILLISECOND
+            < max(ended_at)
         )
-        # What it said before that moment may have ended with it.
+        # An older heartbeat may describe a delivery that has since finished.
         if running and not view.width and worker.seen_at >= max(ended_at):
             yield replace(worker, running=running)
 
 
 def decode_message(element: bytes, codec: Codec) -> StoredMessage:
-    """Decode an element of a group's list; bytes that cannot be decoded have no topic."""
-    identifier, published_ms, _, body = split_element(element)
+    """Decode an element of a group's list. A corrupt message gets an empty topic."""
+    message_id, published_ms, _, body = split_element(element)
     try:
         content = codec.decode(body)
     except CorruptMessage:
         content = Content("", None, {})
     return StoredMessage(
-        id=identifier,
+        id=message_id,
         topic=content.topic,
         payload=content.payload,
         headers=content.headers,
@@ -370,34 +453,34 @@ def decode_message(element: bytes, codec: Codec) -> StoredMessage:
     )
 
 
-def _scheduled(row: list[bytes], codec: Codec) -> Scheduled:
-    identifier, due, noted = row
-    is_held = noted.startswith(b"H")
-    # What another program wrote is shown as a message that cannot be decoded.
-    ends_at = 10 + (int(noted[6:10]) if noted[6:10].isdigit() else 0)
+def _decode_scheduled(row: list[bytes], codec: Codec) -> Scheduled:
+    message_id, due, record = row
+    is_held = record.startswith(b"H")
+    # A malformed record is shown as a corrupt message.
+    group_end = 10 + (int(record[6:10]) if record[6:10].isdigit() else 0)
     return Scheduled(
-        id=decode_text(identifier),
-        group=(noted[1:] if is_held else noted[10:ends_at]).decode(errors="surrogateescape"),
+        id=decode_text(message_id),
+        group=(record[1:] if is_held else record[10:group_end]).decode(errors="surrogateescape"),
         due_at=from_epoch_ms(float(due)),
         is_held=is_held,
-        message=None if is_held else decode_message(noted[ends_at:], codec),
+        message=None if is_held else decode_message(record[group_end:], codec),
     )
 
 
-def _dead_letter(entry: bytes, pairs: list[bytes], codec: Codec) -> DeadLetter:
-    # Another program may have written the entry: a missing field is shown empty.
+def _decode_dead_letter(entry: bytes, pairs: list[bytes], codec: Codec) -> DeadLetter:
+    # Tolerate missing fields, since another client may have written the entry.
     fields = dict(zip(pairs[::2], pairs[1::2], strict=True))
-    identifier = decode_text(entry)
+    entry_id = decode_text(entry)
     redriven, _, first_ms = fields.get(b"redriven", b"").partition(b" ")
     return DeadLetter(
-        entry=identifier,
+        entry=entry_id,
         group=fields.get(b"group", b"").decode(errors="surrogateescape"),
         tier=decode_int(fields.get(b"tier")),
         reason=decode_text(fields.get(b"reason", b"")),
         error=decode_text(fields.get(b"error", b"")),
         deliveries=decode_int(fields.get(b"deliveries")),
         failures=decode_int(fields.get(b"failures")),
-        died_at=from_epoch_ms(decode_int(fields.get(b"died")) or entry_sort_key(identifier)[0]),
+        died_at=from_epoch_ms(decode_int(fields.get(b"died")) or entry_sort_key(entry_id)[0]),
         message=decode_message(fields.get(b"element", b""), codec),
         traceback=decode_text(fields.get(b"traceback", b"")),
         redriven=decode_int(redriven),
@@ -405,17 +488,17 @@ def _dead_letter(entry: bytes, pairs: list[bytes], codec: Codec) -> DeadLetter:
     )
 
 
-def _before(until: datetime.datetime) -> str:
-    """Return the end of a stretch that ends before a moment; no entry id is below 0-0."""
-    milliseconds = _milliseconds(until)
+def _exclusive_end(until: datetime.datetime) -> str:
+    """Return an XRANGE bound that excludes `until`. Redis rejects an exclusive end of 0-0."""
+    milliseconds = _to_epoch_ms(until)
     return f"({milliseconds}-0" if milliseconds else "0-0"
 
 
-def _milliseconds(when: datetime.datetime) -> int:
+def _to_epoch_ms(when: datetime.datetime) -> int:
     return max(0, math.ceil(when.timestamp() * 1000))
 
 
-def _state(view: GroupView) -> GroupState | Literal["empty"]:
+def _get_state(view: GroupView) -> GroupState | Literal["empty"]:
     if view.held_since is not None:
         return view.state
     if view.in_flight:

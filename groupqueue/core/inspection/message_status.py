@@ -1,4 +1,4 @@
-"""What has become of messages that an operator sent on their way again?"""
+"""Look up the status of resumed or redriven messages."""
 
 from __future__ import annotations
 
@@ -17,12 +17,16 @@ MAX_DEAD_LETTERS_SCANNED = 500
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessageStatus:
-    """What has become of a message."""
+    """The current status of a message.
+
+    Attributes:
+        state: "waiting", "trying" (being handled), "retried" (waiting for a retry), "halted",
+            "dead" or "handled" (no longer in the queue).
+        error: The last error message, if any.
+    """
 
     state: Literal["waiting", "trying", "retried", "halted", "dead", "handled"]
-    """retried: it has failed and is tried again later. handled: it has left the queue."""
     error: str = ""
-    """Its last error, if it had one."""
 
 
 HANDLED = MessageStatus(state="handled")
@@ -31,89 +35,94 @@ HANDLED = MessageStatus(state="handled")
 def read_statuses(
     prefix: str, messages: Sequence[tuple[str, str]]
 ) -> Flow[tuple[MessageStatus, ...]]:
-    """Tell what has become of messages, given by group and id.
+    """Read the status of messages given as (group, id) pairs.
 
-    Those that are in no group any more are looked for among the newest 500 dead letters.
+    Messages that have left their group are looked up in the newest 500 dead letters.
     """
-    fates = yield from read_queued_statuses(prefix, messages)
-    ids = [identifier for _, identifier in messages]
-    gone = {identifier for identifier, fate in zip(ids, fates, strict=True) if fate is None}
-    died: dict[str, MessageStatus] = {}
-    if gone:
-        died = (yield from scan_dead_letters(prefix, gone, most=MAX_DEAD_LETTERS_SCANNED)).fates
+    statuses = yield from read_queued_statuses(prefix, messages)
+    ids = [message_id for _, message_id in messages]
+    missing = {
+        message_id for message_id, status in zip(ids, statuses, strict=True) if status is None
+    }
+    dead: dict[str, MessageStatus] = {}
+    if missing:
+        dead = (
+            yield from scan_dead_letters(prefix, missing, limit=MAX_DEAD_LETTERS_SCANNED)
+        ).statuses
     return tuple(
-        fate or died.get(identifier, HANDLED) for identifier, fate in zip(ids, fates, strict=True)
+        status or dead.get(message_id, HANDLED)
+        for message_id, status in zip(ids, statuses, strict=True)
     )
 
 
 def read_queued_statuses(
     prefix: str, messages: Sequence[tuple[str, str]]
 ) -> Flow[list[MessageStatus | None]]:
-    """Tell what groups know of their messages; None of those that they do not have."""
-    fates: list[MessageStatus | None] = []
-    while len(fates) < len(messages):
-        asked = messages[len(fates) : len(fates) + calls.MAX_FOLLOWED_PER_CALL]
-        fates += yield calls.follow(prefix, asked, _decode_fates)
-    return fates
+    """Read the status of each message, or None if it is no longer in its group."""
+    statuses: list[MessageStatus | None] = []
+    while len(statuses) < len(messages):
+        batch = messages[len(statuses) : len(statuses) + calls.MAX_FOLLOWED_PER_CALL]
+        statuses += yield calls.follow(prefix, batch, _decode_statuses)
+    return statuses
 
 
 class DeadLetterScan(NamedTuple):
-    """Which messages are dead letters, as far as they were asked for."""
+    """The requested messages that were found among the dead letters."""
 
-    fates: dict[str, MessageStatus]
+    statuses: dict[str, MessageStatus]
     newest: str
-    """The entry id of the newest dead letter; that from which on they were read, if none is."""
+    """The newest entry id seen, to pass as `after` in the next scan."""
 
 
 def scan_dead_letters(
-    prefix: str, wanted: Collection[str], *, after: str = "", most: float = float("inf")
+    prefix: str, message_ids: Collection[str], *, after: str = "", limit: float = float("inf")
 ) -> Flow[DeadLetterScan]:
-    """Look for messages among the dead letters behind an entry, from the newest on."""
-    fates: dict[str, MessageStatus] = {}
+    """Search the dead letters newer than `after` for message ids, newest first."""
+    statuses: dict[str, MessageStatus] = {}
     start, newest, count = "+", after, 0
-    while start and count < most and len(fates) < len(wanted):
-        page: list[_Death] = yield calls.letters(
+    while start and count < limit and len(statuses) < len(message_ids):
+        page: list[_DeadLetterRow] = yield calls.letters(
             prefix,
             start,
             f"({after}" if after else "-",
             PAGE_SIZE,
             newest_first=True,
-            decode=_decode_deaths,
+            decode=_decode_dead_letters,
         )
         if page and not count:
             newest = page[0].entry
         count += len(page)
-        fates |= {death.id: death.fate for death in page if death.id in wanted}
+        statuses |= {row.id: row.status for row in page if row.id in message_ids}
         start = f"({page[-1].entry}" if len(page) == PAGE_SIZE else ""
-    return DeadLetterScan(fates, newest)
+    return DeadLetterScan(statuses, newest)
 
 
-class _Death(NamedTuple):
+class _DeadLetterRow(NamedTuple):
     entry: str
     id: str
-    fate: MessageStatus
+    status: MessageStatus
 
 
-def _decode_fates(reply: Any) -> list[MessageStatus | None]:
+def _decode_statuses(reply: Any) -> list[MessageStatus | None]:
     return [
         None
-        if word == b"gone"
-        else MessageStatus(state=decode_text(word), error=decode_text(error))  # type: ignore[arg-type]
-        for word, error in reply
+        if state == b"gone"
+        else MessageStatus(state=decode_text(state), error=decode_text(error))  # type: ignore[arg-type]
+        for state, error in reply
     ]
 
 
-def _decode_deaths(reply: Any) -> list[_Death]:
-    found = []
+def _decode_dead_letters(reply: Any) -> list[_DeadLetterRow]:
+    rows = []
     for entry, pairs in reply[1]:
         fields = calls.pairs_to_dict(pairs)
         error = fields.get("error") or fields.get("reason", b"")
-        identifier = split_element(fields.get("element", b""))[0]
-        found.append(
-            _Death(
+        message_id = split_element(fields.get("element", b""))[0]
+        rows.append(
+            _DeadLetterRow(
                 decode_text(entry),
-                identifier,
+                message_id,
                 MessageStatus(state="dead", error=decode_text(error)),
             )
         )
-    return found
+    return rows

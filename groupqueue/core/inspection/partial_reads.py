@@ -15,26 +15,26 @@ SkippedShards = dict[int, ServerUnavailable]
 
 
 def read_shards(
-    shards: Shards, make: ShardOperation[T], skipped: SkippedShards | None
+    shards: Shards, operation: ShardOperation[T], skipped: SkippedShards | None
 ) -> Flow[dict[int, T]]:
     """Return each shard's result by shard number.
 
     Args:
         shards: The queue's shards.
-        make: Describes the read for one shard.
+        operation: Describes the read for one shard.
         skipped: Collects the unavailable shards. None requires all shards to respond.
 
     Raises:
         ServerUnavailable: If no shard responds, or if one doesn't and `skipped` is None.
     """
     if skipped is None:
-        return dict(enumerate((yield from shards.each(make))))
+        return dict(enumerate((yield from shards.each(operation))))
     results: dict[int, T] = {}
     shard = 0
     while shard < shards.layout.in_use:  # Any call may update the layout.
         if shard not in skipped:
             try:
-                results[shard] = yield from shards.at(shard, make)
+                results[shard] = yield from shards.at(shard, operation)
             except ServerUnavailable as error:
                 skipped[shard] = error
         shard += 1

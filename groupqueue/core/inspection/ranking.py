@@ -1,4 +1,4 @@
-"""Which groups have the most messages, or have waited or been held the longest, call by call?"""
+"""Rank groups by backlog, wait time or time spent paused or halted."""
 
 from __future__ import annotations
 
@@ -16,80 +16,84 @@ from groupqueue.exceptions import InvalidArgument
 Order = Literal["messages", "waiting", "held"]
 
 MAX_CALLS = 4
-# So many hold the server up for 10 to 40 ms.
+# A page of this size blocks the server for 10 to 40 ms.
 NAMES_PER_CALL = 10_000
 MAX_RANKED = 5000
 
 
 class RankedGroups(NamedTuple):
-    """A page of groups in an order."""
+    """A page of ranked groups.
+
+    Attributes:
+        total: Total number of groups. Each started message of a concurrent group counts as one.
+        cursor: Cursor for the next page. Empty on the last page and after 5,000 groups.
+        groups: The groups on this page, in ranking order.
+        is_complete: Whether all groups were compared.
+    """
 
     total: int
-    """How many groups there are in all; each started message of a wide group counts."""
     cursor: str
-    """With this the next page can be read; empty after the last one, and after 5,000 groups."""
     groups: tuple[GroupView, ...]
     is_complete: bool
-    """Whether all groups were compared."""
 
 
 def rank_groups(
     shards: Shards, order: Order, cursor: str, limit: int, skipped: SkippedShards | None = None
 ) -> Flow[RankedGroups]:
-    """Read a page of groups in an order, in 5 calls per shard at most.
+    """Read a page of ranked groups, using at most five calls per shard.
 
-    Of more than 40,000 groups, some are not compared; none of those with the most messages, if they
-    have hundreds.
+    About 40,000 groups are compared at most. Groups with hundreds of messages are always included
+    when ranking by backlog.
     """
-    start = _checked_start(order, cursor)
-    upto = min(start + limit, MAX_RANKED)
-    parts = yield from read_shards(
-        shards, lambda prefix: _rank(prefix, order, upto + 1, shards.layout.in_use), skipped
+    start = _parse_offset(order, cursor)
+    end = min(start + limit, MAX_RANKED)
+    rankings = yield from read_shards(
+        shards, lambda prefix: _rank_shard(prefix, order, end + 1, shards.layout.in_use), skipped
     )
-    numbers = {
-        (shard, name): number
-        for shard, part in parts.items()
-        for name, number in part.numbers.items()
+    scores = {
+        (shard, name): score
+        for shard, ranking in rankings.items()
+        for name, score in ranking.scores.items()
     }
-    page = sorted(numbers, key=lambda which: -numbers[which])[start:upto]
+    page = sorted(scores, key=lambda key: -scores[key])[start:end]
     views: dict[tuple[int, str], tuple[GroupView, ...]] = {}
     for shard in {shard for shard, _ in page}:
-        names = [name for its, name in page if its == shard]
+        names = [name for group_shard, name in page if group_shard == shard]
         now_ms, rows = yield from shards.at(shard, partial(calls.describe, groups=names))
         for name, row in zip(names, rows, strict=True):
             views[shard, name] = decode_existing_groups([row], now_ms)
     return RankedGroups(
-        sum(part.total for part in parts.values()),
-        str(upto) if len(numbers) > upto < MAX_RANKED else "",
-        tuple(view for which in page for view in views[which]),
-        all(part.is_complete for part in parts.values()),
+        sum(ranking.total for ranking in rankings.values()),
+        str(end) if len(scores) > end < MAX_RANKED else "",
+        tuple(view for key in page for view in views[key]),
+        all(ranking.is_complete for ranking in rankings.values()),
     )
 
 
-class _Ranks(NamedTuple):
+class _ShardRanking(NamedTuple):
     total: int
-    numbers: dict[str, int]
+    scores: dict[str, int]
     is_complete: bool
 
 
-def _rank(prefix: str, order: Order, most: int, shards: int) -> Flow[_Ranks]:
-    """Find the first groups of a shard, among its share of those that are compared."""
-    numbers: dict[str, int] = {}
-    following, total = b"0", 0
+def _rank_shard(prefix: str, order: Order, limit: int, shards: int) -> Flow[_ShardRanking]:
+    """Find a shard's top groups, within its share of the scan budget."""
+    scores: dict[str, int] = {}
+    cursor, total = b"0", 0
     count = min(NAMES_PER_CALL, math.ceil(MAX_CALLS * NAMES_PER_CALL / shards))
     for _ in range(math.ceil(MAX_CALLS / shards)):
-        page: Any = yield calls.rank(prefix, order, following.decode(), count, most)
-        total, following, _, found = page
-        names = (name.decode(errors="surrogateescape") for name in found[::2])
-        numbers |= zip(names, map(int, found[1::2]), strict=True)
-        if following == b"0":
+        page: Any = yield calls.rank(prefix, order, cursor.decode(), count, limit)
+        total, cursor, _, pairs = page
+        names = (name.decode(errors="surrogateescape") for name in pairs[::2])
+        scores |= zip(names, map(int, pairs[1::2]), strict=True)
+        if cursor == b"0":
             break
-    return _Ranks(total, numbers, following == b"0")
+    return _ShardRanking(total, scores, cursor == b"0")
 
 
-def _checked_start(order: object, cursor: str) -> int:
+def _parse_offset(order: object, cursor: str) -> int:
     if order not in ("messages", "waiting", "held"):
-        raise InvalidArgument(f"order={order!r}: it is 'messages', 'waiting' or 'held'")
+        raise InvalidArgument(f"order must be 'messages', 'waiting' or 'held', got {order!r}")
     if cursor and not (cursor.isascii() and cursor.isdecimal() and int(cursor) < MAX_RANKED):
-        raise InvalidArgument(f"{cursor!r} is no cursor of an earlier page")
+        raise InvalidArgument(f"cursor must come from a previous page, got {cursor!r}")
     return int(cursor or 0)

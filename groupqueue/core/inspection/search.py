@@ -1,4 +1,4 @@
-"""How is a group found by a part of its name, and a message by its id, call by call?"""
+"""Search for groups by name and for messages by id."""
 
 from __future__ import annotations
 
@@ -19,231 +19,245 @@ from groupqueue.core.router import Shards
 LocationKind = Literal["head", "waiting", "started", "scheduled", "dead"]
 
 MAX_CALLS = 8
-# So many hold the server up for about 10 ms. It compares names by itself, but to find a message it
-# has to read a list per group.
+# Pages of these sizes block the server for about 10 ms. Redis matches names natively, but finding a
+# message means reading one list per group.
 NAMES_PER_CALL = 20_000
-FIRST_PAGE_SIZE = 2000  # as all may match
+FIRST_PAGE_SIZE = 2000  # Smaller, in case every name matches.
 MESSAGES_PER_CALL = 2000
-# Shards share these numbers, so that a search takes about as long as in one.
+# Page sizes are divided between shards so that sharding doesn't slow down a search.
 MIN_PAGE_SIZE = 200
 MAX_SUGGESTIONS = 5
 
-# An id begins with the ms in which it was made, 12 digits; these are from 2004 to 2039.
-_ID = re.compile(r"01[0-9a-f]{6,30}")
-_MOMENT_DIGITS = 12
+# An id starts with a 12-digit hex timestamp. The prefix "01" covers 2004 to 2039.
+_ID_PREFIX = re.compile(r"01[0-9a-f]{6,30}")
+_TIMESTAMP_DIGITS = 12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessageLocation:
-    """Where a message is."""
+    """The location of a message in the queue.
+
+    Attributes:
+        kind: "head", "waiting", "started", "scheduled" or "dead".
+        group: The message's group.
+        id: The message's id.
+        ahead: Number of messages ahead of it in its group.
+        entry: The entry id, if the message is a dead letter.
+    """
 
     kind: LocationKind
     group: str
     id: str
     ahead: int = 0
-    """How many messages of its group are before it."""
     entry: str = ""
-    """The entry id of a dead letter."""
 
 
 class SearchResult(NamedTuple):
-    """What a queue has that goes with a text."""
+    """The groups and messages that match a query, returned by `Queue.find()`.
+
+    Attributes:
+        groups: The exact match, then prefix matches, then substring matches.
+        messages: Messages whose id starts with the query.
+        looked_at: Number of groups scanned: by name, or by message if the query looks like an id.
+        is_complete: Whether these are all the matches.
+    """
 
     groups: tuple[GroupView, ...]
-    """The group of that name, then those that begin with the text, then others that contain it."""
     messages: tuple[MessageLocation, ...]
-    """Messages with that id, or whose ids begin with it."""
     looked_at: int
-    """How many groups were looked at: at their names, or at their messages if it may be an id."""
     is_complete: bool
-    """Whether there cannot be more."""
 
 
 def find_in_queue(
     shards: Shards,
-    wanted: str,
+    query: str,
     limit: int,
-    most_calls: int = MAX_CALLS,
+    max_calls: int = MAX_CALLS,
     skipped: SkippedShards | None = None,
 ) -> Flow[SearchResult]:
-    """Look for groups and messages in all shards, with so many calls for each at most."""
+    """Search all shards for groups and messages, using at most `max_calls` per shard."""
     by_shard = yield from read_shards(
         shards,
-        lambda prefix: find(prefix, wanted, limit, most_calls, shards.layout.in_use),
+        lambda prefix: find(prefix, query, limit, max_calls, shards.layout.in_use),
         skipped,
     )
-    parts = by_shard.values()
-    groups = [view for part in parts for view in part.groups]
+    results = by_shard.values()
+    groups = [view for result in results for view in result.groups]
     messages = [
-        replace(place, entry=with_shard(place.entry, shard, shards.layout.in_use))
-        for shard, part in by_shard.items()
-        for place in part.messages
+        replace(location, entry=with_shard(location.entry, shard, shards.layout.in_use))
+        for shard, result in by_shard.items()
+        for location in result.messages
     ]
-    is_complete = (not skipped and all(part.is_complete for part in parts)) or any(
-        part.is_complete and place.id == wanted for part in parts for place in part.messages
+    is_complete = (not skipped and all(result.is_complete for result in results)) or any(
+        result.is_complete and location.id == query
+        for result in results
+        for location in result.messages
     )
-    looked_at = sum(part.looked_at for part in parts)
-    return _best(
-        SearchResult(tuple(groups), tuple(messages), looked_at, is_complete), wanted, limit
+    scanned = sum(result.looked_at for result in results)
+    return _best_matches(
+        SearchResult(tuple(groups), tuple(messages), scanned, is_complete), query, limit
     )
 
 
 def find(
-    prefix: str, wanted: str, limit: int, most_calls: int = MAX_CALLS, shards: int = 1
+    prefix: str, query: str, limit: int, max_calls: int = MAX_CALLS, shards: int = 1
 ) -> Flow[SearchResult]:
-    """Look for groups and messages in one of so many shards; the result has `limit` of each."""
-    search = _Search(prefix, wanted, limit, most_calls, shards)
-    if search.is_for_messages:
-        # First where a message is likely to be that an operator asks for.
+    """Search one shard for up to `limit` groups and `limit` messages."""
+    search = _Search(prefix, query, limit, max_calls, shards)
+    if search.may_be_message_id:
+        # Start with the most likely locations.
         for source in ("moment", "attempts"):
-            yield from search.look_for_message(source, most_calls=1)
-        if search.messages and len(wanted) == ID_LENGTH:
-            return search.found()
+            yield from search.scan_messages(source, max_calls=1)
+        if search.messages and len(query) == ID_LENGTH:
+            return search.result()
     for source in ("prio", "paused"):
-        yield from search.look_for_groups(source)
-    if search.is_for_messages:
+        yield from search.scan_groups(source)
+    if search.may_be_message_id:
         for source in ("attempts", "moment", "prio"):
-            yield from search.look_for_message(source)
-    return search.found()
+            yield from search.scan_messages(source)
+    return search.result()
 
 
 def find_similar_groups(
     shards: Shards, group: str, skipped: SkippedShards | None = None
 ) -> Flow[tuple[str, ...]]:
-    """Find the names of groups that may have been meant by a name that no group has."""
+    """Suggest existing groups for a name that may be misspelled."""
     third = len(group) // 3
-    # With one slip in the name, there is none in one of these.
-    for part in filter(None, (group, group[:-2], group[-third:], group[:third])):
-        found = yield from find_in_queue(
-            shards, part, calls.MAX_GROUPS_LISTED_PER_CALL, skipped=skipped
+    # If the name has a single typo, at least one of these fragments is correct.
+    for fragment in filter(None, (group, group[:-2], group[-third:], group[:third])):
+        result = yield from find_in_queue(
+            shards, fragment, calls.MAX_GROUPS_LISTED_PER_CALL, skipped=skipped
         )
-        names = {view.group.casefold(): view.group for view in found.groups}
-        if alike := difflib.get_close_matches(group.casefold(), names, MAX_SUGGESTIONS):
-            return tuple(map(names.__getitem__, alike))
+        names = {view.group.casefold(): view.group for view in result.groups}
+        if similar := difflib.get_close_matches(group.casefold(), names, MAX_SUGGESTIONS):
+            return tuple(map(names.__getitem__, similar))
     return ()
 
 
 class _Search:
-    """One search: what it has found, and how far it has looked."""
+    """The results and progress of a search in one shard."""
 
-    def __init__(self, prefix: str, wanted: str, limit: int, most_calls: int, shards: int) -> None:
-        self.is_for_messages = _ID.fullmatch(wanted) is not None
+    def __init__(self, prefix: str, query: str, limit: int, max_calls: int, shards: int) -> None:
+        self.may_be_message_id = _ID_PREFIX.fullmatch(query) is not None
         self.messages: dict[tuple[str, str], MessageLocation] = {}
         self._prefix = prefix
-        self._wanted = wanted
+        self._query = query
         self._limit = limit
         self._shards = shards
         self._groups: dict[str, GroupView] = {}
-        self._calls_left = most_calls
+        self._calls_left = max_calls
         self._names_seen = self._groups_seen = 0
         self._is_complete = True
         self._cursors: dict[str, str] = {}
-        """Where to go on looking for messages; empty at the end of a source."""
+        """The message scan cursor for each source. Empty once the source has been fully scanned."""
 
-    def look_for_groups(self, source: str) -> Flow[None]:
-        """Compare names until as many as are wanted begin with the text."""
-        cursor, seen, count, pattern = "0", 0, FIRST_PAGE_SIZE, b"*" + _pattern(self._wanted)
+    def scan_groups(self, source: str) -> Flow[None]:
+        """Scan group names until there are enough prefix matches."""
+        cursor, seen, count, pattern = "0", 0, FIRST_PAGE_SIZE, b"*" + _prefix_pattern(self._query)
         for _ in range(self._calls_left):
             self._calls_left -= 1
-            now_ms, names, following, left_out, rows = yield calls.find(
+            now_ms, names, next_cursor, omitted, rows = yield calls.find(
                 self._prefix,
                 source,
                 cursor,
                 count,
                 pattern=pattern,
-                text=self._wanted,
+                text=self._query,
                 limit=self._limit,
             )
             cursor, seen, count = (
-                following.decode(),
+                next_cursor.decode(),
                 min(names, seen + count),
-                self._share(NAMES_PER_CALL),
+                self._page_size(NAMES_PER_CALL),
             )
             self._names_seen = max(self._names_seen, seen)
-            self._is_complete = self._is_complete and not left_out
+            self._is_complete = self._is_complete and not omitted
             for view in decode_existing_groups(rows, now_ms):
-                if self._wanted.casefold() in view.group.casefold():
+                if self._query.casefold() in view.group.casefold():
                     self._groups[view.group] = view
             if cursor == "0":
                 return
-            if sum(_begins(group, self._wanted) for group in self._groups) >= self._limit:
+            if sum(_has_prefix(group, self._query) for group in self._groups) >= self._limit:
                 break
             if len(self._groups) >= self._limit:
-                pattern = _pattern(self._wanted)
+                pattern = _prefix_pattern(self._query)
         self._is_complete = False
 
-    def look_for_message(self, source: str, most_calls: int = MAX_CALLS) -> Flow[None]:
-        """Look through a source of messages, or go on where this ended before."""
+    def scan_messages(self, source: str, max_calls: int = MAX_CALLS) -> Flow[None]:
+        """Start or continue scanning a source for the message id."""
         cursor = self._cursors.get(source, "0")
-        since_ms = int(self._wanted[:_MOMENT_DIGITS].ljust(_MOMENT_DIGITS, "0"), 16)
-        for _ in range(min(most_calls, self._calls_left) if cursor else 0):
+        since_ms = int(self._query[:_TIMESTAMP_DIGITS].ljust(_TIMESTAMP_DIGITS, "0"), 16)
+        for _ in range(min(max_calls, self._calls_left) if cursor else 0):
             self._calls_left -= 1
-            following, seen, found = yield calls.locate(
+            next_cursor, seen, rows = yield calls.locate(
                 self._prefix,
                 source,
                 cursor,
-                self._share(MESSAGES_PER_CALL),
-                message_id=self._wanted,
+                self._page_size(MESSAGES_PER_CALL),
+                message_id=self._query,
                 since_ms=since_ms,
             )
             self._groups_seen += seen
-            self.messages |= {(place.id, place.entry): place for place in starmap(_place, found)}
-            cursor = following.decode()
+            self.messages |= {
+                (location.id, location.entry): location
+                for location in starmap(_decode_location, rows)
+            }
+            cursor = next_cursor.decode()
             if cursor == "0":
                 cursor = ""
                 break
         self._cursors[source] = cursor
 
-    def found(self) -> SearchResult:
-        """Return what was found, the best first."""
-        found = SearchResult(
+    def result(self) -> SearchResult:
+        """Return the matches so far, best first."""
+        result = SearchResult(
             tuple(self._groups.values()),
             tuple(self.messages.values()),
-            self._groups_seen if self.is_for_messages else self._names_seen,
+            self._groups_seen if self.may_be_message_id else self._names_seen,
             self._is_complete and not any(self._cursors.values()),
         )
-        return _best(found, self._wanted, self._limit)
+        return _best_matches(result, self._query, self._limit)
 
-    def _share(self, per_call: int) -> int:
+    def _page_size(self, per_call: int) -> int:
         return max(per_call // self._shards, min(per_call, MIN_PAGE_SIZE))
 
 
-def _best(found: SearchResult, wanted: str, limit: int) -> SearchResult:
-    def order(view: GroupView) -> tuple[bool, bool, int, str]:
-        return view.group != wanted, not _begins(view.group, wanted), len(view.group), view.group
+def _best_matches(result: SearchResult, query: str, limit: int) -> SearchResult:
+    def sort_key(view: GroupView) -> tuple[bool, bool, int, str]:
+        return view.group != query, not _has_prefix(view.group, query), len(view.group), view.group
 
-    return found._replace(
-        groups=tuple(sorted(found.groups, key=order)[:limit]),
-        messages=found.messages[:limit],
-        is_complete=found.is_complete and max(len(found.groups), len(found.messages)) <= limit,
+    return result._replace(
+        groups=tuple(sorted(result.groups, key=sort_key)[:limit]),
+        messages=result.messages[:limit],
+        is_complete=result.is_complete and max(len(result.groups), len(result.messages)) <= limit,
     )
 
 
-def _begins(group: str, wanted: str) -> bool:
-    return group.casefold().startswith(wanted.casefold())
+def _has_prefix(group: str, query: str) -> bool:
+    return group.casefold().startswith(query.casefold())
 
 
-def _pattern(wanted: str) -> bytes:
-    """Return a pattern for what begins with a text, letter case aside; a few others match, too."""
+def _prefix_pattern(query: str) -> bytes:
+    """Return a case-insensitive glob for names starting with `query`. It may over-match."""
     parts: list[bytes] = []
-    for character in wanted:
-        small, capital = character.lower().encode(), character.upper().encode()
-        if len(small) == len(capital):
-            parts += (b"[\\%c\\%c]" % pair for pair in zip(small, capital, strict=True))
+    for character in query:
+        lower, upper = character.lower().encode(), character.upper().encode()
+        if len(lower) == len(upper):
+            parts += (b"[\\%c\\%c]" % pair for pair in zip(lower, upper, strict=True))
         else:
-            parts.append(b"*")  # such as ß, whose capital is SS
+            parts.append(b"*")  # For example ß, whose uppercase form is SS.
     return b"".join([*parts, b"*"])
 
 
-def _place(kind: bytes, name: bytes, identifier: bytes, entry: bytes) -> MessageLocation:
-    group, lane = split_slot(name)
-    word, _, ahead = kind.decode().partition(" ")
-    if word == "waiting" and (lane or ahead == "0"):
-        word = "started" if lane else "head"
+def _decode_location(kind: bytes, name: bytes, message_id: bytes, entry: bytes) -> MessageLocation:
+    group, slot = split_slot(name)
+    state, _, ahead = kind.decode().partition(" ")
+    if state == "waiting" and (slot or ahead == "0"):
+        state = "started" if slot else "head"
     return MessageLocation(
-        kind=cast(LocationKind, word),
+        kind=cast(LocationKind, state),
         group=decode_text(group),
-        id=decode_text(identifier),
+        id=decode_text(message_id),
         ahead=int(ahead or 0),
         entry=decode_text(entry),
     )

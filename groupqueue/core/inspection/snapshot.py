@@ -1,4 +1,4 @@
-"""What is shown of a shard at one moment? The reply of `inspect`, as named values."""
+"""Point-in-time views of a shard, its groups and its workers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,18 @@ GroupState = Literal[
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TierView:
-    """How many groups of a tier are in which state, and how many messages they have."""
+    """Group and message counts for one priority tier.
+
+    Attributes:
+        tier: The tier, from 0 (lowest priority) to 4.
+        groups: Total number of groups.
+        due: Number of groups waiting for a worker.
+        leased: Number of groups being handled.
+        parked: Number of groups that become due later, for example after a retry delay.
+        held: Number of paused or halted groups, excluding any that are still leased.
+        messages: Total number of messages.
+        longest_wait_seconds: The longest wait among due groups and groups with no handler.
+    """
 
     tier: int
     groups: int
@@ -28,62 +39,84 @@ class TierView:
     leased: int
     parked: int
     held: int
-    """Paused by an operator, or halted since their head is exhausted; without leased ones."""
     messages: int
     longest_wait_seconds: float
-    """Of its due groups, and of those that no worker has a handler for."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupView:
-    """One group and the state of its head."""
+    """The state of a group and of its first message, the head.
+
+    Attributes:
+        group: The group's name.
+        tier: The priority tier, from 0 to 4.
+        state: "due", "leased", "parked", "unhandled", "scheduled", "rate-limited", "paused" or
+            "halted".
+        due_at: When the group can next be claimed, or None while it is paused or halted.
+        wait_seconds: How long the group has been due. 0 in other states.
+        depth: Number of messages, excluding those counted in `started`.
+        head_id: The head's message id.
+        head_published_at: When the head was published.
+        token: The current lease's fencing token, or None if the group isn't leased.
+        lease_left_seconds: Time until the lease expires.
+        holder: Id of the worker that holds the lease, if any.
+        holder_silent_seconds: Time since that worker's last heartbeat, or None if it has no recent
+            heartbeat.
+        deliveries: Number of times the head has been delivered.
+        failures: Number of failed attempts to handle the head.
+        last_error: The head's last error message.
+        error_kind: The first line of that error, with numbers and ids replaced by `#`.
+        topic: The head's topic, if a worker reported it with a failure.
+        unhandled_topic: The topic that workers had no handler for, if any.
+        unhandled_since: When the group was first parked because of the missing handler.
+        held_since: When the group was paused or halted.
+        held_reason: Why the group is paused or halted.
+        rate: The rate limit set by an operator, such as "10/m", if any.
+        width: The concurrency limit of a concurrent group, otherwise 0.
+        in_flight: Number of a concurrent group's messages being handled.
+        started: Number of a concurrent group's messages that have started but not finished.
+        halted: Number of started messages that are halted.
+        is_started: Whether this view describes a single started message of a concurrent group.
+    """
 
     group: str
     tier: int
     state: GroupState
     due_at: datetime.datetime | None
-    """When it can be claimed next; None while it is paused or halted."""
     wait_seconds: float
-    """How long a due group has waited; 0 for others."""
     depth: int
     head_id: str
     head_published_at: datetime.datetime | None
     token: int | None
     lease_left_seconds: float
     holder: str
-    """The id of the worker that has the lease; empty when not leased."""
     holder_silent_seconds: float | None
-    """How long ago its last heartbeat was; None if it has sent none lately."""
     deliveries: int
     failures: int
     last_error: str
     error_kind: str
-    """The first line of it, with `#` for numbers and ids; see `ErrorKind`."""
     topic: str
-    """The topic of a head that has failed; empty if it has not, or no worker has told it."""
     unhandled_topic: str
-    """The topic for which no worker that met the group had a handler; empty for none."""
     unhandled_since: datetime.datetime | None
     held_since: datetime.datetime | None
     held_reason: str
-    """Why it is paused or halted."""
     rate: str
-    """The rate that an operator gave it, as `core.rates` writes it; empty for none."""
     width: int
-    """How many of its messages may be in flight at once, if it is a wide group; else 0."""
     in_flight: int
-    """How many of a wide group's messages are in flight."""
     started: int
-    """How many of a wide group's messages have been started; `depth` does not count them."""
     halted: int
-    """How many of the started messages are halted."""
     is_started: bool
-    """Whether this is a started message of a wide group: each is listed by itself."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunningDelivery:
-    """A message that a handler is at."""
+    """A delivery that a handler is processing.
+
+    Attributes:
+        topic: The message's topic.
+        group: The message's group.
+        since: When the handler started.
+    """
 
     topic: str
     group: str
@@ -92,75 +125,91 @@ class RunningDelivery:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerView:
-    """One worker process as it describes itself."""
+    """A worker process, as of its last heartbeat.
+
+    Attributes:
+        id: The worker's id.
+        seen_at: Time of the last heartbeat.
+        silent_seconds: Time since the last heartbeat.
+        fields: Details reported by the worker, including host, pid, name, queues, concurrency,
+            started_at, state, processed and failed.
+        running: Up to 10 deliveries in progress, longest-running first.
+    """
 
     id: str
     seen_at: datetime.datetime
     silent_seconds: float
-    """How long ago its last heartbeat was."""
     fields: Mapping[str, str]
-    """host, pid, name, queues, concurrency, started_at, state, processed, failed."""
     running: tuple[RunningDelivery, ...] = ()
-    """What it was at when it last told, longest running first, 10 at most."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnhandledTopic:
-    """A topic for which no worker that met it had a handler."""
+    """A topic that workers had no handler for.
+
+    Attributes:
+        topic: The topic.
+        groups: Number of groups parked because of it, among the first 10,000 unhandled groups.
+        since: When the first of those groups was parked.
+    """
 
     topic: str
     groups: int
-    """How many groups are parked for it, of the first 10,000 that are parked for any."""
     since: datetime.datetime
-    """Since when the first of them waits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """The state of a shard at one moment, or the sum of all shards of a queue."""
+    """The state of a queue or one of its shards, returned by `Queue.snapshot()`.
+
+    Attributes:
+        taken_at: The server time of the snapshot.
+        tiers: Counts for all five tiers, highest priority first.
+        waiting: Due groups, longest wait first.
+        leased: Leased groups, oldest lease first.
+        parked: Parked groups, ordered by due time.
+        held: Halted groups, followed by paused groups.
+        workers: Up to 200 workers, oldest heartbeat first.
+        worker_count: Number of registered workers.
+        workers_alive: Number of workers with a heartbeat in the last 15 seconds.
+        counters: Lifetime message counts, such as "published", "delivered" and "acked".
+        leases_counted_fully: False if there were too many leases to count in one snapshot.
+        halted: Number of halted groups.
+        dead_letters: Number of dead letters.
+        stopped_since: When the queue or one of its shards was stopped, or None if all are running.
+        stopped_reason: The reason given for stopping the queue.
+        rate: The queue-wide rate limit set by an operator, if any.
+        is_rate_limited: Whether the queue-wide rate limit is delaying due groups.
+        unhandled: Up to 100 topics with no handler, those affecting the most groups first.
+        clock_back_seconds: How far the server's clock is behind its latest lease. 0 unless the
+            clock was set back.
+        shards: The snapshot of each shard, if the queue is sharded.
+        shard: The shard number, for a snapshot in `shards`.
+        unavailable_shards: Shards missing from the totals and from `shards`. See `Queue.partial()`.
+    """
 
     taken_at: datetime.datetime
     tiers: tuple[TierView, ...]
-    """Most urgent first; all five."""
     waiting: tuple[GroupView, ...]
-    """Due groups, longest wait first."""
     leased: tuple[GroupView, ...]
-    """Oldest lease first."""
     parked: tuple[GroupView, ...]
-    """Soonest due first."""
     held: tuple[GroupView, ...]
-    """Halted groups, then paused ones."""
     workers: tuple[WorkerView, ...]
-    """The longest silent first, 200 at most."""
     worker_count: int
-    """How many workers are in the registry."""
     workers_alive: int
-    """How many of them were heard of in the last 15 seconds."""
     counters: Mapping[str, int]
-    """How many messages were published, delivered, acked and so on, since the queue was new."""
     leases_counted_fully: bool
-    """False when there were more leases than one snapshot counts."""
     halted: int
-    """How many groups are halted."""
     dead_letters: int
-    """How many dead letters there are."""
     stopped_since: datetime.datetime | None
-    """Since when the queue is stopped, in any of its shards; None while it is not."""
     stopped_reason: str
     rate: str
-    """The rate that an operator gave the whole queue; empty for none."""
     is_rate_limited: bool
-    """Whether due groups wait because the rate of the whole queue is used up."""
     unhandled: tuple[UnhandledTopic, ...]
-    """Those with the most groups first, 100 at most."""
     clock_back_seconds: float
-    """How far the server's clock is behind its last lease, since it went back; 0 if it did not."""
     shards: tuple[Snapshot, ...] = ()
-    """The snapshot of each shard, if there are several."""
     shard: int = 0
-    """The shard's number, for a snapshot in `shards`."""
     unavailable_shards: tuple[int, ...] = ()
-    """The shards that are missing from the totals and from `shards`; see `Queue.partial`."""
 
     @property
     def has_worker_registry(self) -> bool:
@@ -169,25 +218,29 @@ class Snapshot:
 
     @property
     def stopped_only_in(self) -> tuple[int, ...]:
-        """The shards that are stopped, if others are not."""
-        stopped = tuple(part.shard for part in self.shards if part.stopped_since)
+        """The stopped shards if the queue is partially stopped, otherwise an empty tuple."""
+        stopped = tuple(snapshot.shard for snapshot in self.shards if snapshot.stopped_since)
         return stopped if len(stopped) < len(self.shards) else ()
 
 
 class HeldGroups(NamedTuple):
-    """A page of the groups that are paused or halted."""
+    """A page of paused and halted groups.
+
+    Attributes:
+        total: Total number of paused and halted groups.
+        cursor: Cursor for the next page. Empty on the last page.
+        groups: The groups on this page.
+    """
 
     total: int
-    """How many there are in all."""
     cursor: str
-    """With this the next page can be read; empty after the last one."""
     groups: tuple[GroupView, ...]
 
 
 def take_snapshot(
     prefix: str, limit: int, workers: int = calls.MAX_WORKERS_LISTED_PER_CALL
 ) -> Flow[Snapshot]:
-    """Look at a shard; when thousands of groups are held, further calls count the halted ones."""
+    """Take a shard's snapshot. Counting halts takes extra calls if thousands of groups are held."""
     reply = yield calls.inspect(prefix, limit, list, workers)
     snapshot: Snapshot = snapshot_decoder(limit)(reply)
     halted, cursor = snapshot.halted, pairs_to_dict(reply)["held_cursor"].decode()
@@ -198,41 +251,41 @@ def take_snapshot(
 
 
 def snapshot_decoder(limit: int) -> Any:
-    """Return the decoder of an `inspect` reply that keeps `limit` groups per list."""
+    """Return a decoder for `inspect` replies that keeps `limit` groups per list."""
 
     def decode(reply: list[Any]) -> Snapshot:
-        told = pairs_to_dict(reply)
-        now_ms = told["now_ms"]
-        stopped_since, stopped_reason = decode_stop(told["stopped"])
+        fields = pairs_to_dict(reply)
+        now_ms = fields["now_ms"]
+        stopped_since, stopped_reason = decode_stop(fields["stopped"])
 
         def groups(name: str) -> list[GroupView]:
-            return [decode_group(row, now_ms) for row in told[name]]
+            return [decode_group(row, now_ms) for row in fields[name]]
 
         return Snapshot(
             taken_at=from_epoch_ms(now_ms),
-            tiers=tuple(_tier(row) for row in told["tiers"]),
+            tiers=tuple(_decode_tier(row) for row in fields["tiers"]),
             waiting=tuple(sorted(groups("waiting"), key=lambda view: -view.wait_seconds)[:limit]),
             leased=tuple(groups("leased")),
             parked=tuple(
-                sorted(groups("parked"), key=lambda v: v.due_at or from_epoch_ms(0))[:limit]
+                sorted(groups("parked"), key=lambda view: view.due_at or from_epoch_ms(0))[:limit]
             ),
             held=tuple(groups("held"))[:limit],
-            workers=tuple(decode_worker(row, now_ms) for row in told["workers"]),
-            worker_count=told["worker_count"],
-            workers_alive=told["workers_alive"],
+            workers=tuple(decode_worker(row, now_ms) for row in fields["workers"]),
+            worker_count=fields["worker_count"],
+            workers_alive=fields["workers_alive"],
             counters={
-                name: decode_int(value) for name, value in pairs_to_dict(told["counters"]).items()
+                name: decode_int(value) for name, value in pairs_to_dict(fields["counters"]).items()
             },
-            leases_counted_fully=told["leases_seen"] < MAX_LEASES_COUNTED,
-            halted=told["halted"],
-            dead_letters=told["dead_letters"],
+            leases_counted_fully=fields["leases_seen"] < MAX_LEASES_COUNTED,
+            halted=fields["halted"],
+            dead_letters=fields["dead_letters"],
             stopped_since=stopped_since,
             stopped_reason=stopped_reason,
-            rate=format_rate(told["rate"]),
-            is_rate_limited=decode_int(told["queue_free_us"]) > now_ms * 1000
-            and any(pairs_to_dict(row)["due"] for row in told["tiers"]),
-            unhandled=tuple(map(_unhandled_topic, told["unhandled"])),
-            clock_back_seconds=clock_rollback_seconds(told["last_token"], now_ms),
+            rate=format_rate(fields["rate"]),
+            is_rate_limited=decode_int(fields["queue_free_us"]) > now_ms * 1000
+            and any(pairs_to_dict(row)["due"] for row in fields["tiers"]),
+            unhandled=tuple(map(_decode_unhandled_topic, fields["unhandled"])),
+            clock_back_seconds=clock_rollback_seconds(fields["last_token"], now_ms),
         )
 
     return decode
@@ -241,178 +294,181 @@ def snapshot_decoder(limit: int) -> Any:
 def decode_held_groups(reply: list[Any]) -> HeldGroups:
     """Decode a `held` reply."""
     now_ms, total, cursor, rows = reply
-    following = "" if cursor == b"0" else decode_text(cursor)
-    return HeldGroups(total, following, tuple(decode_group(row, now_ms) for row in rows))
+    next_cursor = "" if cursor == b"0" else decode_text(cursor)
+    return HeldGroups(total, next_cursor, tuple(decode_group(row, now_ms) for row in rows))
 
 
 MAX_LEASES_COUNTED = 2000
-HELD_COUNTED_PER_CALL = 20_000  # which takes the server 10 to 30 ms
-# Less is a usual correction. More is no clock but a wrong token, which the audit finds.
+HELD_COUNTED_PER_CALL = 20_000  # Blocks the server for 10 to 30 ms.
+# A smaller gap is a routine clock adjustment. A larger one means that the token is corrupt, which
+# the audit reports.
 MIN_CLOCK_ROLLBACK_SECONDS, MAX_CLOCK_ROLLBACK_SECONDS = 5, 3660 * 86_400
 
 
 def clock_rollback_seconds(last_token: bytes, now_ms: int) -> float:
-    """Return how far the server's clock is behind the last fencing token, which was not below it.
+    """Return how far the server's clock is behind the time of the latest fencing token.
 
-    That is 0 unless the clock went back by more than 5 seconds and has not caught up yet.
+    The result is 0 unless the clock was set back by more than 5 seconds and hasn't caught up.
     """
     seconds = (decode_int(last_token) // 1000 - now_ms) / 1000
     return seconds if MIN_CLOCK_ROLLBACK_SECONDS < seconds < MAX_CLOCK_ROLLBACK_SECONDS else 0.0
 
 
-def _tier(row: list[Any]) -> TierView:
-    told = pairs_to_dict(row)
-    wait_ms = told.pop("wait_ms")
-    parked = told["groups"] - told["due"] - told["leased"] - told["held"]
-    return TierView(**told, parked=max(0, parked), longest_wait_seconds=wait_ms / 1000)
+def _decode_tier(row: list[Any]) -> TierView:
+    fields = pairs_to_dict(row)
+    wait_ms = fields.pop("wait_ms")
+    parked = fields["groups"] - fields["due"] - fields["leased"] - fields["held"]
+    return TierView(**fields, parked=max(0, parked), longest_wait_seconds=wait_ms / 1000)
 
 
-def _unhandled_topic(row: list[Any]) -> UnhandledTopic:
-    told = pairs_to_dict(row)
+def _decode_unhandled_topic(row: list[Any]) -> UnhandledTopic:
+    fields = pairs_to_dict(row)
     return UnhandledTopic(
-        topic=decode_text(told["topic"]),
-        groups=told["groups"],
-        since=from_epoch_ms(told["since_ms"]),
+        topic=decode_text(fields["topic"]),
+        groups=fields["groups"],
+        since=from_epoch_ms(fields["since_ms"]),
     )
 
 
 def decode_group(row: list[Any], now_ms: int) -> GroupView:
-    """Decode one group of a script's reply."""
-    told = pairs_to_dict(row)
-    width, in_flight = told["width"], told["in_flight"]
-    group, lane = split_slot(told["group"])
-    due_ms = max(0.0, float(told["due"] or b"inf"))
+    """Decode a group row from a script reply."""
+    fields = pairs_to_dict(row)
+    width, in_flight = fields["width"], fields["in_flight"]
+    group, slot = split_slot(fields["group"])
+    due_ms = max(0.0, float(fields["due"] or b"inf"))
     held = due_ms == float("inf")
-    kind, held_ms, reason = _held(told["paused"]) if told["paused"] else ("paused", 0, "")
-    unhandled_ms, _, unhandled_topic = told["unhandled"].partition(b" ")
-    # Bytes that are no message get an id as well, so that an operator can skip them.
-    identifier, published_ms, _, _ = split_element(told["head"])
-    # A group that was put in front of all others has 0 for its moment.
+    kind, held_ms, reason = (
+        _decode_pause(fields["paused"]) if fields["paused"] else ("paused", 0, "")
+    )
+    unhandled_ms, _, unhandled_topic = fields["unhandled"].partition(b" ")
+    # Corrupt messages also get an id, so that an operator can skip them.
+    message_id, published_ms, _, _ = split_element(fields["head"])
+    # A group placed at the front of the ready set has a score of 0.
     since_ms = due_ms or published_ms or now_ms
     state: GroupState = "parked"
-    if told["token"]:
+    if fields["token"]:
         state = "leased"
-    elif told["started"] and not (told["depth"] or told["paused"]):
-        state = "leased" if in_flight else "halted" if told["halted"] else "parked"
+    elif fields["started"] and not (fields["depth"] or fields["paused"]):
+        state = "leased" if in_flight else "halted" if fields["halted"] else "parked"
     elif held:
         state = "halted" if kind == "halted" else "paused"
-    elif int(due_ms) <= now_ms:  # `due_ms` is exact to the µs, `now_ms` is not.
+    elif int(due_ms) <= now_ms:  # Only `due_ms` has microsecond precision.
         state = "due"
     elif in_flight >= width > 0:
-        state = "leased"  # A wide group without a free lane.
-    elif told["is_holding"]:
+        state = "leased"  # A concurrent group with no free slot.
+    elif fields["is_holding"]:
         state = "scheduled"
     elif unhandled_topic:
         state = "unhandled"
-    elif told["free_us"] and round(due_ms * 1000) == decode_int(told["free_us"]):
+    elif fields["free_us"] and round(due_ms * 1000) == decode_int(fields["free_us"]):
         state = "rate-limited"
     return GroupView(
         group=decode_text(group),
-        tier=int(told["tier"]),
+        tier=int(fields["tier"]),
         state=state,
         due_at=None if held else from_epoch_ms(since_ms),
         wait_seconds=max(0.0, (now_ms - since_ms) / 1000) if state == "due" else 0.0,
-        depth=told["depth"],
-        head_id=identifier,
+        depth=fields["depth"],
+        head_id=message_id,
         head_published_at=from_epoch_ms(published_ms) if published_ms else None,
-        token=decode_int(told["token"]) or None,
-        lease_left_seconds=max(0, told["left_ms"]) / 1000,
-        holder=decode_text(told["holder"]),
-        holder_silent_seconds=heartbeat_age_seconds(told["heard_ms"], now_ms),
-        deliveries=decode_int(told["deliveries"]),
-        failures=decode_int(told["failures"]),
-        last_error=decode_text(told["error"]),
-        error_kind=decode_text(told["error_kind"]),
-        topic=decode_text(told["topic"]),
+        token=decode_int(fields["token"]) or None,
+        lease_left_seconds=max(0, fields["left_ms"]) / 1000,
+        holder=decode_text(fields["holder"]),
+        holder_silent_seconds=heartbeat_age_seconds(fields["heard_ms"], now_ms),
+        deliveries=decode_int(fields["deliveries"]),
+        failures=decode_int(fields["failures"]),
+        last_error=decode_text(fields["error"]),
+        error_kind=decode_text(fields["error_kind"]),
+        topic=decode_text(fields["topic"]),
         unhandled_topic=decode_text(unhandled_topic),
         unhandled_since=from_epoch_ms(decode_int(unhandled_ms)) if unhandled_topic else None,
         held_since=from_epoch_ms(held_ms) if held_ms else None,
         held_reason=reason,
-        rate=format_rate(told["rate"]),
+        rate=format_rate(fields["rate"]),
         width=width,
         in_flight=in_flight,
-        started=told["started"],
-        halted=told["halted"],
-        is_started=bool(lane),
+        started=fields["started"],
+        halted=fields["halted"],
+        is_started=bool(slot),
     )
 
 
 def decode_existing_groups(rows: list[Any], now_ms: int) -> tuple[GroupView, ...]:
-    """Decode groups that were asked for by name, without those that have drained meanwhile."""
+    """Decode group rows, omitting groups that have drained since they were listed."""
     views = (decode_group(row, now_ms) for row in rows)
     return tuple(view for view in views if view.depth or view.started or view.held_since)
 
 
 def decode_stop(stopped: bytes) -> tuple[datetime.datetime | None, str]:
-    """Return since when and why a queue is stopped, from "<ms> <why>"; (None, "") if it is not."""
+    """Decode "<ms> <reason>" into a stop time and reason, or (None, "") if not stopped."""
     since, _, reason = stopped.partition(b" ")
     return (
         (from_epoch_ms(decode_int(since)), decode_text(reason)) if since.isdigit() else (None, "")
     )
 
 
-def _held(why: bytes) -> tuple[str, int, str]:
-    """Split "halted 1796007627120 max_attempts" into kind, since ms and reason."""
-    kind, _, rest = why.partition(b" ")
+def _decode_pause(record: bytes) -> tuple[str, int, str]:
+    """Split "halted 1796007627120 max_attempts" into kind, timestamp and reason."""
+    kind, _, rest = record.partition(b" ")
     since, _, reason = rest.partition(b"\n")[0].partition(b" ")
     return decode_text(kind), decode_int(since), decode_text(reason)
 
 
 def decode_worker(row: list[Any], now_ms: int) -> WorkerView:
-    """Decode one worker of a script's reply."""
-    told = pairs_to_dict(row)
-    seen_ms = _heard_ms(told["seen_ms"])
-    fields = pairs_to_dict(told["fields"])
+    """Decode a worker row from a script reply."""
+    worker = pairs_to_dict(row)
+    seen_ms = _heartbeat_ms(worker["seen_ms"])
+    fields = pairs_to_dict(worker["fields"])
     running = fields.pop("running", b"")
     return WorkerView(
-        id=decode_text(told["id"]),
+        id=decode_text(worker["id"]),
         seen_at=from_epoch_ms(seen_ms),
-        silent_seconds=heartbeat_age_seconds(told["seen_ms"], now_ms) or 0.0,
+        silent_seconds=heartbeat_age_seconds(worker["seen_ms"], now_ms) or 0.0,
         fields={name: decode_text(value) for name, value in fields.items()},
-        running=_running_of(running, seen_ms),
+        running=_decode_running(running, seen_ms),
     )
 
 
-def _heard_ms(score: bytes) -> int:
-    """Return the moment of a heartbeat; another program may have written infinity."""
+def _heartbeat_ms(score: bytes) -> int:
+    """Return a heartbeat's timestamp, clamped because a corrupt score may be infinite."""
     return int(min(max(float(score), 0), MAX_TIMESTAMP_MS))
 
 
 def heartbeat_age_seconds(score: bytes, now_ms: int) -> float | None:
-    """Return how long ago a heartbeat was, by its score in the registry; None for none."""
-    return max(0, now_ms - _heard_ms(score)) / 1000 if score else None
+    """Return the age of a heartbeat from its registry score, or None if there is no score."""
+    return max(0, now_ms - _heartbeat_ms(score)) / 1000 if score else None
 
 
 def encode_running(deliveries: Iterable[tuple[str, str, float]]) -> str:
-    """Write topic, group and seconds so far of messages that handlers are at, for a heartbeat."""
+    """Encode the topic, group and elapsed seconds of running deliveries for a heartbeat."""
     return json.dumps([(topic, group, round(seconds, 3)) for topic, group, seconds in deliveries])
 
 
-def _running_of(noted: bytes, seen_ms: int) -> tuple[RunningDelivery, ...]:
-    """Read what `encode_running` wrote; nothing if another program wrote it."""
+def _decode_running(encoded: bytes, seen_ms: int) -> tuple[RunningDelivery, ...]:
+    """Decode the output of `encode_running()`, ignoring malformed data."""
     try:
         return tuple(
             RunningDelivery(
-                topic=_shown(topic),
-                group=_shown(group),
+                topic=_replace_surrogates(topic),
+                group=_replace_surrogates(group),
                 since=from_epoch_ms(seen_ms - seconds * 1000),
             )
-            for topic, group, seconds in json.loads(noted or b"[]")
+            for topic, group, seconds in json.loads(encoded or b"[]")
         )
     except (ArithmeticError, RecursionError, TypeError, ValueError):
         return ()
 
 
-def _shown(name: str) -> str:
-    """Return a name without what is no text: JSON can write that, but nothing can show it."""
+def _replace_surrogates(name: str) -> str:
+    """Replace lone surrogates, which JSON can carry but which cannot be displayed."""
     return name.encode(errors="surrogateescape").decode(errors="replace")
 
 
 def decode_int(digits: bytes | None) -> int:
-    """Return digits from the server as a number; 0 for anything but a number."""
+    """Decode a non-negative integer, returning 0 if it is missing or malformed."""
     return int(digits) if digits and digits.isdigit() and len(digits) <= MAX_DIGITS else 0
 
 
 def decode_text(value: bytes) -> str:
-    """Return bytes from the server as text that can be shown."""
+    """Decode bytes for display, replacing invalid UTF-8."""
     return value.decode(errors="replace")

@@ -1,8 +1,8 @@
 """Determine exactly which messages a shard still stores, however long their groups are.
 
-A scan takes many calls, and messages move in between. They normally move in one direction: from
-the schedule to the tail of their group, towards its head, into a slot if the group is wide, and to
-the dead letters. The scan visits these places in the same order, so no message can slip behind it.
+A scan takes many calls, and messages move in between. They normally move in one direction: from the
+schedule to the tail of their group, towards its head, into a slot if the group is concurrent, and
+to the dead letters. The scan visits these locations in the same order, so it cannot miss a message.
 Only redriving and resharding move messages differently, and both invalidate the scan.
 """
 
@@ -27,7 +27,7 @@ def find_stored(
     Returns:
         The ids that were found; all others are certainly gone. None if the scan was invalidated.
     """
-    wanted = {message_id for _, message_id in messages}
+    message_ids = {message_id for _, message_id in messages}
     steps: list[tuple[ScanSource, list[tuple[str, str]]]] = [
         ("messages", list(messages)),
         ("groups", list(dict.fromkeys((group, "") for group, _ in messages))),
@@ -38,12 +38,12 @@ def find_stored(
     found: set[str] = set()
     version = None
     for source, items in steps:
-        while items and len(found) < len(wanted):
+        while items and len(found) < len(message_ids):
             page = yield calls.scan_ids(prefix, source, items[: calls.MAX_LISTED_PER_CALL])
             if version not in (None, page.version):
                 return None
             version = page.version
-            found |= wanted.intersection(page.ids)
+            found |= message_ids.intersection(page.ids)
             del items[: page.finished]
             if page.cursor:
                 items[0] = (items[0][0], page.cursor)

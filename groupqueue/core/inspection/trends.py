@@ -1,4 +1,4 @@
-"""Is a queue growing, when is it drained, and which handlers are slow or fail?"""
+"""Per-minute throughput, per-topic handler statistics and the estimated time to drain."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from groupqueue.exceptions import InvalidArgument
 
 RETENTION_MINUTES = 48 * 60
 MINUTE_SECONDS = 60
-# The running minute and the one before: more would go on telling of a backlog that was dealt with.
+# Use the current and previous minute only. A longer window would lag behind changes in the backlog.
 DRAIN_MINUTES = 2
 INFLOW_COUNTERS = ("published", "redriven")
 OUTFLOW_COUNTERS = ("acked", "dead", "expired", "purged", "cancelled")
@@ -27,110 +27,124 @@ OUTFLOW_COUNTERS = ("acked", "dead", "expired", "purged", "cancelled")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Minute:
-    """What happened in one minute."""
+    """Message counts for one minute.
+
+    Attributes:
+        at: The start of the minute.
+        published: Number of messages published.
+        finished: Number of messages handled successfully.
+        failed: Number of retries, halts and dead letters.
+    """
 
     at: datetime.datetime
-    """When it began."""
     published: int
     finished: int
-    """Messages that were handled."""
     failed: int
-    """Attempts that failed, and messages that were given up."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicSummary:
-    """What workers did for one topic."""
+    """Handler statistics for one topic. Durations are accurate to about 12%.
+
+    Attributes:
+        topic: The topic. Topics beyond the first 100 in a minute are combined under an empty name.
+        handled: Number of messages handled successfully.
+        failed: Number of failed attempts.
+        median_seconds: Median handler duration.
+        p95_seconds: 95th percentile of the handler duration.
+    """
 
     topic: str
-    """Empty for all that are not among the first hundred of a minute, together."""
     handled: int
-    """Messages that were handled."""
     failed: int
-    """Attempts that failed."""
     median_seconds: float
-    """How long its handler took for half of them at most; right to about an eighth."""
     p95_seconds: float
-    """How long it took for 19 in 20 at most."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trend:
-    """What happened to a queue in its last minutes."""
+    """A queue's recent activity, returned by `Queue.trend()`.
+
+    Attributes:
+        minutes: Counts per minute, oldest first. The last minute is still in progress.
+        topics: Statistics per topic, busiest first. Workers report these every few seconds.
+        drained_in_seconds: Estimated time to drain the queue at the rate of the last two minutes,
+            or None if the backlog isn't shrinking.
+    """
 
     minutes: tuple[Minute, ...]
-    """Oldest first; the last one is still running."""
     topics: tuple[TopicSummary, ...]
-    """Those with the most messages first. Workers tell of them every few seconds."""
     drained_in_seconds: float | None
-    """When the queue is empty if it goes on as in the last two minutes; None if it never is."""
 
 
-class _Page(NamedTuple):
-    """The reply of one call."""
+class _TrendPage(NamedTuple):
+    """A decoded `trend` reply."""
 
     now_ms: int
     messages: int
     minutes: Sequence[tuple[int, Mapping[str, int], Mapping[str, TopicStats]]]
-    """The minute since the epoch, its counters, and figures by topic."""
+    """Rows of (minutes since the epoch, counters, statistics by topic)."""
 
 
 def read_trend(shards: Shards, minutes: int, skipped: SkippedShards | None = None) -> Flow[Trend]:
-    """Read the last minutes, with one call per shard for each two hours."""
+    """Read recent activity, using one call per shard for every two hours of data."""
     if type(minutes) is not int or not 0 < minutes <= RETENTION_MINUTES:
         raise InvalidArgument(
             f"minutes={minutes!r}: it is an integer from 1 to {RETENTION_MINUTES}"
         )
-    last = 0  # The first shard says which minute is running: the shards' clocks may differ.
+    last = 0  # Clocks may differ, so the first shard determines the current minute.
 
-    def read(prefix: str) -> Flow[_Page]:
+    def read(prefix: str) -> Flow[_TrendPage]:
         nonlocal last
         page = yield from _read_minutes(prefix, minutes, last)
         last = page.minutes[-1][0]
         return page
 
-    parts = yield from read_shards(shards, read, skipped)
-    return _trend(list(parts.values()))
+    pages = yield from read_shards(shards, read, skipped)
+    return _build_trend(list(pages.values()))
 
 
-def _read_minutes(prefix: str, minutes: int, last: int) -> Flow[_Page]:
-    most = calls.MAX_MINUTES_PER_CALL
-    first: _Page = yield calls.trend(prefix, min(minutes, most), last, _page)
-    found = list(first.minutes)
-    while (left := minutes - len(found)) > 0:
-        page: _Page = yield calls.trend(prefix, min(left, most), found[0][0] - 1, _page)
-        found[:0] = page.minutes
-    return first._replace(minutes=found)
+def _read_minutes(prefix: str, minutes: int, last: int) -> Flow[_TrendPage]:
+    page_size = calls.MAX_MINUTES_PER_CALL
+    first: _TrendPage = yield calls.trend(prefix, min(minutes, page_size), last, _decode_page)
+    rows = list(first.minutes)
+    while (remaining := minutes - len(rows)) > 0:
+        page: _TrendPage = yield calls.trend(
+            prefix, min(remaining, page_size), rows[0][0] - 1, _decode_page
+        )
+        rows[:0] = page.minutes
+    return first._replace(minutes=rows)
 
 
-def _trend(parts: Sequence[_Page]) -> Trend:
-    counted: defaultdict[int, Counter[str]] = defaultdict(Counter)
-    figures: defaultdict[str, TopicStats] = defaultdict(TopicStats)
-    for number, counters, topics in (minute for part in parts for minute in part.minutes):
-        counted[number].update(counters)
-        for topic, of_minute in topics.items():
-            figures[topic].update(of_minute)
-    messages = sum(part.messages for part in parts)
+def _build_trend(pages: Sequence[_TrendPage]) -> Trend:
+    counters_by_minute: defaultdict[int, Counter[str]] = defaultdict(Counter)
+    stats: defaultdict[str, TopicStats] = defaultdict(TopicStats)
+    for number, counters, topics in (minute for page in pages for minute in page.minutes):
+        counters_by_minute[number].update(counters)
+        for topic, minute_stats in topics.items():
+            stats[topic].update(minute_stats)
+    messages = sum(page.messages for page in pages)
     return Trend(
-        minutes=tuple(map(_minute, counted, counted.values())),
-        topics=tuple(sorted(map(_topic_work, figures, figures.values()), key=_order)),
-        drained_in_seconds=_drained_in_seconds(messages, counted, parts[0].now_ms),
+        minutes=tuple(map(_build_minute, counters_by_minute, counters_by_minute.values())),
+        topics=tuple(sorted(map(_summarize_topic, stats, stats.values()), key=_topic_sort_key)),
+        drained_in_seconds=_estimate_drain_seconds(messages, counters_by_minute, pages[0].now_ms),
     )
 
 
-def _page(reply: Any) -> _Page:
+def _decode_page(reply: Any) -> _TrendPage:
     now_ms, messages, rows = reply
     minutes = []
     for minute, counters, topics in rows:
         numbers = {name: decode_int(number) for name, number in pairs_to_dict(counters).items()}
-        figures = {
-            topic: decode_stats(decode_text(told)) for topic, told in pairs_to_dict(topics).items()
+        stats = {
+            topic: decode_stats(decode_text(encoded))
+            for topic, encoded in pairs_to_dict(topics).items()
         }
-        minutes.append((minute, numbers, figures))
-    return _Page(now_ms, messages, minutes)
+        minutes.append((minute, numbers, stats))
+    return _TrendPage(now_ms, messages, minutes)
 
 
-def _minute(number: int, counters: Mapping[str, int]) -> Minute:
+def _build_minute(number: int, counters: Mapping[str, int]) -> Minute:
     return Minute(
         at=from_epoch_ms(number * MINUTE_SECONDS * 1000),
         published=counters.get("published", 0),
@@ -139,30 +153,30 @@ def _minute(number: int, counters: Mapping[str, int]) -> Minute:
     )
 
 
-def _topic_work(topic: str, figures: TopicStats) -> TopicSummary:
+def _summarize_topic(topic: str, stats: TopicStats) -> TopicSummary:
     return TopicSummary(
         topic=topic,
-        handled=figures["handled"],
-        failed=figures["failed"],
-        median_seconds=percentile(figures, 0.5),
-        p95_seconds=percentile(figures, 0.95),
+        handled=stats["handled"],
+        failed=stats["failed"],
+        median_seconds=percentile(stats, 0.5),
+        p95_seconds=percentile(stats, 0.95),
     )
 
 
-def _order(work: TopicSummary) -> tuple[bool, int, str]:
-    return not work.topic, -work.handled - work.failed, work.topic
+def _topic_sort_key(summary: TopicSummary) -> tuple[bool, int, str]:
+    return not summary.topic, -summary.handled - summary.failed, summary.topic
 
 
-def _drained_in_seconds(
-    messages: int, counted: Mapping[int, Mapping[str, int]], now_ms: int
+def _estimate_drain_seconds(
+    messages: int, counters_by_minute: Mapping[int, Mapping[str, int]], now_ms: int
 ) -> float | None:
     if messages <= 0:
         return 0.0
-    recent = list(counted.items())[-DRAIN_MINUTES:]
+    recent = list(counters_by_minute.items())[-DRAIN_MINUTES:]
     seconds = now_ms / 1000 - recent[0][0] * MINUTE_SECONDS
-    gone = sum(
+    net_outflow = sum(
         sum(counters.get(name, 0) for name in OUTFLOW_COUNTERS)
         - sum(counters.get(name, 0) for name in INFLOW_COUNTERS)
         for _, counters in recent
     )
-    return messages * seconds / gone if gone > 0 else None
+    return messages * seconds / net_outflow if net_outflow > 0 else None

@@ -1,4 +1,4 @@
-"""What have operators done to a queue, who, and why?"""
+"""Read and write the audit log of operator actions."""
 
 from __future__ import annotations
 
@@ -14,56 +14,63 @@ from groupqueue.core.messages import from_epoch_ms
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Action:
-    """Something that an operator did to a queue, one of its groups or messages."""
+    """An entry in a queue's audit log.
+
+    Attributes:
+        verb: The name of the corresponding subcommand, such as "pause".
+        target: The group name or message id. Empty for bulk and queue-wide actions.
+        detail: Additional information, such as a message count or the new rate limit.
+        who: The user who performed the action.
+        why: The reason that the user gave.
+        via: The interface used, such as "admin".
+        at: When the entry was recorded. Set by the server.
+    """
 
     verb: str
-    """What was done, by the name that the command line has for it."""
     target: str = ""
-    """The group, else the message; empty for several or the whole queue."""
     detail: str = ""
-    """What else there is to say: how many messages, the new rate."""
     who: str
     why: str = ""
     via: str = ""
-    """Where it was asked for, such as "admin"."""
     at: datetime.datetime | None = None
-    """When it was noted, by the server's clock."""
 
 
 def record_action(prefix: str, action: Action) -> calls.ScriptCall[bool]:
-    """Write an action into the log; its moment is now."""
-    fields = {name: getattr(action, name) for name in _NOTED}
+    """Append an action to the log, timestamped by the server."""
+    fields = {name: getattr(action, name) for name in _STORED_FIELDS}
     return calls.note(prefix, {name: value for name, value in fields.items() if value})
 
 
 def read_actions(prefix: str, target: str, limit: int) -> Flow[tuple[Action, ...]]:
-    """Read the newest actions, those of one target if it is named."""
-    found: list[Action] = []
+    """Read the most recent actions, filtered by `target` unless it is empty."""
+    actions: list[Action] = []
     start = "+"
-    while start and len(found) < limit:
-        most = min(limit - len(found), calls.MAX_LISTED_PER_CALL)
-        page: _Page = yield calls.actions(prefix, target, start, most, _decode_page)
-        start = page.following
-        found += page.actions
-    return tuple(found)
+    while start and len(actions) < limit:
+        page_size = min(limit - len(actions), calls.MAX_LISTED_PER_CALL)
+        page: _LogPage = yield calls.actions(prefix, target, start, page_size, _decode_page)
+        start = page.next_cursor
+        actions += page.actions
+    return tuple(actions)
 
 
-_NOTED = ("verb", "target", "detail", "who", "why", "via")
+_STORED_FIELDS = ("verb", "target", "detail", "who", "why", "via")
 
 
-class _Page(NamedTuple):
-    following: str
+class _LogPage(NamedTuple):
+    next_cursor: str
     actions: list[Action]
 
 
-def _decode_page(reply: Any) -> _Page:
-    return _Page(reply[0].decode(), [_action(entry, fields) for entry, fields in reply[1]])
+def _decode_page(reply: Any) -> _LogPage:
+    return _LogPage(
+        reply[0].decode(), [_decode_action(entry, fields) for entry, fields in reply[1]]
+    )
 
 
-def _action(entry: bytes, pairs: list[bytes]) -> Action:
-    # Another program may have written the entry: what is missing is shown empty.
-    told = {name: decode_text(value) for name, value in calls.pairs_to_dict(pairs).items()}
+def _decode_action(entry: bytes, pairs: list[bytes]) -> Action:
+    # Tolerate missing fields, since another client may have written the entry.
+    fields = {name: decode_text(value) for name, value in calls.pairs_to_dict(pairs).items()}
     return Action(
-        **{name: told.get(name, "") for name in _NOTED},
+        **{name: fields.get(name, "") for name in _STORED_FIELDS},
         at=from_epoch_ms(int(entry.partition(b"-")[0])),
     )

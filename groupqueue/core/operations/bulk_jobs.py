@@ -1,4 +1,4 @@
-"""What is a job that operators leave to the workers, and how far is it?"""
+"""Definitions, storage format and progress of background bulk jobs."""
 
 from __future__ import annotations
 
@@ -23,94 +23,117 @@ JobState = Literal["waiting", "running", "stopped", "done", "failed"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkJob:
-    """Many halted groups to resume, or many dead letters to redrive or drop."""
+    """A bulk operation for workers to run in the background. Pass it to `Queue.submit()`.
+
+    Attributes:
+        kind: "resume" for halted groups, or "redrive" or "drop" for dead letters.
+        wanted: A `HaltFilter` for "resume", otherwise a `LetterFilter`.
+        per_second: Maximum number of groups or dead letters per second, or None for no limit.
+        who: The user who requested the job.
+        why: The reason that the user gave.
+
+    Raises:
+        InvalidArgument: If a field is invalid or doesn't apply to `kind`.
+
+    Example::
+
+        get_queue().submit(BulkJob(kind="redrive", wanted=LetterFilter(), per_second=50))
+    """
 
     kind: JobKind
     wanted: HaltFilter | LetterFilter
-    """Selects halted groups to resume, else dead letters."""
     per_second: float | None = None
-    """How many a second, at most; None for no limit."""
     who: str = ""
     why: str = ""
 
     def __post_init__(self) -> None:
         if self.kind not in get_args(JobKind):
             raise InvalidArgument(f"kind={self.kind!r}: it is {', '.join(get_args(JobKind))}")
-        if type(self.wanted) is not _filter_of(self.kind):
-            raise InvalidArgument(f"{self.kind} takes a {_filter_of(self.kind).__name__}")
+        if type(self.wanted) is not _get_filter_class(self.kind):
+            raise InvalidArgument(
+                f"a {self.kind} job requires a {_get_filter_class(self.kind).__name__}, got"
+                f" {self.wanted!r}"
+            )
         calls.validate_per_second(self.per_second)
 
 
 class Progress(NamedTuple):
-    """How far a job is; of groups when they are resumed, else of dead letters."""
+    """A job's counters, in stored order. See `JobView` for their meaning."""
 
     total: int = 0
-    """How many there were when a worker began; 0 before."""
     done: int = 0
     failed: int = 0
-    """With how many it did not work; they stay as they were."""
     handled: int = 0
-    """How many of the messages that were sent on their way have left the queue since."""
     failed_again: int = 0
-    """How many of them have failed again since, or were set aside."""
     waiting: int = 0
-    """How many of them no worker has tried yet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobView:
-    """A job, and how far it is."""
+    """The state and progress of a bulk job.
+
+    Attributes:
+        id: The id returned by `Queue.submit()`.
+        asked: The job's definition, or None if this version of groupqueue cannot read it.
+        state: "waiting" (for a worker), "running", "stopped" (by an operator), "done" or "failed".
+        total: Number of groups or dead letters selected. 0 until a worker starts the job.
+        done: Number processed so far.
+        failed: Number left unchanged because of an error.
+        handled: Number of resumed or redriven messages that have since left the queue.
+        failed_again: Number of those messages that have failed or been dead-lettered again.
+        waiting: Number of those messages that haven't been attempted yet.
+        since: When the job was submitted. Later halts and dead letters aren't affected.
+        ended: When the job ended, or None if it is still open.
+        error: The last error message.
+        upto: The newest dead letter entry id of each shard when the job was submitted.
+    """
 
     id: str
     asked: BulkJob | None
-    """What was asked for; None if this version does not understand it."""
     state: JobState
-    """waiting: no worker has begun. stopped: by an operator. failed: `error` says why."""
     total: int
     done: int
     failed: int
     handled: int
     failed_again: int
     waiting: int
-    """This and the numbers above: see `Progress`."""
     since: datetime.datetime
-    """When it was asked for. It leaves alone what was halted or set aside later."""
     ended: datetime.datetime | None
     error: str
-    """The last error."""
     upto: str
-    """The entry id of the newest dead letter at that time; with several shards one for each."""
 
     @property
     def is_open(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the job is waiting or running."""
         return self.ended is None
 
     @property
     def is_through(self) -> bool:
-        """Whether all is done, but for looking what becomes of the messages."""
+        """Whether the job has finished making changes. It may still be tracking messages."""
         return not self.is_open or (
             self.state == "running" and self.done + self.failed >= self.total
         )
 
 
 def submit_job(prefix: str, job: BulkJob, upto: str = "") -> calls.Flow[str]:
-    """Leave a job to the workers; return its id."""
+    """Submit a job for the workers to run and return its id."""
     job_id = new_id()
     if not (yield calls.submit(prefix, job_id, encode_job(job), upto)):
-        raise InvalidArgument("100 jobs are open already: stop some, or wait until they have ended")
+        raise InvalidArgument(
+            "the limit of 100 open jobs has been reached; stop a job or wait for one to finish"
+        )
     return job_id
 
 
 class JobPage(NamedTuple):
-    """The jobs, or one of them with a page of the messages that it has sent on their way."""
+    """All jobs, or one job and a page of its tracked messages."""
 
     cursor: str
-    """With this the next page can be read; "0" after the last one."""
+    """Cursor for the next page; "0" on the last page."""
     jobs: tuple[JobView, ...]
-    """In the order in which they were asked for."""
+    """The jobs, in order of submission."""
     messages: dict[str, str]
-    """The group of each message, by its id."""
+    """Maps message ids to groups."""
 
 
 def read_jobs(prefix: str, job_id: str = "", cursor: str = "0") -> calls.ScriptCall[JobPage]:
@@ -118,61 +141,67 @@ def read_jobs(prefix: str, job_id: str = "", cursor: str = "0") -> calls.ScriptC
     return calls.jobs(prefix, job_id, cursor, _decode_page)
 
 
-def _filter_of(kind: JobKind) -> type[HaltFilter | LetterFilter]:
+def _get_filter_class(kind: JobKind) -> type[HaltFilter | LetterFilter]:
     return HaltFilter if kind == "resume" else LetterFilter
 
 
 def encode_job(job: BulkJob) -> str:
-    """Return a job as JSON, without what was left out: an older worker need not know of it."""
+    """Encode a job as JSON, omitting unset options that older workers may not support."""
     fields = dataclasses.asdict(job)
-    fields["wanted"] = {name: each for name, each in fields["wanted"].items() if each is not None}
-    return json.dumps(fields, default=_plain)
+    fields["wanted"] = {
+        name: value for name, value in fields["wanted"].items() if value is not None
+    }
+    return json.dumps(fields, default=_json_default)
 
 
-def _plain(value: datetime.datetime | Iterable[str]) -> str | list[str]:
+def _json_default(value: datetime.datetime | Iterable[str]) -> str | list[str]:
     return value.isoformat() if isinstance(value, datetime.datetime) else list(value)
 
 
-def _read(text_: bytes) -> BulkJob | None:
-    """Read a job; None for what a later version, or another program, may have written."""
+def _decode_job(encoded: bytes) -> BulkJob | None:
+    """Decode a job, or return None if it is malformed or needs a newer version."""
     try:
-        fields = json.loads(text_)
-        wanted = {name: _restored(name, value) for name, value in fields.pop("wanted").items()}
-        return BulkJob(**fields, wanted=_filter_of(fields["kind"])(**wanted))
+        fields = json.loads(encoded)
+        criteria = {
+            name: _decode_filter_field(name, value) for name, value in fields.pop("wanted").items()
+        }
+        return BulkJob(**fields, wanted=_get_filter_class(fields["kind"])(**criteria))
     except (GroupQueueError, ValueError, TypeError, LookupError, AttributeError):
         return None
 
 
-def _restored(name: str, value: Any) -> Any:
+def _decode_filter_field(name: str, value: Any) -> Any:
     if name in ("since", "until"):
         return datetime.datetime.fromisoformat(value)
     return tuple(value) if isinstance(value, list) else value
 
 
 def _decode_page(reply: Any) -> JobPage:
-    cursor, rows, followed = reply
-    found = [_view(decode_text(job_id), calls.pairs_to_dict(fields)) for job_id, fields in rows]
+    cursor, rows, tracked = reply
+    jobs = [
+        _decode_view(decode_text(job_id), calls.pairs_to_dict(fields)) for job_id, fields in rows
+    ]
     return JobPage(
         decode_text(cursor),
-        tuple(sorted(found, key=lambda job: (job.since, job.id))),
+        tuple(sorted(jobs, key=lambda job: (job.since, job.id))),
         {
-            identifier.decode(errors="surrogateescape"): group.decode(errors="surrogateescape")
-            for identifier, group in zip(followed[::2], followed[1::2], strict=True)
+            message_id.decode(errors="surrogateescape"): group.decode(errors="surrogateescape")
+            for message_id, group in zip(tracked[::2], tracked[1::2], strict=True)
         },
     )
 
 
-def _view(job_id: str, told: dict[str, bytes]) -> JobView:
-    state = decode_text(told.get("state", b""))
-    ended_ms = decode_int(told.get("ended"))
-    progress = Progress(*map(decode_int, told.get("progress", b"").split()[:6]))
+def _decode_view(job_id: str, fields: dict[str, bytes]) -> JobView:
+    state = decode_text(fields.get("state", b""))
+    ended_ms = decode_int(fields.get("ended"))
+    progress = Progress(*map(decode_int, fields.get("progress", b"").split()[:6]))
     return JobView(
         id=job_id,
-        asked=_read(told.get("asked", b"")),
+        asked=_decode_job(fields.get("asked", b"")),
         state=state,  # type: ignore[arg-type]
-        since=from_epoch_ms(decode_int(told.get("since"))),
+        since=from_epoch_ms(decode_int(fields.get("since"))),
         ended=from_epoch_ms(ended_ms) if ended_ms else None,
-        error=decode_text(told.get("error", b"")),
-        upto=decode_text(told.get("upto", b"0-0")),
+        error=decode_text(fields.get("error", b"")),
+        upto=decode_text(fields.get("upto", b"0-0")),
         **progress._asdict(),
     )

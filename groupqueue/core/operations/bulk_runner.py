@@ -1,7 +1,7 @@
-"""How does a worker carry out an operator's job, call by call?
+"""Run a bulk job in a worker.
 
-Nothing is harmed when a job is begun anew after its worker's death: what is done is not found any
-more, as groups have gone on and dead letters are gone.
+Restarting a job after a crash is safe, because groups and dead letters that were already processed
+no longer match its filter.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from groupqueue.core.router import ShardOperation, Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
 
 TRANSIENT_ERRORS = (ServerUnavailable, ServerOutOfMemory, WrongShards)
-"""After these a job is begun anew; other errors are those of a single group."""
-LOOK_EVERY_SECONDS = 2.0
-LONGEST_PAUSE_SECONDS = 30.0
-LONGEST_WATCH_SECONDS = 3600.0
-"""For so long a job waits until all messages that it sent on their way were tried."""
+"""Errors that restart the job. Any other error only fails the current step."""
+POLL_INTERVAL_SECONDS = 2.0
+MAX_POLL_INTERVAL_SECONDS = 30.0
+MAX_TRACKING_SECONDS = 3600.0
+"""How long a job waits for its resumed or redriven messages to be attempted."""
 
 
 class _Step(NamedTuple):
@@ -52,29 +52,29 @@ class _Step(NamedTuple):
     """The messages that this sends on their way, by group and id."""
 
 
-class _Over(Exception):
-    """The job has ended, or another worker carries it out."""
+class _JobLost(Exception):
+    """The job has ended or was claimed by another worker."""
 
 
-class _Moved(GroupQueueError):
-    """The number of shards has changed, and with it the dead letters' entry ids: ask anew."""
+class _LayoutChanged(GroupQueueError):
+    """Resharding has changed the entry ids of the dead letters. Submit the job again."""
 
 
 def run_job(shards: Shards, codec: Codec, job_id: str, worker_id: str) -> Flow[None]:
-    """Carry out a job to its end, unless another living worker does; raises only OUTAGES."""
-    run = _Run(shards, codec, job_id, worker_id)
-    with contextlib.suppress(_Over):
+    """Run a job unless another live worker has claimed it. Raises only TRANSIENT_ERRORS."""
+    runner = _JobRunner(shards, codec, job_id, worker_id)
+    with contextlib.suppress(_JobLost):
         try:
-            yield from run.to_the_end()
+            yield from runner.run()
         except TRANSIENT_ERRORS:
             raise
         except GroupQueueError as error:
-            run.error = str(error)
-            yield from run.tell("failed")
+            runner.error = str(error)
+            yield from runner.report_progress("failed")
 
 
-class _Run:
-    """One worker's work on one job."""
+class _JobRunner:
+    """One worker's execution of a job."""
 
     def __init__(self, shards: Shards, codec: Codec, job_id: str, worker_id: str) -> None:
         self.error = ""
@@ -83,17 +83,17 @@ class _Run:
         self._job_id = job_id
         self._worker_id = worker_id
         self._progress = Progress()
-        self._watched: dict[str, str] = {}
-        """The groups of the messages of which it is not known yet what becomes of them, by id."""
+        self._tracked: dict[str, str] = {}
+        """Maps the ids of messages whose outcome is still unknown to their groups."""
         self._upto: dict[int, str] = {}
-        self._newest_deaths: dict[int, str] = {}
-        self._failed_for_good = 0
-        self._unwatched_seconds = 0.0
+        self._scan_cursors: dict[int, str] = {}
+        self._failed_permanently = 0
+        self._seconds_since_poll = 0.0
 
-    def tell(
+    def report_progress(
         self, state: JobState | None = None, messages: Sequence[tuple[str, str]] = ()
     ) -> Flow[None]:
-        """Say how far the job is, and which messages come next; raises _Over."""
+        """Store the progress and the next messages to track. Raise _JobLost if that is rejected."""
         progress = " ".join(map(str, self._progress)) if self._progress.total or self.error else ""
         for chunk in calls.chunked(messages, calls.MAX_TRACKED_PER_CALL) if messages else [()]:
             advance = partial(
@@ -106,48 +106,48 @@ class _Run:
                 messages=chunk,
             )
             if (yield from self._shards.at(0, advance)) != "ok":
-                raise _Over
+                raise _JobLost
 
-    def to_the_end(self) -> Flow[None]:
-        """Do all that is asked for, and look what becomes of it."""
-        yield from self.tell()
-        job = yield from self._wait_for_turn()
+    def run(self) -> Flow[None]:
+        """Run all steps, then track the outcome of the affected messages."""
+        yield from self.report_progress()
+        job = yield from self._wait_for_earlier_jobs()
         self._progress = Progress(*(getattr(job, name) for name in Progress._fields))
         if job.asked is None:
             raise GroupQueueError("a newer version of groupqueue is needed for this job")
         self._upto = parse_cutoff(job.upto)
-        self._newest_deaths = dict(self._upto)
+        self._scan_cursors = dict(self._upto)
         parts = yield from self._shards.each(partial(self._steps, job, job.asked))
         # The shards take turns, so that their servers share the load.
         steps = [step for turn in zip_longest(*parts) for step in turn if step]
-        left = sum(step.size for step in steps)
-        total = max(job.total, left)
-        self._progress = Progress(total=total, done=total - left)
-        yield from self._take_over(
-            {identifier for step in steps for _, identifier in step.messages}
+        remaining = sum(step.size for step in steps)
+        total = max(job.total, remaining)
+        self._progress = Progress(total=total, done=total - remaining)
+        yield from self._restore_tracking(
+            {message_id for step in steps for _, message_id in step.messages}
         )
         for step in steps:
-            yield from self.tell("running", step.messages)
-            yield from self._take(step)
+            yield from self.report_progress("running", step.messages)
+            yield from self._run_step(step)
             if job.asked.per_second:
-                yield from self._rest(step.size / job.asked.per_second)
-        yield from self._watch()
-        yield from self.tell("done")
+                yield from self._throttle(step.size / job.asked.per_second)
+        yield from self._wait_for_outcomes()
+        yield from self.report_progress("done")
 
-    def _wait_for_turn(self) -> Flow[JobView]:
-        """Let earlier jobs for dead letters be done: "redrive these, drop the rest" is an order."""
+    def _wait_for_earlier_jobs(self) -> Flow[JobView]:
+        """Run dead letter jobs in order, so that "redrive these, then drop the rest" is safe."""
         while True:
             page = yield from self._shards.at(0, read_jobs)
-            mine = next((job for job in page.jobs if job.id == self._job_id), None)
-            if mine is None:
-                raise _Over
-            earlier = page.jobs[: page.jobs.index(mine)]
-            if not _is_about_letters(mine) or all(
-                job.is_through for job in earlier if _is_about_letters(job)
+            current = next((job for job in page.jobs if job.id == self._job_id), None)
+            if current is None:
+                raise _JobLost
+            earlier = page.jobs[: page.jobs.index(current)]
+            if not _affects_dead_letters(current) or all(
+                job.is_through for job in earlier if _affects_dead_letters(job)
             ):
-                return mine
-            yield LOOK_EVERY_SECONDS
-            yield from self.tell()
+                return current
+            yield POLL_INTERVAL_SECONDS
+            yield from self.report_progress()
 
     # What is to be done ----------------------------------------------------------------
 
@@ -163,7 +163,7 @@ class _Run:
                 for group in (yield from find_halted(prefix, self._codec, asked.wanted))
                 if group.held_since and group.held_since <= since
             ]
-        self._refuse_other_shards()
+        self._check_layout()
         wanted = asked.wanted.in_shard(shard)
         letters = yield from find_dead_letters(prefix, self._codec, wanted, upto=self._upto[shard])
         if asked.kind == "drop":
@@ -175,7 +175,9 @@ class _Run:
             ]
         why = f"its dead letters are being put back by job {job.id}"
         # A worker has died while it did that.
-        interrupted = (yield from self._paused_for(prefix, why)) if job.total else set[str]()
+        interrupted = (
+            (yield from self._find_paused_groups(prefix, why)) if job.total else set[str]()
+        )
         return [
             self._redrive(shard, group, letters.get(group, {}), why, is_paused=group in interrupted)
             for group in dict.fromkeys((*interrupted, *letters))
@@ -188,113 +190,114 @@ class _Run:
         make: ShardOperation[int] = partial(calls.redrive, entries=entries)
         if is_paused or len(entries) > DEAD_LETTERS_PER_CALL:
             make = partial(redrive_paused, group=group, entries=entries, why=why)
-        messages = [(group, identifier) for identifier in letters.values()]
+        messages = [(group, message_id) for message_id in letters.values()]
         return _Step(self._by_entries(shard, make), len(entries), messages)
 
     def _by_entries(self, shard: int, make: ShardOperation[int]) -> Flow[int]:
         def unless_moved(prefix: str) -> calls.ScriptCall[int] | Flow[int]:
-            self._refuse_other_shards()
+            self._check_layout()
             return make(prefix)
 
         return self._shards.at(shard, unless_moved)
 
-    def _refuse_other_shards(self) -> None:
+    def _check_layout(self) -> None:
         layout = self._shards.layout
         if layout.is_changing or layout.shards != len(self._upto):
-            raise _Moved
+            raise _LayoutChanged
 
-    def _paused_for(self, prefix: str, why: str) -> Flow[set[str]]:
-        found, cursor = set[str](), "0"
+    def _find_paused_groups(self, prefix: str, why: str) -> Flow[set[str]]:
+        groups, cursor = set[str](), "0"
         while cursor:
             page: HeldGroups = yield calls.held(
                 prefix, cursor, calls.MAX_GROUPS_LISTED_PER_CALL, decode_held_groups
             )
             cursor = page.cursor
-            found |= {group.group for group in page.groups if group.held_reason == why}
-        return found
+            groups |= {group.group for group in page.groups if group.held_reason == why}
+        return groups
 
-    def _take(self, step: _Step) -> Flow[None]:
-        """Take a step; a single group's error does not end the job."""
+    def _run_step(self, step: _Step) -> Flow[None]:
+        """Run a step, recording its failure without ending the job."""
         try:
             yield from step.act
-        except (*TRANSIENT_ERRORS, _Moved):
+        except (*TRANSIENT_ERRORS, _LayoutChanged):
             raise
         except GroupQueueError as error:
             self.error = str(error)
             self._progress = self._progress._replace(failed=self._progress.failed + step.size)
         else:
             self._progress = self._progress._replace(done=self._progress.done + step.size)
-            self._watched |= {identifier: group for group, identifier in step.messages}
+            self._tracked |= {message_id: group for group, message_id in step.messages}
 
-    # What becomes of it ----------------------------------------------------------------
+    # Outcome tracking ------------------------------------------------------------------
 
-    def _take_over(self, still_to_do: Iterable[str]) -> Flow[None]:
-        """Watch the messages, too, that a worker sent on their way which has died since."""
+    def _restore_tracking(self, pending_ids: Iterable[str]) -> Flow[None]:
+        """Continue tracking the messages that a previous worker resumed or redrove."""
         cursor = "0" if self._progress.done else ""
         while cursor:
             read = partial(read_jobs, job_id=self._job_id, cursor=cursor)
             page = yield from self._shards.at(0, read)
-            self._watched |= page.messages
+            self._tracked |= page.messages
             cursor = page.cursor if page.cursor != "0" else ""
-        for identifier in still_to_do:
-            self._watched.pop(identifier, None)
+        for message_id in pending_ids:
+            self._tracked.pop(message_id, None)
 
-    def _rest(self, seconds: float) -> Flow[None]:
-        """Pause, and look now and then what has become of the messages."""
+    def _throttle(self, seconds: float) -> Flow[None]:
+        """Sleep, polling for outcomes periodically."""
         while seconds > 0:
-            pause = min(seconds, LOOK_EVERY_SECONDS)
-            yield pause
-            seconds -= pause
-            self._unwatched_seconds += pause
-            if self._unwatched_seconds >= LOOK_EVERY_SECONDS:
-                self._unwatched_seconds = 0.0
-                yield from self._look()
+            delay = min(seconds, POLL_INTERVAL_SECONDS)
+            yield delay
+            seconds -= delay
+            self._seconds_since_poll += delay
+            if self._seconds_since_poll >= POLL_INTERVAL_SECONDS:
+                self._seconds_since_poll = 0.0
+                yield from self._poll_outcomes()
 
-    def _watch(self) -> Flow[None]:
-        """Look until every message was tried."""
-        pause, waited = 0.5, 0.0
-        yield from self._look()
-        while self._progress.waiting and waited < LONGEST_WATCH_SECONDS:
-            yield pause
-            waited += pause
-            pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
-            yield from self._look()
+    def _wait_for_outcomes(self) -> Flow[None]:
+        """Poll until every message has been attempted."""
+        delay, waited = 0.5, 0.0
+        yield from self._poll_outcomes()
+        while self._progress.waiting and waited < MAX_TRACKING_SECONDS:
+            yield delay
+            waited += delay
+            delay = min(2 * delay, MAX_POLL_INTERVAL_SECONDS)
+            yield from self._poll_outcomes()
 
-    def _look(self) -> Flow[None]:
-        """Count what has become of the messages since the last time."""
-        messages = [(group, identifier) for identifier, group in self._watched.items()]
-        fates = yield from self._shards.of_groups(
+    def _poll_outcomes(self) -> Flow[None]:
+        """Update the counters with the outcomes since the last poll."""
+        messages = [(group, message_id) for message_id, group in self._tracked.items()]
+        statuses = yield from self._shards.of_groups(
             [group for group, _ in messages],
-            lambda prefix, numbers: read_queued_statuses(
-                prefix, [messages[each] for each in numbers]
+            lambda prefix, indexes: read_queued_statuses(
+                prefix, [messages[index] for index in indexes]
             ),
         )
-        # For all of them: one that dies between two looks was alive at the first, and is watched.
-        deaths: dict[str, MessageStatus] = {}
-        for part in (yield from self._shards.each(self._new_deaths)):
-            deaths |= part
+        # Scan for all tracked ids, since a message may be dead-lettered just after its status is
+        # read.
+        dead: dict[str, MessageStatus] = {}
+        for shard_statuses in (yield from self._shards.each(self._scan_new_dead_letters)):
+            dead |= shard_statuses
         states = Counter[str]()
-        for (_, identifier), known in zip(messages, fates, strict=True):
-            fate = deaths.get(identifier, known or HANDLED)
-            states[fate.state] += 1
-            if fate.state in ("handled", "halted", "dead"):
-                del self._watched[identifier]
-        self._failed_for_good += states["halted"] + states["dead"]
+        for (_, message_id), queued_status in zip(messages, statuses, strict=True):
+            status = dead.get(message_id, queued_status or HANDLED)
+            states[status.state] += 1
+            if status.state in ("handled", "halted", "dead"):
+                del self._tracked[message_id]
+        self._failed_permanently += states["halted"] + states["dead"]
         self._progress = self._progress._replace(
             handled=self._progress.handled + states["handled"],
-            failed_again=self._failed_for_good + states["retried"],
+            failed_again=self._failed_permanently + states["retried"],
             waiting=states["waiting"] + states["trying"],
         )
-        yield from self.tell()
+        yield from self.report_progress()
 
-    def _new_deaths(self, prefix: str) -> Flow[dict[str, MessageStatus]]:
+    def _scan_new_dead_letters(self, prefix: str) -> Flow[dict[str, MessageStatus]]:
         shard = self._shards.number(prefix)
-        after = self._newest_deaths.get(shard, "")
-        fates, self._newest_deaths[shard] = yield from scan_dead_letters(
-            prefix, self._watched, after=after
+        after = self._scan_cursors.get(shard, "")
+        statuses, self._scan_cursors[shard] = yield from scan_dead_letters(
+            prefix, self._tracked, after=after
         )
-        return fates
+        return statuses
 
 
-def _is_about_letters(job: JobView) -> bool:
+def _affects_dead_letters(job: JobView) -> bool:
     return job.asked is None or job.asked.kind != "resume"

@@ -1,4 +1,4 @@
-"""How are dead letters read, put back and thrown away, call by call?"""
+"""Read, redrive and delete dead letters."""
 
 from __future__ import annotations
 
@@ -30,59 +30,72 @@ from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.router import Shards
 
 DEAD_LETTERS_PER_CALL = calls.MAX_REDRIVEN_PER_CALL
-WHY_PAUSED = "its dead letters are being put back"
+PAUSE_REASON = "its dead letters are being put back"
 
 
 def read_dead_letters(
-    prefix: str, codec: Codec, wanted: LetterFilter, limit: int, among: int | None = None
+    prefix: str, codec: Codec, selection: LetterFilter, limit: int, scan_limit: int | None = None
 ) -> Flow[Letters]:
-    """Read the newest dead letters that a filter lets through, `limit` at most; look at no more
-    than about `among`."""
-    reader = _Reader(prefix, codec, wanted, newest_first=True, limit=limit)
-    found: list[DeadLetter] = []
-    while reader.has_more and len(found) < limit and (among is None or reader.seen < among):
-        found += yield from reader.next_page()
-    return Letters(reader.total, tuple(found[:limit]))
+    """Read a shard's newest `limit` matching dead letters, scanning about `scan_limit` at most."""
+    reader = DeadLetterReader(prefix, codec, selection, newest_first=True, limit=limit)
+    dead_letters: list[DeadLetter] = []
+    while (
+        reader.has_more
+        and len(dead_letters) < limit
+        and (scan_limit is None or reader.seen < scan_limit)
+    ):
+        dead_letters += yield from reader.next_page()
+    return Letters(reader.total, tuple(dead_letters[:limit]))
 
 
 def read_newest(
     shards: Shards,
     codec: Codec,
-    wanted: LetterFilter,
+    selection: LetterFilter,
     limit: int,
-    among: int | None,
+    scan_limit: int | None,
     *,
     skipped: SkippedShards | None = None,
 ) -> Flow[Letters]:
-    """Do what `read_dead_letters` does, for all shards: always read on where the newest are."""
-    readers: dict[int, _Reader] = {}
-    # A heap of what was read while a shard may have newer ones: minus its ms, and if it is wanted.
-    unsure: list[tuple[int, bool]] = []
-    found: list[DeadLetter] = []
+    """Like `read_dead_letters()` across shards, advancing the one with the newest entries first."""
+    readers: dict[int, DeadLetterReader] = {}
+    # A heap of (-timestamp, is_match) for entries that may be older than unread ones on other
+    # shards.
+    pending: list[tuple[int, bool]] = []
+    dead_letters: list[DeadLetter] = []
 
-    def read_on(prefix: str) -> Flow[None]:
+    def read_page(prefix: str) -> Flow[None]:
         shard = shards.number(prefix)
         if shard not in readers:
-            of_shard = wanted.in_shard(shard)
-            readers[shard] = _Reader(prefix, codec, of_shard, newest_first=True, limit=limit)
-        page = {each.entry: each for each in (yield from readers[shard].next_page())}
+            shard_selection = selection.in_shard(shard)
+            readers[shard] = DeadLetterReader(
+                prefix, codec, shard_selection, newest_first=True, limit=limit
+            )
+        page = {
+            dead_letter.entry: dead_letter
+            for dead_letter in (yield from readers[shard].next_page())
+        }
         for entry in readers[shard].entries:
-            heapq.heappush(unsure, (-entry_sort_key(entry)[0], entry in page))
-        for entry, each in page.items():
-            found.append(replace(each, entry=with_shard(entry, shard, shards.layout.in_use)))
+            heapq.heappush(pending, (-entry_sort_key(entry)[0], entry in page))
+        for entry, dead_letter in page.items():
+            dead_letters.append(
+                replace(dead_letter, entry=with_shard(entry, shard, shards.layout.in_use))
+            )
 
-    available = yield from read_shards(shards, read_on, skipped)
+    available = yield from read_shards(shards, read_page, skipped)
     readers = {shard: readers[shard] for shard in available}
     seen = matches = 0
-    while reached := {shard: each.reached_ms for shard, each in readers.items() if each.has_more}:
+    while reached := {
+        shard: reader.reached_ms for shard, reader in readers.items() if reader.has_more
+    }:
         shard = max(reached, key=reached.__getitem__)
-        while unsure and -unsure[0][0] >= reached[shard]:
-            seen, matches = seen + 1, matches + heapq.heappop(unsure)[1]
-        if matches >= limit or (among is not None and seen >= among):
+        while pending and -pending[0][0] >= reached[shard]:
+            seen, matches = seen + 1, matches + heapq.heappop(pending)[1]
+        if matches >= limit or (scan_limit is not None and seen >= scan_limit):
             break
-        yield from shards.at(shard, read_on)
-    found.sort(key=lambda each: entry_sort_key(each.entry), reverse=True)
-    newest = sorted(found[:limit], key=lambda each: each.died_at, reverse=True)
+        yield from shards.at(shard, read_page)
+    dead_letters.sort(key=lambda dead_letter: entry_sort_key(dead_letter.entry), reverse=True)
+    newest = sorted(dead_letters[:limit], key=lambda dead_letter: dead_letter.died_at, reverse=True)
     return Letters(sum(reader.total for reader in readers.values()), tuple(newest))
 
 
@@ -99,13 +112,13 @@ def newest_entries(shards: Shards) -> Flow[str]:
 
 
 def find_dead_letters(
-    prefix: str, codec: Codec, wanted: LetterFilter, *, upto: str = ""
+    prefix: str, codec: Codec, selection: LetterFilter, *, upto: str = ""
 ) -> Flow[dict[str, dict[str, str]]]:
     """Read which dead letters a filter lets through, those behind the entry `upto` left out.
 
     By group, each entry comes with the id of its message, oldest first.
     """
-    reader = _Reader(prefix, codec, wanted)
+    reader = DeadLetterReader(prefix, codec, selection)
     by_group: dict[str, dict[str, str]] = {}
     while reader.has_more:
         for dead_letter in (yield from reader.next_page()):
@@ -117,18 +130,18 @@ def find_dead_letters(
 
 
 def redrive_dead_letters(
-    prefix: str, codec: Codec, wanted: LetterFilter, *, to_tail: bool
+    prefix: str, codec: Codec, selection: LetterFilter, *, to_tail: bool
 ) -> Flow[int]:
     """Put dead letters back into their groups; the result counts them.
 
     At the front of a group, no worker may claim one before all of them are there. So those of a
     group go back in one call. When they are too many for one, the group is paused meanwhile.
     """
-    wanted = yield from _of_now(prefix, codec, wanted)
+    selection = yield from _of_now(prefix, codec, selection)
     if to_tail:
-        return (yield from _redrive_to_tail(prefix, _Reader(prefix, codec, wanted)))
+        return (yield from _redrive_to_tail(prefix, DeadLetterReader(prefix, codec, selection)))
     done, together = 0, list[str]()
-    for group, letters in (yield from find_dead_letters(prefix, codec, wanted)).items():
+    for group, letters in (yield from find_dead_letters(prefix, codec, selection)).items():
         entries = list(letters)
         if len(entries) > DEAD_LETTERS_PER_CALL:
             done += yield from redrive_paused(prefix, group, entries)
@@ -142,9 +155,9 @@ def redrive_dead_letters(
     return done
 
 
-def drop_dead_letters(prefix: str, codec: Codec, wanted: LetterFilter) -> Flow[int]:
+def drop_dead_letters(prefix: str, codec: Codec, selection: LetterFilter) -> Flow[int]:
     """Throw dead letters away; the result counts them."""
-    reader = _Reader(prefix, codec, (yield from _of_now(prefix, codec, wanted)))
+    reader = DeadLetterReader(prefix, codec, (yield from _of_now(prefix, codec, selection)))
     done = 0
     while reader.has_more:
         if page := (yield from reader.next_page()):
@@ -152,16 +165,16 @@ def drop_dead_letters(prefix: str, codec: Codec, wanted: LetterFilter) -> Flow[i
     return done
 
 
-def _of_now(prefix: str, codec: Codec, wanted: LetterFilter) -> Flow[LetterFilter]:
+def _of_now(prefix: str, codec: Codec, selection: LetterFilter) -> Flow[LetterFilter]:
     """Leave out what dies from now on, such as a message that was put back and fails again."""
-    validate_filter_type(wanted, LetterFilter)
-    if wanted.entries or wanted.upto:
-        return wanted
+    validate_filter_type(selection, LetterFilter)
+    if selection.entries or selection.upto:
+        return selection
     newest = yield from read_dead_letters(prefix, codec, ALL_DEAD_LETTERS, 1)
-    return wanted.before(newest.until)
+    return selection.before(newest.until)
 
 
-def _redrive_to_tail(prefix: str, reader: _Reader) -> Flow[int]:
+def _redrive_to_tail(prefix: str, reader: DeadLetterReader) -> Flow[int]:
     done = 0
     while reader.has_more:
         if page := (yield from reader.next_page()):
@@ -171,7 +184,7 @@ def _redrive_to_tail(prefix: str, reader: _Reader) -> Flow[int]:
 
 
 def redrive_paused(
-    prefix: str, group: str, entries: Sequence[str], why: str = WHY_PAUSED
+    prefix: str, group: str, entries: Sequence[str], why: str = PAUSE_REASON
 ) -> Flow[int]:
     """Put back more dead letters of a group than one call takes, while the group is paused.
 
@@ -180,62 +193,62 @@ def redrive_paused(
     """
     if not group:
         return 0  # These are no dead letters: another program has written them.
-    is_ours = yield calls.pause(prefix, group, why)
-    if not is_ours:
+    owns_pause = yield calls.pause(prefix, group, why)
+    if not owns_pause:
         # An operator may have paused the group, or an earlier redrive that was cut short.
-        found: Explanation = yield calls.explain(prefix, group, decode_explanation)
-        is_ours = found.group.held_reason == why
+        explanation: Explanation = yield calls.explain(prefix, group, decode_explanation)
+        owns_pause = explanation.group.held_reason == why
     done = 0
     for chunk in reversed(list(calls.chunked(entries, DEAD_LETTERS_PER_CALL))):
         done += yield calls.redrive(prefix, chunk)
-    if is_ours:
+    if owns_pause:
         yield calls.resume(prefix, group)
     return done
 
 
-class _Reader:
-    """Reads the dead letters that a filter lets through, page by page."""
+class DeadLetterReader:
+    """Read a shard's matching dead letters page by page."""
 
     def __init__(
         self,
         prefix: str,
         codec: Codec,
-        wanted: LetterFilter,
+        selection: LetterFilter,
         *,
         newest_first: bool = False,
         limit: int = DEAD_LETTERS_PER_CALL,
     ) -> None:
-        validate_filter_type(wanted, LetterFilter)
+        validate_filter_type(selection, LetterFilter)
         self.seen = 0
-        """How many dead letters it has read."""
+        """The number of dead letters scanned."""
         self.total = 0
-        """How many dead letters the queue has; known after the first page."""
+        """The shard's dead letter count. Set after the first page."""
         self.entries: list[str] = []
-        """The entry ids of the last page, wanted or not."""
+        """All entry ids on the last page, including those that don't match."""
         self.reached_ms = float("inf")
-        """The moment of the last entry id that it has read."""
+        """The timestamp of the last entry read."""
         self._prefix = prefix
         self._decode = dead_letters_decoder(codec)
-        self._wanted = wanted
+        self._selection = selection
         self._newest_first = newest_first
-        # More may have to be read than are wanted, unless the filter lets all that is read through.
-        most = limit if wanted.is_about_time else DEAD_LETTERS_PER_CALL
-        self._page_size = min(most, DEAD_LETTERS_PER_CALL)
-        self._stretches = deque(wanted.stretches(newest_first=newest_first))
-        # A dead letter from another shard may have died before `until` and have a later entry id.
-        self._later: list[tuple[str, str]] = []
-        if wanted.until and not wanted.entries:
-            later = LetterFilter(since=wanted.until, upto=wanted.upto)
-            self._later = later.stretches(newest_first=newest_first)
+        # Redis only filters by time. With other criteria, read full pages and filter them here.
+        page_size = limit if selection.is_about_time else DEAD_LETTERS_PER_CALL
+        self._page_size = min(page_size, DEAD_LETTERS_PER_CALL)
+        self._ranges = deque(selection.stretches(newest_first=newest_first))
+        # Resharding assigns new entry ids, so a matching dead letter may have an id after `until`.
+        self._later_ranges: list[tuple[str, str]] = []
+        if selection.until and not selection.entries:
+            later = LetterFilter(since=selection.until, upto=selection.upto)
+            self._later_ranges = later.stretches(newest_first=newest_first)
 
     @property
     def has_more(self) -> bool:
         """Whether there may be another page."""
-        return bool(self._stretches)
+        return bool(self._ranges)
 
     def next_page(self) -> Flow[list[DeadLetter]]:
-        """Read a page and keep what the filter lets through, which may be nothing."""
-        first, last = self._stretches[0]
+        """Read the next page and return its matches, if any."""
+        first, last = self._ranges[0]
         page: Letters
         page, has_moved = yield calls.letters(
             self._prefix,
@@ -245,16 +258,18 @@ class _Reader:
             newest_first=self._newest_first,
             decode=lambda reply: (self._decode(reply), b"moved" in reply[2:]),
         )
-        self._stretches.popleft()
-        if has_moved and self._later:
-            self._stretches.append(self._later.pop())
-        self.entries = [each.entry for each in page.letters]
+        self._ranges.popleft()
+        if has_moved and self._later_ranges:
+            self._ranges.append(self._later_ranges.pop())
+        self.entries = [dead_letter.entry for dead_letter in page.letters]
         if self.entries:
             self.reached_ms = entry_sort_key(self.entries[-1])[0]
         self.total = page.total
         self.seen += len(page.letters)
         if first != last and len(page.letters) == self._page_size:
-            self._stretches.appendleft((f"({page.letters[-1].entry}", last))
-        if has_moved and self._wanted.until:
+            self._ranges.appendleft((f"({page.letters[-1].entry}", last))
+        if has_moved and self._selection.until:
             self._page_size = DEAD_LETTERS_PER_CALL
-        return [found for found in page.letters if self._wanted.lets_through(found)]
+        return [
+            dead_letter for dead_letter in page.letters if self._selection.lets_through(dead_letter)
+        ]

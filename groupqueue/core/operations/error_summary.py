@@ -1,4 +1,4 @@
-"""Which errors keep groups waiting, and how many? Counted by topic and kind, call by call."""
+"""Summarize failing groups by topic and kind of error."""
 
 from __future__ import annotations
 
@@ -14,99 +14,106 @@ from groupqueue.core.inspection.snapshot import decode_text
 from groupqueue.core.messages import from_epoch_ms, split_slot
 from groupqueue.core.operations.halted_groups import HaltFilter
 
-# So many hold the server up for 10 to 30 ms.
+# A page of this size blocks the server for 10 to 30 ms.
 GROUPS_PER_CALL = 2000
 MAX_CALLS = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ErrorKind:
-    """One kind of error, and the groups whose heads have failed with it."""
+    """The groups whose first message failed with the same topic and kind of error.
+
+    Attributes:
+        topic: The topic, or an empty string if no worker reported it.
+        error: The first line of the error, with numbers and ids replaced by `#`.
+        retried: Number of groups that are being retried.
+        halted: Number of groups that are halted.
+        first_at: Time of the earliest failure.
+        last_at: Time of the latest failure.
+        group: An example of an affected group.
+    """
 
     topic: str
-    """The topic of these heads; empty if no worker has told it."""
     error: str
-    """The error's first line, with `#` for numbers and ids."""
     retried: int
-    """How many groups wait for another attempt, or are at it."""
     halted: int
-    """How many groups wait for an operator."""
     first_at: datetime.datetime | None
-    """When the first of these heads began to fail."""
     last_at: datetime.datetime | None
-    """When one of them failed last."""
     group: str
-    """One of the groups."""
 
     @property
     def halts(self) -> HaltFilter:
-        """The filter that selects the halted groups of this kind, and no others."""
+        """A filter that matches exactly the groups halted by this kind of error."""
         return HaltFilter(topic=self.topic, error_kind=self.error)
 
 
 class ErrorOverview(NamedTuple):
-    """The errors of a queue."""
+    """A summary of a queue's current errors, returned by `Queue.errors()`.
+
+    Attributes:
+        kinds: The kinds of error, those affecting the most groups first.
+        groups: Number of groups whose first message has failed. Each started message of a
+            concurrent group counts as one.
+        groups_seen: Number of those groups that were scanned.
+        is_complete: Whether `kinds` covers all failing groups.
+    """
 
     kinds: tuple[ErrorKind, ...]
-    """Those of most groups first."""
     groups: int
-    """How many groups have a head that has failed; each started message of a wide group counts."""
     groups_seen: int
-    """How many of them were looked at."""
     is_complete: bool
-    """Whether `kinds` counts them all."""
 
 
 def count_errors(prefix: str, shards: int = 1) -> Flow[ErrorOverview]:
-    """Count a shard's groups with an error by kind; of very many, its share of about 20,000."""
-    found: list[ErrorKind] = []
-    cursor, groups, seen, left_out = "0", 0, 0, 0
+    """Count a shard's failing groups, within its share of a 20,000-group scan budget."""
+    kinds: list[ErrorKind] = []
+    cursor, groups, seen, omitted = "0", 0, 0, 0
     for _ in range(math.ceil(MAX_CALLS / shards)):
         page: Any = yield calls.errors(prefix, cursor, GROUPS_PER_CALL, list)
-        groups, seen, left_out = page[0], seen + page[2], left_out + page[4]
-        found += map(_kind, map(pairs_to_dict, page[3]))
+        groups, seen, omitted = page[0], seen + page[2], omitted + page[4]
+        kinds += map(_decode_kind, map(pairs_to_dict, page[3]))
         cursor = page[1].decode()
         if cursor == "0":
             break
-    return ErrorOverview(_each_once(found), groups, seen, cursor == "0" and not left_out)
+    return ErrorOverview(_merge_kinds(kinds), groups, seen, cursor == "0" and not omitted)
 
 
-def merge_errors(parts: Sequence[ErrorOverview]) -> ErrorOverview:
-    """Return the errors of all shards."""
+def merge_errors(overviews: Sequence[ErrorOverview]) -> ErrorOverview:
+    """Merge the error summaries of several shards."""
     return ErrorOverview(
-        _each_once(kind for part in parts for kind in part.kinds),
-        sum(part.groups for part in parts),
-        sum(part.groups_seen for part in parts),
-        all(part.is_complete for part in parts),
+        _merge_kinds(kind for overview in overviews for kind in overview.kinds),
+        sum(overview.groups for overview in overviews),
+        sum(overview.groups_seen for overview in overviews),
+        all(overview.is_complete for overview in overviews),
     )
 
 
-def _each_once(kinds: Iterable[ErrorKind]) -> tuple[ErrorKind, ...]:
-    found: dict[tuple[str, str], ErrorKind] = {}
+def _merge_kinds(kinds: Iterable[ErrorKind]) -> tuple[ErrorKind, ...]:
+    merged: dict[tuple[str, str], ErrorKind] = {}
     for kind in kinds:
-        which = kind.topic, kind.error
-        found[which] = _together(found[which], kind) if which in found else kind
-    return tuple(sorted(found.values(), key=lambda kind: -kind.retried - kind.halted))
+        key = kind.topic, kind.error
+        merged[key] = _combine(merged[key], kind) if key in merged else kind
+    return tuple(sorted(merged.values(), key=lambda kind: -kind.retried - kind.halted))
 
 
-def _together(one: ErrorKind, other: ErrorKind) -> ErrorKind:
+def _combine(first: ErrorKind, second: ErrorKind) -> ErrorKind:
     return replace(
-        one,
-        retried=one.retried + other.retried,
-        halted=one.halted + other.halted,
-        first_at=min(filter(None, (one.first_at, other.first_at)), default=None),
-        last_at=max(filter(None, (one.last_at, other.last_at)), default=None),
+        first,
+        retried=first.retried + second.retried,
+        halted=first.halted + second.halted,
+        first_at=min(filter(None, (first.first_at, second.first_at)), default=None),
+        last_at=max(filter(None, (first.last_at, second.last_at)), default=None),
     )
 
 
-def _kind(told: Mapping[str, Any]) -> ErrorKind:
-    first_ms, last_ms = told["first_ms"], told["last_ms"]
+def _decode_kind(fields: Mapping[str, Any]) -> ErrorKind:
+    first_ms, last_ms = fields["first_ms"], fields["last_ms"]
     return ErrorKind(
-        topic=decode_text(told["topic"]),
-        error=decode_text(told["error"]),
-        retried=told["retried"],
-        halted=told["halted"],
+        topic=decode_text(fields["topic"]),
+        error=decode_text(fields["error"]),
+        retried=fields["retried"],
+        halted=fields["halted"],
         first_at=from_epoch_ms(first_ms) if first_ms else None,
         last_at=from_epoch_ms(last_ms) if last_ms else None,
-        group=decode_text(split_slot(told["group"])[0]),
+        group=decode_text(split_slot(fields["group"])[0]),
     )

@@ -1,4 +1,4 @@
-"""Which shards does an operation of `Queue` go to, and how do their results become one?"""
+"""Route the operations of `Queue` to shards and merge their results."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ P = ParamSpec("P")
 
 
 class Operations:
-    """The flows behind the methods of `Queue` that have the same names."""
+    """Flows that implement the `Queue` methods of the same name."""
 
     def __init__(
         self,
@@ -62,150 +62,154 @@ class Operations:
 
     def on_group_shard(
         self,
-        make: Callable[Concatenate[str, str, P], ScriptCall[T] | Flow[T]],
+        operation: Callable[Concatenate[str, str, P], ScriptCall[T] | Flow[T]],
         group: str,
         /,
-        *arguments: P.args,
-        **options: P.kwargs,
+        *args: P.args,
+        **kwargs: P.kwargs,
     ) -> Flow[T]:
-        """Do `make(prefix, group, …)` in the shard of a group."""
+        """Run `operation(prefix, group, ...)` on a group's shard."""
         name = validate_group(group)
-        return self._shards.of_group(name, lambda prefix: make(prefix, name, *arguments, **options))
+        return self._shards.of_group(name, lambda prefix: operation(prefix, name, *args, **kwargs))
 
     def on_first_shard(
         self,
-        make: Callable[Concatenate[str, P], ScriptCall[T] | Flow[T]],
+        operation: Callable[Concatenate[str, P], ScriptCall[T] | Flow[T]],
         /,
-        *arguments: P.args,
-        **options: P.kwargs,
+        *args: P.args,
+        **kwargs: P.kwargs,
     ) -> Flow[T]:
-        """Do `make(prefix, …)` in shard 0, which has the log and the jobs."""
-        return self._shards.at(0, lambda prefix: make(prefix, *arguments, **options))
+        """Run `operation(prefix, ...)` on shard 0, which stores the audit log and bulk jobs."""
+        return self._shards.at(0, lambda prefix: operation(prefix, *args, **kwargs))
 
     def snapshot(self, limit: int) -> Flow[Snapshot]:
-        """Look at each shard; no more workers are read once their list is full."""
+        """Merge the snapshots of all shards, reading workers only until the list is full."""
         workers: set[str] = set()
 
-        def take(prefix: str) -> Flow[Snapshot]:
-            room = calls.MAX_WORKERS_LISTED_PER_CALL - len(workers)
-            part = yield from take_snapshot(prefix, limit, room)
-            workers.update(worker.id for worker in part.workers)
-            return replace(part, shard=self._shards.number(prefix))
+        def read_shard(prefix: str) -> Flow[Snapshot]:
+            remaining = calls.MAX_WORKERS_LISTED_PER_CALL - len(workers)
+            snapshot = yield from take_snapshot(prefix, limit, remaining)
+            workers.update(worker.id for worker in snapshot.workers)
+            return replace(snapshot, shard=self._shards.number(prefix))
 
-        parts = yield from read_shards(self._shards, take, self._skipped)
-        return merge_snapshots(list(parts.values()), limit, sorted(self._skipped or ()))
+        results = yield from read_shards(self._shards, read_shard, self._skipped)
+        return merge_snapshots(list(results.values()), limit, sorted(self._skipped or ()))
 
     def errors(self) -> Flow[ErrorOverview]:
         """Count errors in each shard."""
         shards = self._shards
-        parts = yield from read_shards(
+        results = yield from read_shards(
             shards, lambda prefix: count_errors(prefix, shards.layout.in_use), self._skipped
         )
-        merged = merge_errors(list(parts.values()))
+        merged = merge_errors(list(results.values()))
         return merged._replace(is_complete=False) if self._skipped else merged
 
-    def halted(self, wanted: HaltFilter) -> Flow[list[GroupView]]:
+    def halted(self, selection: HaltFilter) -> Flow[list[GroupView]]:
         """Find halted groups in each shard."""
-        parts = yield from self._shards.each(
-            lambda prefix: find_halted(prefix, self._codec, wanted)
+        results = yield from self._shards.each(
+            lambda prefix: find_halted(prefix, self._codec, selection)
         )
-        return [group for part in parts for group in part]
+        return [group for groups in results for group in groups]
 
     def stop(self, why: str) -> Flow[bool]:
         """Stop each shard."""
-        stopped = yield from self._everywhere(lambda prefix: calls.stop(prefix, why))
+        stopped = yield from self._broadcast(lambda prefix: calls.stop(prefix, why))
         return any(stopped)
 
     def start(self) -> Flow[bool]:
         """Start each shard."""
-        started = yield from self._everywhere(calls.start)
+        started = yield from self._broadcast(calls.start)
         return any(started)
 
     def set_rate(self, rate: str | None, group: str | None) -> Flow[str]:
-        """Set a group's rate in its shard, or the whole rate of the queue in each."""
+        """Set a group's rate limit on its shard, or the queue-wide limit on every shard."""
         argument = ""
         if rate is not None:
             argument = "none" if rate == "none" else parse_rate(rate).argument
         if group is not None:
             return (yield from self.on_group_shard(set_group_rate, group, argument))
-        return (yield from self._everywhere(lambda prefix: set_group_rate(prefix, "", argument)))[0]
+        return (yield from self._broadcast(lambda prefix: set_group_rate(prefix, "", argument)))[0]
 
     def cancel(self, message_id: str) -> Flow[bool]:
-        """Ask shard after shard to take a message back."""
-        word = yield from self._shards.of_message(
+        """Cancel a scheduled message on whichever shard stores it."""
+        status = yield from self._shards.of_message(
             message_id,
             lambda prefix: calls.cancel(prefix, message_id),
-            lambda word: word in ("ok", "too deep"),
+            lambda status: status in ("ok", "too deep"),
         )
-        if word == "too deep":
-            raise InvalidArgument(f"message {message_id} is held too deep in its group to be found")
-        return word == "ok"
+        if status == "too deep":
+            raise InvalidArgument(
+                f"cannot cancel message {message_id}: it is held too deep in its group"
+            )
+        return status == "ok"
 
     def reschedule(self, message_id: str, due: str) -> Flow[bool]:
-        """Ask shard after shard to change when a message is due."""
+        """Change a message's due time on whichever shard stores it."""
         return self._shards.of_message(
             message_id, lambda prefix: calls.reschedule(prefix, message_id, due), bool
         )
 
     def explain(self, group: str) -> Flow[Explanation]:
-        """Ask a group's shard about it, and shard 0 about the workers that are at it."""
+        """Read a group's state from its shard and the details of its workers from shard 0."""
 
-        def ask(prefix: str, name: str) -> ScriptCall[tuple[int, Any]]:
+        def read_group(prefix: str, name: str) -> ScriptCall[tuple[int, Any]]:
             return calls.explain(prefix, name, lambda reply: (self._shards.number(prefix), reply))
 
-        shard, reply = yield from self.on_group_shard(ask, group)
-        found = decode_explanation(reply, shard if self._shards.layout.in_use > 1 else None)
+        shard, reply = yield from self.on_group_shard(read_group, group)
+        explanation = decode_explanation(reply, shard if self._shards.layout.in_use > 1 else None)
         if not shard:
-            return found
-        name, holder = found.group.group, found.group.holder
+            return explanation
+        name, holder = explanation.group.group, explanation.group.holder
         decode = partial(decode_explanation, reply, shard)
         try:
             return (
                 yield from self.on_first_shard(
-                    lambda first: calls.explain(first, name, decode, holder)
+                    lambda prefix: calls.explain(prefix, name, decode, holder)
                 )
             )
         except ServerUnavailable:
-            return found
+            return explanation
 
     def peek(self, group: str, start: int, limit: int) -> Flow[Peeked]:
-        """Read messages in a group's shard."""
+        """Read a page of a group's messages."""
         decode = peek_decoder(self._codec)
         return self.on_group_shard(
             lambda prefix, name: calls.peek(prefix, name, start, limit, decode), group
         )
 
     def follow_many(self, messages: Sequence[tuple[str, str]]) -> Flow[list[MessageStatus]]:
-        """Ask each shard for the messages of its groups."""
+        """Read the status of each message from its group's shard."""
         return self._shards.of_groups(
             [group for group, _ in messages],
-            lambda prefix, numbers: read_statuses(prefix, [messages[each] for each in numbers]),
+            lambda prefix, indexes: read_statuses(prefix, [messages[index] for index in indexes]),
         )
 
-    def dead_letters(self, wanted: LetterFilter, limit: int, among: int | None) -> Flow[Letters]:
+    def dead_letters(
+        self, selection: LetterFilter, limit: int, scan_limit: int | None
+    ) -> Flow[Letters]:
         """Read the newest dead letters of all shards."""
-        yield from self._check(wanted)
+        yield from self._validate_filter(selection)
         return (
             yield from read_newest(
-                self._shards, self._codec, wanted, limit, among, skipped=self._skipped
+                self._shards, self._codec, selection, limit, scan_limit, skipped=self._skipped
             )
         )
 
-    def redrive(self, wanted: LetterFilter, *, to_tail: bool) -> Flow[int]:
+    def redrive(self, selection: LetterFilter, *, to_tail: bool) -> Flow[int]:
         """Put dead letters back, shard by shard."""
         return self._change_letters(
-            "redrive", partial(redrive_dead_letters, to_tail=to_tail), wanted
+            "redrive", partial(redrive_dead_letters, to_tail=to_tail), selection
         )
 
-    def drop(self, wanted: LetterFilter) -> Flow[int]:
+    def drop(self, selection: LetterFilter) -> Flow[int]:
         """Throw dead letters away, shard by shard."""
-        return self._change_letters("drop", drop_dead_letters, wanted)
+        return self._change_letters("drop", drop_dead_letters, selection)
 
     def submit(self, job: BulkJob) -> Flow[str]:
-        """Store a job in shard 0, with how far it reaches in each shard."""
+        """Store a job on shard 0, along with a cutoff for each shard."""
         shards = self._shards
         if isinstance(job.wanted, LetterFilter):
-            yield from self._check(job.wanted)
+            yield from self._validate_filter(job.wanted)
 
         def store(prefix: str, upto: str, count: int) -> Flow[str]:
             shards.refuse_while_changing("a job")
@@ -214,10 +218,10 @@ class Operations:
             )
 
         job_id = ""
-        while not job_id:  # once more if a call has taught another number of shards
+        while not job_id:  # Retry if a call changed the known number of shards.
             upto, count = "", shards.layout.in_use
             if count > 1 and job.kind == "resume":
-                upto = format_cutoff((yield from shards.each(_entry_of_now)))
+                upto = format_cutoff((yield from shards.each(_current_entry_id)))
             elif count > 1:
                 upto = yield from newest_entries(shards)
             job_id = yield from self.on_first_shard(store, upto, count)
@@ -230,77 +234,82 @@ class Operations:
             layout, shard = self._shards.layout, self._shards.number(prefix)
             return audit_queue(prefix, limit=limit, layout=layout, shard=shard)
 
-        parts = yield from self._at_rest("an audit", check, self._skipped)
-        parts |= dict.fromkeys(self._skipped or (), Audit((), 0, 0, is_complete=False))
-        return merge_audits([parts[shard] for shard in sorted(parts)], limit)
+        results = yield from self._run_unless_resharding("an audit", check, self._skipped)
+        results |= dict.fromkeys(self._skipped or (), Audit((), 0, 0, is_complete=False))
+        return merge_audits([results[shard] for shard in sorted(results)], limit)
 
     def repair(self, limit: int) -> Flow[Audit]:
-        """Mend each shard."""
-        parts = yield from self._at_rest("repair", lambda prefix: repair_queue(prefix, limit=limit))
-        return merge_audits(list(parts.values()), limit)
+        """Repair each shard."""
+        results = yield from self._run_unless_resharding(
+            "repair", lambda prefix: repair_queue(prefix, limit=limit)
+        )
+        return merge_audits(list(results.values()), limit)
 
     def _change_letters(
         self,
-        what: str,
+        description: str,
         change: Callable[[str, Codec, LetterFilter], Flow[int]],
-        wanted: LetterFilter,
+        selection: LetterFilter,
     ) -> Flow[int]:
         shards = self._shards
-        yield from self._check(wanted)
-        if shards.layout.in_use > 1 and not (wanted.entries or wanted.upto):
+        yield from self._validate_filter(selection)
+        if shards.layout.in_use > 1 and not (selection.entries or selection.upto):
             # What dies in a shard while an earlier one has its turn is not meant.
-            wanted = replace(wanted, upto=(yield from newest_entries(shards)))
+            selection = replace(selection, upto=(yield from newest_entries(shards)))
 
         def in_shard(prefix: str) -> Flow[int]:
-            wanted.refuse_bare_entries(shards.layout.in_use)
-            return change(prefix, self._codec, wanted.in_shard(shards.number(prefix)))
+            selection.refuse_bare_entries(shards.layout.in_use)
+            return change(prefix, self._codec, selection.in_shard(shards.number(prefix)))
 
-        return sum((yield from self._at_rest(what, in_shard)).values())
+        return sum((yield from self._run_unless_resharding(description, in_shard)).values())
 
-    def _check(self, wanted: LetterFilter) -> Flow[None]:
-        validate_filter_type(wanted, LetterFilter)
+    def _validate_filter(self, selection: LetterFilter) -> Flow[None]:
+        validate_filter_type(selection, LetterFilter)
         try:
-            wanted.refuse_bare_entries(self._shards.layout.in_use)
-        except InvalidArgument:  # unless the queue has one shard by now
-            wanted.refuse_bare_entries((yield from self._shards.learn()).in_use)
+            selection.refuse_bare_entries(self._shards.layout.in_use)
+        except InvalidArgument:  # The queue may since have been reduced to one shard.
+            selection.refuse_bare_entries((yield from self._shards.learn()).in_use)
 
-    def _everywhere(self, make: ShardOperation[T]) -> Flow[list[T]]:
-        """Change all shards. With patience, one that does not answer spares no later one."""
-        results, outages = list[T](), list[ServerUnavailable]()
-        while (shard := len(results) + len(outages)) < self._shards.layout.in_use:
+    def _broadcast(self, operation: ShardOperation[T]) -> Flow[list[T]]:
+        """Apply a change to all shards. If `patient`, continue past unavailable ones."""
+        results, errors = list[T](), list[ServerUnavailable]()
+        while (shard := len(results) + len(errors)) < self._shards.layout.in_use:
             try:
-                results.append((yield from self._shards.at(shard, make)))
+                results.append((yield from self._shards.at(shard, operation)))
             except ServerUnavailable as error:
-                outages.append(error)
+                errors.append(error)
                 if not self._patient:
                     break
-        if outages and results:
-            done = f"this was done in {len(results)} of {self._shards.layout.in_use} shards"
-            raise ServerUnavailable(f"{done}, so do it again; {outages[0]}") from outages[0]
-        if outages:
-            raise outages[0]
+        if errors and results:
+            progress = (
+                f"the change was applied to only {len(results)} of {self._shards.layout.in_use}"
+                " shards"
+            )
+            raise ServerUnavailable(f"{progress}, so try again; {errors[0]}") from errors[0]
+        if errors:
+            raise errors[0]
         return results
 
-    def _at_rest(
-        self, what: str, make: ShardOperation[T], skipped: SkippedShards | None = None
+    def _run_unless_resharding(
+        self, description: str, operation: ShardOperation[T], skipped: SkippedShards | None = None
     ) -> Flow[dict[int, T]]:
-        """Do something in every shard, unless groups move between them."""
+        """Run an operation on every shard. Raise ServerUnavailable during resharding."""
 
-        def unless_changing(prefix: str) -> ScriptCall[T] | Flow[T]:
-            self._shards.refuse_while_changing(what)
-            return make(prefix)
+        def guarded(prefix: str) -> ScriptCall[T] | Flow[T]:
+            self._shards.refuse_while_changing(description)
+            return operation(prefix)
 
         if self._shards.layout.is_changing:
-            yield from self._shards.learn()  # The change may have ended since the last call.
-        # A refusal during resharding must not be recorded as an unavailable shard.
+            yield from self._shards.learn()  # Resharding may have finished since the last call.
+        # A rejection during resharding must not be recorded as an unavailable shard.
         failed = None if skipped is None else dict(skipped)
-        results = yield from read_shards(self._shards, unless_changing, failed)
+        results = yield from read_shards(self._shards, guarded, failed)
         if failed and skipped is not None:
-            self._shards.refuse_while_changing(what)
+            self._shards.refuse_while_changing(description)
             skipped.update(failed)
         return results
 
 
-def _entry_of_now(prefix: str) -> ScriptCall[str]:
-    """Read a shard's clock, as the entry id that a dead letter would get."""
+def _current_entry_id(prefix: str) -> ScriptCall[str]:
+    """Read a shard's current time, formatted as an entry id."""
     return calls.trend(prefix, 1, 0, lambda reply: f"{reply[0]}-0")

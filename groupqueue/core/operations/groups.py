@@ -1,4 +1,4 @@
-"""What is done to a whole group, call by call?"""
+"""Group operations that take several calls: retry, purge, and changing the tier or rate limit."""
 
 from __future__ import annotations
 
@@ -7,57 +7,58 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.details import Explanation, decode_explanation
 
-WHY_PAUSED = "it is to be tried now"
+# Stored in Redis and compared to recognize an interrupted retry, so it must not change.
+PAUSE_REASON = "it is to be tried now"
 STARTED_PER_CALL = 1000
-"""How many started messages of a wide group one call of `purge` throws away."""
+"""The number of a concurrent group's started messages that one `purge` call deletes."""
 
 
 def retry_group(prefix: str, group: str) -> Flow[bool]:
-    """Let a group's head be tried now; False when it waits for nothing but a worker, or is paused.
+    """Make a group due immediately. Return False unless it was parked or halted.
 
-    A halted one gets a new set of attempts.
+    A halted group's attempt count is reset.
     """
-    found: Explanation = yield calls.explain(prefix, group, decode_explanation)
-    if found.state == "halted":
-        return bool((yield calls.resume(prefix, group, halted_at=found.group.held_since)))
-    if found.group.held_reason == WHY_PAUSED:  # cut short, as by a move to another shard
+    explanation: Explanation = yield calls.explain(prefix, group, decode_explanation)
+    if explanation.state == "halted":
+        return bool((yield calls.resume(prefix, group, halted_at=explanation.group.held_since)))
+    if explanation.group.held_reason == PAUSE_REASON:  # Interrupted, for example by resharding.
         return bool((yield calls.resume(prefix, group)))
-    if found.state not in ("parked", "unhandled"):
+    if explanation.state not in ("parked", "unhandled"):
         return False
-    # A group that goes on after a pause is due at once.
+    # Resuming a paused group makes it due immediately.
     return bool(
-        (yield calls.pause(prefix, group, WHY_PAUSED)) and (yield calls.resume(prefix, group))
+        (yield calls.pause(prefix, group, PAUSE_REASON)) and (yield calls.resume(prefix, group))
     )
 
 
 def purge_group(prefix: str, group: str) -> Flow[int]:
-    """Throw a group's messages away; the result counts them."""
-    done = 0
+    """Delete a group's messages and return the number deleted."""
+    deleted = 0
     while True:
         purged: calls.PurgeResult = yield calls.purge(prefix, [group])
-        done += purged.messages
+        deleted += purged.messages
         if purged.messages < STARTED_PER_CALL:
-            return done
+            return deleted
 
 
 def set_group_tier(prefix: str, group: str, tier: int) -> Flow[bool]:
-    """Move a group into a tier, its started messages included; False when it has no messages."""
-    is_known, cursor = False, ""
+    """Move a group and its started messages to a tier. Return False if the group is empty."""
+    exists, cursor = False, ""
     while cursor != "0":
-        moved: calls.TierChange = yield calls.set_tier(prefix, group, tier, cursor or "0")
-        is_known, cursor = is_known or moved.is_known, moved.cursor
-    return is_known
+        change: calls.TierChange = yield calls.set_tier(prefix, group, tier, cursor or "0")
+        exists, cursor = exists or change.is_known, change.cursor
+    return exists
 
 
 def set_group_rate(prefix: str, group: str, argument: str) -> Flow[str]:
-    """Set the rate of a group, or of the whole queue if the group is empty; see calls.rate.
+    """Set the rate limit of a group, or of the queue if `group` is empty; return the old limit.
 
-    The result is the former rate. The old rate may have delayed started messages of a wide group:
-    each call makes a page of them due.
+    The old limit may have delayed a concurrent group's started messages. Each call makes one page
+    of them due.
     """
     operation = new_id()
-    rated: calls.RateChange = yield calls.rate(prefix, group, argument, operation=operation)
-    former = rated.former
-    while rated.cursor != "0":
-        rated = yield calls.rate(prefix, group, argument, rated.cursor, operation=operation)
-    return former
+    change: calls.RateChange = yield calls.rate(prefix, group, argument, operation=operation)
+    previous = change.former
+    while change.cursor != "0":
+        change = yield calls.rate(prefix, group, argument, change.cursor, operation=operation)
+    return previous

@@ -1,4 +1,4 @@
-"""Which halted groups are selected, and how do all of them go on, call by call?"""
+"""Find halted groups that match a filter."""
 
 from __future__ import annotations
 
@@ -26,26 +26,34 @@ GROUPS_PER_CALL = calls.MAX_GROUPS_LISTED_PER_CALL
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HaltFilter:
-    """Selects halted groups, never paused ones; a field that is left out selects all."""
+    """Criteria for selecting halted groups. An empty filter matches all of them.
+
+    Paused groups never match.
+
+    Attributes:
+        error: Case-insensitive substring of the last error or its kind, such as "OperationalError".
+        error_kind: Exact kind of the last error, as in `ErrorKind.error`.
+        reason: Exact reason for the halt, such as "max_attempts".
+        topic: Topic of the failed message. With `error_kind`, it is compared to `ErrorKind.topic`.
+        since: Match groups halted at or after this aware datetime.
+        until: Match groups halted before this aware datetime.
+
+    Raises:
+        InvalidArgument: If a field has the wrong type, `error` is blank or a datetime is naive.
+    """
 
     error: str | None = None
-    """A part of the last error's text or kind, such as "OperationalError", in any case."""
     error_kind: str | None = None
-    """The last error's whole kind, as in `ErrorKind.error`."""
     reason: str | None = None
-    """The word for why the head was given up, such as "max_attempts"."""
     topic: str | None = None
-    """The topic of the message that was given up. With `error_kind` as in `ErrorKind.topic`."""
     since: datetime.datetime | None = None
-    """Halted at or after this moment; aware."""
     until: datetime.datetime | None = None
-    """Halted before this moment; aware."""
 
     def __post_init__(self) -> None:
         validate_filter_fields(self)
 
     def lets_through(self, group: GroupView) -> bool:
-        """Say whether a group is selected, but for its topic."""
+        """Return whether a group matches all criteria other than `topic`."""
         return (
             group.state == "halted"
             and group.held_since is not None
@@ -60,21 +68,21 @@ class HaltFilter:
 ALL_HALTED = HaltFilter()
 
 
-def find_halted(prefix: str, codec: Codec, wanted: HaltFilter) -> Flow[list[GroupView]]:
-    """Read all halted groups that a filter lets through, in no order."""
-    validate_filter_type(wanted, HaltFilter)
-    found: dict[tuple[str, str], GroupView] = {}
+def find_halted(prefix: str, codec: Codec, selection: HaltFilter) -> Flow[list[GroupView]]:
+    """Read all matching halted groups of a shard, in arbitrary order."""
+    validate_filter_type(selection, HaltFilter)
+    matches: dict[tuple[str, str], GroupView] = {}
     cursor = "0"
     while cursor:
         page: HeldGroups = yield calls.held(prefix, cursor, GROUPS_PER_CALL, decode_held_groups)
         cursor = page.cursor
-        for group in filter(wanted.lets_through, page.groups):
+        for group in filter(selection.lets_through, page.groups):
             topic = group.topic
-            if wanted.topic and not topic and wanted.error_kind is None:
-                topic = yield from _topic_of_head(prefix, codec, group)
-            if wanted.topic in (None, topic):
-                found[group.group, group.head_id] = group  # pages may overlap
-    return list(found.values())
+            if selection.topic and not topic and selection.error_kind is None:
+                topic = yield from _read_head_topic(prefix, codec, group)
+            if selection.topic in (None, topic):
+                matches[group.group, group.head_id] = group  # Pages may overlap.
+    return list(matches.values())
 
 
 def resume_halted(
@@ -85,17 +93,17 @@ def resume_halted(
     for number, group in enumerate(groups):
         if number and per_second:
             yield 1 / per_second
-        resume = partial(calls.resume, group=_name(group), halted_at=group.held_since)
+        resume = partial(calls.resume, group=get_stored_name(group), halted_at=group.held_since)
         done += yield from shards.of_group(group.group, resume)
     return done
 
 
-def _name(group: GroupView) -> str:
-    """Return the name under which the halted message is stored; see LANE_MARK."""
-    mark = SLOT_SEPARATOR.decode(errors="surrogateescape")
-    return f"{group.group}{mark}{group.head_id}" if group.is_started else group.group
+def get_stored_name(group: GroupView) -> str:
+    """Return the group or subgroup name that a halted message is stored under."""
+    separator = SLOT_SEPARATOR.decode(errors="surrogateescape")
+    return f"{group.group}{separator}{group.head_id}" if group.is_started else group.group
 
 
-def _topic_of_head(prefix: str, codec: Codec, group: GroupView) -> Flow[str]:
-    head: Peeked = yield calls.peek(prefix, _name(group), 0, 1, peek_decoder(codec))
+def _read_head_topic(prefix: str, codec: Codec, group: GroupView) -> Flow[str]:
+    head: Peeked = yield calls.peek(prefix, get_stored_name(group), 0, 1, peek_decoder(codec))
     return head.messages[0].topic if head.messages else ""

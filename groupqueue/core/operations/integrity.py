@@ -1,7 +1,7 @@
-"""What does an audit of a queue look for, and how does it go through a queue, call by call?
+"""Audit and repair a queue's data.
 
-The script `survey` lists groups, messages and keys. `audit` checks them by name, each at one
-moment; `repair` checks and mends them.
+The `survey` script lists groups, messages and keys. `audit` checks each of them atomically, and
+`repair` also fixes the faults that it finds.
 """
 
 from __future__ import annotations
@@ -19,101 +19,99 @@ Level = Literal["error", "warning"]
 
 
 class FaultKind(NamedTuple):
-    """One way in which a queue's data can be broken."""
+    """A type of data corruption."""
 
     level: Level
-    """error: messages are or will be delayed, lost, repeated or handled wrongly."""
+    """An "error" causes delayed, lost, duplicated or mishandled messages."""
     text: str
     is_mendable: bool = True
-    """Whether repair mends it."""
 
 
-# All faults by the word that the scripts have for them, as in docs/reference/integrity-faults.md.
+# Keyed by the code that the scripts report. Documented in docs/reference/integrity-faults.md.
 FAULT_KINDS = {
-    "not-ready": FaultKind("error", "has messages and stands in no tier: no worker is given them"),
-    "several-tiers": FaultKind("error", "stands in several tiers: {detail}"),
-    "no-tier": FaultKind("error", "its tier is not recorded: {detail}"),
-    "wrong-tier": FaultKind(
-        "error", "its recorded tier and the tier that it stands in differ: {detail}"
+    "not-ready": FaultKind(
+        "error", "has messages but is not in any ready set, so they are never delivered"
     ),
-    "bad-token": FaultKind("error", "its lease's fencing token is invalid: {detail}"),
-    "lock-without-expiry": FaultKind("error", "its lease never ends by itself"),
-    "lock-too-long": FaultKind(
-        "error", "its lease ends in {detail} ms, which is too long for a lease"
-    ),
-    "lock-gone": FaultKind(
-        "error", "its lease was deleted before its end; the worker was {detail}"
-    ),
-    "not-the-deadline": FaultKind(
-        "error", "it is leased, and due {detail} ms from the end of its lease instead of at it"
-    ),
-    "bad-moment": FaultKind("error", "it is due at an impossible time: {detail}"),
+    "several-tiers": FaultKind("error", "is in several tiers: {detail}"),
+    "no-tier": FaultKind("error", "has no recorded tier: {detail}"),
+    "wrong-tier": FaultKind("error", "recorded tier does not match its ready set: {detail}"),
+    "bad-token": FaultKind("error", "lease has an invalid fencing token: {detail}"),
+    "lock-without-expiry": FaultKind("error", "lease never expires"),
+    "lock-too-long": FaultKind("error", "lease expires in {detail} ms, which exceeds the maximum"),
+    "lock-gone": FaultKind("error", "lease held by worker {detail} was deleted before it expired"),
+    "not-the-deadline": FaultKind("error", "due time differs from the lease expiry by {detail} ms"),
+    "bad-moment": FaultKind("error", "has an invalid due time: {detail}"),
     "held-without-pause": FaultKind(
-        "error", "waits for an operator, but is neither paused nor halted"
+        "error", "is blocked indefinitely, but is neither paused nor halted"
     ),
     "paused-but-due": FaultKind("error", "is paused or halted, but can be claimed"),
-    "too-early": FaultKind("error", "can be claimed before its head with `hold` is due: {detail}"),
-    "bad-counters": FaultKind("error", "the counters of its head are no numbers: {detail}"),
-    "bad-pause": FaultKind(
-        "error", "the time or reason of its pause, halt or stop is unreadable: {detail}"
-    ),
-    "bad-rate": FaultKind("error", "its rate is invalid: {detail}"),
+    "too-early": FaultKind("error", "can be claimed before its held message is due: {detail}"),
+    "bad-counters": FaultKind("error", "has non-numeric delivery counters: {detail}"),
+    "bad-pause": FaultKind("error", "has a malformed pause, halt or stop record: {detail}"),
+    "bad-rate": FaultKind("error", "has an invalid rate limit: {detail}"),
     "bad-doom": FaultKind(
         "error",
-        "more messages are to be dead-lettered than it has: messages and cause; its messages"
-        " {detail}",
+        "pending dead letters exceed its backlog (count and cause; backlog): {detail}",
     ),
     "no-place": FaultKind(
-        "error", "is a started message of a wide group, and its lane is {detail}"
+        "error", "is a started message of a concurrent group, but its slot is {detail}"
     ),
-    "stray-place": FaultKind("error", "has a lane taken by no started message of it: {detail}"),
-    "bad-width": FaultKind("error", "is a wide group, and its width is no number: {detail}"),
+    "stray-place": FaultKind("error", "has a slot with no matching started message: {detail}"),
+    "bad-width": FaultKind("error", "is a concurrent group with a non-numeric width: {detail}"),
     "lock-without-messages": FaultKind("error", "is leased and has no messages"),
-    "left-over": FaultKind("error", "has no messages, and left this behind: {detail}"),
-    "bad-message": FaultKind("error", "its entry {detail} is no message", is_mendable=False),
+    "left-over": FaultKind("error", "has no messages, but has leftover data: {detail}"),
+    "bad-message": FaultKind(
+        "error", "has a malformed message at index {detail}", is_mendable=False
+    ),
     "twice-in-group": FaultKind("error", "has message {detail} more than once", is_mendable=False),
     "dead-and-alive": FaultKind(
-        "error", "is a dead letter and still waits: message and group {detail}", is_mendable=False
-    ),
-    "bad-letter": FaultKind(
-        "warning", "is no dead letter, or its tier is invalid", is_mendable=False
-    ),
-    "late-letter": FaultKind(
         "error",
-        "its entry id is in the future, and so are those of all later dead letters",
+        "is dead-lettered but still queued (message and group): {detail}",
         is_mendable=False,
     ),
-    "never-due": FaultKind("error", "is scheduled, but for no time"),
-    "bad-schedule": FaultKind("error", "is scheduled, but is no message", is_mendable=False),
-    "data-alone": FaultKind("error", "is scheduled, but for no time, and is no message"),
+    "bad-letter": FaultKind("warning", "is malformed or has an invalid tier", is_mendable=False),
+    "late-letter": FaultKind(
+        "error",
+        "has an entry id in the future, as do all later dead letters",
+        is_mendable=False,
+    ),
+    "never-due": FaultKind("error", "is scheduled without a due time"),
+    "bad-schedule": FaultKind("error", "is scheduled but malformed", is_mendable=False),
+    "data-alone": FaultKind("error", "is malformed and has no due time"),
     "scheduled-twice": FaultKind(
         "error", "is both scheduled and in its group with `hold`: {detail}"
     ),
-    "held-without-moment": FaultKind("error", "holds its group {detail}, but until no time"),
+    "held-without-moment": FaultKind("error", "holds group {detail} without a due time"),
     "held-but-gone": FaultKind(
-        "warning", "is recorded to hold its group {detail}, but is not in it"
+        "warning", "is recorded as holding group {detail}, but is not in it"
     ),
-    "moment-alone": FaultKind("warning", "a time is scheduled, but no message"),
+    "moment-alone": FaultKind("warning", "has a due time but no message data"),
     "dedup-alone": FaultKind("warning", "has a dedup key, {detail}, but is not scheduled"),
-    "bad-heartbeat": FaultKind("warning", "its last heartbeat is in the future: {detail}"),
+    "bad-heartbeat": FaultKind("warning", "last heartbeat is in the future: {detail}"),
     "wrong-flag": FaultKind("error", "the queue's flags do not match its data: {detail}"),
     "bad-fence": FaultKind("error", "the last fencing token is invalid: {detail}"),
-    "bad-counter": FaultKind("error", "a counter of its statistics is no number: {detail}"),
-    "wrong-backlog": FaultKind("error", "tier, messages recorded and counted differ: {detail}"),
-    "backlog-apart": FaultKind(
-        "warning", "tier, messages noted and roughly counted differ: {detail}", is_mendable=False
+    "bad-counter": FaultKind("error", "has a non-numeric statistics counter: {detail}"),
+    "wrong-backlog": FaultKind(
+        "error", "backlog count is wrong (tier, recorded, actual): {detail}"
     ),
-    "wrong-type": FaultKind("error", "is of another type: {detail}", is_mendable=False),
-    "unknown-key": FaultKind("warning", "is no key of groupqueue: a {detail}", is_mendable=False),
-    "bad-value": FaultKind("error", "has a value of another program: {detail}"),
-    "no-expiry": FaultKind("warning", "should expire, and does not"),
+    "backlog-apart": FaultKind(
+        "warning",
+        "backlog count may be wrong (tier, recorded, estimated): {detail}",
+        is_mendable=False,
+    ),
+    "wrong-type": FaultKind("error", "has the wrong Redis type: {detail}", is_mendable=False),
+    "unknown-key": FaultKind(
+        "warning", "is not a groupqueue key (type {detail})", is_mendable=False
+    ),
+    "bad-value": FaultKind("error", "has an invalid value: {detail}"),
+    "no-expiry": FaultKind("warning", "is missing its expiry"),
     "wrong-shard": FaultKind("warning", "belongs in shard {detail}", is_mendable=False),
 }
 UNCOUNTED = "uncounted"
-"""What the scripts answer for a queue with too many groups to count in one step."""
+"""The code that the scripts report when there are too many groups to count atomically."""
 
 _ONE_SHARD = Layout(1)
-# What the kinds of checks are about, where their names do not say it.
+# The `Fault.subject` of each check whose name differs from its subject.
 _SUBJECTS = {"list": "group", "places": "group", "flags": "queue", "backlog": "queue"}
 _GROUP_SOURCES = (
     "prio",
@@ -133,101 +131,110 @@ _MESSAGE_SOURCES = ("scheduled", "scheduled:data", "scheduled:held", "scheduled:
 
 
 class Fault(NamedTuple):
-    """Something that is wrong with a queue's data."""
+    """An inconsistency in a queue's data.
+
+    Attributes:
+        subject: The kind of object affected, one of "group", "message", "letter", "worker", "key"
+            or "queue".
+        name: The group name, message id, entry id, worker id or unprefixed key. Empty for the
+            queue.
+        word: The fault code, such as "not-ready".
+        detail: The offending value, or other context specific to the code.
+        shard: The affected shard, or None if the queue isn't sharded.
+    """
 
     subject: str
-    """What has the fault: "group", "message", "letter", "worker", "key" or "queue"."""
     name: str
-    """The group, the id of the scheduled message or worker, the entry id of the dead letter, or
-    the key without the queue's prefix; empty for the queue itself."""
     word: str
-    """Which fault; a key of `FAULT_KINDS`."""
     detail: str
     shard: int | None = None
-    """Where it is; None if the queue has only one shard."""
 
     @property
     def level(self) -> Level:
-        """ "error" or "warning"."""
+        """The severity, either "error" or "warning"."""
         return FAULT_KINDS[self.word].level
 
     @property
     def is_mendable(self) -> bool:
-        """Whether repair mends this kind of fault."""
+        """Whether `Queue.repair()` can fix this kind of fault."""
         return FAULT_KINDS[self.word].is_mendable
 
     @property
     def text(self) -> str:
-        """What is wrong, in words."""
+        """A human-readable description of the fault."""
         return FAULT_KINDS[self.word].text.format(detail=self.detail)
 
 
 class Audit(NamedTuple):
-    """What an audit found, or a repair mended."""
+    """The result of `Queue.audit()` or `Queue.repair()`.
+
+    Attributes:
+        faults: The faults found or repaired, errors first, up to the requested limit.
+        total: Total number of faults, including those not listed.
+        groups: Number of non-empty groups checked.
+        is_complete: Whether everything was checked. An audit stops early when the number of errors
+            reaches the limit, and skips groups if a shared key has the wrong Redis type.
+    """
 
     faults: tuple[Fault, ...]
     total: int
-    """How many there were; `faults` may have only the first ones."""
     groups: int
-    """How many groups with messages were checked."""
     is_complete: bool
-    """Whether everything was checked. An audit ends early when it has found as many errors as it
-    may list. It checks no groups when a key that they share has a value of another type."""
 
 
 def audit_queue(
     prefix: str, *, limit: int, layout: Layout = _ONE_SHARD, shard: int = 0
 ) -> Flow[Audit]:
-    """Check a whole shard; end once `limit` errors are found."""
-    return _Auditor(prefix, limit, layout, shard, is_repair=False).go_through()
+    """Check a shard, stopping after `limit` errors."""
+    return _Auditor(prefix, limit, layout, shard, is_repair=False).run()
 
 
 def repair_queue(prefix: str, *, limit: int) -> Flow[Audit]:
-    """Mend what can be mended in a whole shard; the result lists `limit` of the faults."""
-    return _Auditor(prefix, limit, is_repair=True).go_through()
+    """Repair a shard and list up to `limit` of the repaired faults."""
+    return _Auditor(prefix, limit, is_repair=True).run()
 
 
-def merge_audits(parts: Sequence[Audit], limit: int) -> Audit:
-    """Return what was found in all shards; with several, each fault names its own."""
-    if len(parts) == 1:
-        return parts[0]
+def merge_audits(audits: Sequence[Audit], limit: int) -> Audit:
+    """Merge per-shard audits. On a sharded queue, label each fault with its shard."""
+    if len(audits) == 1:
+        return audits[0]
     faults = [
         fault._replace(
             shard=shard,
-            name=with_shard(fault.name, shard, len(parts))
+            name=with_shard(fault.name, shard, len(audits))
             if fault.subject == "letter"
             else fault.name,
         )
-        for shard, part in enumerate(parts)
-        for fault in part.faults
+        for shard, audit in enumerate(audits)
+        for fault in audit.faults
     ]
     return Audit(
         tuple(sorted(faults, key=lambda fault: fault.level)[:limit]),
-        sum(part.total for part in parts),
-        sum(part.groups for part in parts),
-        all(part.is_complete for part in parts),
+        sum(audit.total for audit in audits),
+        sum(audit.groups for audit in audits),
+        all(audit.is_complete for audit in audits),
     )
 
 
-class _Count(NamedTuple):
-    """How many messages a tier has, counted page by page while messages come and go."""
+class _TierCount(NamedTuple):
+    """A tier's message count, accumulated page by page while the queue is in use."""
 
     counted: int
     recorded: set[int]
-    """How many it had by the shard's own count, with each page."""
+    """The values of the stored backlog counter seen during the scan."""
 
     @property
-    def is_apart(self) -> bool:
-        """Whether the counts differ by more than the messages that came and went meanwhile."""
+    def is_inconsistent(self) -> bool:
+        """Whether the counts differ by more than concurrent traffic can explain."""
         if not self.recorded:
             return False
-        moved = max(self.recorded) - min(self.recorded)
-        allowed = 2 * moved + self.counted // 100 if moved else 0
-        return not min(self.recorded) - allowed <= self.counted <= max(self.recorded) + allowed
+        drift = max(self.recorded) - min(self.recorded)
+        tolerance = 2 * drift + self.counted // 100 if drift else 0
+        return not min(self.recorded) - tolerance <= self.counted <= max(self.recorded) + tolerance
 
 
 class _Auditor:
-    """One way through a shard, page by page."""
+    """A single audit or repair pass over a shard."""
 
     def __init__(
         self,
@@ -243,122 +250,125 @@ class _Auditor:
         self._prefix = prefix
         self._limit = limit
         self._is_repair = is_repair
-        # A dict keeps the order, and each fault once: several checks may find the same one.
-        self._found: dict[Fault, None] = {}
+        # An ordered set, since several checks may report the same fault.
+        self._faults: dict[Fault, None] = {}
         self._total = 0
         self._errors = 0
         self._groups = 0
-        self._is_counted = True
+        self._has_exact_count = True
 
-    def go_through(self) -> Flow[Audit]:
-        """Check everything, or mend it; return what was found."""
-        own: SurveyPage = yield calls.survey(self._prefix, "own")
-        is_sound = not any(row.word == "wrong-type" for row in own.faults)
-        if is_sound:
+    def run(self) -> Flow[Audit]:
+        """Run all checks or repairs and return the result."""
+        shared_keys: SurveyPage = yield calls.survey(self._prefix, "own")
+        has_valid_types = not any(row.code == "wrong-type" for row in shared_keys.faults)
+        if has_valid_types:
             if self._is_repair:
-                # First the flags: the scripts look for stops, rates and wide groups only if a flag
-                # says that there are any.
-                yield from self._judge("flags", [""])
-            # Then the scheduled messages: some of them decide when their groups are due.
+                # Repair the flags first: the scripts only check stops, rate limits and concurrent
+                # groups if the corresponding flag is set.
+                yield from self._check("flags", [""])
+            # Scheduled messages come next, because held ones determine their group's due time.
             for source in _MESSAGE_SOURCES:
                 yield from self._survey("message", source)
-        yield from self._keys(is_judging=is_sound)
-        if is_sound:
-            yield from self._records()
-        found = sorted(self._found, key=lambda fault: fault.level)  # errors first
+        yield from self._check_keys(check_groups=has_valid_types)
+        if has_valid_types:
+            yield from self._check_records()
+        faults = sorted(self._faults, key=lambda fault: fault.level)  # errors first
         return Audit(
-            tuple(found[: self._limit]), self._total, self._groups, is_sound and not self._is_full
+            tuple(faults[: self._limit]),
+            self._total,
+            self._groups,
+            has_valid_types and not self._limit_reached,
         )
 
     @property
-    def _is_full(self) -> bool:
+    def _limit_reached(self) -> bool:
         return not self._is_repair and self._errors >= self._limit
 
-    def _keys(self, *, is_judging: bool) -> Flow[None]:
-        """Go through all keys, and with them the groups that have messages."""
+    def _check_keys(self, *, check_groups: bool) -> Flow[None]:
+        """Scan all keys, which covers every non-empty group."""
         cursor = ""
-        while cursor != "0" and not self._is_full:
+        while cursor != "0" and not self._limit_reached:
             page: SurveyPage = yield calls.survey(self._prefix, "keys", cursor or "0")
             cursor = page.cursor
             if not self._is_repair:
-                self._note("key", page.faults)
-            elif is_judging:
-                # The script checks again whether it can mend the key.
-                yield from self._judge("key", [row.name for row in page.faults])
-            if is_judging:
+                self._record_faults("key", page.faults)
+            elif check_groups:
+                # The script rechecks whether each key can be repaired.
+                yield from self._check("key", [row.name for row in page.faults])
+            if check_groups:
                 self._groups += len(page.names)
-                yield from self._judge("group", page.names)
+                yield from self._check("group", page.names)
                 if not self._is_repair:
-                    yield from self._judge("list", page.names)
-                    self._note("group", self._strays(page.names))
-                # Their started messages are keys of their own and are checked by now.
-                yield from self._judge("group", page.wide)
-                for group in page.wide:
+                    yield from self._check("list", page.names)
+                    self._record_faults("group", self._find_misplaced(page.names))
+                # Started messages have their own keys, which have already been checked.
+                yield from self._check("group", page.concurrent_groups)
+                for group in page.concurrent_groups:
                     yield from self._survey(f"places:{group}", f"places:{group}")
 
-    def _strays(self, groups: Iterable[str]) -> Iterable[FaultRow]:
+    def _find_misplaced(self, groups: Iterable[str]) -> Iterable[FaultRow]:
         for group in groups:
-            if (home := self._layout.shard_of(group)) != self._shard:
-                yield FaultRow(group, "wrong-shard", str(home))
+            if (expected := self._layout.shard_of(group)) != self._shard:
+                yield FaultRow(group, "wrong-shard", str(expected))
 
-    def _records(self) -> Flow[None]:
-        """Go through the records of groups, which finds groups without messages, and the rest."""
+    def _check_records(self) -> Flow[None]:
+        """Scan the shard-wide records, which also reveals leftovers of empty groups."""
         for source in _GROUP_SOURCES:
             yield from self._survey("group", source)
-        counts: dict[int, _Count] = {}
+        counts: dict[int, _TierCount] = {}
         for tier in TIERS:
             counts[tier] = yield from self._survey("group", f"ready:{tier}")
         yield from self._survey("worker", "workers")
         if not self._is_repair:
             yield from self._survey("letter", "dead")
-        if self._is_full:
+        if self._limit_reached:
             return
-        yield from self._judge("queue", [""])
+        yield from self._check("queue", [""])
         if self._is_repair:
-            # Tiers whose recorded number of messages was unreadable. The script checks that again.
-            unread = [
+            # Reset backlog counters that were unreadable. The script rechecks them first.
+            unreadable = [
                 f"{tier} {count.counted}" for tier, count in counts.items() if not count.recorded
             ]
-            yield from self._judge("backlog", unread)
-        elif not self._is_counted:
-            self._note(
+            yield from self._check("backlog", unreadable)
+        elif not self._has_exact_count:
+            self._record_faults(
                 "queue",
                 [
                     FaultRow("", "backlog-apart", f"{tier}, {max(count.recorded)}, {count.counted}")
                     for tier, count in counts.items()
-                    if count.is_apart
+                    if count.is_inconsistent
                 ],
             )
 
-    def _survey(self, kind: str, source: str) -> Flow[_Count]:
-        """Check all groups, messages or workers that a key of the shard names."""
-        cursor, count = "", _Count(0, set())
-        while cursor != "0" and not self._is_full:
+    def _survey(self, kind: str, source: str) -> Flow[_TierCount]:
+        """Check all groups, messages or workers listed in the key `source`."""
+        cursor, count = "", _TierCount(0, set())
+        while cursor != "0" and not self._limit_reached:
             page: SurveyPage = yield calls.survey(self._prefix, source, cursor or "0")
             cursor = page.cursor
             recorded = set() if page.backlog is None else {page.backlog}
-            count = _Count(count.counted + page.messages, count.recorded | recorded)
-            yield from self._judge(kind, page.names)
+            count = _TierCount(count.counted + page.messages, count.recorded | recorded)
+            yield from self._check(kind, page.names)
         return count
 
-    def _judge(self, kind: str, names: Sequence[str]) -> Flow[None]:
-        ask = calls.repair if self._is_repair else calls.audit
+    def _check(self, kind: str, names: Sequence[str]) -> Flow[None]:
+        build_call = calls.repair if self._is_repair else calls.audit
         for chunk in calls.chunked(names, calls.MAX_AUDITED_PER_CALL):
-            rest = chunk
-            while rest:
-                judged: CheckResult = yield ask(self._prefix, kind, rest)
+            remaining = chunk
+            while remaining:
+                result: CheckResult = yield build_call(self._prefix, kind, remaining)
                 subject = kind.partition(":")[0]
-                self._note(_SUBJECTS.get(subject, subject), judged.faults)
-                rest = rest[judged.done :]
+                self._record_faults(_SUBJECTS.get(subject, subject), result.faults)
+                remaining = remaining[result.checked :]
 
-    def _note(self, subject: str, rows: Iterable[FaultRow]) -> None:
-        for name, word, detail in rows:
-            fault = Fault(subject, name, word, detail)
-            if word == UNCOUNTED:
-                self._is_counted = False
-            elif fault not in self._found:
+    def _record_faults(self, subject: str, rows: Iterable[FaultRow]) -> None:
+        for name, code, detail in rows:
+            fault = Fault(subject, name, code, detail)
+            if code == UNCOUNTED:
+                self._has_exact_count = False
+            elif fault not in self._faults:
                 self._total += 1
                 self._errors += fault.level == "error"
-                is_kept = fault.level == "error" and not self._is_repair
-                if is_kept or len(self._found) < self._limit:
-                    self._found[fault] = None
+                always_keep = fault.level == "error" and not self._is_repair
+                if always_keep or len(self._faults) < self._limit:
+                    self._faults[fault] = None

@@ -1,11 +1,11 @@
-"""How is the number of a queue's shards changed while it is in use?
+"""Change the number of shards while a queue is in use.
 
-The layout goes through three phases, each noted in the shards, so that any run goes on from there:
+Resharding has three phases. Each is stored on the shards, so an interrupted run can be resumed:
 
-listing  All goes on in the former shards. They note which of their groups are to leave.
-moving   These groups go over in parcels. Calls ask a group's former shard first, which serves them
-         until all of the group has arrived, and then says that it has left.
-moved    Calls go to the new shards, also those of processes whose setting has the former number.
+listing  The old shards serve all calls and record which of their groups must migrate.
+moving   Those groups migrate in batches. Calls go to a group's old shard first, which serves them
+         until the group has been fully copied and redirects them afterwards.
+moved    Calls go to the new shards, even from processes that still have the old SHARDS setting.
 
 Replicas acknowledge each step before the next, so a failover can only undo the latest step, which
 is then repeated. Other processes see a step before it is acknowledged. The two steps that reroute
@@ -32,86 +32,86 @@ T = TypeVar("T")
 Leftovers = Literal["discard", "keep"]
 
 ROWS_PER_CALL = 500
-PAUSE_SECONDS = 0.05
+POLL_INTERVAL_SECONDS = 0.05
 
 
 class ReplicasUnavailable(ServerUnavailable):
     """A shard's replicas could not be discovered, or did not acknowledge a step in time."""
 
 
-class _Overtaken(GroupQueueError):
-    """Another run has ended this phase."""
+class _PhaseChanged(GroupQueueError):
+    """A concurrent run has already completed this phase."""
 
 
 class Resharding:
-    """One run that gives a queue a number of shards."""
+    """A single attempt to reshard a queue."""
 
     def __init__(
         self,
         shards: Shards,
         to: int,
-        tell: Callable[[str], None],
+        report: Callable[[str], None],
         *,
         has_replicas: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        """`tell` receives progress reports; `has_replicas` is called with each shard's prefix."""
+        """`report` receives progress messages; `has_replicas` is called with each shard prefix."""
         if type(to) is not int or not 1 <= to <= MAX_SHARDS:
             raise InvalidArgument(f"a queue has 1 to {MAX_SHARDS} shards, not {to!r}")
-        # Whichever number this process has in its setting.
+        # Resharding must work regardless of this process's SHARDS setting.
         self._shards = copy.copy(shards)
-        self._shards.setting = self._to = to
-        self._tell = tell
+        self._shards.setting = self._target = to
+        self._report = report
         self._layout = Layout(1)
         self._has_replicas = has_replicas
         self._replicated: set[int] = set()
 
     def flow(self, *, allow_former: bool = False, leftovers: Leftovers | None = None) -> Flow[int]:
-        """Begin the change or go on with it; return the former number.
+        """Start or resume resharding and return the previous number of shards.
 
-        At the end processes with that number are refused, unless `allow_former`. A change to the
-        same number moves groups that publishers of earlier releases have put into shard 0.
-        A retired shard that still holds data is reused only if `leftovers` says what to do with it.
+        Afterwards, processes configured with that number are rejected unless `allow_former` is set.
+        Resharding to the current number moves groups that older publishers wrote to shard 0. A
+        retired shard that still holds data is only reused if `leftovers` is given.
         """
         statuses = yield from self._read_shards()
         layout = self._layout
-        if not layout.version and self._to == 1:
+        if not layout.version and self._target == 1:
             return 1
-        is_begun = layout.is_changing or (bool(layout.phase) and layout.shards == self._to)
-        former = layout.former if is_begun else layout.shards
-        is_new = not (layout.is_changing or (is_begun and allow_former))
+        is_started = layout.is_changing or (bool(layout.phase) and layout.shards == self._target)
+        former = layout.former if is_started else layout.shards
+        is_new = not (layout.is_changing or (is_started and allow_former))
         if is_new:
-            yield from self._check_beginning(layout, allow_former=allow_former)
+            yield from self._check_can_start(layout, allow_former=allow_former)
             if leftovers is None:
                 self._reject_leftovers(statuses)
         else:
             self._reject_other_change(layout)
-        yield from self._record_replicas(max(len(statuses), self._to))
+        yield from self._record_replicas(max(len(statuses), self._target))
         if is_new:
             yield from self._finish_previous_change(statuses, discard=leftovers == "discard")
-            layout = Layout(self._to, layout.shards, "listing", layout.version + 1)
+            layout = Layout(self._target, layout.shards, "listing", layout.version + 1)
         while True:
-            layout = yield from self._announce(layout, max(former, self._to))
-            following = layout._replace(version=layout.version + 1)
+            layout = yield from self._broadcast_layout(layout, max(former, self._target))
+            next_layout = layout._replace(version=layout.version + 1)
             try:
                 if layout.phase == "listing":
                     yield from self._wait_for_workers()
-                    yield from self._list()
-                    layout = following._replace(phase="moving")
+                    yield from self._list_groups()
+                    layout = next_layout._replace(phase="moving")
                 elif layout.phase == "moving":
-                    yield from self._move()
-                    layout = following._replace(phase="moved")
-                elif layout.phase and not (allow_former and layout.former != self._to):
-                    layout = following._replace(phase="", former=0)
+                    yield from self._move_groups()
+                    layout = next_layout._replace(phase="moved")
+                elif layout.phase and not (allow_former and layout.former != self._target):
+                    layout = next_layout._replace(phase="", former=0)
                 else:
                     yield calls.replicated(self._shards.prefix(0), clear=True)
                     return former
-            except _Overtaken:
+            except _PhaseChanged:
                 continue
 
     def paused_groups(self) -> Flow[tuple[list[str], list[int]]]:
-        """Return the groups that wait for the move to resume, and the shards that gave no reply."""
+        """Return the groups paused by an unfinished migration, and any unavailable shards."""
         groups, unavailable = set[str](), []
-        for shard in range(max(self._layout.in_use, self._to)):
+        for shard in range(max(self._layout.in_use, self._target)):
             cursor = ""
             try:
                 while cursor != "0":
@@ -126,7 +126,7 @@ class Resharding:
     def _read_shards(self) -> Flow[list[calls.MoveStatus]]:
         """Adopt the newest layout of any shard, since shard 0 may have lost it in a failover."""
         statuses: list[calls.MoveStatus] = []
-        while len(statuses) < max(self._layout.shards, self._layout.former, self._to):
+        while len(statuses) < max(self._layout.shards, self._layout.former, self._target):
             statuses.append((yield calls.move_status(self._shards.prefix(len(statuses)))))
             if statuses[-1].layout.version > self._layout.version:
                 self._layout = statuses[-1].layout
@@ -135,25 +135,29 @@ class Resharding:
         return statuses
 
     def _record_replicas(self, shards: int) -> Flow[None]:
-        found = [shard for shard in range(shards) if self._has_replicas(self._shards.prefix(shard))]
-        self._replicated = set(found)
-        self._replicated = yield self._confirmed(calls.replicated(self._shards.prefix(0), found))
+        replicated = [
+            shard for shard in range(shards) if self._has_replicas(self._shards.prefix(shard))
+        ]
+        self._replicated = set(replicated)
+        self._replicated = yield self._with_replication(
+            calls.replicated(self._shards.prefix(0), replicated)
+        )
 
     def _has_leftovers(self, shard: int, status: calls.MoveStatus) -> bool:
-        is_reused = status.layout.version > 0 and self._layout.shards <= shard < self._to
+        is_reused = status.layout.version > 0 and self._layout.shards <= shard < self._target
         return is_reused and any((status.groups, status.scheduled, status.dead_letters))
 
     def _reject_leftovers(self, statuses: Sequence[calls.MoveStatus]) -> None:
-        found = [
+        descriptions = [
             f"{self._shards.prefix(shard)} (groups: {status.groups:,}, scheduled messages:"
             f" {status.scheduled:,}, dead letters: {status.dead_letters:,})"
             for shard, status in enumerate(statuses)
             if self._has_leftovers(shard, status)
         ]
-        if found:
+        if descriptions:
             raise InvalidArgument(
-                f"retired shards still hold data: {', '.join(found)}. These are usually stale"
-                " copies from a failover during an earlier change. Add `--leftovers discard` to"
+                f"retired shards still hold data: {', '.join(descriptions)}. These are usually"
+                " stale copies from a failover during an earlier change. Add `--leftovers discard` to"
                 " delete them, or `--leftovers keep` to deliver them"
             )
 
@@ -165,57 +169,62 @@ class Resharding:
         for shard, status in enumerate(statuses):
             prefix = self._shards.prefix(shard)
             if 0 < status.layout.version < self._layout.version:
-                yield self._confirmed(calls.layout(prefix, stored))
+                yield self._with_replication(calls.layout(prefix, stored))
             if discard and self._has_leftovers(shard, status):
                 cursor = ""
                 while cursor := (
-                    yield self._confirmed(calls.clear_retired(prefix, stored, cursor))
+                    yield self._with_replication(calls.clear_retired(prefix, stored, cursor))
                 ):
-                    self._tell(f"deleting the leftovers of shard {shard}")
+                    self._report(f"deleting leftover data from shard {shard}")
 
     def _reject_other_change(self, layout: Layout) -> None:
-        if layout.shards != self._to:
+        if layout.shards != self._target:
             raise InvalidArgument(
-                f"a change to {layout.shards} shards is under way: finish it first with"
+                f"resharding to {layout.shards} shards is in progress; finish it first with"
                 f" `{self._shards.command_for(layout.shards)}`"
             )
 
-    def _check_beginning(self, layout: Layout, *, allow_former: bool) -> Flow[None]:
-        if allow_former and layout.former not in (0, layout.shards, self._to):
+    def _check_can_start(self, layout: Layout, *, allow_former: bool) -> Flow[None]:
+        if allow_former and layout.former not in (0, layout.shards, self._target):
             raise InvalidArgument(
-                f"processes may still have SHARDS {layout.former}, and would be refused: go back by"
-                f" `{self._shards.command_for(layout.former)}`, or, once all have SHARDS"
+                f"processes that still have SHARDS {layout.former} would be rejected. Revert with"
+                f" `{self._shards.command_for(layout.former)}` or, once all processes have SHARDS"
                 f" {layout.shards}, run"
                 f" `{self._shards.command_for(layout.shards, allow_former=False)}`"
             )
         for job in (yield read_jobs(self._shards.prefix(0))).jobs:
             if job.state in ("waiting", "running"):
-                raise InvalidArgument(f"job {job.id} is open: let it end, or stop it, first")
+                raise InvalidArgument(
+                    f"job {job.id} is still open; stop it or wait for it to finish"
+                )
 
-    def _announce(self, layout: Layout, shards: int) -> Flow[Layout]:
-        """Tell all shards a layout; the first one decides if two runs disagree."""
-        layout = yield self._confirmed(calls.layout(self._shards.prefix(0), layout.stored))
+    def _broadcast_layout(self, layout: Layout, shards: int) -> Flow[Layout]:
+        """Send a layout to all shards. Shard 0 resolves conflicts between concurrent runs."""
+        layout = yield self._with_replication(calls.layout(self._shards.prefix(0), layout.stored))
         self._reject_other_change(layout)
         for shard in range(1, shards):
-            found = yield self._confirmed(calls.layout(self._shards.prefix(shard), layout.stored))
-            is_tied = found != layout and found.version == layout.version
-            if is_tied and found.phase == layout.phase == "listing":
+            current = yield self._with_replication(
+                calls.layout(self._shards.prefix(shard), layout.stored)
+            )
+            is_tied = current != layout and current.version == layout.version
+            if is_tied and current.phase == layout.phase == "listing":
                 # Shard 0 lost the start of another change in a failover. Nothing has moved yet.
                 newer = layout._replace(version=layout.version + 1)
-                return (yield from self._announce(newer, shards))
+                return (yield from self._broadcast_layout(newer, shards))
         self._shards.layout = self._layout = layout
         return layout
 
     def _wait_for_workers(self) -> Flow[None]:
-        lagging = partial(calls.lagging, shards=self._to)
-        while workers := (yield from self._at(0, lagging, confirm=False)):
-            self._tell(
-                f"waiting for workers to learn of it: {len(workers):,}, such as {workers[0]}"
+        lagging = partial(calls.lagging, shards=self._target)
+        while workers := (yield from self._call_shard(0, lagging, confirm=False)):
+            self._report(
+                f"waiting for workers to load the new layout: {len(workers):,} left, including"
+                f" {workers[0]}"
             )
-            yield 5 * PAUSE_SECONDS
+            yield 5 * POLL_INTERVAL_SECONDS
 
-    def _list(self) -> Flow[None]:
-        # Also the new ones, where an earlier change may have left keys.
+    def _list_groups(self) -> Flow[None]:
+        # Include the new shards, which may have keys left over from earlier resharding.
         shards = range(self._layout.in_use)
         last_token, shared, is_complete = 0, set[tuple[bytes, ...]](), False
         while not is_complete:
@@ -223,84 +232,94 @@ class Resharding:
                 last_token = max(last_token, (yield from self._list_shard(shard, shared)))
             is_complete = True
             for shard in shards:
-                if shard < self._to:
-                    # For groups that have no messages now, and so are in no parcel.
-                    yield from self._at(
-                        shard, partial(calls.unpack, words=(2, "token", last_token))
+                if shard < self._target:
+                    # Keep fencing tokens increasing for empty groups, which aren't migrated.
+                    yield from self._call_shard(
+                        shard, partial(calls.unpack, data=(2, "token", last_token))
                     )
                 # One wait covers all pages, unless a failover has lost some.
-                is_complete &= not (yield from self._at(shard, calls.leavers)).cursor
+                is_complete &= not (yield from self._call_shard(shard, calls.leavers)).cursor
 
     def _list_shard(self, shard: int, shared: set[tuple[bytes, ...]]) -> Flow[int]:
-        """List the groups that leave a shard; return its last fencing token."""
-        self._tell(f"listing the groups of shard {shard}")
+        """List the groups to migrate from a shard and return its latest fencing token."""
+        self._report(f"listing the groups of shard {shard}")
         cursor = ""
         while True:
             read_page = partial(calls.leavers, cursor=cursor)
-            page = yield from self._at(shard, read_page, confirm=False)
+            page = yield from self._call_shard(shard, read_page, confirm=False)
             if page.rows and shard in self._replicated:
-                # A copied dedup key or outbox id must not outlive the message that it stands for.
-                page = yield from self._at(shard, read_page)
+                # A copied dedup key or outbox id must not survive a failover that loses its
+                # message.
+                page = yield from self._call_shard(shard, read_page)
             if not (cursor := page.cursor):
                 return page.last_token
-            yield from self._share([row for row in page.rows if row not in shared], but=shard)
+            yield from self._copy_rows(
+                [row for row in page.rows if row not in shared], source=shard
+            )
             shared.update(row for row in page.rows if row[0] == b"relayed")
 
     def _seal(self, shard: int) -> Flow[None]:
         prepare, commit = partial(calls.seal, commit=False), partial(calls.seal, commit=True)
-        while not ((yield from self._at(shard, prepare)) and (yield from self._at(shard, commit))):
-            yield from self._list()
+        while not (
+            (yield from self._call_shard(shard, prepare))
+            and (yield from self._call_shard(shard, commit))
+        ):
+            yield from self._list_groups()
 
-    def _share(self, rows: Sequence[Sequence[Argument]], *, but: int) -> Flow[None]:
+    def _copy_rows(self, rows: Sequence[Sequence[Argument]], *, source: int) -> Flow[None]:
         for chunk in calls.chunked(rows, ROWS_PER_CALL):
-            words = [word for row in chunk for word in (len(row), *row)]
-            for shard in range(self._to):
-                if shard != but:
-                    yield from self._at(shard, partial(calls.unpack, words=words))
+            data = [value for row in chunk for value in (len(row), *row)]
+            for shard in range(self._target):
+                if shard != source:
+                    yield from self._call_shard(shard, partial(calls.unpack, data=data))
 
-    def _move(self) -> Flow[None]:
+    def _move_groups(self) -> Flow[None]:
         for shard in range(self._layout.in_use):
             yield from self._seal(shard)
-        # Busy groups come last, or they would stand still while all others move.
-        senders, holds = list(range(self._layout.in_use)), False
+        # Pause busy groups last, so that they aren't blocked while all the others migrate.
+        senders, pause_busy = list(range(self._layout.in_use)), False
         while senders:
             for shard in list(senders):
-                if not (yield from self._send_from(shard, holds=holds)):
+                if not (yield from self._migrate_from(shard, pause_busy=pause_busy)):
                     senders.remove(shard)
-            if senders and holds:
-                self._tell(f"waiting for handlers that run in shard {senders[0]}; `stats` has them")
-                yield PAUSE_SECONDS
-            holds = True
+            if senders and pause_busy:
+                self._report(
+                    f"waiting for running handlers on shard {senders[0]}; see `group_queues stats`"
+                )
+                yield POLL_INTERVAL_SECONDS
+            pause_busy = True
 
-    def _send_from(self, shard: int, *, holds: bool) -> Flow[int]:
-        """Deliver a shard's parcels; return how many groups are left, as they are leased."""
-        delivered = passed = 0
-        pack = partial(calls.pack, holds=holds, replicated=shard in self._replicated)
+    def _migrate_from(self, shard: int, *, pause_busy: bool) -> Flow[int]:
+        """Send a shard's migration batches and return the number of leased groups that remain."""
+        delivered = offset = 0
+        pack = partial(calls.pack, pause_busy=pause_busy, replicated=shard in self._replicated)
         while True:
-            parcel = yield from self._at(shard, partial(pack, delivered=delivered, passed=passed))
-            if parcel.groups_left < 0:
+            batch = yield from self._call_shard(
+                shard, partial(pack, delivered=delivered, offset=offset)
+            )
+            if batch.groups_left < 0:
                 yield from self._seal(shard)
-            elif parcel.words:
-                self._tell(f"groups still to leave shard {shard}: {parcel.groups_left:,}")
-                give = partial(calls.unpack, words=parcel.words, sender=shard, number=parcel.number)
-                if (yield from self._at(parcel.target, give)):
-                    delivered = parcel.number
-            elif (passed := passed + parcel.leased) >= parcel.groups_left:
-                return parcel.groups_left
+            elif batch.data:
+                self._report(f"groups left to migrate from shard {shard}: {batch.groups_left:,}")
+                unpack = partial(calls.unpack, data=batch.data, sender=shard, number=batch.number)
+                if (yield from self._call_shard(batch.target, unpack)):
+                    delivered = batch.number
+            elif (offset := offset + batch.leased) >= batch.groups_left:
+                return batch.groups_left
 
-    def _at(
-        self, shard: int, make: Callable[[str], ScriptCall[T]], *, confirm: bool = True
+    def _call_shard(
+        self, shard: int, build_call: Callable[[str], ScriptCall[T]], *, confirm: bool = True
     ) -> Flow[T]:
-        """Make a call, but only in the phase that it is for."""
+        """Call a shard, raising _PhaseChanged if the layout is no longer current."""
 
         def in_phase(prefix: str) -> ScriptCall[T]:
             if self._shards.layout != self._layout:
-                raise _Overtaken
-            return self._confirmed(make(prefix)) if confirm else make(prefix)
+                raise _PhaseChanged
+            return self._with_replication(build_call(prefix)) if confirm else build_call(prefix)
 
         return self._shards.at(shard, in_phase)
 
-    def _confirmed(self, call: ScriptCall[T]) -> ScriptCall[T]:
+    def _with_replication(self, call: ScriptCall[T]) -> ScriptCall[T]:
         """Make a call wait for replicas if its shard has any."""
         has_replicas = self._shards.number(call.prefix) in self._replicated
         return dataclasses.replace(call, replicas=int(has_replicas))
