@@ -1,1 +1,1 @@
-"""The proof of the pure code: no server, no clock, no Django."""
+"""Unit tests for `groupqueue.core`. They don't need a server."""

@@ -1,4 +1,4 @@
-"""What do scripts tell people of a group, unless a test says otherwise?"""
+"""Factories for script replies."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ NOW = 1796007991297
 HEAD = b"0" * 32 + b"1796007990000" + b"0" * 13
 
 
-def told(**values: Any) -> list[Any]:
-    """Return a reply of named values, as scripts make it."""
+def make_reply(**values: Any) -> list[Any]:
+    """Return a flat list of alternating names and values."""
     return [part for name, value in values.items() for part in (name.encode(), value)]
 
 
-def group_row(**other: Any) -> list[Any]:
-    """Return what is told of a group with three messages that is due, but for what is given."""
+def group_row(**overrides: Any) -> list[Any]:
+    """Return the row of a due group with three messages, with the given overrides."""
     row = {
         "group": b"g",
         "tier": b"2",
@@ -40,4 +40,4 @@ def group_row(**other: Any) -> list[Any]:
         "started": 0,
         "halted": 0,
     }
-    return told(**row | other)
+    return make_reply(**row | overrides)

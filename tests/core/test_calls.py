@@ -1,4 +1,4 @@
-"""Do calls carry what they are given, refuse what is out of range, and read every reply?"""
+"""Tests for building script calls and decoding their replies."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ def envelopes(count: int) -> list[Envelope]:
     return [Envelope(f"{n:032x}", f"group-{n}", n % 5, b"%d" % n) for n in range(count)]
 
 
-# Which calls may be repeated ----------------------------------------------------------------
+# Idempotency --------------------------------------------------------------------------------
 
 
-def test_only_what_has_no_second_effect_may_be_repeated():
+def test_only_idempotent_calls_are_repeatable():
     for call, repeatable in [
         (calls.publish("p", envelopes(1), publisher="me", sequence=1), True),
         (calls.ack("p", LEASE), True),
@@ -53,17 +53,17 @@ def test_only_what_has_no_second_effect_may_be_repeated():
         (calls.settle("p", Settlement.ack(LEASE)), True),
         (calls.renew("p", [LEASE], visibility_ms=1), True),
         (calls.recover("p", "w", after_token=0), True),
-        # A repeated claim would take a second group, and the first would be left waiting.
+        # Retrying a claim would lease a second group and strand the first.
         (calls.claim("p", "w", visibility_ms=1), False),
         (calls.turn("p", "w", [], 1, visibility_ms=1), False),
     ]:
         assert call.repeatable is repeatable
 
 
-# What is refused -----------------------------------------------------------------------------
+# Validation ---------------------------------------------------------------------------------
 
 
-def test_what_one_call_takes_or_lists_is_bounded():
+def test_batch_size_limits():
     for count in [0, MAX_MESSAGES_PER_CALL + 1]:
         with row(count), pytest.raises(InvalidArgument, match=str(count)):
             calls.publish("p", envelopes(count), publisher="me", sequence=1)
@@ -77,10 +77,10 @@ def test_what_one_call_takes_or_lists_is_bounded():
             calls.turn("p", "w", [Settlement.ack(LEASE)] * settled, want, visibility_ms=1)
 
     for batch in [0, -1, MAX_BATCH + 1]:
-        with row(batch), pytest.raises(InvalidArgument, match="a lease takes 1 to 1000"):
+        with row(batch), pytest.raises(InvalidArgument, match="batch .*1 to 1000"):
             calls.turn("p", "w", [], 1, visibility_ms=1, batch=batch)
 
-    for most, build in [
+    for maximum, build in [
         (100, lambda count: calls.purge("p", ["group"] * count)),
         (100, lambda count: calls.redrive("p", [ENTRY] * count)),
         (500, lambda count: calls.drop("p", [ENTRY] * count)),
@@ -90,21 +90,21 @@ def test_what_one_call_takes_or_lists_is_bounded():
         (200, lambda count: calls.inspect("p", count, len)),
         (200, lambda count: calls.held("p", "0", count, len)),
     ]:
-        with row(most, build):
-            for count in (1, most):
+        with row(maximum, build):
+            for count in (1, maximum):
                 build(count)
-            for count in (0, most + 1):
-                with pytest.raises(InvalidArgument, match=f"{count}.*1 to {most}"):
+            for count in (0, maximum + 1):
+                with pytest.raises(InvalidArgument, match=f"1 to {maximum}, got {count}"):
                     build(count)
 
 
-def test_no_call_has_more_words_than_services_take_in_a_command():
-    special = [envelope._replace(options=EnvelopeOptions()) for envelope in envelopes(500)]
+def test_calls_fit_managed_redis_argument_limit():
+    with_options = [envelope._replace(options=EnvelopeOptions()) for envelope in envelopes(500)]
     names = [str(number) for number in range(500)]
     retries = [Settlement.retry(LEASE, 1, "boom")] * MAX_LEASES_PER_CALL
     for call in (
         calls.publish("p", envelopes(MAX_MESSAGES_PER_CALL), publisher="me", sequence=1),
-        calls.publish("p", special, publisher="me", sequence=1, max_group_depth=1),
+        calls.publish("p", with_options, publisher="me", sequence=1, max_group_depth=1),
         calls.turn("p", "w", retries, 1, visibility_ms=1),
         calls.renew("p", [LEASE] * MAX_LEASES_PER_CALL, visibility_ms=1),
         calls.purge("p", names[:MAX_PURGED_PER_CALL]),
@@ -112,11 +112,11 @@ def test_no_call_has_more_words_than_services_take_in_a_command():
         calls.drop("p", names[:MAX_DROPPED_PER_CALL]),
         calls.audit("p", "list", names[:MAX_AUDITED_PER_CALL]),
     ):
-        # EVALSHA, the script, the number of keys and the key come before them.
+        # The four extra arguments are EVALSHA, the SHA, the key count and the key.
         assert 4 + len(call.arguments) <= 3999, call.script
 
 
-def test_a_turn_refuses_a_preference_that_makes_no_sense():
+def test_invalid_preference_is_rejected():
     for preference in [
         Preference(min_tier=-1),
         Preference(min_tier=5),
@@ -128,7 +128,7 @@ def test_a_turn_refuses_a_preference_that_makes_no_sense():
             calls.turn("p", "w", [], 1, visibility_ms=1, preference=preference)
 
 
-def test_a_length_of_time_is_a_number_of_seconds_and_becomes_milliseconds():
+def test_to_milliseconds():
     for seconds, expected in [(0, 0), (1, 1000), (0.0015, 2), (1.2345, 1234), (10**9, 10**12)]:
         assert to_milliseconds(seconds, "delay") == expected
 
@@ -137,11 +137,11 @@ def test_a_length_of_time_is_a_number_of_seconds_and_becomes_milliseconds():
             to_milliseconds(seconds, "pause")
 
     for seconds in [0, 0.0004, -1]:
-        with row(seconds), pytest.raises(InvalidArgument, match=r"0\.001 to 1,000,000,000 s"):
+        with row(seconds), pytest.raises(InvalidArgument, match=r"0\.001 to 1,000,000,000"):
             to_milliseconds(seconds, "visibility", positive=True)
 
 
-def test_a_min_priority_is_a_tier_and_anything_else_is_refused():
+def test_validate_min_priority():
     for tier in range(5):
         assert validate_min_priority(tier) == tier
 
@@ -150,10 +150,10 @@ def test_a_min_priority_is_a_tier_and_anything_else_is_refused():
             validate_min_priority(tier)
 
 
-# What is carried -----------------------------------------------------------------------------
+# Arguments ----------------------------------------------------------------------------------
 
 
-def test_settlements_carry_what_their_outcome_needs():
+def test_settlement_constructors():
     missing = "this worker has no handler for topic 'gone'"
     for settlement, expected in [
         (Settlement.ack(LEASE), ("ack", LEASE, "", "", 1, "")),
@@ -171,12 +171,12 @@ def test_settlements_carry_what_their_outcome_needs():
     assert detailed.details == "topic\n" + "a" * 3999 + "?"
 
 
-def test_a_settlement_says_how_much_of_a_lease_is_done_and_no_more_than_it_holds():
-    several = LEASE._replace(rest=(Leased(b"1" * 58), Leased(b"2" * 58)))
+def test_settlement_span():
+    batch_lease = LEASE._replace(rest=(Leased(b"1" * 58), Leased(b"2" * 58)))
 
-    assert Settlement.ack(several, 2).span == "2 3"
-    assert Settlement.retry(several, 0, done=2).span == "2 3"
-    assert Settlement.release(several).span == "0 3"
+    assert Settlement.ack(batch_lease, 2).span == "2 3"
+    assert Settlement.retry(batch_lease, 0, done=2).span == "2 3"
+    assert Settlement.release(batch_lease).span == "0 3"
     assert Settlement.ack(LEASE._replace(is_alone=True)).span == "1 -1"
 
     for settlement in [
@@ -190,7 +190,7 @@ def test_a_settlement_says_how_much_of_a_lease_is_done_and_no_more_than_it_holds
             calls.turn("p", "w", [settlement], 0, visibility_ms=1)
 
 
-def test_errors_are_stored_bounded_and_valid():
+def test_errors_are_truncated_and_sanitized():
     assert truncate_for_storage("x" * 5000) == "x" * MAX_ERROR_CHARACTERS
     assert truncate_for_storage("kaputt: \ud800 ü") == "kaputt: ? ü"
     assert Settlement.dead(LEASE, "r" * 5000, "e" * 5000)[2:4] == (
@@ -202,7 +202,7 @@ def test_errors_are_stored_bounded_and_valid():
 LINE_BREAKS = ["\n", "\r", "\r\n", "\v", "\f", "\x1c", "\x1d", "\x1e", "\x85", "\u2028", "\u2029"]
 
 
-def test_a_reason_is_one_line_whatever_breaks_it():
+def test_line_breaks_are_removed_from_reasons():
     for line_break in [*LINE_BREAKS, "\0", "\x1b", "\x7f"]:
         reason = f"no such order:{line_break}17{line_break}"
 
@@ -212,15 +212,15 @@ def test_a_reason_is_one_line_whatever_breaks_it():
         assert calls.pause("p", "g", reason).arguments[1] == "no such order: 17"
 
 
-def test_sequences_are_cut_into_chunks_in_order():
+def test_chunked():
     assert [list(part) for part in chunked(range(7), 3)] == [[0, 1, 2], [3, 4, 5], [6]]
     assert list(chunked([], 3)) == []
 
 
-# What is read --------------------------------------------------------------------------------
+# Replies ------------------------------------------------------------------------------------
 
 
-def test_the_short_replies():
+def test_decode_simple_replies():
     call = calls.publish("p", envelopes(2), publisher="me", sequence=1)
 
     assert call.decode([b"ok", 2]) == {}
@@ -242,15 +242,15 @@ def test_the_short_replies():
     assert calls.resume("p", "g").decode([b"ok", b"halted"]) is True
     assert calls.resume("p", "g").decode([b"not paused"]) is False
     assert calls.skip("p", "g", "id").decode([b"leased"]) == "leased"
-    beat = calls.heartbeat("p", "w", {"pid": 1}, kept_ms=1)
-    assert beat.decode([b"ok", b"1", 4, 2, 0, [b"job"]]) == (1, 4, 2, 0, ["job"], 1, ())
+    heartbeat = calls.heartbeat("p", "w", {"pid": 1}, kept_ms=1)
+    assert heartbeat.decode([b"ok", b"1", 4, 2, 0, [b"job"]]) == (1, 4, 2, 0, ["job"], 1, ())
     assert calls.depart("p", "w").decode([b"ok"]) is None
 
 
-def test_a_turns_reply_becomes_settlements_and_leases():
+def test_decode_fetch_reply():
     call = calls.turn("p", "w", [], 1, visibility_ms=1)
 
-    turned = call.decode(
+    result = call.decode(
         [
             [b"ok", 4, b"stale", 0],
             [[b"group-1", b"7001", 2, b"1 1796007991000", b"3", ELEMENT]],
@@ -258,34 +258,34 @@ def test_a_turns_reply_becomes_settlements_and_leases():
         ]
     )
 
-    assert turned.settled == [Settled("ok", 4), Settled("stale", 0)]
-    assert turned.leases == [LEASE]
-    assert turned.wait_ms == 250
+    assert result.settled == [Settled("ok", 4), Settled("stale", 0)]
+    assert result.leases == [LEASE]
+    assert result.wait_ms == 250
 
 
-def test_a_lease_knows_how_many_deliveries_ended_without_a_word():
+def test_lease_crash_count():
     assert LEASE.crashes == 0
     assert LEASE._replace(deliveries=6, failures=2).crashes == 3
 
 
-def test_a_refused_settlement_is_a_stale_lease_that_says_why():
+def test_rejected_settlement_raises_stale_lease():
     for call, wrapped in [
         (calls.ack("p", LEASE), False),
         (calls.nack("p", LEASE), False),
         (calls.settle("p", Settlement.release(LEASE)), True),
     ]:
-        for word in ["stale", "moved"]:
-            with row(call, wrapped, word):
-                reply: Any = [word.encode(), 0]
+        for status in ["stale", "moved"]:
+            with row(call, wrapped, status):
+                reply: Any = [status.encode(), 0]
 
-                with pytest.raises(StaleLease, match="group-1") as refusal:
+                with pytest.raises(StaleLease, match="group-1") as exc_info:
                     call.decode([reply, [], -1] if wrapped else reply)
 
-                assert (refusal.value.lease, refusal.value.word) == (LEASE, word)
-                assert "secret" not in str(refusal.value)
+                assert (exc_info.value.lease, exc_info.value.word) == (LEASE, status)
+                assert "secret" not in str(exc_info.value)
 
 
-def test_renew_names_what_is_lost_and_takes_no_reply_of_another_length():
+def test_renew_returns_lost_leases():
     other = LEASE._replace(group="other")
 
     assert calls.renew("p", [LEASE, other], visibility_ms=1).decode([b"ok", b"stale"]) == [other]

@@ -1,4 +1,4 @@
-"""Does a body come back as it was written, and is everything else refused?"""
+"""Tests for JSONCodec."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ from tests.table_rows import row
 codec = JSONCodec()
 
 
-def test_bodies_are_read_with_msgspec_where_it_is_installed(monkeypatch: pytest.MonkeyPatch):
-    read: list[bytes] = []
+def test_decode_uses_msgspec(monkeypatch: pytest.MonkeyPatch):
+    bodies: list[bytes] = []
 
-    def note(body: bytes) -> Any:
-        read.append(body)
-        return ["t", "from note"]
+    def fake_decode(body: bytes) -> Any:
+        bodies.append(body)
+        return ["t", "from msgspec"]
 
-    monkeypatch.setattr(codec_module, "fast_decode", note)
-    assert JSONCodec().decode(b'["t",1]') == Content("t", "from note", {})
-    assert read == [b'["t",1]']
+    monkeypatch.setattr(codec_module, "fast_decode", fake_decode)
+    assert JSONCodec().decode(b'["t",1]') == Content("t", "from msgspec", {})
+    assert bodies == [b'["t",1]']
 
 
-def test_bodies_are_read_alike_without_it(monkeypatch: pytest.MonkeyPatch):
+def test_decode_without_msgspec(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(codec_module, "fast_decode", None)
     assert JSONCodec().decode(b' ["t", {"n": 1.5}, {"h": "\\u00fc"}] ') == Content(
         "t", {"n": 1.5}, {"h": "ü"}
     )
 
 
-class _Texts(enum.StrEnum):
+class _Status(enum.StrEnum):
     PAID = "paid"
 
 
@@ -44,7 +44,7 @@ class _Dict(dict[str, int]):
     pass
 
 
-def test_plain_content_is_written_with_msgspec_where_it_is_installed(
+def test_json_types_are_encoded_with_msgspec(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr(codec_module, "fast_encode", lambda content: repr(content).encode())
@@ -54,24 +54,24 @@ def test_plain_content_is_written_with_msgspec_where_it_is_installed(
         assert JSONCodec().encode("t", 1, {"h": payload}) == repr(["t", 1, {"h": payload}]).encode()
 
 
-def test_all_else_is_written_with_the_standard_library(monkeypatch: pytest.MonkeyPatch):
+def test_other_types_are_encoded_with_stdlib(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(codec_module, "fast_encode", lambda content: b"")
-    # What msgspec would refuse, or write in another way than the standard library does.
+    # msgspec rejects these or encodes them differently.
     for payload in [
         (1,),
         {1: 2},
-        _Texts.PAID,
+        _Status.PAID,
         [_Dict(a=1)],
-        {_Texts.PAID: 1},
+        {_Status.PAID: 1},
         1e16,
         [1e-5],
         {"a": {"b": -1e22}},
     ]:
-        written = json.dumps(["t", payload], separators=(",", ":")).encode()
-        assert JSONCodec().encode("t", payload, None) == written
+        expected = json.dumps(["t", payload], separators=(",", ":")).encode()
+        assert JSONCodec().encode("t", payload, None) == expected
 
 
-def test_content_that_changes_while_it_is_looked_at_is_written_all_the_same(
+def test_encode_falls_back_if_msgspec_fails(
     monkeypatch: pytest.MonkeyPatch,
 ):
     def fail(content: Any) -> bytes:
@@ -81,7 +81,7 @@ def test_content_that_changes_while_it_is_looked_at_is_written_all_the_same(
     assert JSONCodec().encode("t", {"a": 1}, None) == b'["t",{"a":1}]'
 
 
-def test_content_comes_back_as_it_was_and_tuples_as_lists():
+def test_round_trip():
     for headers in [None, {}, {"trace": "a-b", "n": 1}]:
         for payload in [
             None,
@@ -111,7 +111,7 @@ def test_bodies_are_compact_and_readable():
     assert codec.encode("t", 1, {"h": 2}) == b'["t",1,{"h":2}]'
 
 
-def endless() -> list[Any]:
+def deeply_nested() -> list[Any]:
     nested: list[Any] = []
     for _ in range(100_000):
         nested = [nested]
@@ -119,12 +119,12 @@ def endless() -> list[Any]:
 
 
 def circular() -> list[Any]:
-    own: list[Any] = []
-    own.append(own)
-    return own
+    items: list[Any] = []
+    items.append(items)
+    return items
 
 
-def test_what_json_cannot_say_is_refused_naming_the_topic():
+def test_encoding_error_includes_topic():
     for payload in [
         object(),
         b"bytes",
@@ -135,7 +135,7 @@ def test_what_json_cannot_say_is_refused_naming_the_topic():
         {(1, 2): 3},
         "\ud800",
         circular(),
-        endless(),
+        deeply_nested(),
     ]:
         with row(payload), pytest.raises(InvalidMessage, match="orders\\.paid"):
             codec.encode("orders.paid", payload, None)
@@ -148,7 +148,7 @@ def nested(levels: int) -> Any:
     return value
 
 
-def test_a_payload_may_be_nested_as_deep_as_every_reader_can_read():
+def test_maximum_nesting_depth_is_accepted():
     wide = [[{"n": n}, [n]] for n in range(200)]
 
     for part in (nested(MAX_DEPTH), [wide, nested(MAX_DEPTH - 1)]):
@@ -156,20 +156,20 @@ def test_a_payload_may_be_nested_as_deep_as_every_reader_can_read():
         assert codec.decode(codec.encode("orders.paid", 1, {"h": nested(MAX_DEPTH - 1)}))
 
 
-def test_what_is_nested_deeper_is_refused_naming_where_it_begins():
-    for payload, headers, where in [
+def test_excessive_nesting_error_includes_path():
+    for payload, headers, path in [
         (nested(MAX_DEPTH + 1), None, "payload"),
-        # A reader with a deeper stack than the writer's could not read it.
+        # This could be encoded, but might not decode from a deeper call stack.
         (nested(700), None, "payload"),
         ([1, nested(MAX_DEPTH)], None, "payload\\[1\\]"),
         ({"order": nested(MAX_DEPTH), "flat": 1}, None, "payload\\['order'\\]"),
         (1, {"trace": nested(MAX_DEPTH)}, "headers\\['trace'\\]"),
     ]:
-        with row(where), pytest.raises(InvalidMessage, match=f"orders.paid.*{where}"):
+        with row(path), pytest.raises(InvalidMessage, match=f"orders.paid.*{path}"):
             codec.encode("orders.paid", payload, headers)
 
 
-def test_a_body_that_is_none_of_ours_is_corrupt_and_not_shown():
+def test_corrupt_body_is_rejected_without_leaking_content():
     for body in [
         b"",
         b"nonsense",
@@ -186,6 +186,6 @@ def test_a_body_that_is_none_of_ours_is_corrupt_and_not_shown():
         with row(body), pytest.raises(CorruptMessage, match=f"{len(body)} bytes"):
             codec.decode(body)
 
-    with pytest.raises(CorruptMessage) as refusal:
+    with pytest.raises(CorruptMessage) as exc_info:
         codec.decode(b'["t", "secret", 5]')
-    assert "secret" not in str(refusal.value)
+    assert "secret" not in str(exc_info.value)

@@ -1,4 +1,4 @@
-"""Does a handler see the message and how its hand-over came about?"""
+"""Tests for the Delivery class."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CONTENT = Content("orders.paid", {"id": 17}, {"trace": "x"})
 MESSAGE = build_message(LEASE, CONTENT)
 
 
-def test_a_message_is_its_lease_and_its_decoded_body():
+def test_build_message():
     assert (MESSAGE.id, MESSAGE.group, MESSAGE.topic) == ("0" * 32, "group-1", "orders.paid")
     assert (MESSAGE.payload, MESSAGE.headers, MESSAGE.priority) == ({"id": 17}, {"trace": "x"}, 3)
     assert MESSAGE.published_at == from_epoch_ms(1796007991297)
@@ -22,7 +22,7 @@ def test_a_message_is_its_lease_and_its_decoded_body():
     assert build_message(LEASE._replace(expires_ms=0), Content("t", 1, {})).expires_at is None
 
 
-def test_a_delivery_tells_attempts_and_crashes_apart():
+def test_delivery_properties():
     delivery = Delivery(LEASE, CONTENT, "default")
 
     assert (delivery.deliveries, delivery.attempt, delivery.crashes) == (6, 3, 3)
@@ -33,7 +33,7 @@ def test_a_delivery_tells_attempts_and_crashes_apart():
     assert delivery.message is delivery.message
 
 
-def test_a_delivery_learns_that_its_lease_is_lost():
+def test_mark_lost():
     delivery = Delivery(LEASE, CONTENT, "default")
     assert delivery.lease_lost is False
 
@@ -42,7 +42,7 @@ def test_a_delivery_learns_that_its_lease_is_lost():
     assert delivery.lease_lost is True
 
 
-def test_a_delivery_is_acknowledged_by_its_handler():
+def test_acknowledge():
     delivery = Delivery(LEASE, CONTENT, "default")
     assert not delivery.is_acknowledged
 
@@ -51,13 +51,13 @@ def test_a_delivery_is_acknowledged_by_its_handler():
     assert delivery.is_acknowledged
 
 
-def test_a_delivery_cannot_be_changed():
+def test_attributes_are_read_only():
     for name in ("payload", "message", "fencing_token", "note"):
         with row(name), pytest.raises(AttributeError):
             setattr(Delivery(LEASE, CONTENT, "default"), name, 1)
 
 
-def test_a_delivery_can_be_logged_without_its_payload():
-    shown = repr(Delivery(LEASE, CONTENT, "default"))
+def test_repr_omits_payload():
+    text = repr(Delivery(LEASE, CONTENT, "default"))
 
-    assert shown == f"<Delivery of 'orders.paid' {'0' * 32} in group 'group-1', attempt 3>"
+    assert text == f"<Delivery of 'orders.paid' {'0' * 32} in group 'group-1', attempt 3>"

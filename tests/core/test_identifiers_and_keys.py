@@ -1,4 +1,4 @@
-"""Are names unique, sortable, and where everybody expects them?"""
+"""Tests for message ids and Redis key names."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from groupqueue.exceptions import ConfigurationError
 from tests.table_rows import row
 
 
-def test_identifiers_are_version_7_in_32_hex_digits():
+def test_ids_are_hex_uuid7():
     identifier = new_id()
 
     assert len(identifier) == 32
@@ -21,17 +21,17 @@ def test_identifiers_are_version_7_in_32_hex_digits():
     assert uuid.UUID(identifier).hex == identifier
 
 
-def test_identifiers_sort_by_the_time_they_were_made():
-    made = [new_id() for _ in range(5000)]
+def test_ids_sort_chronologically():
+    ids = [new_id() for _ in range(5000)]
 
-    assert made == sorted(made)
-    assert len(set(made)) == len(made)
+    assert ids == sorted(ids)
+    assert len(set(ids)) == len(ids)
 
 
-def test_identifiers_made_by_threads_at_once_are_unique():
-    made: list[str] = []
+def test_ids_are_unique_across_threads():
+    ids: list[str] = []
     threads = [
-        threading.Thread(target=lambda: made.extend([new_id() for _ in range(2000)]))
+        threading.Thread(target=lambda: ids.extend([new_id() for _ in range(2000)]))
         for _ in range(8)
     ]
     for thread in threads:
@@ -39,10 +39,10 @@ def test_identifiers_made_by_threads_at_once_are_unique():
     for thread in threads:
         thread.join()
 
-    assert len(set(made)) == 16_000
+    assert len(set(ids)) == 16_000
 
 
-def test_a_shards_keys_share_a_hash_tag():
+def test_shard_keys_share_hash_tag():
     keys = ShardKeys(shard_prefix("orders", 2))
 
     assert keys.prefix == "gq:{orders:2}"
@@ -53,7 +53,7 @@ def test_a_shards_keys_share_a_hash_tag():
     assert keys.named("dead") == "gq:{orders:2}:dead"
 
 
-def test_a_queue_name_that_would_break_the_hash_tag_is_refused():
+def test_invalid_queue_name_is_rejected():
     for name in ["", "a b", "a{b", "a}b", "ü", "x" * 65, "a:b", "a\n"]:
         with row(name), pytest.raises(ConfigurationError, match="queue name"):
             shard_prefix(name)

@@ -1,4 +1,4 @@
-"""Is what goes into a queue checked, and what comes out of it read without surprise?"""
+"""Tests for message validation and the storage format."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.table_rows import row
 ID = "01a22a6b17f97d1a8366acf11c966662"
 
 
-def test_an_element_is_split_at_its_fixed_places():
+def test_split_element():
     element = f"{ID}17960079912971796007999999body".encode()
 
     assert HEADER_LENGTH == 58
@@ -25,7 +25,7 @@ def test_an_element_is_split_at_its_fixed_places():
     assert split_element(element) == (ID, 1796007991297, 0, b"")
 
 
-def test_what_is_no_element_comes_back_whole_as_its_own_body():
+def test_malformed_element_is_returned_as_body():
     for element in [
         b"",
         b"short",
@@ -38,17 +38,17 @@ def test_what_is_no_element_comes_back_whole_as_its_own_body():
         ID.encode() + "\uff11\uff17\uff19\uff16".encode() + b"0" * 20,
         b"\xff" * 100,
     ]:
-        identifier, published_ms, expires_ms, body = split_element(element)
+        message_id, published_ms, expires_ms, body = split_element(element)
 
-        assert identifier.encode(errors="surrogateescape") == element[:32]
+        assert message_id.encode(errors="surrogateescape") == element[:32]
         assert (published_ms, expires_ms, body) == (0, 0, element)
 
 
-def test_a_group_is_any_text_of_up_to_512_bytes():
+def test_validate_group():
     for group in ["a", " ", "\0", "x" * 512, "ü" * 256, "🚀" * 128]:
         assert validate_group(group) is group
 
-    for group, named in [
+    for group, pattern in [
         ("", "''"),
         ("x" * 513, "513 bytes"),
         ("ü" * 257, "514 bytes"),
@@ -57,13 +57,13 @@ def test_a_group_is_any_text_of_up_to_512_bytes():
         (None, "None"),
         (1, "1"),
     ]:
-        with row(group, named), pytest.raises(InvalidMessage, match=named):
+        with row(group, pattern), pytest.raises(InvalidMessage, match=pattern):
             validate_group(group)
 
-    with pytest.raises(InvalidMessage) as refusal:
+    with pytest.raises(InvalidMessage) as exc_info:
         validate_group("x" * 100_000)
 
-    assert len(str(refusal.value)) < 200
+    assert len(str(exc_info.value)) < 200
 
 
 def test_priorities_are_integers_and_clamped_to_tiers():
@@ -75,21 +75,21 @@ def test_priorities_are_integers_and_clamped_to_tiers():
             priority_to_tier(priority)
 
 
-def test_a_topic_is_a_text_of_1_to_200_characters():
-    for topic, named in [("", "''"), ("x" * 201, "201"), (None, "None")]:
-        with row(topic, named):
+def test_validate_topic():
+    for topic, pattern in [("", "''"), ("x" * 201, "201"), (None, "None")]:
+        with row(topic, pattern):
             assert validate_topic("x" * 200) == "x" * 200
-            with pytest.raises(InvalidMessage, match=named):
+            with pytest.raises(InvalidMessage, match=pattern):
                 validate_topic(topic)
 
 
-def test_moments_are_aware_and_in_utc():
+def test_from_epoch_ms_returns_utc():
     assert from_epoch_ms(1796007991297) == datetime.datetime(
         2026, 11, 30, 3, 6, 31, 297000, tzinfo=datetime.UTC
     )
 
 
-def test_payloads_and_headers_are_not_shown_where_a_message_is_printed():
+def test_repr_omits_payload_and_headers():
     message = Message(
         id=ID,
         group="group",

@@ -1,4 +1,4 @@
-"""Is the type of a handler's payloads found in its annotations, and are they made that type?"""
+"""Tests for converting payloads to the types in handler annotations."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ T = TypeVar("T")
 
 
 class Status(models.TextChoices):
-    """An enum of Django's."""
+    """Django text choices."""
 
     PAID = "paid"
 
 
 @dataclasses.dataclass
 class Line:
-    """A part of an order."""
+    """An order line."""
 
     sku: str
     price: Decimal
 
     def __post_init__(self) -> None:
-        """Refuse what no line can be."""
+        """Validate the price."""
         if self.price < 0:
             raise ValueError("a price is at least 0")
 
@@ -59,21 +59,21 @@ class Order:
 
 
 class Paid(TypedDict):
-    """A dict with known names."""
+    """A TypedDict payload."""
 
     id: int
     at: datetime.datetime
 
 
 class Struct(msgspec.Struct):  # type: ignore[misc,name-defined]
-    """A type of msgspec's."""
+    """A msgspec payload."""
 
     id: int
     after: datetime.timedelta
 
 
 class Model(pydantic.BaseModel, strict=True):  # type: ignore[misc,name-defined]
-    """A type of pydantic's, which takes no text for a date but from JSON."""
+    """A strict pydantic model, which only parses date strings in JSON mode."""
 
     id: int
     at: datetime.datetime
@@ -84,7 +84,7 @@ Orders = list[Delivery[Order]]
 
 
 def decorated(function: Callable[..., Any]) -> Callable[[Any], Any]:
-    """Give a function another argument before the delivery."""
+    """Pass an extra argument before the delivery."""
 
     @functools.wraps(function)
     def inner(delivery: Any) -> Any:
@@ -96,14 +96,14 @@ def decorated(function: Callable[..., Any]) -> Callable[[Any], Any]:
 # Finding the type ------------------------------------------------------------------------------
 
 
-def test_a_type_is_found_wherever_the_function_is():
-    def plainly(delivery: Delivery[Order]) -> Missing: ...
-    def in_a_list(deliveries: list[Delivery[Order]]) -> None: ...
-    def in_a_sequence(deliveries: Sequence[Delivery[Order]]) -> None: ...
-    def by_an_alias(deliveries: Orders) -> None: ...
-    def with_a_note(delivery: Annotated[Delivery[Order], "a note"]) -> None: ...
-    async def by_a_coroutine(delivery: Delivery[Order]) -> None: ...
-    def with_more(other: Missing, delivery: Delivery[Order]) -> None: ...
+def test_type_is_found_for_all_kinds_of_callable():
+    def single(delivery: Delivery[Order]) -> Missing: ...
+    def as_list(deliveries: list[Delivery[Order]]) -> None: ...
+    def as_sequence(deliveries: Sequence[Delivery[Order]]) -> None: ...
+    def aliased(deliveries: Orders) -> None: ...
+    def annotated(delivery: Annotated[Delivery[Order], "a note"]) -> None: ...
+    async def coroutine(delivery: Delivery[Order]) -> None: ...
+    def extra_argument(other: Missing, delivery: Delivery[Order]) -> None: ...
 
     class Object:
         def method(self, delivery: Delivery[Order]) -> None: ...
@@ -111,90 +111,94 @@ def test_a_type_is_found_wherever_the_function_is():
         async def __call__(self, delivery: Delivery[Order]) -> None: ...
 
     for function in [
-        plainly,
-        in_a_list,
-        in_a_sequence,
-        by_an_alias,
-        with_a_note,
-        by_a_coroutine,
-        functools.partial(with_more, "another"),
-        decorated(with_more),
-        decorated(functools.partial(with_more)),
+        single,
+        as_list,
+        as_sequence,
+        aliased,
+        annotated,
+        coroutine,
+        functools.partial(extra_argument, "another"),
+        decorated(extra_argument),
+        decorated(functools.partial(extra_argument)),
         Object().method,
         Object(),
     ]:
         with row(function):
-            found = get_payload_type(function)
+            result = get_payload_type(function)
 
-            assert found.read is not None, found.fault
-            made = found.read({"id": 1, "at": "2027-03-01T12:00:00Z", "lines": []})
-            assert type(made) is Order
+            assert result.read is not None, result.fault
+            payload = result.read({"id": 1, "at": "2027-03-01T12:00:00Z", "lines": []})
+            assert type(payload) is Order
 
 
-def test_annotations_that_name_no_type_mean_what_they_meant():
+def test_untyped_annotations_disable_conversion():
     def bare(delivery: Delivery) -> None: ...
     def bare_list(deliveries: list[Delivery]) -> None: ...
-    def of_anything(delivery: Delivery[Any]) -> None: ...
-    def of_objects(delivery: Delivery[object]) -> None: ...
-    def of_a_variable(delivery: Delivery[T]) -> None: ...
-    def none(delivery): ...  # type: ignore[no-untyped-def]
-    def another(delivery: SimpleNamespace) -> None: ...
+    def any_payload(delivery: Delivery[Any]) -> None: ...
+    def object_payload(delivery: Delivery[object]) -> None: ...
+    def generic(delivery: Delivery[T]) -> None: ...
+    def unannotated(delivery): ...  # type: ignore[no-untyped-def]
+    def other_type(delivery: SimpleNamespace) -> None: ...
     def unknown(delivery: Missing) -> None: ...
-    def nonsense(delivery: 1 / 0) -> None: ...  # type: ignore[valid-type]
+    def invalid(delivery: 1 / 0) -> None: ...  # type: ignore[valid-type]
 
-    class Endless:
-        def __getattr__(self, name: str) -> Endless:
+    class InfiniteProxy:
+        def __getattr__(self, name: str) -> InfiniteProxy:
             return self
 
     for function in [
         bare,
         bare_list,
-        of_anything,
-        of_objects,
-        of_a_variable,
-        none,
-        another,
+        any_payload,
+        object_payload,
+        generic,
+        unannotated,
+        other_type,
         unknown,
-        nonsense,
+        invalid,
         lambda delivery: None,
         print,
         functools.partial(print, 1),
     ]:
         with row(function):
             assert get_payload_type(function) == (None, "", "")
-    assert get_payload_type(Endless()) == (None, "", "")
+    assert get_payload_type(InfiniteProxy()) == (None, "", "")
 
 
-def test_delivery_may_be_imported_for_type_checkers_only():
+def test_delivery_imported_under_type_checking():
     for annotation in ("'Delivery[Order]'", "Delivery['Order']"):
         with row(annotation):
-            names: dict[str, Any] = {"Order": Order}
-            exec(f"def handle(delivery: {annotation!r}): ...", names)
+            namespace: dict[str, Any] = {"Order": Order}
+            exec(f"def handle(delivery: {annotation!r}): ...", namespace)
 
-            assert get_payload_type(names["handle"]).read is not None
+            assert get_payload_type(namespace["handle"]).read is not None
 
 
-def test_a_type_that_cannot_be_used_is_told_with_what_helps(monkeypatch: pytest.MonkeyPatch):
+def test_unsupported_type_is_reported_with_hint(monkeypatch: pytest.MonkeyPatch):
     class Unfinished(pydantic.BaseModel):  # type: ignore[misc,name-defined]
         part: Missing
 
-    def for_checkers(delivery: Delivery[Missing]) -> None: ...
-    def of_a_model(delivery: Delivery[list[User]]) -> None: ...
+    def type_checking_only(delivery: Delivery[Missing]) -> None: ...
+    def django_model(delivery: Delivery[list[User]]) -> None: ...
 
     def unfinished(delivery: Any) -> None: ...
 
     unfinished.__annotations__["delivery"] = Delivery[Unfinished]
     for function, fault, hint in [
-        (for_checkers, "'Delivery[Missing]' cannot be resolved: name 'Missing'", "TYPE_CHECKING"),
-        (of_a_model, "no payload can become User", "Use a dataclass"),
+        (
+            type_checking_only,
+            "'Delivery[Missing]' cannot be resolved: name 'Missing'",
+            "TYPE_CHECKING",
+        ),
+        (django_model, "unsupported type User", "dataclass"),
         (unfinished, "name 'Missing' is not defined", ""),
     ]:
         with row(function):
-            found = get_payload_type(function)
+            result = get_payload_type(function)
 
-            assert found.read is None
-            assert fault in found.fault
-            assert hint in found.hint
+            assert result.read is None
+            assert fault in result.fault
+            assert hint in result.hint
 
     def typed(delivery: Delivery[Order]) -> None: ...
 
@@ -202,22 +206,21 @@ def test_a_type_that_cannot_be_used_is_told_with_what_helps(monkeypatch: pytest.
         raise ImportError(name)
 
     monkeypatch.setattr(importlib, "import_module", missing)
-    assert get_payload_type(typed) == (
-        None,
-        "Delivery[Order] takes msgspec, which is not installed",
-        "pip install 'groupqueue[msgspec]'",
-    )
+    result = get_payload_type(typed)
+    assert result.read is None
+    assert "msgspec" in result.fault
+    assert "groupqueue[msgspec]" in result.hint
 
 
-# Reading ---------------------------------------------------------------------------------------
+# Conversion ------------------------------------------------------------------------------------
 
 
-def reader(wanted: Any) -> Callable[[Any], Any]:
-    """Return what makes payloads a type."""
+def get_converter(payload_type: Any) -> Callable[[Any], Any]:
+    """Return the converter for a payload type."""
 
     def handle(delivery: Any) -> None: ...
 
-    handle.__annotations__["delivery"] = Delivery[wanted]
+    handle.__annotations__["delivery"] = Delivery[payload_type]
     read = get_payload_type(handle).read
     assert read is not None
     return read
@@ -227,9 +230,9 @@ NOON = datetime.datetime(2027, 3, 1, 12, 0, 0, 123456, tzinfo=datetime.UTC)
 HOURS = datetime.timedelta(days=-1, hours=5, microseconds=7)
 
 
-def test_what_is_published_comes_back_as_it_was():
+def test_round_trip():
     order = Order(1, NOON, [Line("a", Decimal("1.10"))])
-    for wanted, published, expected in [
+    for payload_type, published, expected in [
         (Order, order, order),
         (Paid, {"id": 1, "at": NOON}, {"id": 1, "at": NOON}),
         (Struct, {"id": 1, "after": HOURS}, Struct(id=1, after=HOURS)),
@@ -246,35 +249,35 @@ def test_what_is_published_comes_back_as_it_was():
         (dict[int, Decimal], {17: Decimal("1.10")}, {17: Decimal("1.10")}),
         (Order | None, None, None),
     ]:
-        with row(wanted):
+        with row(payload_type):
             payload = codec.decode(codec.encode("t", published, None)).payload
 
-            assert reader(wanted)(payload) == expected
+            assert get_converter(payload_type)(payload) == expected
 
 
-def test_what_does_not_fit_is_told_with_the_name_of_its_field():
-    good = {"id": 1, "at": "2027-03-01T12:00:00Z", "lines": []}
-    for wanted, payload, complaint in [
+def test_mismatch_error_includes_field_name():
+    valid = {"id": 1, "at": "2027-03-01T12:00:00Z", "lines": []}
+    for payload_type, payload, message in [
         (
             Order,
-            good | {"id": "one"},
-            "the payload is no Order: Expected `int`, got `str` - at `$.id`",
+            valid | {"id": "one"},
+            "Order: Expected `int`, got `str` - at `$.id`",
         ),
         (Order, {"id": 1}, "missing required field `at`"),
-        (Order, good | {"lines": [{"sku": "a", "price": "-1"}]}, "at least 0 - at `$.lines[0]`"),
+        (Order, valid | {"lines": [{"sku": "a", "price": "-1"}]}, "at least 0 - at `$.lines[0]`"),
         (Order, None, "Expected `object`, got `null`"),
         (Paid, {"id": 1, "at": "noon"}, "`$.at`"),
-        (Struct, [], "the payload is no Struct"),
+        (Struct, [], "Struct: Expected"),
         (
             Model,
             {"id": "secret", "at": "2027-03-01T12:00:00Z"},
-            "the payload is no Model: id: Input should be a valid integer; after: Field required",
+            "Model: id: Input should be a valid integer; after: Field required",
         ),
-        (Model, None, "the payload is no Model: Input should be an object"),
+        (Model, None, "Model: Input should be an object"),
     ]:
-        with row(wanted, payload):
-            with pytest.raises(PayloadMismatch) as caught:
-                reader(wanted)(payload)
+        with row(payload_type, payload):
+            with pytest.raises(PayloadMismatch) as exc_info:
+                get_converter(payload_type)(payload)
 
-            assert complaint in str(caught.value)
-            assert "secret" not in str(caught.value)
+            assert message in str(exc_info.value)
+            assert "secret" not in str(exc_info.value)

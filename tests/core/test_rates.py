@@ -1,4 +1,4 @@
-"""Is a rate read as people mean it, and written so that they read the same?"""
+"""Tests for parsing and formatting rate limits."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.table_rows import row
 SECOND, MINUTE = 1_000_000, 60_000_000
 
 
-def test_a_rate_is_one_message_each_interval_and_a_burst():
+def test_parse_rate():
     for text, rate in [
         ("1/s", Rate(SECOND)),
         ("10/m", Rate(6 * SECOND)),
@@ -27,23 +27,23 @@ def test_a_rate_is_one_message_each_interval_and_a_burst():
         assert parse_rate(text) == rate
 
 
-def test_a_rate_never_lets_more_go_than_it_says():
+def test_interval_is_rounded_up():
     for count in (3, 7, 9, 11, 1001, 300_000):
         assert parse_rate(f"{count}/m").interval_us * count >= MINUTE
 
 
-def test_what_is_no_rate_is_refused_with_an_example():
-    no_rates = [
+def test_invalid_rate_is_rejected():
+    invalid_rates = [
         "", "10", "10/", "/m", "10/x", "10/M", "0/m", "10/0m", "10/m:0", "-1/s", "1.5/s", "10/m:",
         "٣/m", "none", "1/3661d", "2/d:7321", "1/999999d:999999999", None, 10, b"10/m",
     ]  # fmt: skip
-    for text in no_rates:
-        with row(text), pytest.raises(InvalidArgument, match="is no rate"):
+    for text in invalid_rates:
+        with row(text), pytest.raises(InvalidArgument, match="invalid rate"):
             parse_rate(text)
 
 
-def test_people_are_shown_a_rate_as_they_write_it():
-    for given, shown in [
+def test_rate_is_formatted_in_shortest_form():
+    for text, expected in [
         ("10/m", "10/m"),
         ("10/m:4", "10/m:4"),
         ("7/m", "7/m"),
@@ -55,10 +55,10 @@ def test_people_are_shown_a_rate_as_they_write_it():
         ("100/s", "100/s"),
         ("1/1000d", "1/86400000s"),
     ]:
-        assert parse_rate(given).text == shown
+        assert parse_rate(text).text == expected
 
 
-def test_what_is_shown_means_the_same_rate():
+def test_format_round_trip():
     for count in [1, 2, 3, 7, 10, 11, 97, 1000]:
         for unit in ["s", "m", "h", "d", "7s", "90m"]:
             rate = parse_rate(f"{count}/{unit}:3")
@@ -67,7 +67,7 @@ def test_what_is_shown_means_the_same_rate():
             assert format_rate(rate.argument.encode()) == rate.text
 
 
-def test_what_is_no_rate_on_the_server_is_shown_as_it_is():
-    for told in ["none", "", "what another program wrote", "0 1", "1000 0", "5 x", "² 1"]:
-        assert format_rate(told.encode()) == told
+def test_malformed_stored_rate_is_returned_unchanged():
+    for stored in ["none", "", "garbage", "0 1", "1000 0", "5 x", "² 1"]:
+        assert format_rate(stored.encode()) == stored
     assert format_rate(b"9" * 5000 + b" 1") == "9" * 5000 + " 1"

@@ -1,4 +1,4 @@
-"""Do waits grow as documented, and attempts end where they should?"""
+"""Tests for RetryPolicy."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from groupqueue.core.retries import RetryPolicy
 policy = RetryPolicy()
 
 
-def test_waits_double_up_to_the_cap_and_half_of_each_is_chance():
+def test_exponential_backoff_with_jitter():
     for failures, shortest, longest in [
         (1, 0.5, 1),
         (2, 1, 2),
@@ -20,16 +20,16 @@ def test_waits_double_up_to_the_cap_and_half_of_each_is_chance():
         assert policy.backoff_seconds(failures, 1.0) == longest
         assert policy.backoff_seconds(failures, 0.5) == (shortest + longest) / 2
 
-    own = RetryPolicy(backoff_base_seconds=0.1, backoff_cap_seconds=0.1)
+    custom = RetryPolicy(backoff_base_seconds=0.1, backoff_cap_seconds=0.1)
 
-    assert [own.backoff_seconds(failures, 1.0) for failures in (1, 2, 50)] == [0.1] * 3
+    assert [custom.backoff_seconds(failures, 1.0) for failures in (1, 2, 50)] == [0.1] * 3
 
-    own = RetryPolicy(backoff_cap_seconds=1e9)
+    custom = RetryPolicy(backoff_cap_seconds=1e9)
 
-    assert own.backoff_seconds(10**9, 1.0) == 1e9
+    assert custom.backoff_seconds(10**9, 1.0) == 1e9
 
 
-def test_the_last_of_max_attempts_exhausts_and_the_last_of_max_crashes_is_poison():
+def test_attempt_and_crash_limits():
     assert [failures for failures in range(1, 8) if policy.is_exhausted(failures)] == [5, 6, 7]
     assert RetryPolicy(max_attempts=1).is_exhausted(1)
 
@@ -38,10 +38,10 @@ def test_the_last_of_max_attempts_exhausts_and_the_last_of_max_crashes_is_poison
     assert not RetryPolicy(max_crashes=1).is_poison(0)
 
 
-def test_a_message_may_hold_its_group_until_max_block_is_over():
-    own = RetryPolicy(max_block_seconds=60)
+def test_block_left_seconds():
+    custom = RetryPolicy(max_block_seconds=60)
 
-    assert [own.block_left_seconds(blocked) for blocked in (0.0, 59.5, 60.0, 90.0)] == [
+    assert [custom.block_left_seconds(blocked) for blocked in (0.0, 59.5, 60.0, 90.0)] == [
         60.0,
         0.5,
         0.0,

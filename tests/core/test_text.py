@@ -1,4 +1,4 @@
-"""Does an error's text say what went wrong?"""
+"""Tests for exception formatting."""
 
 from __future__ import annotations
 
@@ -6,31 +6,30 @@ from groupqueue import Retry
 from groupqueue.core.text import MAX_CHAINED_ERRORS, format_error
 
 
-def raised(error: Exception, cause: Exception) -> Exception:
-    """Return an error that another one has caused."""
+def with_cause(error: Exception, cause: Exception) -> Exception:
     error.__cause__ = cause
     return error
 
 
-def test_the_text_names_what_is_behind_an_error() -> None:
+def test_format_error_includes_causes() -> None:
     refused = ConnectionRefusedError("refused")
 
     assert format_error(ValueError("no")) == "ValueError: no"
-    assert format_error(raised(Retry(), refused)) == (
-        "Retry: asked for, from ConnectionRefusedError: refused"
+    assert format_error(with_cause(Retry(), refused)) == (
+        f"Retry: {Retry()}, from ConnectionRefusedError: refused"
     )
     while_handling = Retry()
     while_handling.__context__ = refused
-    assert format_error(while_handling) == format_error(raised(Retry(), refused))
+    assert format_error(while_handling) == format_error(with_cause(Retry(), refused))
     assert format_error(ExceptionGroup("two", [refused, KeyError(7)])) == (
         "ExceptionGroup: two (2 sub-exceptions), from ConnectionRefusedError: refused,"
         " from KeyError: 7"
     )
-    # Django's errors are caused by a driver's of the same name and text.
-    assert format_error(raised(OSError("gone"), OSError("gone"))) == "OSError: gone"
+    # Django wraps driver errors in exceptions with the same name and message.
+    assert format_error(with_cause(OSError("gone"), OSError("gone"))) == "OSError: gone"
 
-    going_round, other = ValueError("a"), KeyError("b")
-    raised(going_round, raised(other, going_round))
+    circular, other = ValueError("a"), KeyError("b")
+    with_cause(circular, with_cause(other, circular))
     many = ExceptionGroup("many", [ValueError(str(number)) for number in range(50)])
-    assert format_error(going_round) == "ValueError: a, from KeyError: 'b'"
+    assert format_error(circular) == "ValueError: a, from KeyError: 'b'"
     assert format_error(many).count("from") == MAX_CHAINED_ERRORS - 1

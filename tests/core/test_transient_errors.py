@@ -1,4 +1,4 @@
-"""Which errors are trouble outside?"""
+"""Tests for recognizing transient errors."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from groupqueue.exceptions import ServerUnavailable
 from tests.table_rows import row
 
 
-def imitation(path: str, *bases: type[BaseException]) -> BaseException:
-    """Return an error as a library that is not installed would raise it."""
+def fake_error(path: str, *bases: type[BaseException]) -> BaseException:
+    """Create an exception that appears to come from a package that isn't installed."""
     module, _, name = path.rpartition(".")
     return type(name, bases or (Exception,), {"__module__": module})()
 
 
-class PartnerAway(Exception):
-    """An error of the project's own."""
+class PartnerUnavailable(Exception):
+    """A project-specific exception."""
 
 
-def test_connections_names_certificates_and_timeouts_are_trouble_outside() -> None:
-    requests_error = type(imitation("requests.exceptions.RequestException", OSError))
+def test_network_errors_are_transient() -> None:
+    requests_error = type(fake_error("requests.exceptions.RequestException", OSError))
     for error in (
         ConnectionRefusedError(),
         TimeoutError(),
@@ -47,45 +47,45 @@ def test_connections_names_certificates_and_timeouts_are_trouble_outside() -> No
         redis.ConnectionError(),
         redis.ReadOnlyError(),
         ServerUnavailable(),
-        imitation("requests.exceptions.ConnectionError", requests_error),
-        imitation("httpx.ConnectError", type(imitation("httpx.NetworkError"))),
-        imitation("urllib3.exceptions.MaxRetryError"),
-        imitation("botocore.exceptions.HTTPClientError"),
+        fake_error("requests.exceptions.ConnectionError", requests_error),
+        fake_error("httpx.ConnectError", type(fake_error("httpx.NetworkError"))),
+        fake_error("urllib3.exceptions.MaxRetryError"),
+        fake_error("botocore.exceptions.HTTPClientError"),
         ExceptionGroup("tasks", [TimeoutError(), ConnectionResetError()]),
     ):
         with row(error):
             assert is_outage(error)
 
 
-def test_answers_and_faults_of_the_project_are_not() -> None:
-    answer = urllib.error.HTTPError("http://a", 500, "broken", {}, None)  # type: ignore[arg-type]
-    answer.close()
+def test_application_errors_are_not_transient() -> None:
+    http_error = urllib.error.HTTPError("http://a", 500, "broken", {}, None)  # type: ignore[arg-type]
+    http_error.close()
     for error in (
         ValueError(),
         FileNotFoundError(),
         PermissionError(),
-        answer,
+        http_error,
         django.db.IntegrityError(),
         django.db.ProgrammingError(),
         redis.ResponseError(),
-        imitation("httpx.UnsupportedProtocol"),
+        fake_error("httpx.UnsupportedProtocol"),
         ExceptionGroup("tasks", [TimeoutError(), ValueError()]),
-        PartnerAway(),
+        PartnerUnavailable(),
     ):
         with row(error):
             assert not is_outage(error)
 
 
-def test_an_error_that_was_raised_from_one_is_another() -> None:
-    away = PartnerAway()
-    away.__cause__ = ConnectionRefusedError()
-    broken = PartnerAway()
-    broken.__cause__, broken.__context__ = ValueError(), TimeoutError()
+def test_error_with_transient_cause_is_transient() -> None:
+    transient = PartnerUnavailable()
+    transient.__cause__ = ConnectionRefusedError()
+    permanent = PartnerUnavailable()
+    permanent.__cause__, permanent.__context__ = ValueError(), TimeoutError()
 
-    assert is_outage(away)
-    assert not is_outage(broken)
+    assert is_outage(transient)
+    assert not is_outage(permanent)
 
 
-def test_a_project_adds_classes() -> None:
-    assert is_outage(PartnerAway(), (PartnerAway,))
-    assert not is_outage(ValueError(), (PartnerAway,))
+def test_extra_transient_classes() -> None:
+    assert is_outage(PartnerUnavailable(), (PartnerUnavailable,))
+    assert not is_outage(ValueError(), (PartnerUnavailable,))

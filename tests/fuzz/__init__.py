@@ -1,1 +1,1 @@
-"""Random input, of which nothing may be more than refused or set aside."""
+"""Fuzz tests: invalid input must be rejected or dead-lettered, never cause a crash."""

@@ -1,4 +1,4 @@
-"""On which queue is random input tried?"""
+"""Fixtures for the fuzz tests."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ from tests.management.conftest import QueueHelper
 
 @pytest.fixture
 def helper(default_client: redis.Redis) -> QueueHelper:
-    """The default queue, empty."""
+    """A helper for the empty default queue."""
     return QueueHelper(default_client)

@@ -1,4 +1,4 @@
-"""How does a test have a queue worked off by a worker's own pump, in this process?"""
+"""Run a real dispatcher in the test process."""
 
 from __future__ import annotations
 
@@ -16,25 +16,24 @@ from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
 LEASE_SECONDS = 60.0
-# Only a pump that spins goes on for so long.
-LONGEST_SECONDS = 60.0
+# Only reached if the dispatcher is stuck in a loop.
+TIMEOUT_SECONDS = 60.0
 
 
-def work_off(queue: str = "default", *, batch: int | None = None) -> Dispatcher:
-    """Handle all that is due as `run_group_workers --burst` does; return the pump, which must
-    have come to its end."""
+def drain_queue(queue: str = "default", *, batch: int | None = None) -> Dispatcher:
+    """Handle all due messages like `run_group_workers --burst` and return the dispatcher."""
     config = get_config(queue)
-    options = WorkerOptions(queues=(queue,), batch=batch, burst=True, max_seconds=LONGEST_SECONDS)
+    options = WorkerOptions(queues=(queue,), batch=batch, burst=True, max_seconds=TIMEOUT_SECONDS)
     transport = new_transport(queue)
-    # It is asked to hold the leases and never started: they outlast the test.
+    # The renewer is never started, because the leases outlast the test.
     renewer = LeaseRenewer(
         "worker",
         {queue: transport},
         {queue: LEASE_SECONDS},
         outages={},
-        on_timeout=_not_here,
-        send_signal=_not_here,
-        beat_if_due=_not_here,
+        on_timeout=_unexpected_call,
+        send_signal=_unexpected_call,
+        beat_if_due=_unexpected_call,
     )
     client = ShardClient(
         config,
@@ -52,10 +51,10 @@ def work_off(queue: str = "default", *, batch: int | None = None) -> Dispatcher:
         options,
         on_stopping=lambda _: None,
         on_claimed=lambda _: None,
-        on_loop_ended=_not_here,
+        on_loop_ended=_unexpected_call,
     )
     try:
-        # A thread has database connections of its own, and no test's are looked after.
+        # Use separate threads so that the dispatcher doesn't close the test's database connections.
         with ThreadPoolExecutor(2) as threads:
             handling = threads.submit(dispatcher.handle)
             threads.submit(dispatcher.run).result()
@@ -67,5 +66,5 @@ def work_off(queue: str = "default", *, batch: int | None = None) -> Dispatcher:
     return dispatcher
 
 
-def _not_here(*_: object, **__: object) -> NoReturn:
-    pytest.fail("the pump was not to need this")
+def _unexpected_call(*_: object, **__: object) -> NoReturn:
+    pytest.fail("unexpected callback from the dispatcher")

@@ -1,7 +1,7 @@
-"""How many examples does a fuzz test try, and which text can be on a command line?
+"""Shared Hypothesis settings and strategies.
 
-`make test` tries the same few each time. With `FUZZ_TIMES`, as in `make fuzz`, a test tries
-many, and others each time.
+`make test` runs a few deterministic examples. Setting `FUZZ_TIMES`, as `make fuzz` does, runs many
+random ones.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 
-ASKED_FOR = os.environ.get("FUZZ_TIMES", "")
+FUZZ_TIMES = os.environ.get("FUZZ_TIMES", "")
 
 
-unhurried = pytest.mark.timeout(0 if ASKED_FOR else 120)
-"""A mark for tests that may take as long as their examples do."""
+fuzz_timeout = pytest.mark.timeout(0 if FUZZ_TIMES else 120)
+"""Disables the test timeout during full fuzzing runs."""
 
 
 def fuzzed(examples: int) -> Callable[[Any], Any]:
-    """Return a decorator for a test with `@given`: so many examples times FUZZ_TIMES, or a few."""
+    """Return Hypothesis settings for `examples` times FUZZ_TIMES examples, or a few if unset."""
     return settings(
-        max_examples=examples * int(ASKED_FOR) if ASKED_FOR else max(3, examples // 10),
-        derandomize=not ASKED_FOR,
+        max_examples=examples * int(FUZZ_TIMES) if FUZZ_TIMES else max(3, examples // 10),
+        derandomize=not FUZZ_TIMES,
         deadline=None,
         database=None,
         print_blob=True,
         report_multiple_bugs=False,
-        # Fixtures are shared by a test's examples; each cleans up after itself.
+        # Examples share function-scoped fixtures and do their own cleanup.
         suppress_health_check=list(HealthCheck),
     )
 
 
 UNICODE = st.characters(exclude_categories=["Cs"])
-# What a shell hands over: no NUL, and bytes that are no UTF-8 as halves of surrogate pairs.
-WORDS = st.text(
+# Possible shell arguments: no NUL, and invalid UTF-8 bytes appear as lone surrogates.
+SHELL_ARGUMENTS = st.text(
     st.one_of(
         st.characters(exclude_categories=["Cs"], exclude_characters="\0"),
         st.characters(min_codepoint=0xDC80, max_codepoint=0xDCFF),

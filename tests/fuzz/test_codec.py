@@ -1,4 +1,4 @@
-"""Does every content come back from the codec, and is everything else refused?"""
+"""Fuzz tests for JSONCodec."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from hypothesis import strategies as st
 from groupqueue.core.codec import Content, JSONCodec
 from groupqueue.core.messages import split_element
 from groupqueue.exceptions import CorruptMessage, InvalidMessage
-from tests.fuzz.strategies import UNICODE, fuzzed, unhurried
+from tests.fuzz.strategies import UNICODE, fuzz_timeout, fuzzed
 
-pytestmark = unhurried
+pytestmark = fuzz_timeout
 
 codec = JSONCodec()
-# As on a machine without the extra.
-plain = JSONCodec()
-plain._read_quickly, plain._write_quickly = plain._read, None
+# Behaves as if msgspec weren't installed.
+stdlib_codec = JSONCodec()
+stdlib_codec._fast_decode, stdlib_codec._fast_encode = stdlib_codec._stdlib_decode, None
 texts = st.text(UNICODE)
 
 
 @dataclasses.dataclass
 class Pair:
-    """A dataclass with anything in it."""
+    """A dataclass with arbitrary values."""
 
     one: Any
     other: Any
@@ -71,80 +71,78 @@ anything = st.recursive(
 
 @given(texts, payloads, headers)
 @fuzzed(300)
-def test_content_comes_back_as_it_was(topic: str, payload: Any, given_headers: Any) -> None:
-    body = codec.encode(topic, payload, given_headers)
+def test_round_trip(topic: str, payload: Any, message_headers: Any) -> None:
+    body = codec.encode(topic, payload, message_headers)
 
-    assert plain.encode(topic, payload, given_headers) == body
-    assert codec.decode(body) == Content(topic, payload, given_headers)
+    assert stdlib_codec.encode(topic, payload, message_headers) == body
+    assert codec.decode(body) == Content(topic, payload, message_headers)
 
 
 @given(st.text(), anything, st.none() | st.dictionaries(st.text(), anything, max_size=2))
 @fuzzed(100)
-def test_what_is_accepted_can_be_read_again_and_the_rest_is_refused(
-    topic: str, payload: Any, given_headers: Any
+def test_arbitrary_values_are_encoded_or_rejected(
+    topic: str, payload: Any, message_headers: Any
 ) -> None:
     try:
-        body = codec.encode(topic, payload, given_headers)
+        body = codec.encode(topic, payload, message_headers)
     except InvalidMessage as error:
         with pytest.raises(InvalidMessage, match=re.escape(str(error))):
-            plain.encode(topic, payload, given_headers)
+            stdlib_codec.encode(topic, payload, message_headers)
         return
-    # Two ways to write it would be two contents under one dedup key.
-    assert plain.encode(topic, payload, given_headers) == body
+    # Different encodings of the same content would cause false dedup conflicts.
+    assert stdlib_codec.encode(topic, payload, message_headers) == body
     content = codec.decode(body)
-    # JSON has no tuples and only texts as names; what it has comes back for good.
+    # The first round trip normalizes tuples and keys. After that, the encoding is stable.
     assert codec.encode(*content) == codec.encode(*codec.decode(codec.encode(*content)))
 
 
-def outcome(by: JSONCodec, body: bytes) -> str:
+def outcome(decoder: JSONCodec, body: bytes) -> str:
     try:
-        return repr(by.decode(body))
+        return repr(decoder.decode(body))
     except CorruptMessage as error:
         return str(error)
 
 
-def assert_read_or_refused(body: bytes) -> None:
-    """Hold that bytes are content, which can be written again, or corrupt, with either reader."""
-    assert outcome(codec, body) == outcome(plain, body)
+def assert_decoded_or_rejected(body: bytes) -> None:
+    """Assert that both decoders agree, and that the body either round-trips or is rejected."""
+    assert outcome(codec, body) == outcome(stdlib_codec, body)
     try:
         content = codec.decode(body)
     except CorruptMessage as error:
-        refusal = str(error)
+        message = str(error)
     else:
-        refusal = ""
+        message = ""
         assert codec.decode(codec.encode(*content)) == content
-    assert refusal.isprintable()
+    assert message.isprintable()
 
 
 @given(st.binary(max_size=200))
 @fuzzed(500)
-def test_any_bytes_are_read_or_refused(body: bytes) -> None:
-    assert_read_or_refused(body)
+def test_decode_random_bytes(body: bytes) -> None:
+    assert_decoded_or_rejected(body)
 
 
 @given(st.text(alphabet='[]{}",:0123456789eE+-.\\u tfnrasl dD8N', max_size=60))
 @fuzzed(500)
-def test_what_looks_like_json_is_read_or_refused(body: str) -> None:
-    assert_read_or_refused(body.encode())
-    assert_read_or_refused(f'["t",{body}]'.encode())
+def test_decode_json_like_text(body: str) -> None:
+    assert_decoded_or_rejected(body.encode())
+    assert_decoded_or_rejected(f'["t",{body}]'.encode())
 
 
 @given(st.data(), texts, payloads)
 @fuzzed(300)
-def test_a_body_that_was_damaged_is_read_or_refused(
-    data: st.DataObject, topic: str, payload: Any
-) -> None:
+def test_decode_mutated_body(data: st.DataObject, topic: str, payload: Any) -> None:
     body = bytearray(codec.encode(topic, payload, None))
     for _ in range(data.draw(st.integers(1, 4))):
-        place = data.draw(st.integers(0, len(body)))
-        body[place : place + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))
+        offset = data.draw(st.integers(0, len(body)))
+        body[offset : offset + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))
 
-    assert_read_or_refused(bytes(body))
+    assert_decoded_or_rejected(bytes(body))
 
 
 @given(st.binary(max_size=120))
 @fuzzed(300)
-def test_any_bytes_can_be_taken_apart_as_an_element(element: bytes) -> None:
+def test_split_element_accepts_any_bytes(element: bytes) -> None:
     identifier, published_ms, expires_ms, body = split_element(element)
 
     assert element.endswith(body)

@@ -1,4 +1,4 @@
-"""Does every command line end with one of the documented exit codes, and never in a traceback?"""
+"""Fuzz tests: every command line must end with a documented exit code and no traceback."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ from groupqueue import publish
 from groupqueue.management.base import EXIT_EXCEEDED, EXIT_NOT_DONE, EXIT_UNAVAILABLE, EXIT_USAGE
 from groupqueue.management.commands import group_queues, run_group_workers
 from groupqueue.queues import get_queue
-from tests.fuzz.strategies import ASKED_FOR, WORDS, fuzzed, unhurried
+from tests.fuzz.strategies import FUZZ_TIMES, SHELL_ARGUMENTS, fuzz_timeout, fuzzed
 from tests.management.conftest import QueueHelper
 
-pytestmark = unhurried
+pytestmark = fuzz_timeout
 
 SUBCOMMANDS = (*group_queues.SUBCOMMANDS, group_queues.DOCTOR, group_queues.WATCH)
-# Those that open Django's own doors: a module to import, a folder to import from, a traceback.
-NOT_OURS = ("--settings", "--pythonpath", "--traceback")
-# Those of which a line says little that is about queues.
-SIDE_ISSUES = ("-h", "--help", "-v", "--verbosity", "--no-color", "--force-color", "--version")
+# Django options that import arbitrary code or request a traceback.
+EXCLUDED_OPTIONS = ("--settings", "--pythonpath", "--traceback")
+# Django options that don't exercise any queue code.
+GENERIC_OPTIONS = ("-h", "--help", "-v", "--verbosity", "--no-color", "--force-color", "--version")
 NUMBERS = st.one_of(
     st.integers(-2, 10).map(str),
     st.integers().map(str),
     st.floats().map(str),
     st.sampled_from(["1e9", "1e999", "-0", "0x10", "1_000", "١٢", "९", " 7 ", "+5", "2.", "NaN"]),
 )
-MOMENTS = st.one_of(
+TIMESTAMPS = st.one_of(
     st.datetimes(timezones=st.none() | st.timezones()).map(str),
-    st.datetimes(timezones=st.timezones()).map(lambda moment: moment.isoformat()),
+    st.datetimes(timezones=st.timezones()).map(lambda value: value.isoformat()),
     st.dates().map(str),
     st.dates(max_value=datetime.date(1970, 1, 2)).map(str),
     st.from_regex(r"\A\d{1,12}(\.\d{1,3})?[smhdw]\Z"),
@@ -48,19 +48,21 @@ RATES = st.one_of(
     st.sampled_from(["none", "default"]),
     st.from_regex(r"\A\d{0,12}/\d{0,12}[smhd]?(:\d{1,12})?\Z"),
 )
-VALUES = st.one_of(WORDS, NUMBERS, MOMENTS, RATES, st.sampled_from(["g", "held", "error", "-"]))
-# What comes behind an option is now and then what it asks for.
-FITTING = {
+VALUES = st.one_of(
+    SHELL_ARGUMENTS, NUMBERS, TIMESTAMPS, RATES, st.sampled_from(["g", "held", "error", "-"])
+)
+# Plausible values for each option.
+OPTION_VALUES = {
     "--queue": st.just("default"),
-    **dict.fromkeys(["--since", "--until", "--eta"], MOMENTS),
+    **dict.fromkeys(["--since", "--until", "--eta"], TIMESTAMPS),
     **dict.fromkeys(["--start", "--limit", "--token", "--max-dead", "--max-halted"], NUMBERS),
     **dict.fromkeys(["--max-lag", "--every", "--count", "--max-messages"], NUMBERS),
     **dict.fromkeys(["--delay", "--visibility", "--max-seconds", "--shutdown-timeout"], NUMBERS),
     **dict.fromkeys(["--priority-share", "--high-ratio", "--priority-threshold"], NUMBERS),
     **dict.fromkeys(["--min-priority", "--processes", "--concurrency", "--batch"], NUMBERS),
 }
-# The words that a verb cannot do without, so that not all lines end at their lack.
-NEEDED = {
+# Without these, almost every example would fail on a missing argument.
+REQUIRED_ARGUMENTS = {
     "cancel": ["0" * 32, "--yes"],
     "drop": ["--yes"],
     "explain": ["g"],
@@ -77,77 +79,79 @@ NEEDED = {
 }
 
 
-class Ended(NamedTuple):
-    """How a command ended, and all that it wrote."""
+class Result(NamedTuple):
+    """A command's exit code and output."""
 
     code: int
     out: str
     err: str
 
 
-def run(command: Any, name: str, words: list[str]) -> Ended:
+def run(command: Any, name: str, args: list[str]) -> Result:
     """Run a command in this process as `manage.py` does, without a terminal."""
-    with written() as (out, err):
+    with capture_output() as (out, err):
         try:
-            command().run_from_argv(["manage.py", name, *words])
-        except SystemExit as end:
-            code = end.code
+            command().run_from_argv(["manage.py", name, *args])
+        except SystemExit as error:
+            code = error.code
         else:
             code = 0
-    return Ended(0 if code is None else int(code), out.getvalue(), err.getvalue())
+    return Result(0 if code is None else int(code), out.getvalue(), err.getvalue())
 
 
 @contextmanager
-def written() -> Iterator[tuple[io.StringIO, io.StringIO]]:
-    """Catch what is written, and put back what a command line may have changed."""
-    kept = sys.stdin, sys.stdout, sys.stderr, os.environ.copy(), sys.path.copy()
+def capture_output() -> Iterator[tuple[io.StringIO, io.StringIO]]:
+    """Capture stdout and stderr, and restore the environment and sys.path afterwards."""
+    saved = sys.stdin, sys.stdout, sys.stderr, os.environ.copy(), sys.path.copy()
     sys.stdin, sys.stdout, sys.stderr = io.StringIO("n\n"), io.StringIO(), io.StringIO()
     try:
         yield sys.stdout, sys.stderr
     finally:
-        sys.stdin, sys.stdout, sys.stderr, environment, sys.path[:] = kept
+        sys.stdin, sys.stdout, sys.stderr, environment, sys.path[:] = saved
         os.environ.clear()
         os.environ.update(environment)
 
 
-def options_of(command: Any, name: str, verb: str = "") -> dict[str, bool]:
-    """Return the options of a command, or of one of its verbs, and whether they take a value."""
+def get_options(command: Any, name: str, subcommand: str = "") -> dict[str, bool]:
+    """Map each option of a command or subcommand to whether it takes a value."""
     parser = command().create_parser("manage.py", name)
-    if verb:
-        [verbs] = [action for action in parser._actions if action.dest == "verb"]
-        parser = verbs.choices[verb]
+    if subcommand:
+        [subparsers] = [action for action in parser._actions if action.dest == "verb"]
+        parser = subparsers.choices[subcommand]
     return {
         option: action.nargs != 0
         for action in parser._actions
         for option in action.option_strings
-        if option not in NOT_OURS
+        if option not in EXCLUDED_OPTIONS
     }
 
 
 def command_lines(
-    options: dict[str, bool], needed: Sequence[str] = ()
+    options: dict[str, bool], required: Sequence[str] = ()
 ) -> st.SearchStrategy[list[str]]:
-    """Return command lines: half of them are orderly, the others may be anything."""
+    """Return a strategy that mixes well-formed and arbitrary command lines."""
     names = st.sampled_from(sorted(options))
-    orderly = st.sampled_from(sorted(options.keys() - SIDE_ISSUES)).flatmap(
-        lambda name: st.tuples(st.just(name), *([FITTING.get(name, WORDS)] * options[name]))
+    well_formed = st.sampled_from(sorted(options.keys() - GENERIC_OPTIONS)).flatmap(
+        lambda name: st.tuples(
+            st.just(name), *([OPTION_VALUES.get(name, SHELL_ARGUMENTS)] * options[name])
+        )
     )
     with_value = st.tuples(names, VALUES)
     anything = st.one_of(
-        VALUES.map(lambda word: [word]),
+        VALUES.map(lambda arg: [arg]),
         names.map(lambda name: [name]),
         with_value.map(list),
-        with_value.map("=".join).map(lambda word: [word]),
+        with_value.map("=".join).map(lambda arg: [arg]),
         st.just(["--"]),
     )
-    lines = st.lists(orderly, max_size=3).map(lambda parts: [list(needed), *map(list, parts)])
+    lines = st.lists(well_formed, max_size=3).map(lambda parts: [list(required), *map(list, parts)])
     return (lines | st.lists(anything, max_size=5)).map(
-        lambda parts: [word for part in parts for word in part]
+        lambda parts: [arg for part in parts for arg in part]
     )
 
 
-def fill(helper: QueueHelper) -> None:
-    """Have something in the queue that each verb can find."""
+def populate_queue(helper: QueueHelper) -> None:
+    """Create data for every subcommand to act on."""
     helper.client.flushdb()
     helper.halt("halted")
     helper.dead_letter("dead")
@@ -155,77 +159,80 @@ def fill(helper: QueueHelper) -> None:
     publish("note", 1, group="later", delay=3600)
 
 
-def codes_of(verb: str) -> set[int]:
-    """Try command lines of a verb; return the exit codes that they ended with."""
+def fuzz_subcommand(subcommand: str) -> set[int]:
+    """Run a subcommand with random arguments and return the exit codes seen."""
     codes = set()
 
     @given(
-        command_lines(options_of(group_queues.Command, "group_queues", verb), NEEDED.get(verb, ()))
+        command_lines(
+            get_options(group_queues.Command, "group_queues", subcommand),
+            REQUIRED_ARGUMENTS.get(subcommand, ()),
+        )
     )
     @fuzzed(30)
-    def try_it(words: list[str]) -> None:
-        if verb == "watch":
-            # The last one counts: without it, it goes on for ever.
-            words = [*(word for word in words if word != "--"), "--count=1"]
-        ended = run(group_queues.Command, "group_queues", [verb, *words])
-        codes.add(ended.code)
-        assert ended.code in (0, EXIT_NOT_DONE, EXIT_USAGE, EXIT_EXCEEDED), ended.err
-        assert "Traceback" not in ended.err
-        # What can steer a terminal would have had to come from the command line's parser.
-        assert all(line.isprintable() for line in ended.out.split("\n"))
+    def check(args: list[str]) -> None:
+        if subcommand == "watch":
+            # Stop after one iteration. The last --count takes precedence.
+            args = [*(arg for arg in args if arg != "--"), "--count=1"]
+        result = run(group_queues.Command, "group_queues", [subcommand, *args])
+        codes.add(result.code)
+        assert result.code in (0, EXIT_NOT_DONE, EXIT_USAGE, EXIT_EXCEEDED), result.err
+        assert "Traceback" not in result.err
+        # Only argparse, which writes to stderr, may echo control characters.
+        assert all(line.isprintable() for line in result.out.split("\n"))
 
-    try_it()
+    check()
     return codes
 
 
-def test_every_verb_ends_with_one_of_its_exit_codes(
+def test_subcommands_exit_with_documented_codes(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_queues.Command, "sleep", staticmethod(lambda _: None))
     codes = set()
 
-    for verb in SUBCOMMANDS if ASKED_FOR else SUBCOMMANDS[::3]:
-        fill(helper)
-        codes |= codes_of(verb)
-        assert get_queue().audit().faults == (), verb
+    for subcommand in SUBCOMMANDS if FUZZ_TIMES else SUBCOMMANDS[::3]:
+        populate_queue(helper)
+        codes |= fuzz_subcommand(subcommand)
+        assert get_queue().audit().faults == (), subcommand
 
-    # It was not by nonsense alone that they were tried.
+    # Check that some of the generated command lines were valid.
     assert codes >= {0, EXIT_NOT_DONE, EXIT_USAGE}
 
 
 @given(
     command_lines(
-        dict.fromkeys(["--queue", "--json", "stats", "doctor", "no-such-verb", "-h"], True)
+        dict.fromkeys(["--queue", "--json", "stats", "doctor", "no-such-command", "-h"], True)
     )
 )
 @fuzzed(50)
-def test_without_a_verb_it_ends_with_one_of_them_too(words: list[str]) -> None:
-    ended = run(group_queues.Command, "group_queues", words)
+def test_top_level_arguments_exit_with_documented_codes(args: list[str]) -> None:
+    result = run(group_queues.Command, "group_queues", args)
 
-    assert ended.code in (0, EXIT_NOT_DONE, EXIT_USAGE, EXIT_UNAVAILABLE, EXIT_EXCEEDED)
-    assert "Traceback" not in ended.err
+    assert result.code in (0, EXIT_NOT_DONE, EXIT_USAGE, EXIT_UNAVAILABLE, EXIT_EXCEEDED)
+    assert "Traceback" not in result.err
 
 
-def test_the_worker_starts_or_says_why_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_starts_or_reports_error(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[Any] = []
 
-    def note(_: Any, options: Any, **__: Any) -> None:
+    def fake_run(_: Any, options: Any, **__: Any) -> None:
         started.append(options)
 
-    monkeypatch.setattr(run_group_workers.Command, "_run", note)
+    monkeypatch.setattr(run_group_workers.Command, "_run", fake_run)
     monkeypatch.setattr(run_group_workers.Command, "requires_system_checks", [])
 
-    options = options_of(run_group_workers.Command, "run_group_workers")
+    options = get_options(run_group_workers.Command, "run_group_workers")
 
     @given(command_lines(options, ["default"]))
     @fuzzed(100)
-    def try_it(words: list[str]) -> None:
-        ended = run(run_group_workers.Command, "run_group_workers", words)
-        assert ended.code in (0, 1, 2)
-        assert "Traceback" not in ended.err
+    def check(args: list[str]) -> None:
+        result = run(run_group_workers.Command, "run_group_workers", args)
+        assert result.code in (0, 1, 2)
+        assert "Traceback" not in result.err
         if started:
-            # A process of the worker gets them as JSON.
+            # Options are passed to child processes as JSON.
             options = started.pop()
             assert type(options).from_json(options.to_json()) == options
 
-    try_it()
+    check()

@@ -1,6 +1,6 @@
-"""Is a message whose stored bytes were damaged set aside, and does the worker go on?
+"""Fuzz tests: corrupt messages must be dead-lettered without stopping the worker.
 
-Each damaged message is the head of a group of its own, with a good one behind it.
+Each corrupt message is the head of its own group and is followed by a valid one.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from groupqueue.core.messages import Outgoing
 from groupqueue.management.base import EXIT_EXCEEDED
 from groupqueue.publishing import publish_many
 from groupqueue.queues import MAX_PAGE_SIZE, get_queue
-from tests.fuzz.inline_worker import work_off
-from tests.fuzz.strategies import ASKED_FOR, fuzzed, unhurried
+from tests.fuzz.inline_worker import drain_queue
+from tests.fuzz.strategies import FUZZ_TIMES, fuzz_timeout, fuzzed
 from tests.management.conftest import run_cli
 from tests.servers import Server
 
-pytestmark = unhurried
+pytestmark = fuzz_timeout
 
 PAYLOAD = {"n": "bad", "amount": 12.5}
 UNKNOWN_TOPIC = "this worker has no handler for topic"
@@ -33,7 +33,7 @@ UNKNOWN_TOPIC = "this worker has no handler for topic"
 
 @pytest.fixture(autouse=True)
 def client(server: Server, redis_client: redis.Redis, settings: Settings) -> redis.Redis:
-    """The default queue on each kind of server; set aside is what cannot be handled."""
+    """Configure the default queue on each server type to dead-letter failed messages."""
     settings.GROUPQUEUE = {
         "default": {"CONNECTION": server.url, "ON_EXHAUSTED": "dead_letter", "MAX_ATTEMPTS": 1}
     }
@@ -42,40 +42,42 @@ def client(server: Server, redis_client: redis.Redis, settings: Settings) -> red
 
 @pytest.fixture
 def handled(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, object]]]:
-    """The groups and payloads that came to the handler of "note"; there is no other one."""
+    """Register a single handler and return the (group, payload) pairs that it receives."""
     monkeypatch.setattr(handlers, "_handlers", {})
     seen: list[tuple[str, object]] = []
 
     @handler("note")
     def note(delivery: Delivery) -> None:
-        # What a handler may ask of any delivery.
+        # These must work for any delivery.
         _ = (repr(delivery), delivery.message.published_at, delivery.message.expires_at)
         seen.append((delivery.group, delivery.payload))
 
     return seen
 
 
-def damaged(whole: bytes) -> Iterator[bytes]:
-    """Return versions of these bytes in which one byte, or all from one on, is not right.
+def corrupted_versions(original: bytes) -> Iterator[bytes]:
+    """Yield copies that are truncated or have one byte changed, inserted or deleted.
 
-    `make test` damages every fifth byte.
+    Without FUZZ_TIMES, only every fifth position is used.
     """
     yield b""
-    for place, byte in list(enumerate(whole))[:: 1 if ASKED_FOR else 5]:
-        before, behind = whole[:place], whole[place + 1 :]
-        yield before  # cut off
-        yield before + behind  # left out
-        yield before + b"\0" + behind
-        yield before + b"\xff" + behind
-        yield before + bytes([byte ^ 1]) + behind
-        yield before + bytes([byte ^ 0x80]) + behind
-        yield before + b"9" + behind
-        yield before + bytes([byte]) * 2 + behind
-        yield before + b"\xc3" + bytes([byte]) + behind
+    for offset, byte in list(enumerate(original))[:: 1 if FUZZ_TIMES else 5]:
+        before, after = original[:offset], original[offset + 1 :]
+        yield before  # Truncated.
+        yield before + after  # One byte deleted.
+        yield before + b"\0" + after
+        yield before + b"\xff" + after
+        yield before + bytes([byte ^ 1]) + after
+        yield before + bytes([byte ^ 0x80]) + after
+        yield before + b"9" + after
+        yield before + bytes([byte]) * 2 + after
+        yield before + b"\xc3" + bytes([byte]) + after
 
 
-def put(client: redis.Redis, elements: Sequence[bytes], *, width: int | None = None) -> None:
-    """Have each element as the head of a group, before a good message."""
+def store_as_heads(
+    client: redis.Redis, elements: Sequence[bytes], *, width: int | None = None
+) -> None:
+    """Store each element as the head of its own group, followed by a valid message."""
     queue = get_queue()
     groups = [f"group-{number}" for number in range(len(elements))]
     messages = [
@@ -84,65 +86,65 @@ def put(client: redis.Redis, elements: Sequence[bytes], *, width: int | None = N
         for n in ("bad", "good")
     ]
     publish_many(messages, on_commit=False)
-    with client.pipeline() as at_once:
+    with client.pipeline() as pipeline:
         for group, element in zip(groups, elements, strict=True):
-            at_once.lset(f"{queue.prefix}:q:{group}", 0, element)
-        at_once.execute()
+            pipeline.lset(f"{queue.prefix}:q:{group}", 0, element)
+        pipeline.execute()
 
 
-def assert_dealt_with(
+def assert_all_processed(
     client: redis.Redis,
     handled: list[tuple[str, object]],
     elements: Sequence[bytes],
     *,
     width: int | None = None,
 ) -> Counter[str]:
-    """Hold that each group was dealt with to its end; return how often in which way."""
+    """Assert that every message is accounted for, and return the count of each outcome."""
     queue = get_queue()
     good = {group for group, payload in handled if payload == {"n": "good"}}
-    letters = queue.dead_letters(limit=10**6).letters
-    assert {letter.reason for letter in letters} <= {"corrupt"}
-    assert all("is not" in letter.error for letter in letters)
+    dead_letters = queue.dead_letters(limit=10**6).letters
+    assert {dead_letter.reason for dead_letter in dead_letters} <= {"corrupt"}
+    assert all("is not" in dead_letter.error for dead_letter in dead_letters)
     parked = queue.snapshot(limit=MAX_PAGE_SIZE).parked
     assert all(view.last_error.startswith(UNKNOWN_TOPIC) for view in parked)
-    ways = Counter(
+    outcomes = Counter(
         good=len(good),
         waiting=len(parked),
         changed=len(handled) - len(good),
         expired=int(client.hget(f"{queue.prefix}:stats", "expired") or 0),
-        corrupt=len(letters),
+        corrupt=len(dead_letters),
     )
-    # What another worker may know how to handle keeps its place; only a wide group goes on.
-    assert ways["good"] == len(elements) - (0 if width else ways["waiting"])
-    # Nothing is lost without a word, and nothing is dealt with twice.
-    heads = ways["waiting"] + ways["changed"] + ways["expired"] + ways["corrupt"]
+    # A message with an unknown topic blocks its group, unless the group is concurrent.
+    assert outcomes["good"] == len(elements) - (0 if width else outcomes["waiting"])
+    # No message is silently lost or processed twice.
+    heads = outcomes["waiting"] + outcomes["changed"] + outcomes["expired"] + outcomes["corrupt"]
     assert heads == len(elements)
-    return ways
+    return outcomes
 
 
-def stored(client: redis.Redis) -> bytes:
-    """Return the bytes of a whole message, as the queue keeps them."""
+def valid_element(client: redis.Redis) -> bytes:
+    """Return the stored bytes of a valid message."""
     publish("note", PAYLOAD, group="whole", headers={"h": 1}, expires_in=3600, on_commit=False)
     element = client.lindex(f"{get_queue().prefix}:q:whole", 0)
     client.flushdb()
     return bytes(element)
 
 
-def test_every_byte_of_a_message_can_be_damaged(
+def test_corruption_at_every_offset(
     client: redis.Redis, handled: list[tuple[str, object]], caplog: pytest.LogCaptureFixture
 ) -> None:
-    elements = list(damaged(stored(client)))
+    elements = list(corrupted_versions(valid_element(client)))
 
     for batch, width in [(None, None), (10, None), (None, 2)]:
         client.flushdb()
         handled.clear()
-        put(client, elements, width=width)
+        store_as_heads(client, elements, width=width)
 
         with caplog.at_level(logging.CRITICAL):
-            work_off(batch=batch)
+            drain_queue(batch=batch)
 
-        ways = assert_dealt_with(client, handled, elements, width=width)
-        assert all(ways.values()), ways
+        outcomes = assert_all_processed(client, handled, elements, width=width)
+        assert all(outcomes.values()), outcomes
 
 
 @given(
@@ -157,7 +159,7 @@ def test_every_byte_of_a_message_can_be_damaged(
     )
 )
 @fuzzed(15)
-def test_any_bytes_can_be_where_a_message_was(
+def test_message_replaced_by_random_bytes(
     client: redis.Redis,
     handled: list[tuple[str, object]],
     caplog: pytest.LogCaptureFixture,
@@ -165,16 +167,16 @@ def test_any_bytes_can_be_where_a_message_was(
 ) -> None:
     client.flushdb()
     handled.clear()
-    put(client, elements)
+    store_as_heads(client, elements)
 
     with caplog.at_level(logging.CRITICAL):
-        work_off()
+        drain_queue()
 
-    assert_dealt_with(client, handled, elements)
+    assert_all_processed(client, handled, elements)
 
 
 def publish_later(count: int, width: int | None) -> list[str]:
-    """Schedule messages in groups whose names are of one length: a byte means the same in each."""
+    """Schedule messages in groups with equal-length names, so that byte offsets line up."""
     messages = [
         Outgoing("note", PAYLOAD, group=f"group-{n:04}", delay=60, width=width)
         for n in range(count)
@@ -182,62 +184,64 @@ def publish_later(count: int, width: int | None) -> list[str]:
     return publish_many(messages, on_commit=False)
 
 
-def test_scheduled_messages_can_be_damaged(
+def test_corrupt_scheduled_messages(
     client: redis.Redis, handled: list[tuple[str, object]], caplog: pytest.LogCaptureFixture
 ) -> None:
     queue = get_queue()
-    agenda, noted = f"{queue.prefix}:scheduled", f"{queue.prefix}:scheduled:data"
+    schedule_key, data_key = f"{queue.prefix}:scheduled", f"{queue.prefix}:scheduled:data"
     for width in (None, 2):
         client.flushdb()
         handled.clear()
-        [identifier] = publish_later(1, width)
-        count = len(list(damaged(client.hget(noted, identifier))))
+        [message_id] = publish_later(1, width)
+        count = len(list(corrupted_versions(client.hget(data_key, message_id))))
         client.flushdb()
         ids = publish_later(count, width)
-        versions = [list(damaged(data))[n] for n, data in enumerate(client.hmget(noted, ids))]
-        client.hset(noted, mapping=dict(zip(ids, versions, strict=True)))
-        client.zadd(agenda, dict.fromkeys(ids, 0))
+        versions = [
+            list(corrupted_versions(data))[n] for n, data in enumerate(client.hmget(data_key, ids))
+        ]
+        client.hset(data_key, mapping=dict(zip(ids, versions, strict=True)))
+        client.zadd(schedule_key, dict.fromkeys(ids, 0))
         publish("note", {"n": "good"}, group="good", on_commit=False)
 
         with caplog.at_level(logging.CRITICAL):
-            work_off()
+            drain_queue()
 
         assert ("good", {"n": "good"}) in handled
-        letters = queue.dead_letters(limit=10**6).letters
-        assert {letter.reason for letter in letters} == {"corrupt"}
+        dead_letters = queue.dead_letters(limit=10**6).letters
+        assert {dead_letter.reason for dead_letter in dead_letters} == {"corrupt"}
         parked = queue.snapshot(limit=MAX_PAGE_SIZE).parked
         assert all(view.last_error.startswith(UNKNOWN_TOPIC) for view in parked)
-        # What cannot be read at all stays where it is: the doctor names it, and no worker spins.
-        named = Counter(fault.word for fault in queue.audit().faults)
-        assert named == {"bad-schedule": client.zcard(agenda)}
-        ways = {
+        # Unreadable records stay in place and are reported by the audit. Workers skip them.
+        faults = Counter(fault.word for fault in queue.audit().faults)
+        assert faults == {"bad-schedule": client.zcard(schedule_key)}
+        outcomes = {
             "handled": len(handled) - 1,
-            "corrupt": len(letters),
+            "corrupt": len(dead_letters),
             "waiting": len(parked),
             "expired": int(client.hget(f"{queue.prefix}:stats", "expired") or 0),
-            "named": named.total(),
+            "reported": faults.total(),
         }
-        assert sum(ways.values()) == count, ways
+        assert sum(outcomes.values()) == count, outcomes
 
 
-def test_operators_can_look_at_damaged_messages_and_put_them_back(
+def test_corrupt_messages_can_be_inspected_and_redriven(
     client: redis.Redis, handled: list[tuple[str, object]], caplog: pytest.LogCaptureFixture
 ) -> None:
-    elements = list(damaged(stored(client)))[::2]
-    put(client, elements)
+    elements = list(corrupted_versions(valid_element(client)))[::2]
+    store_as_heads(client, elements)
     groups = [["explain", "group-0"], ["peek", "group-0"], ["peek", "group-9", "--payloads"]]
-    verbs = [["stats"], ["groups", "--limit", "200"], ["doctor"], *groups]
+    commands = [["stats"], ["groups", "--limit", "200"], ["doctor"], *groups]
 
-    for verb in (*verbs, *([*verb, "--json"] for verb in verbs)):
-        said = run_cli(*verb)
-        assert said.code in (0, EXIT_EXCEEDED), said.error
-        assert all(line.isprintable() for line in said.stdout.split("\n"))
+    for command in (*commands, *([*command, "--json"] for command in commands)):
+        result = run_cli(*command)
+        assert result.code in (0, EXIT_EXCEEDED), result.error
+        assert all(line.isprintable() for line in result.stdout.split("\n"))
     with caplog.at_level(logging.CRITICAL):
-        work_off()
-        before = assert_dealt_with(client, handled, elements)
+        drain_queue()
+        before = assert_all_processed(client, handled, elements)
         assert run_cli("dead", "--limit", "1000").stdout.replace("\n", "").isprintable()
         assert run_cli("redrive", "--all").code == 0
         assert get_queue().dead_letters().total == 0
-        work_off()
+        drain_queue()
 
-    assert assert_dealt_with(client, handled, elements) == before
+    assert assert_all_processed(client, handled, elements) == before

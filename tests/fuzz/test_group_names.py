@@ -1,4 +1,4 @@
-"""Does a group of any name go all the way: published, claimed, explained, shown, purged?"""
+"""Fuzz tests: any valid group name must work in the API, the CLI and the admin."""
 
 from __future__ import annotations
 
@@ -22,58 +22,59 @@ from groupqueue.exceptions import InvalidMessage
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
 from tests.admin.conftest import get_page
-from tests.fuzz.strategies import ASKED_FOR, GROUPS, fuzzed, unhurried
+from tests.fuzz.strategies import FUZZ_TIMES, GROUPS, fuzz_timeout, fuzzed
 from tests.management.conftest import run_cli
 from tests.servers import Server
 
-pytestmark = unhurried
+pytestmark = fuzz_timeout
 
-# What a shard keeps for good, and what goes by itself.
-KEPT = {"backlog", "dead", "fence", "log", "meta", "stats", "wake"}
-EXPIRING = ("dedup:", "publisher:", "redriven:", "stats:", "work:")
-STRANGE = (
+PERMANENT_KEYS = {"backlog", "dead", "fence", "log", "meta", "stats", "wake"}
+EXPIRING_PREFIXES = ("dedup:", "publisher:", "redriven:", "stats:", "work:")
+EDGE_CASES = (
     "\0", "\ud7ff", "\U0010ffff", "{a}:{b}", "..", "%00%2F", " ", "\r\n", "-", "é" * 256, "g" * 512,
 )  # fmt: skip
 
 
 @pytest.fixture
 def queue_url(server: Server, settings: Settings) -> str:
-    """Have the default queue on each kind of server."""
+    """Configure the default queue on each server type."""
     settings.GROUPQUEUE = {"default": {"CONNECTION": server.url}}
     return server.url
 
 
 @pytest.fixture
-def manager(db: None) -> Client:
-    """A superuser."""
+def superuser_client(db: None) -> Client:
+    """A test client logged in as a superuser."""
     client = Client()
     client.force_login(User.objects.create_superuser("root"))
     return client
 
 
-def assert_nothing_left(client: redis.Redis) -> None:
-    """Hold that no key is left but the fixed few, and those that are about to go."""
+def assert_no_leftover_keys(client: redis.Redis) -> None:
+    """Assert that only permanent shard keys and expiring keys remain."""
     prefix = get_queue().prefix + ":"
-    left = {key.decode("utf-8", "replace").removeprefix(prefix) for key in client.keys("*")}
-    assert {name for name in left - KEPT if not name.startswith(EXPIRING)} == set()
+    keys = {key.decode("utf-8", "replace").removeprefix(prefix) for key in client.keys("*")}
+    assert {
+        name for name in keys - PERMANENT_KEYS if not name.startswith(EXPIRING_PREFIXES)
+    } == set()
 
 
-def strange(test: Any) -> Any:
-    """Try groups of which one could expect trouble, beside the random ones."""
-    for group in STRANGE if ASKED_FOR else STRANGE[::2]:
+def with_edge_cases(test: Any) -> Any:
+    """Add known edge cases to a test's random examples."""
+    for group in EDGE_CASES if FUZZ_TIMES else EDGE_CASES[::2]:
         test = example(group)(test)
     return test
 
 
-def test_a_group_goes_all_the_way_through_whatever_its_name(
-    queue_url: str, redis_client: redis.Redis, manager: Client
+def test_group_lifecycle_with_any_name(
+    queue_url: str, redis_client: redis.Redis, superuser_client: Client
 ) -> None:
     page_url = reverse("admin:groupqueue_groupqueue_changelist")
 
     @given(GROUPS)
     @fuzzed(20)
-    @strange
-    def try_it(group: str) -> None:
+    @with_edge_cases
+    def check(group: str) -> None:
         redis_client.flushdb()
         for number in range(2):
             publish("note", {"n": number}, group=group, on_commit=False)
@@ -83,35 +84,37 @@ def test_a_group_goes_all_the_way_through_whatever_its_name(
         assert get_queue().explain(group).state == "leased"
         get_transport().settle(Settlement.halt(lease, group, group))
 
-        said = run_cli("explain", "--json", "--", group)
-        assert (said.code, said.document["group"], said.document["state"]) == (0, group, "halted")
+        result = run_cli("explain", "--json", "--", group)
+        assert (result.code, result.document["group"], result.document["state"]) == (
+            0,
+            group,
+            "halted",
+        )
         assert run_cli("explain", "--", group).stdout.replace("\n", "").isprintable()
 
-        page = get_page(manager, page_url)
+        page = get_page(superuser_client, page_url)
         [row] = page.tables["held"]
-        # The page's reader folds white space, as browsers do.
+        # Compare titles, because the HTML parser collapses whitespace in text.
         assert row["Group"].title == formatting.identifier(group).title
         resume = page.action("resume", page.actions()[0].fields["group"])
-        assert manager.post(resume.action, resume.fields).status_code == 302
+        assert superuser_client.post(resume.action, resume.fields).status_code == 302
         assert get_queue().explain(group).state == "due"
         entry = LogEntry.objects.latest("id").get_admin_url()
-        asked = parse_qs(urlsplit(manager.get(entry or "")["Location"]).query)
-        assert asked == {"queue": ["default"], "group": [formatting.printable(group)]}
+        query = parse_qs(urlsplit(superuser_client.get(entry or "")["Location"]).query)
+        assert query == {"queue": ["default"], "group": [formatting.printable(group)]}
 
         assert get_queue().purge(group) == 2
         assert get_queue().explain(group).state == "empty"
-        assert_nothing_left(redis_client)
+        assert_no_leftover_keys(redis_client)
 
-    try_it()
+    check()
 
 
-def test_everything_that_a_group_can_have_goes_with_it(
-    queue_url: str, redis_client: redis.Redis
-) -> None:
+def test_purge_removes_all_group_keys(queue_url: str, redis_client: redis.Redis) -> None:
     @given(GROUPS)
     @fuzzed(40)
-    @strange
-    def try_it(group: str) -> None:
+    @with_edge_cases
+    def check(group: str) -> None:
         redis_client.flushdb()
         queue, transport = get_queue(), get_transport()
         ids = [publish("note", n, group=group, width=2, on_commit=False) for n in range(3)]
@@ -127,19 +130,19 @@ def test_everything_that_a_group_can_have_goes_with_it(
         assert queue.set_tier(group, 3)
         assert leases[0] is not None
         transport.settle(Settlement.dead(leases[0], group, group))
-        [letter] = queue.dead_letters().letters
-        assert letter.group == group
+        [dead_letter] = queue.dead_letters().letters
+        assert dead_letter.group == group
         assert queue.redrive() == 1
         queue.release(group)
         assert queue.purge(group) == 3
-        assert_nothing_left(redis_client)
+        assert_no_leftover_keys(redis_client)
 
-    try_it()
+    check()
 
 
 @given(st.text().map(lambda text: text + "\ud800") | st.text(min_size=1).map(lambda t: t * 513))
 @fuzzed(50)
-def test_what_is_no_name_of_a_group_is_refused(group: str) -> None:
+def test_invalid_group_name_is_rejected(group: str) -> None:
     with pytest.raises(InvalidMessage):
         publish("note", 1, group=group, on_commit=False)
     assert run_cli("explain", "--", group).code == 2

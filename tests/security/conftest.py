@@ -1,4 +1,4 @@
-"""On which queues do the tests of this folder work?"""
+"""Fixtures for the security tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.worker.harness import WorkerHarness
 
 @pytest.fixture(scope="session")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    """An authority, and its certificate for servers on this machine."""
+    """A test CA and a server certificate for localhost."""
     return Certificates(tmp_path_factory.mktemp("certificates") / "ours")
 
 
@@ -25,14 +25,14 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 def tls(
     request: pytest.FixtureRequest, tmp_path: Path, certificates: Certificates
 ) -> Iterator[Endpoint]:
-    """Each way to a server through TLS that this machine has."""
-    with endpoint(request.param, tmp_path / "tls", certificates) as found:
-        yield found
+    """A TLS endpoint of each type available on this machine."""
+    with endpoint(request.param, tmp_path / "tls", certificates) as tls_endpoint:
+        yield tls_endpoint
 
 
 @pytest.fixture
 def harness(default_server: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
-    """A queue on the shared server, and the workers of this test."""
+    """A worker harness with its own queue on the shared server."""
     harness = WorkerHarness(default_server.url, tmp_path, settings)
     try:
         yield harness
@@ -42,5 +42,5 @@ def harness(default_server: Server, tmp_path: Path, settings: Settings) -> Itera
 
 @pytest.fixture
 def helper(default_client: redis.Redis) -> QueueHelper:
-    """The default queue, empty."""
+    """A helper for the empty default queue."""
     return QueueHelper(default_client)

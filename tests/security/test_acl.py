@@ -1,4 +1,4 @@
-"""Is the documented user, who may do nothing else, enough for workers, commands and coroutines?"""
+"""Tests that the documented ACL rules are sufficient and deny unrelated commands."""
 
 from __future__ import annotations
 
@@ -19,11 +19,10 @@ QUEUE = "minimal"
 
 
 @pytest.fixture
-def minimal(
+def acl_admin(
     harness: WorkerHarness, server: Server, redis_client: redis.Redis
 ) -> Iterator[redis.Redis]:
-    """The queue "minimal", reached as the user of the documentation's recipe; gives a client of
-    a user who may do everything."""
+    """Configure a queue with the documented ACL user, and yield an unrestricted client."""
     [recipe] = blocks((DOCS / "operations/security.md").read_text(), "text")
     user = f"user-{uuid.uuid4().hex}"
     redis_client.execute_command(
@@ -38,7 +37,7 @@ def minimal(
     redis_client.acl_deluser(user)
 
 
-def test_workers_have_all_that_they_need(harness: WorkerHarness, minimal: redis.Redis) -> None:
+def test_acl_allows_workers(harness: WorkerHarness, acl_admin: redis.Redis) -> None:
     harness.add_queue(
         QUEUE,
         **harness.config.queues[QUEUE],
@@ -60,11 +59,11 @@ def test_workers_have_all_that_they_need(harness: WorkerHarness, minimal: redis.
     assert worker.wait() == 0
     reasons = {letter.reason for letter in get_queue(QUEUE).dead_letters().letters}
     assert reasons == {"max_attempts", "no such order"}
-    assert refusals(minimal) == []
+    assert denied_commands(acl_admin) == []
 
 
-def test_operators_have_all_that_they_need(harness: WorkerHarness, minimal: redis.Redis) -> None:
-    for verb in [
+def test_acl_allows_management_commands(harness: WorkerHarness, acl_admin: redis.Redis) -> None:
+    for command in [
         ["stats"],
         ["groups"],
         ["groups", "--state", "held", "--all"],
@@ -91,15 +90,13 @@ def test_operators_have_all_that_they_need(harness: WorkerHarness, minimal: redi
     ]:
         harness.publish("note", "g", queue=QUEUE)
 
-        said = run_cli(*verb, "--queue", QUEUE)
+        result = run_cli(*command, "--queue", QUEUE)
 
-        assert said.code in (0, 1), said
-        assert refusals(minimal) == [], verb
+        assert result.code in (0, 1), result
+        assert denied_commands(acl_admin) == [], command
 
 
-async def test_coroutines_have_all_that_they_need(
-    harness: WorkerHarness, minimal: redis.Redis
-) -> None:
+async def test_acl_allows_async_api(harness: WorkerHarness, acl_admin: redis.Redis) -> None:
     await apublish("note", {}, group="g", queue=QUEUE, on_commit=False)
     transport = get_async_transport(QUEUE)
     lease = await transport.claim("worker", 60)
@@ -109,12 +106,12 @@ async def test_coroutines_have_all_that_they_need(
     assert (await get_queue(QUEUE).aexplain("g")).state == "empty"
     await transport.close()
 
-    assert refusals(minimal) == []
+    assert denied_commands(acl_admin) == []
 
 
-def test_the_user_may_do_nothing_else(harness: WorkerHarness, minimal: redis.Redis) -> None:
+def test_acl_denies_other_commands(harness: WorkerHarness, acl_admin: redis.Redis) -> None:
     client = get_transport(QUEUE).client
-    others = (
+    forbidden = (
         ["FLUSHALL"],
         ["CONFIG", "GET", "*"],
         ["KEYS", "*"],
@@ -127,11 +124,11 @@ def test_the_user_may_do_nothing_else(harness: WorkerHarness, minimal: redis.Red
         ["EVAL", "return redis.call('GET', 'session:1')", "0"],
     )
 
-    for command in others:
+    for command in forbidden:
         with pytest.raises(redis.ResponseError, match=r"permission|can't access"):
             client.execute_command(*command)
 
 
-def refusals(client: redis.Redis) -> list[object]:
-    """Return what the server has refused to anybody."""
+def denied_commands(client: redis.Redis) -> list[object]:
+    """Return the entries in the server's ACL log."""
     return list(client.acl_log())

@@ -1,4 +1,4 @@
-"""Is a password kept out of everything that is shown, wherever it stood?"""
+"""Tests that Redis passwords never appear in output, logs or errors."""
 
 from __future__ import annotations
 
@@ -32,21 +32,21 @@ from tests.table_rows import row
 from tests.worker.harness import WorkerHarness
 
 PASSWORD = "moonlit harbour/quay:seventeen"
-WRONG = f"{PASSWORD}!"
+WRONG_PASSWORD = f"{PASSWORD}!"
 FORMS = ("user", "query", "unix", "alias", "location", "callable")
 
 
 @pytest.fixture(autouse=True)
-def _forgotten() -> Iterator[None]:
+def _reset_transports() -> Iterator[None]:
     yield
     reset_transports()
 
 
 @pytest.fixture
-def guarded(tmp_path: Path) -> Iterator[Server]:
-    """A server with a password, which has a socket as well."""
-    words = ("--requirepass", PASSWORD, "--unixsocket", str(tmp_path / "socket"))
-    server = start_server("valkey", tmp_path / "guarded", extra_args=words)
+def protected_server(tmp_path: Path) -> Iterator[Server]:
+    """A password-protected server that also listens on a Unix socket."""
+    args = ("--requirepass", PASSWORD, "--unixsocket", str(tmp_path / "socket"))
+    server = start_server("valkey", tmp_path / "guarded", extra_args=args)
     try:
         yield server
     finally:
@@ -56,7 +56,7 @@ def guarded(tmp_path: Path) -> Iterator[Server]:
 def connection(
     settings: Settings, form: str, port: int, socket: Path, password: str
 ) -> str | Callable[[], redis.Redis]:
-    """Return a CONNECTION that has the password where the form says."""
+    """Return a CONNECTION setting that supplies the password in the given form."""
     escaped = quote(password, safe="")
     options = {"CLIENT_CLASS": "django_redis.client.DefaultClient"}
     cache = {"BACKEND": "django_redis.cache.RedisCache", "OPTIONS": options}
@@ -78,83 +78,86 @@ def connection(
     return "queue"
 
 
-def everything_said(caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]) -> str:
-    """Use the queue in every way that says something, and return all that is said."""
+def collect_output(caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]) -> str:
+    """Exercise the CLI, admin, API and system checks, and return all of their output."""
     caplog.set_level(logging.DEBUG)
     client = Client()
     client.force_login(User.objects.create_superuser("root"))
     page = reverse("admin:groupqueue_groupqueue_changelist")
-    act = reverse("admin:groupqueue_groupqueue_act", args=["pause"])
-    said: list[object] = [
-        *(run_cli(*verb) for verb in (["stats"], ["explain", "g"], ["doctor", "--json"])),
+    action_url = reverse("admin:groupqueue_groupqueue_act", args=["pause"])
+    output: list[object] = [
+        *(run_cli(*command) for command in (["stats"], ["explain", "g"], ["doctor", "--json"])),
         *(
-            run_cli(*verb)
-            for verb in (["doctor"], ["watch", "--count", 1], ["purge", "g", "--yes"])
+            run_cli(*command)
+            for command in (["doctor"], ["watch", "--count", 1], ["purge", "g", "--yes"])
         ),
         client.get(page).content.decode(),
-        client.post(act, {"queue": "default", "group": "g"}, follow=True).content.decode(),
-        shown(lambda: publish("t", 1, group="g", on_commit=False)),
-        *(shown(partial(use, "default")) for use in (get_transport, get_queue, conf.get_config)),
-        shown(partial(location, "default")),
+        client.post(action_url, {"queue": "default", "group": "g"}, follow=True).content.decode(),
+        repr_or_traceback(lambda: publish("t", 1, group="g", on_commit=False)),
+        *(
+            repr_or_traceback(partial(function, "default"))
+            for function in (get_transport, get_queue, conf.get_config)
+        ),
+        repr_or_traceback(partial(location, "default")),
     ]
     out = io.StringIO()
     call_command("check", "--deploy", "--fail-level", "CRITICAL", stdout=out, stderr=out)
-    return "\n".join([*map(str, said), out.getvalue(), caplog.text, *capsys.readouterr()])
+    return "\n".join([*map(str, output), out.getvalue(), caplog.text, *capsys.readouterr()])
 
 
-def shown(use: Callable[[], object]) -> str:
-    """Return what comes of a use, be it an error with all its causes."""
+def repr_or_traceback(function: Callable[[], object]) -> str:
+    """Call a function and return the repr of its result, or its full traceback."""
     try:
-        return repr(use())
+        return repr(function())
     except GroupQueueError:
         return traceback.format_exc()
 
 
-def assert_hidden(text: str) -> None:
-    """Hold that no word of the password is in a text."""
+def assert_no_password(text: str) -> None:
+    """Assert that no part of the password appears in the text."""
     for word in re.findall(r"\w+", PASSWORD):
         assert word not in text
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize(
-    ("trouble", "form"),
+    ("failure", "form"),
     [
         ("none", "alias"),
         ("wrong password", "user"),
-        ("nobody there", "callable"),
+        ("unreachable", "callable"),
         *(pytest.param("none", form, marks=pytest.mark.long) for form in FORMS),
         *(pytest.param("wrong password", form, marks=pytest.mark.long) for form in FORMS),
     ],
 )
-def test_nothing_that_is_said_has_the_password_in_it(
+def test_output_omits_password(
     settings: Settings,
     tmp_path: Path,
-    guarded: Server,
+    protected_server: Server,
     caplog: pytest.LogCaptureFixture,
     capsys: pytest.CaptureFixture[str],
     *,
-    trouble: str,
+    failure: str,
     form: str,
 ) -> None:
-    password = PASSWORD if trouble == "none" else WRONG
-    port = free_port() if trouble == "nobody there" else guarded.port
-    given = connection(settings, form, port, tmp_path / "socket", password)
-    settings.GROUPQUEUE = {"default": {"CONNECTION": given}}
+    password = PASSWORD if failure == "none" else WRONG_PASSWORD
+    port = free_port() if failure == "unreachable" else protected_server.port
+    value = connection(settings, form, port, tmp_path / "socket", password)
+    settings.GROUPQUEUE = {"default": {"CONNECTION": value}}
 
-    said = everything_said(caplog, capsys)
+    output = collect_output(caplog, capsys)
 
     expected = {"none": "all is well", "wrong password": "refuses the credentials"}
-    assert expected.get(trouble, "Redis is not available") in said
-    assert_hidden(said)
+    assert expected.get(failure, "Redis is not available") in output
+    assert_no_password(output)
 
 
-def test_a_worker_says_nothing_of_it(
-    harness: WorkerHarness, settings: Settings, tmp_path: Path, guarded: Server
+def test_worker_output_omits_password(
+    harness: WorkerHarness, settings: Settings, tmp_path: Path, protected_server: Server
 ) -> None:
     socket = tmp_path / "socket"
-    right = connection(settings, "query", guarded.port, socket, PASSWORD)
-    wrong = connection(settings, "unix", guarded.port, socket, WRONG)
+    right = connection(settings, "query", protected_server.port, socket, PASSWORD)
+    wrong = connection(settings, "unix", protected_server.port, socket, WRONG_PASSWORD)
     harness.add_queue("guarded", CONNECTION=right)
     harness.add_queue("refused", CONNECTION=wrong)
     worker = harness.start_worker("--verbosity", 3, queues=["guarded", "refused"])
@@ -162,18 +165,18 @@ def test_a_worker_says_nothing_of_it(
     worker.wait_for_logged("refuses the credentials")
     harness.publish("fail", queue="guarded")
     worker.wait_for_logged("message failed")
-    told = [view.fields for view in get_queue("guarded").snapshot().workers]
+    worker_fields = [view.fields for view in get_queue("guarded").snapshot().workers]
     worker.signal()
 
     assert worker.wait() == 0
-    assert told
-    assert_hidden(f"{told}{worker.printed}{worker.log}")
+    assert worker_fields
+    assert_no_password(f"{worker_fields}{worker.printed}{worker.log}")
 
 
-# Settings that are wrong ---------------------------------------------------------------------
+# Invalid settings ----------------------------------------------------------------------------
 
 
-UNESCAPED = [
+MALFORMED_URLS = [
     "redis://:mid#night@host:1/0",
     "redis://:12#night@host:1/0",
     "redis://user:12#night@host:1/0",
@@ -194,59 +197,62 @@ UNESCAPED = [
 ]
 
 
-def test_a_url_that_falls_apart_is_refused_without_showing_a_part_of_the_password(
+def test_malformed_url_error_omits_password(
     settings: Settings,
 ) -> None:
     options = {"CLIENT_CLASS": "django_redis.client.DefaultClient"}
     backend = "django_redis.cache.RedisCache"
-    for url in UNESCAPED:
+    for url in MALFORMED_URLS:
         settings.CACHES = {"queue": {"BACKEND": backend, "LOCATION": url, "OPTIONS": options}}
-        for place, given in (("GROUPQUEUE", url), ("CACHES", "queue")):
-            settings.GROUPQUEUE = {"default": {"CONNECTION": given}}
-            with row(place, url), pytest.raises(ConfigurationError) as refusal:
+        for setting, value in (("GROUPQUEUE", url), ("CACHES", "queue")):
+            settings.GROUPQUEUE = {"default": {"CONNECTION": value}}
+            with row(setting, url), pytest.raises(ConfigurationError) as exc_info:
                 location("default")
-            said = run_cli("stats")
+            result = run_cli("stats")
 
-            assert said.code == 2
-            assert str(refusal.value).startswith(place)
-            told = "".join(traceback.format_exception(refusal.value)) + said.error
+            assert result.code == 2
+            assert str(exc_info.value).startswith(setting)
+            output = "".join(traceback.format_exception(exc_info.value)) + result.error
             for part in ("night", "user:12", ":12 ", " 12"):
-                assert part not in told, (place, url)
+                assert part not in output, (setting, url)
 
 
-def test_what_is_no_connection_at_all_is_not_shown(settings: Settings) -> None:
-    for given in [":night://x@host", "user:night://host", ":night", "night night", "://night", 7]:
-        settings.GROUPQUEUE = {"default": {"CONNECTION": given}}
+def test_invalid_connection_error_omits_value(settings: Settings) -> None:
+    for value in [":night://x@host", "user:night://host", ":night", "night night", "://night", 7]:
+        settings.GROUPQUEUE = {"default": {"CONNECTION": value}}
 
-        said = run_cli("stats")
+        result = run_cli("stats")
 
-        assert said.code == 2, given
-        assert "night" not in said.error
+        assert result.code == 2, value
+        assert "night" not in result.error
         assert "night" not in str(conf.get_errors())
 
 
-def test_what_a_callable_returns_instead_of_a_client_is_not_shown(settings: Settings) -> None:
-    for handed in [
+def test_invalid_callable_result_error_omits_value(settings: Settings) -> None:
+    for value in [
         "redis://:night@host:1/0",
         redis.ConnectionPool(host="host", password="night"),
         {"password": "night"},
     ]:
-        settings.GROUPQUEUE = {"default": {"CONNECTION": lambda handed=handed: handed}}
-        with row(handed), pytest.raises(ConfigurationError, match=r"must lead to a redis\.R") as no:
+        settings.GROUPQUEUE = {"default": {"CONNECTION": lambda value=value: value}}
+        with (
+            row(value),
+            pytest.raises(ConfigurationError, match=r"must lead to a redis\.R") as exc_info,
+        ):
             location("default")
 
-        assert "night" not in str(no.value)
+        assert "night" not in str(exc_info.value)
 
 
-def test_a_client_of_the_wrong_kind_is_not_shown() -> None:
-    class Telling:
-        """Shows its password, as some drivers' clients do."""
+def test_wrong_client_type_error_omits_repr() -> None:
+    class LeakyClient:
+        """A client whose repr includes its password, as with some drivers."""
 
         def __repr__(self) -> str:
             return "<password=night>"
 
-    wrong: Any = Telling()
+    wrong: Any = LeakyClient()
     for transport in (RedisTransport, AsyncRedisTransport):
-        with pytest.raises(InvalidArgument) as refusal:
+        with pytest.raises(InvalidArgument) as exc_info:
             transport(wrong, "gq:{default:0}")
-        assert "night" not in str(refusal.value)
+        assert "night" not in str(exc_info.value)

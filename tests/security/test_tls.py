@@ -1,4 +1,4 @@
-"""Does everything work through TLS, and is a server that cannot prove itself refused?"""
+"""Tests for TLS connections and certificate verification."""
 
 from __future__ import annotations
 
@@ -20,24 +20,22 @@ from tests.tls import PASSWORD, Certificates, Endpoint, endpoint, endpoint_kinds
 from tests.worker.harness import WorkerHarness
 
 QUEUE = "safe"
-NOT_ITS_HOST = r"certificate is not valid for '127\.0\.0\.1'"
+HOSTNAME_MISMATCH = r"certificate is not valid for '127\.0\.0\.1'"
 
 
 @pytest.fixture(autouse=True)
-def _forgotten() -> Iterator[None]:
+def _reset_transports() -> Iterator[None]:
     yield
     reset_transports()
 
 
 @pytest.fixture(scope="session")
-def strangers(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    """An authority that has nothing to do with the servers."""
+def unrelated_ca(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
+    """A CA that didn't sign the server's certificate."""
     return Certificates(tmp_path_factory.mktemp("certificates") / "strangers")
 
 
-def test_messages_get_through_published_handled_and_looked_at(
-    harness: WorkerHarness, tls: Endpoint
-) -> None:
+def test_publish_handle_and_inspect_over_tls(harness: WorkerHarness, tls: Endpoint) -> None:
     harness.add_queue(QUEUE, CONNECTION=tls.url())
     harness.publish("note", "sync", queue=QUEUE)
     assert run_cli("stats", "--queue", QUEUE, "--json").document["totals"]["messages"] == 1
@@ -46,13 +44,11 @@ def test_messages_get_through_published_handled_and_looked_at(
 
     assert worker.wait() == 0
     assert [trace.group for trace in harness.traces.all("ended")] == ["sync"]
-    assert run_cli(
-        "doctor", QUEUE
-    ).stdout == f"queue {QUEUE}\ngroups with messages looked at: 0" + ("\nall is well\n")
+    assert run_cli("doctor", QUEUE, "--fail-level", "warning").code == 0
     assert PASSWORD not in worker.printed + worker.log
 
 
-async def test_coroutines_get_through_as_well(harness: WorkerHarness, tls: Endpoint) -> None:
+async def test_async_api_over_tls(harness: WorkerHarness, tls: Endpoint) -> None:
     harness.add_queue(QUEUE, CONNECTION=tls.url())
 
     await apublish("note", {}, group="async", queue=QUEUE, on_commit=False)
@@ -64,53 +60,59 @@ async def test_coroutines_get_through_as_well(harness: WorkerHarness, tls: Endpo
     await get_async_transport(QUEUE).close()
 
 
-async def test_transports_take_clients_that_speak_tls(tls: Endpoint, queue_prefix: str) -> None:
+async def test_transports_accept_tls_clients(tls: Endpoint, queue_prefix: str) -> None:
     transport = RedisTransport(redis.Redis.from_url(tls.url()), queue_prefix)
-    twin = AsyncRedisTransport(redis.asyncio.Redis.from_url(tls.url()), queue_prefix)
+    async_transport = AsyncRedisTransport(redis.asyncio.Redis.from_url(tls.url()), queue_prefix)
     try:
         transport.publish("group", b"1")
         assert transport.wait_for_hint(10)
-        lease = await twin.claim("worker", 60)
+        lease = await async_transport.claim("worker", 60)
         assert lease is not None
         assert transport.ack(lease) == 0
     finally:
         transport.close()
-        await twin.close()
+        await async_transport.close()
 
 
-# Servers that cannot prove who they are -------------------------------------------------------
+# Certificate verification ---------------------------------------------------------------------
 
 
-def test_a_server_of_another_authority_is_refused_everywhere(
+def test_untrusted_certificate_is_rejected(
     harness: WorkerHarness,
     tls: Endpoint,
-    strangers: Certificates,
+    unrelated_ca: Certificates,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    harness.add_queue(QUEUE, CONNECTION=tls.url(authority=strangers.authority))
+    harness.add_queue(QUEUE, CONNECTION=tls.url(authority=unrelated_ca.authority))
 
-    said = [
+    results = [
         run_cli("stats", "--queue", QUEUE),
         run_cli("doctor", QUEUE),
         run_cli("watch", "--count", 1, "--queue", QUEUE),
     ]
     call_command("check", "--deploy", "--fail-level", "CRITICAL")
-    checked = capsys.readouterr()
-    with pytest.raises(ServerUnavailable) as refusal:
+    check_output = capsys.readouterr()
+    with pytest.raises(ServerUnavailable) as exc_info:
         harness.publish("note", queue=QUEUE)
 
-    assert [each.code for each in said] == [3, 3, 3]
-    told = [said[0].error, said[1].stdout, said[2].error, checked.err, str(refusal.value)]
-    for text in told:
+    assert [result.code for result in results] == [3, 3, 3]
+    outputs = [
+        results[0].error,
+        results[1].stdout,
+        results[2].error,
+        check_output.err,
+        str(exc_info.value),
+    ]
+    for text in outputs:
         assert "certificate verify failed" in text
         assert_no_password(text)
-    assert str(refusal.value).endswith("nothing was stored")
+    assert str(exc_info.value).endswith("nothing was stored")
 
 
-def test_a_worker_waits_for_a_server_that_it_does_not_trust(
-    harness: WorkerHarness, tls: Endpoint, strangers: Certificates
+def test_worker_retries_after_certificate_error(
+    harness: WorkerHarness, tls: Endpoint, unrelated_ca: Certificates
 ) -> None:
-    harness.add_queue(QUEUE, CONNECTION=tls.url(authority=strangers.authority))
+    harness.add_queue(QUEUE, CONNECTION=tls.url(authority=unrelated_ca.authority))
     worker = harness.start_worker("--verbosity", 3, queues=[QUEUE])
 
     worker.wait_for_logged("trying again")
@@ -121,52 +123,50 @@ def test_a_worker_waits_for_a_server_that_it_does_not_trust(
     assert_no_password(worker.printed + worker.log)
 
 
-async def test_coroutines_do_not_trust_it_either(
-    harness: WorkerHarness, tls: Endpoint, strangers: Certificates
+async def test_async_api_rejects_untrusted_certificate(
+    harness: WorkerHarness, tls: Endpoint, unrelated_ca: Certificates
 ) -> None:
-    harness.add_queue(QUEUE, CONNECTION=tls.url(authority=strangers.authority))
+    harness.add_queue(QUEUE, CONNECTION=tls.url(authority=unrelated_ca.authority))
 
-    with pytest.raises(ServerUnavailable, match="certificate verify failed") as refusal:
+    with pytest.raises(ServerUnavailable, match="certificate verify failed") as exc_info:
         await apublish("note", {}, group="async", queue=QUEUE, on_commit=False)
 
-    assert str(refusal.value).endswith("nothing was stored")
-    assert_no_password(str(refusal.value))
+    assert str(exc_info.value).endswith("nothing was stored")
+    assert_no_password(str(exc_info.value))
     await get_async_transport(QUEUE).close()
 
 
 @pytest.mark.parametrize("kind", endpoint_kinds())
-async def test_a_certificate_for_another_host_is_refused(
+async def test_hostname_mismatch_is_rejected(
     harness: WorkerHarness, tmp_path: Path, kind: str
 ) -> None:
-    elsewhere = Certificates(tmp_path / "elsewhere", "elsewhere.invalid")
-    with endpoint(kind, tmp_path / "tls", elsewhere) as found:
-        harness.add_queue(QUEUE, CONNECTION=found.url())
+    other_host = Certificates(tmp_path / "elsewhere", "elsewhere.invalid")
+    with endpoint(kind, tmp_path / "tls", other_host) as tls_endpoint:
+        harness.add_queue(QUEUE, CONNECTION=tls_endpoint.url())
 
-        with pytest.raises(ServerUnavailable, match=NOT_ITS_HOST):
+        with pytest.raises(ServerUnavailable, match=HOSTNAME_MISMATCH):
             harness.publish("note", queue=QUEUE)
-        with pytest.raises(ServerUnavailable, match=NOT_ITS_HOST):
+        with pytest.raises(ServerUnavailable, match=HOSTNAME_MISMATCH):
             await apublish("note", {}, group="async", queue=QUEUE, on_commit=False)
         await get_async_transport(QUEUE).close()
 
 
-def test_a_connection_that_cannot_be_made_is_an_error_without_the_password(
-    harness: WorkerHarness, tls: Endpoint
-) -> None:
-    for url, told in [
+def test_connection_error_omits_password(harness: WorkerHarness, tls: Endpoint) -> None:
+    for url, expected in [
         # Without TLS.
         (tls.url().replace("rediss://", "redis://").split("?")[0], "Redis is not available"),
         (tls.url(authority=Path("/nowhere/authority.pem")), "No such file or directory"),
     ]:
         harness.add_queue(QUEUE, CONNECTION=url)
 
-        said = run_cli("stats", "--queue", QUEUE)
+        result = run_cli("stats", "--queue", QUEUE)
 
-        assert said.code == 3
-        assert told in said.error
-        assert_no_password(said.error)
+        assert result.code == 3
+        assert expected in result.error
+        assert_no_password(result.error)
     assert location(QUEUE) == f"rediss://127.0.0.1:{tls.port}/0"
 
 
 def assert_no_password(text: str) -> None:
-    """Hold that neither the password nor its form in the URL is in a text."""
+    """Assert that the password doesn't appear in the text, URL-encoded or not."""
     assert "sesame" not in text

@@ -1,1 +1,1 @@
-"""Queues with several shards, and changes of their number."""
+"""Tests for sharded queues and resharding."""

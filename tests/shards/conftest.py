@@ -1,4 +1,4 @@
-"""How does a test give its queue shards, and stop a change of them half way?"""
+"""Helpers for configuring shards and interrupting resharding."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Configure = Callable[..., None]
 
 @pytest.fixture
 def configure(settings: Any, default_server: Server, default_client: redis.Redis) -> Configure:
-    """Become a process with so many shards, and perhaps other options."""
+    """Return a function that sets SHARDS and other options on the default queue."""
 
     def configure(shards: int, **options: object) -> None:
         queue = {"CONNECTION": default_server.url, "SHARDS": shards, "TEST": {"PREFIX": "gq"}}
@@ -32,7 +32,7 @@ def configure(settings: Any, default_server: Server, default_client: redis.Redis
 
 
 def group_in_shard(shard: int, of: int, stem: str = "group") -> str:
-    """Return the name of a group that is in this shard."""
+    """Return a group name that hashes to the given shard."""
     return next(name for n in range(1000) if shard_hash(name := f"{stem}-{n}") % of == shard)
 
 
@@ -41,16 +41,16 @@ def payloads(group: str) -> list[Any]:
 
 
 def reshard(to: int, *, until: str = "") -> None:
-    """Change the number, and let the former one go on; die after a script, or at a "pause"."""
+    """Reshard with `allow_former`, stopping after the script `until`, or at the first "pause"."""
 
     def perform(call: calls.ScriptCall[Any]) -> Any:
-        answer = get_transport().perform(call)
+        reply = get_transport().perform(call)
         if call.script == until:
             raise InterruptedError
-        return answer
+        return reply
 
     def pause(_seconds: float) -> None:
-        assert until == "pause", "nothing is to be waited for"
+        assert until == "pause", "resharding waited unexpectedly"
         raise InterruptedError
 
     flow = Resharding(get_queue().shards, to, print).flow(allow_former=True)

@@ -67,8 +67,8 @@ class Primary:
         return bool(self.payloads(group)) and not is_paused
 
 
-class Move:
-    """A queue with a replicated backlog, its publishers, and a change of its shards."""
+class Scenario:
+    """A resharding run on a queue with a replicated backlog and active publishers."""
 
     def __init__(self, primaries: list[Primary], former: int, to: int) -> None:
         self.primaries = {primary.prefix: primary for primary in primaries}
@@ -146,12 +146,12 @@ def primaries(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Primary
 @pytest.mark.parametrize("restart", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("victim", [0, 1])
 @pytest.mark.parametrize(("former", "to"), [(1, 2), pytest.param(2, 1, marks=pytest.mark.long)])
-def test_failover_at_any_step_keeps_each_message_once_and_in_order(
+def test_failover_at_any_step_preserves_messages(
     primaries: list[Primary], former: int, to: int, victim: int, *, restart: bool
 ) -> None:
     expected = {(0, STAYING): b"012", (to - 1, BACKLOGGED): b"012", (to - 1, EMPTY): b"12"}
     step = 0
-    while Move(primaries, former, to).reshard(primaries[victim], step, restart=restart):
+    while Scenario(primaries, former, to).reshard(primaries[victim], step, restart=restart):
         stored = {
             (shard, group): payloads
             for shard, primary in enumerate(primaries)

@@ -25,7 +25,7 @@ from tests.sentinel import NAME, sentinel
 from tests.servers import Server, available_kinds, start_server, wait_until
 from tests.shards.conftest import Configure, group_in_shard, payloads
 
-LEAVES = group_in_shard(1, 2)
+MIGRATING = group_in_shard(1, 2)
 SOURCE = "gq:{default:0}"
 Start = Callable[..., Server]
 
@@ -65,13 +65,13 @@ def disconnect(primary: Server, replica: Server) -> None:
     send_command(primary, "CLIENT", "KILL", "TYPE", "replica")
 
 
-def test_timeout_reports_paused_groups_and_a_resumed_run_remembers_the_replica(
+def test_resume_after_replica_timeout(
     configure: Configure, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     primary = start()
     replica, perform = start(primary), ReplicaWaiter.perform
     configure(1, CONNECTION=primary.url)
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
 
     def lose_replica(waiter: ReplicaWaiter, call: ScriptCall[Any]) -> Any:
         if call.script == "pack":
@@ -84,15 +84,15 @@ def test_timeout_reports_paused_groups_and_a_resumed_run_remembers_the_replica(
         result = reshard()
 
     assert result.code == 3
-    for text in (LEAVES, "--to 2 --allow-former", "--ignore-replicas"):
+    for text in (MIGRATING, "--to 2 --allow-former", "--ignore-replicas"):
         assert text in result.error
     result = reshard("--replica-timeout", 0, "--json")
-    assert (result.code, result.document["paused_groups"]) == (3, [LEAVES])
+    assert (result.code, result.document["paused_groups"]) == (3, [MIGRATING])
     replica.start()
     assert reshard().code == 0
-    assert payloads(LEAVES) == [1]
+    assert payloads(MIGRATING) == [1]
     disconnect(primary, replica)
-    assert reshard("--replica-timeout", 0, to=1).code == 0, "the record ends with the change"
+    assert reshard("--replica-timeout", 0, to=1).code == 0, "the replica record was not cleared"
 
 
 def test_every_online_replica_must_acknowledge(configure: Configure, start: Start) -> None:
@@ -108,23 +108,23 @@ def test_every_online_replica_must_acknowledge(configure: Configure, start: Star
 
 
 def test_ignore_replicas_overrides_confirm(configure: Configure) -> None:
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
     configure(1, CONFIRM=1)
 
     assert reshard("--replica-timeout", 0).code == 3
     assert reshard("--ignore-replicas").code == 0
-    assert payloads(LEAVES) == [1]
+    assert payloads(MIGRATING) == [1]
 
 
-def test_refused_discovery_names_the_opt_out(configure: Configure, start: Start) -> None:
+def test_denied_discovery_suggests_ignore_replicas(configure: Configure, start: Start) -> None:
     primary = start()
     configure(1, CONNECTION=primary.url)
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
     send_command(primary, "ACL", "SETUSER", "default", "-info", "-wait")
 
     assert "--ignore-replicas" in reshard().error
     assert reshard("--ignore-replicas").code == 0
-    assert payloads(LEAVES) == [1]
+    assert payloads(MIGRATING) == [1]
 
 
 def test_replicas_are_discovered_without_info(
@@ -133,10 +133,10 @@ def test_replicas_are_discovered_without_info(
     primary = start()
     send_command(primary, "ACL", "SETUSER", "app", "on", ">secret", "~gq:*", "+@all", "-info")
     configure(1, CONNECTION=f"redis://app:secret@{HOST}:{primary.port}")
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
 
     assert reshard().code == 0
-    assert payloads(LEAVES) == [1]
+    assert payloads(MIGRATING) == [1]
     start(primary)
     monkeypatch.setattr(replication, "WAIT_MS", 4000)
     assert ReplicaWaiter(get_transport(), 0, print).has_replicas(SOURCE)
@@ -158,7 +158,7 @@ def test_frozen_sentinel_costs_one_timeout(
 
 
 @pytest.mark.long
-def test_acknowledgements_during_a_sentinel_failover_do_not_count(
+def test_acks_during_sentinel_failover_are_ignored(
     configure: Configure, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     primary = start()
@@ -188,17 +188,17 @@ def test_acknowledgements_during_a_sentinel_failover_do_not_count(
     with sentinel(primary, tmp_path / "sentinel") as port, redis.Redis(HOST, port) as client:
         wait_until(lambda: count_linked_replicas() == 2, "Sentinel to find the replicas")
         configure(1, CONNECTION=lambda: redis.Sentinel([(HOST, port)]).master_for(NAME))
-        publish("t", 1, group=LEAVES)
+        publish("t", 1, group=MIGRATING)
         monkeypatch.setattr(ReplicaWaiter, "perform", fail_over)
 
         assert reshard().code == 0
 
         assert failed
-        assert send_command(promoted, "LLEN", f"gq:{{default:1}}:q:{LEAVES}") == 1
+        assert send_command(promoted, "LLEN", f"gq:{{default:1}}:q:{MIGRATING}") == 1
 
 
 @pytest.mark.long
-def test_disconnected_replica_known_to_sentinel_counts(
+def test_waits_for_disconnected_sentinel_replica(
     configure: Configure, start: Start, tmp_path: Path
 ) -> None:
     primary = start()

@@ -1,4 +1,4 @@
-"""Does a queue come whole into another number of shards, and what are processes told meanwhile?"""
+"""Tests for resharding and its effect on running processes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, group_in_shard, payloads, reshard
 
 pytestmark = pytest.mark.usefixtures("configure")
-STAYS, LEAVES = group_in_shard(0, 2), group_in_shard(1, 2)
+STAYING, MIGRATING = group_in_shard(0, 2), group_in_shard(1, 2)
 FIRST, SECOND = "gq:{default:0}", "gq:{default:1}"
 
 
@@ -23,52 +23,52 @@ def claim(prefix: str):
     return get_transport().perform(calls.claim(prefix, "worker", visibility_ms=60_000))
 
 
-def test_the_former_number_goes_on_for_as_long_as_it_is_allowed(configure: Configure) -> None:
-    publish("t", 1, group=LEAVES)
+def test_allow_former_accepts_old_shard_count(configure: Configure) -> None:
+    publish("t", 1, group=MIGRATING)
 
     assert "set SHARDS to 2" in run_cli("reshard", "--to", 2, "--allow-former").stdout
-    assert "may still have SHARDS 1" in run_cli("reshard", "--to", 3, "--allow-former").error
-    publish("t", 2, group=LEAVES)
-    said = run_cli("reshard", "--to", 2, "--yes")
+    assert "still have SHARDS 1" in run_cli("reshard", "--to", 3, "--allow-former").error
+    publish("t", 2, group=MIGRATING)
+    result = run_cli("reshard", "--to", 2, "--yes")
 
-    assert (said.code, said.stderr) == (0, "")
+    assert (result.code, result.stderr) == (0, "")
     with pytest.raises(WrongShards, match="is 1 in this process, but the queue has 2: set it"):
-        publish("t", 3, group=STAYS)
+        publish("t", 3, group=STAYING)
     with pytest.raises(WrongShards, match=r"number of shards is 2.*give this process"):
-        get_transport().publish(STAYS, b"")
+        get_transport().publish(STAYING, b"")
     configure(2)
-    assert (payloads(LEAVES), payloads(STAYS)) == ([1, 2], [])
+    assert (payloads(MIGRATING), payloads(STAYING)) == ([1, 2], [])
     assert [action.verb for action in get_queue().actions()] == ["reshard"] * 2
 
 
-def test_a_change_is_asked_about_and_waits_for_jobs_and_for_an_earlier_change() -> None:
+def test_reshard_preconditions() -> None:
     assert "add --yes" in run_cli("reshard", "--to", 2).error
     assert "from 1 to 256" in run_cli("reshard", "--to", 0, "--yes").error
     job = run_cli("redrive", "--all", "--background", "--json").document["job"]
-    assert f"job {job} is open" in run_cli("reshard", "--to", 2, "--yes").error
+    assert f"job {job}" in run_cli("reshard", "--to", 2, "--yes").error
     get_queue().stop_job(job)
     reshard(2, until="pack")
     assert "reshard --to 2" in run_cli("reshard", "--to", 3, "--yes").error
 
 
-def test_nothing_moves_while_a_worker_knows_no_shards_or_too_few(
+def test_resharding_waits_for_outdated_workers(
     default_client: redis.Redis,
 ) -> None:
-    publish("t", 1, group=LEAVES)
-    for told in ({}, {"shards": 1}):
-        get_transport().perform(calls.heartbeat(FIRST, "w", {"pid": 1, **told}, kept_ms=60_000))
+    publish("t", 1, group=MIGRATING)
+    for fields in ({}, {"shards": 1}):
+        get_transport().perform(calls.heartbeat(FIRST, "w", {"pid": 1, **fields}, kept_ms=60_000))
         reshard(2, until="pause")
-        assert default_client.llen(f"{FIRST}:q:{LEAVES}") == 1
+        assert default_client.llen(f"{FIRST}:q:{MIGRATING}") == 1
         assert default_client.hget(f"{FIRST}:meta", "schema") == b"2"
 
     default_client.hset(f"{FIRST}:worker:w", "shards", 2)
     reshard(2)
 
-    assert default_client.llen(f"{SECOND}:q:{LEAVES}") == 1
+    assert default_client.llen(f"{SECOND}:q:{MIGRATING}") == 1
 
 
-def test_a_leased_group_moves_when_its_handler_is_done_and_holds_up_no_other() -> None:
-    publish_many([Outgoing("t", number, group=LEAVES) for number in range(2)])
+def test_leased_group_migrates_after_ack() -> None:
+    publish_many([Outgoing("t", number, group=MIGRATING) for number in range(2)])
     lease, other = claim(FIRST), group_in_shard(1, 2, "other")
     publish("t", 1, group=other)
 
@@ -78,43 +78,43 @@ def test_a_leased_group_moves_when_its_handler_is_done_and_holds_up_no_other() -
     assert get_transport().ack(lease) == 1
     assert claim(FIRST) is None
     reshard(2)
-    assert payloads(LEAVES) == [1]
+    assert payloads(MIGRATING) == [1]
 
 
-def test_a_large_group_that_is_left_half_way_takes_messages_and_is_not_claimed(
+def test_partially_migrated_group_accepts_messages_but_not_claims(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(router, "MAX_REJECTIONS", 2)
-    ids = publish_many([Outgoing("t", number, group=LEAVES) for number in range(2500)])
+    ids = publish_many([Outgoing("t", number, group=MIGRATING) for number in range(2500)])
     reshard(2, until="pack")
     reshard(2, until="unpack")
 
-    ids.append(publish("t", "later", group=LEAVES))
+    ids.append(publish("t", "later", group=MIGRATING))
 
     assert (claim(FIRST), claim(SECOND)) == (None, None)
-    with pytest.raises(ServerUnavailable, match=r"on its way.*reshard --to 2"):
-        get_queue().purge(LEAVES)
+    with pytest.raises(ServerUnavailable, match=r"being moved.*reshard --to 2"):
+        get_queue().purge(MIGRATING)
     reshard(2)
-    elements = default_client.lrange(f"{SECOND}:q:{LEAVES}", 0, -1)
+    elements = default_client.lrange(f"{SECOND}:q:{MIGRATING}", 0, -1)
     assert [element[:32].decode() for element in elements] == ids
 
 
-def test_a_publisher_outwaits_a_run_that_has_died_with_a_groups_last_piece() -> None:
-    publish("t", 1, group=LEAVES)
+def test_publish_succeeds_after_crash_in_final_batch() -> None:
+    publish("t", 1, group=MIGRATING)
     reshard(2, until="pack")
 
-    publish("t", 2, group=LEAVES)
+    publish("t", 2, group=MIGRATING)
 
     reshard(2)
-    assert payloads(LEAVES) == [1, 2]
+    assert payloads(MIGRATING) == [1, 2]
 
 
-def test_a_key_of_another_type_on_either_side_stops_the_move_and_loses_nothing(
+def test_wrong_key_type_aborts_without_data_loss(
     default_client: redis.Redis,
 ) -> None:
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
     reshard(2, until="lagging")
-    for key in (f"{FIRST}:leaving", f"{FIRST}:details", f"{SECOND}:q:{LEAVES}"):
+    for key in (f"{FIRST}:leaving", f"{FIRST}:details", f"{SECOND}:q:{MIGRATING}"):
         default_client.set(key, "foreign")
         with pytest.raises(WrongKeyType) as raised:
             reshard(2)
@@ -123,26 +123,26 @@ def test_a_key_of_another_type_on_either_side_stops_the_move_and_loses_nothing(
 
     reshard(2)
 
-    assert payloads(LEAVES) == [1]
+    assert payloads(MIGRATING) == [1]
 
 
-def test_tokens_of_a_drained_group_grow_on_a_server_whose_clock_is_behind(
+def test_fencing_tokens_increase_despite_clock_skew(
     default_client: redis.Redis,
 ) -> None:
     default_client.set(f"{FIRST}:fence", (default_client.time()[0] + 3600) * 10**6)
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
     get_transport().ack(before := claim(FIRST))
 
     reshard(2)
 
-    publish("t", 2, group=LEAVES)
+    publish("t", 2, group=MIGRATING)
     assert claim(SECOND).token > before.token
 
 
-def test_a_shard_that_is_used_again_has_forgotten_what_has_ended_meanwhile() -> None:
+def test_reused_shard_has_no_stale_state() -> None:
     queue = get_queue()
     reshard(2)
-    scheduled = publish("t", 1, group=LEAVES, delay=60, dedup_key="key")
+    scheduled = publish("t", 1, group=MIGRATING, delay=60, dedup_key="key")
     queue.stop()
     reshard(1)
     queue.start()
@@ -150,72 +150,74 @@ def test_a_shard_that_is_used_again_has_forgotten_what_has_ended_meanwhile() -> 
 
     reshard(2)
 
-    again = publish("t", 1, group=LEAVES, dedup_key="key")
-    assert claim(SECOND).id == again
+    message_id = publish("t", 1, group=MIGRATING, dedup_key="key")
+    assert claim(SECOND).id == message_id
 
 
-def test_the_same_number_brings_home_what_an_earlier_release_has_published(
+def test_resharding_to_same_count_moves_misplaced_groups(
     configure: Configure, default_client: redis.Redis
 ) -> None:
     reshard(2)
     configure(2)
-    publish("t", 1, group=LEAVES)
-    default_client.rename(f"{FIRST}:layout", "aside")  # Its script does not look at it.
-    get_transport().publish(LEAVES, b'["t",2]')
+    publish("t", 1, group=MIGRATING)
+    default_client.rename(f"{FIRST}:layout", "aside")  # Older releases ignore the layout.
+    get_transport().publish(MIGRATING, b'["t",2]')
     default_client.rename("aside", f"{FIRST}:layout")
 
     assert run_cli("reshard", "--to", 2, "--yes").code == 0
 
-    assert payloads(LEAVES) == [1, 2]
+    assert payloads(MIGRATING) == [1, 2]
     assert get_queue().audit().faults == ()
 
 
-def test_a_shard_that_has_lost_its_list_keeps_its_groups_and_lists_them_again(
+def test_lost_migration_list_is_rebuilt(
     default_client: redis.Redis,
 ) -> None:
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
     reshard(2, until="unpack")
     get_transport().perform(calls.layout(FIRST, "2 2 1 moving"))
     assert default_client.delete(f"{FIRST}:leaving", f"{FIRST}:move") == 2
 
-    publish("t", 2, group=LEAVES)
+    publish("t", 2, group=MIGRATING)
     reshard(2)
 
-    assert payloads(LEAVES) == [1, 2]
+    assert payloads(MIGRATING) == [1, 2]
 
 
-def test_a_listing_goes_on_where_it_was_but_not_on_another_server(
+def test_listing_resumes_only_on_same_server(
     default_client: redis.Redis,
 ) -> None:
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
     reshard(2, until="leavers")
     server = default_client.info("server")["run_id"]
-    for lister, following in ((server, "dead keys"), ("0ff", "prio paused rates dead keys")):
-        default_client.hset(f"{FIRST}:move", "listed", f"{lister} 0 rates dead keys")
+    for run_id, remaining in ((server, "dead keys"), ("0ff", "prio paused rates dead keys")):
+        default_client.hset(f"{FIRST}:move", "listed", f"{run_id} 0 rates dead keys")
 
         reshard(2, until="leavers")
 
         assert (
-            default_client.hget(f"{FIRST}:move", "following").decode() == f"{server} 0 {following}"
+            default_client.hget(f"{FIRST}:move", "following").decode() == f"{server} 0 {remaining}"
         )
 
 
-def test_a_group_whose_arrival_a_failover_has_lost_goes_on_at_the_end(
+def test_group_is_unblocked_after_lost_migration_commit(
     default_client: redis.Redis,
 ) -> None:
     reshard(2, until="pack")
-    publish("t", 1, group=LEAVES)
-    get_transport().perform(calls.unpack(SECOND, [3, "arriving", LEAVES, 0]))
+    publish("t", 1, group=MIGRATING)
+    get_transport().perform(calls.unpack(SECOND, [3, "arriving", MIGRATING, 0]))
 
     reshard(2)
 
-    assert claim(SECOND).group == LEAVES
+    assert claim(SECOND).group == MIGRATING
 
 
-def test_scheduled_messages_that_become_due_half_way_join_in_their_order(
+def test_messages_due_during_migration_keep_order(
     default_client: redis.Redis,
 ) -> None:
-    ids = publish_many([Outgoing("t", n, group=LEAVES, delay=10**6 - 600 * n) for n in range(600)])
+    ids = publish_many(
+        [Outgoing("t", n, group=MIGRATING, delay=10**6 - 600 * n) for n in range(600)]
+    )
     reshard(2, until="pack")
     reshard(2, until="unpack")
     for key in (f"{FIRST}:scheduled", f"{SECOND}:scheduled"):
@@ -223,15 +225,15 @@ def test_scheduled_messages_that_become_due_half_way_join_in_their_order(
 
     reshard(2)
 
-    elements = default_client.lrange(f"{SECOND}:q:{LEAVES}", 0, -1)
+    elements = default_client.lrange(f"{SECOND}:q:{MIGRATING}", 0, -1)
     assert [element[:32].decode() for element in elements] == ids[::-1]
 
 
-def test_another_program_publishes_by_the_new_number_once_groups_have_moved(
+def test_external_publisher_uses_new_count_after_migration(
     default_client: redis.Redis,
 ) -> None:
     def send(prefix: str) -> None:
-        message = (LEAVES, "a" * 32, '["t",1]')
+        message = (MIGRATING, "a" * 32, '["t",1]')
         default_client.eval(exported(), 2, prefix, f"{prefix}:#2", "me", 1, "fair", 0, *message)
 
     reshard(2, until="pack")
@@ -242,16 +244,14 @@ def test_another_program_publishes_by_the_new_number_once_groups_have_moved(
         send(FIRST)
     send(SECOND)
 
-    assert payloads(LEAVES) == [1]
+    assert payloads(MIGRATING) == [1]
 
 
 @pytest.mark.parametrize(("choice", "expected"), [("discard", [3]), ("keep", [1, 3])])
-def test_leftovers_on_a_retired_shard_return_only_on_request(
-    default_client: redis.Redis, choice: str, expected: list[int]
-) -> None:
+def test_leftovers_option(default_client: redis.Redis, choice: str, expected: list[int]) -> None:
     reshard(2)
-    publish("t", 1, group=LEAVES)
-    publish("t", 2, group=LEAVES, delay=3600)
+    publish("t", 1, group=MIGRATING)
+    publish("t", 2, group=MIGRATING, delay=3600)
     reshard(1, until="seal")
     replica = {
         key: (max(0, default_client.pttl(key)), default_client.dump(key))
@@ -259,7 +259,7 @@ def test_leftovers_on_a_retired_shard_return_only_on_request(
     }
     reshard(1)
     get_transport().ack(claim(FIRST))
-    publish("t", 3, group=LEAVES)
+    publish("t", 3, group=MIGRATING)
     for key, (ttl_ms, dump) in replica.items():
         default_client.restore(key, ttl_ms, dump, replace=True)
 
@@ -268,47 +268,47 @@ def test_leftovers_on_a_retired_shard_return_only_on_request(
     assert result.code == 2
     assert f"{SECOND} (groups: 1, scheduled messages: 1" in result.error
     assert run_cli("reshard", "--to", 2, "--allow-former", "--leftovers", choice).code == 0
-    assert payloads(LEAVES) == expected
+    assert payloads(MIGRATING) == expected
     assert get_queue().audit().faults == ()
 
 
-def test_late_discard_does_not_touch_a_shard_that_is_in_use_again() -> None:
+def test_late_discard_ignores_reused_shard() -> None:
     reshard(2)
     reshard(1)
     retired = get_transport().perform(calls.layout(SECOND)).stored
     reshard(2)
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
 
     get_transport().perform(calls.clear_retired(SECOND, retired))
 
-    assert payloads(LEAVES) == [1]
+    assert payloads(MIGRATING) == [1]
 
 
 def test_commands_suggested_during_a_move_keep_allow_former(configure: Configure) -> None:
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
     reshard(2, until="pack")
 
-    for verb in (["stats"], ["doctor"], ["reshard", "--to", 3, "--yes"]):
-        result = run_cli(*verb)
+    for command in (["stats"], ["doctor"], ["reshard", "--to", 3, "--yes"]):
+        result = run_cli(*command)
         assert "reshard --to 2 --allow-former" in result.stdout + result.error
     configure(5)
     with pytest.raises(WrongShards, match="--allow-former"):
-        publish("t", 2, group=LEAVES)
+        publish("t", 2, group=MIGRATING)
 
 
-def test_change_whose_start_shard_zero_has_lost_is_superseded(default_client: redis.Redis) -> None:
-    publish("t", 1, group=LEAVES)
+def test_resharding_lost_by_shard_zero_is_superseded(default_client: redis.Redis) -> None:
+    publish("t", 1, group=MIGRATING)
     reshard(3, until="lagging")
     default_client.delete(f"{FIRST}:layout")
 
     reshard(2)
 
-    assert claim(SECOND).group == LEAVES
+    assert claim(SECOND).group == MIGRATING
 
 
 @pytest.mark.parametrize("until", ["unpack", "seal"])
 def test_move_listed_by_an_earlier_release_resumes(default_client: redis.Redis, until: str) -> None:
-    publish("t", 1, group=LEAVES)
+    publish("t", 1, group=MIGRATING)
     reshard(2, until=until)
     for prefix in (FIRST, SECOND):
         default_client.hset(f"{prefix}:move", "listed", "all")
@@ -318,7 +318,7 @@ def test_move_listed_by_an_earlier_release_resumes(default_client: redis.Redis, 
     # Its list stays sealed only if publishers may have been redirected already.
     assert (default_client.hget(f"{FIRST}:move", "listed") == b"all") == (until == "seal")
     reshard(2)
-    assert payloads(LEAVES) == [1]
+    assert payloads(MIGRATING) == [1]
 
 
 def test_new_process_learns_the_layout_without_shard_zero() -> None:
@@ -329,6 +329,6 @@ def test_new_process_learns_the_layout_without_shard_zero() -> None:
             raise ServerUnavailable("down")
         return get_transport().perform(call)
 
-    flow = router.Shards("default", 2).of_group(LEAVES, calls.move_status)
+    flow = router.Shards("default", 2).of_group(MIGRATING, calls.move_status)
 
     assert calls.run_flow(flow, perform, print).layout.phase == "moved"

@@ -1,4 +1,4 @@
-"""Do publishing, outboxes, periodic messages and tests work over shards as with one?"""
+"""Tests for publishing, the outbox, schedules and the test helpers on sharded queues."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def _four_shards(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
     configure(4)
 
 
-def test_the_hash_of_a_name_never_changes() -> None:
-    assert shard_hash("abc") == 0xD89D  # the end of FIPS 180's example for SHA-1
+def test_shard_hash_is_stable() -> None:
+    assert shard_hash("abc") == 0xD89D  # The last 16 bits of the FIPS 180 SHA-1 test vector.
     assert shard_hash("0123456789ab7def0123456789abcdef") == 0xCDEF
 
 
-async def test_each_group_is_in_its_shard_in_order(default_client: redis.Redis) -> None:
+async def test_messages_are_routed_by_group_in_order(default_client: redis.Redis) -> None:
     ids = await apublish_many(MESSAGES)
 
     for shard, group in enumerate(GROUPS):
@@ -42,7 +42,7 @@ async def test_each_group_is_in_its_shard_in_order(default_client: redis.Redis) 
         assert [element[:32].decode() for element in elements] == ids[shard::4]
 
 
-def test_a_queue_in_use_keeps_its_number_whatever_the_setting_says(
+def test_mismatched_shards_setting_is_rejected(
     configure: Configure, default_client: redis.Redis
 ) -> None:
     for stored, setting in ((1, 4), (4, 1), (4, 2), (2, 4)):
@@ -56,18 +56,18 @@ def test_a_queue_in_use_keeps_its_number_whatever_the_setting_says(
         assert len(default_client.keys("*:q:*")) == 1
 
 
-def test_a_dedup_key_is_one_of_its_group_and_without_one_of_the_queue() -> None:
+def test_dedup_key_is_scoped_to_group_or_queue() -> None:
     groups = [GROUPS[0], group_in_shard(0, 4, "beside"), GROUPS[1], None]
     messages = [Outgoing("t", 1, group=group, dedup_key="key") for group in groups]
 
-    firsts = publish_many(messages)
+    original_ids = publish_many(messages)
 
-    assert len(set(firsts)) == 4
-    assert publish_many(messages * 10) == firsts * 10
-    assert payloads(firsts[3]) == [1]
+    assert len(set(original_ids)) == 4
+    assert publish_many(messages * 10) == original_ids * 10
+    assert payloads(original_ids[3]) == [1]
 
 
-def test_a_call_that_one_shard_refuses_tells_what_others_have_stored(configure: Configure) -> None:
+def test_partial_publish_reports_stored_messages(configure: Configure) -> None:
     configure(4, MAX_GROUP_DEPTH=2)
     publish("t", "before", group=GROUPS[1])
 
@@ -78,16 +78,16 @@ def test_a_call_that_one_shard_refuses_tells_what_others_have_stored(configure: 
     assert (raised.value.published_ids, raised.value.stored) == ([first], {0: first, 4: fifth})
 
 
-def test_each_shard_has_its_part_of_the_queues_rate() -> None:
+def test_queue_rate_is_divided_between_shards() -> None:
     publish_many([Outgoing("t", 1, group=str(number)) for number in range(40)])
     get_queue().set_rate("1/h:8")
 
     for prefix in get_queue().shards.prefixes:
-        turned = get_transport().perform(calls.turn(prefix, "w", [], 40, visibility_ms=60_000))
-        assert (len(turned.leases), round(turned.wait_ms / 3_600_000)) == (2, 4)
+        result = get_transport().perform(calls.turn(prefix, "w", [], 40, visibility_ms=60_000))
+        assert (len(result.leases), round(result.wait_ms / 3_600_000)) == (2, 4)
 
 
-def test_a_projects_tests_capture_in_order_and_let_time_pass_in_all_shards(
+def test_testing_helpers_cover_all_shards(
     configure: Configure,
 ) -> None:
     configure(4, CONNECTION="groupqueue.testing.fake_redis")
@@ -110,19 +110,19 @@ def test_a_projects_tests_capture_in_order_and_let_time_pass_in_all_shards(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_outbox_keeps_the_rows_of_a_shard_that_is_away_and_sends_the_others(
+def test_outbox_keeps_rows_for_unavailable_shard(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     configure(4, OUTBOX=True)
     perform = get_transport().perform
 
-    def without_one(call):
+    def fail_shard_one(call):
         if call.script == "publish_with" and call.prefix.endswith(":1}"):
             raise ServerUnavailable
         return perform(call)
 
     with monkeypatch.context() as patch, transaction.atomic():
-        patch.setattr(get_transport(), "perform", without_one)
+        patch.setattr(get_transport(), "perform", fail_shard_one)
         publish_many(MESSAGES)
 
     assert [payloads(group) for group in GROUPS] == [[0, 4], [], [2, 6], [3, 7]]
@@ -130,7 +130,7 @@ def test_an_outbox_keeps_the_rows_of_a_shard_that_is_away_and_sends_the_others(
     assert (payloads(GROUPS[1]), OutgoingMessage.objects.count()) == ([1, 5], 0)
 
 
-def test_a_schedule_lives_with_its_group_and_moves_with_it() -> None:
+def test_schedule_migrates_with_group() -> None:
     @handler("report", every="300d", group=GROUPS[3])
     def report(delivery: Delivery) -> None: ...
 
@@ -145,12 +145,14 @@ def test_a_schedule_lives_with_its_group_and_moves_with_it() -> None:
     assert len(payloads(GROUPS[3])) == 1
 
 
-def test_a_file_is_known_again_after_a_change_of_shards(configure: Configure, tmp_path) -> None:
+def test_file_publish_is_deduplicated_after_resharding(configure: Configure, tmp_path) -> None:
     configure(1)
     for shards in (4, 1):
         file = tmp_path / f"{shards}.jsonl"
         file.write_text("".join(f'{{"n": {shards * 100 + number}}}\n' for number in range(20)))
-        runs = [("publish", "t", "--file", file, how) for how in ("--group={n}", "--no-group")]
+        runs = [
+            ("publish", "t", "--file", file, option) for option in ("--group={n}", "--no-group")
+        ]
         assert [run_cli(*run).code for run in runs] == [0, 0]
 
         reshard(shards)

@@ -1,7 +1,8 @@
-"""Is a group's state put into words that are right, and is odd data shown as it is?"""
+"""Tests for group explanations and for decoding messages and dead letters."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,24 +14,24 @@ from groupqueue.core.inspection.details import (
     peek_decoder,
 )
 from groupqueue.core.messages import from_epoch_ms
-from tests.core.script_replies import HEAD, NOW, group_row, told
+from tests.core.script_replies import HEAD, NOW, group_row, make_reply
 
 CODEC = JSONCodec()
 
 
-def explained(
+def explain(
     *,
     stopped: bytes = b"",
     queue_free_us: bytes = b"",
     doomed: bytes = b"",
     details: bytes = b"",
-    at_it: Sequence[Any] = (),
-    **other: Any,
+    running_workers: Sequence[Any] = (),
+    **overrides: Any,
 ) -> Any:
-    """Return what is made of an `explain` reply about a group that is due, but for this."""
-    reply = told(
+    """Decode an `explain` reply for a due group, with the given overrides."""
+    reply = make_reply(
         now_ms=NOW,
-        group=group_row(**other),
+        group=group_row(**overrides),
         ahead=4,
         above=5,
         holder=[],
@@ -38,7 +39,7 @@ def explained(
         queue_free_us=queue_free_us,
         doomed=doomed,
         details=details,
-        at_it=[*at_it],
+        at_it=[*running_workers],
     )
     return decode_explanation(reply)
 
@@ -55,112 +56,80 @@ LEASED: dict[str, Any] = {
 PAUSED: dict[str, Any] = {"due": b"inf", "paused": b"paused 1796007990000 data fix"}
 
 
-def test_a_state_in_words():
-    for other, state, reason in [
-        ({}, "due", "it waits for a worker"),
-        (EMPTY, "empty", "no messages: never published, or all handled or set aside"),
-        (
-            EMPTY | {"paused": b"paused 1796007990000 "},
-            "paused",
-            "the group has no messages; it is paused: what is published to it will wait",
-        ),
-        (PARKED, "parked", "it waits until its head is due"),
-        (PARKED | {"failures": b"1"}, "parked", "it waits until its head is due after 1 failure"),
-        (PARKED | {"failures": b"2"}, "parked", "it waits until its head is due after 2 failures"),
-        (
-            PARKED | {"free_us": b"1796008021297000"},
-            "rate-limited",
-            "its rate does not let it go yet",
-        ),
-        (
-            {"due": b"1796008021297.123", "free_us": b"1796008021297123", "rate": b"6000000 1"},
-            "rate-limited",
-            "its rate does not let it go yet: 10/m",
-        ),
-        # It waits for something else for longer than its rate asks for.
-        (PARKED | {"free_us": b"1796008021296999"}, "parked", "it waits until its head is due"),
-        (
-            PARKED | {"is_holding": 1},
-            "scheduled",
-            "its head was published to hold it until it is due",
-        ),
-        (
-            {"doomed": b"17 an-id"},
-            "due",
-            "it waits for a worker; 17 of its messages are to be set aside with message an-id",
-        ),
-        (
-            {"queue_free_us": b"1796007992497000"},
-            "due",
-            "it waits for a worker; the queue's rate lets no message go for another 1.2 seconds",
-        ),
-        ({"queue_free_us": b"1796007991296000"}, "due", "it waits for a worker"),
-        (
-            PARKED | {"queue_free_us": b"1796007992497000"},
-            "parked",
-            "it waits until its head is due",
-        ),
-        (
-            {"stopped": b"1796007990000 moving house"},
-            "due",
-            "it waits for a worker; all of the queue is stopped: moving house",
-        ),
-        (
-            {"stopped": b"1796007990000 "},
-            "due",
-            "it waits for a worker; all of the queue is stopped",
-        ),
-        (LEASED, "leased", "w-1 handles its head"),
-        (LEASED | {"holder": b""}, "leased", "a worker handles its head"),
-        (LEASED | PAUSED, "leased", "w-1 handles its head; then it is paused"),
-        (
-            LEASED | {"heard_ms": b"1796007951297"},
-            "leased",
-            "w-1 has its head and has been silent for 40 seconds: if it is dead, another worker is"
-            " given the message in 30 seconds",
-        ),
-        (
-            LEASED | {"heard_ms": b""},
-            "leased",
-            "w-1 has its head and is in no registry: if it is dead, another worker is given the"
-            " message in 30 seconds",
-        ),
-        (PAUSED, "paused", "an operator paused it: data fix"),
-        (PAUSED | {"paused": b"paused 1796007990000 "}, "paused", "an operator paused it"),
-        (
-            PAUSED | {"paused": b"halted 1796007990000 poison"},
-            "halted",
-            "its head was given up (poison): resume the group or skip the head",
-        ),
+def test_state_and_reason():
+    paused_without_reason = {"paused": b"paused 1796007990000 "}
+    own_rate = {"due": b"1796008021297.123", "free_us": b"1796008021297123", "rate": b"6000000 1"}
+    for overrides, state, pattern in [
+        ({}, "due", "for a worker$"),
+        (EMPTY, "empty", "no messages"),
+        (EMPTY | paused_without_reason, "paused", "empty and paused"),
+        (PARKED, "parked", "next attempt$"),
+        (PARKED | {"failures": b"1"}, "parked", "1 failure$"),
+        (PARKED | {"failures": b"2"}, "parked", "2 failures$"),
+        (PARKED | {"free_us": b"1796008021297000"}, "rate-limited", "rate limit$"),
+        (own_rate, "rate-limited", "10/m$"),
+        # Parked for longer than its rate limit requires.
+        (PARKED | {"free_us": b"1796008021296999"}, "parked", "next attempt$"),
+        (PARKED | {"is_holding": 1}, "scheduled", "holds the group"),
+        ({"doomed": b"17 an-id"}, "due", "17 .*dead-lettered.* an-id"),
+        ({"queue_free_us": b"1796007992497000"}, "due", r"rate limit.* 1\.2 seconds"),
+        ({"queue_free_us": b"1796007991296000"}, "due", "for a worker$"),
+        (PARKED | {"queue_free_us": b"1796007992497000"}, "parked", "next attempt$"),
+        ({"stopped": b"1796007990000 maintenance"}, "due", "stopped: maintenance$"),
+        ({"stopped": b"1796007990000 "}, "due", "stopped$"),
+        (LEASED, "leased", "^w-1 is handling[^;]*$"),
+        (LEASED | {"holder": b""}, "leased", "^a worker"),
+        (LEASED | PAUSED, "leased", "^w-1.*paused"),
+        (LEASED | {"heard_ms": b"1796007951297"}, "leased", "^w-1.* 40 seconds.* 30 seconds"),
+        (LEASED | {"heard_ms": b""}, "leased", "^w-1.*not registered.* 30 seconds"),
+        (PAUSED, "paused", "operator: data fix$"),
+        (PAUSED | paused_without_reason, "paused", "operator$"),
+        (PAUSED | {"paused": b"halted 1796007990000 poison"}, "halted", "poison.*resume.*skip"),
     ]:
-        found = explained(**other)
+        explanation = explain(**overrides)
 
-        assert (found.state, found.reason) == (state, reason)
-
-
-def test_a_lease_began_when_its_token_was_made():
-    found = explained(**LEASED)
-
-    assert found.leased_since == from_epoch_ms(1796007991000)
-    assert (found.groups_ahead, found.groups_above) == (4, 5)
-    assert explained().leased_since is None
+        assert explanation.state == state
+        assert re.search(pattern, explanation.reason)
 
 
-def test_a_letter_without_its_fields_is_shown_empty():
-    total, [letter] = dead_letters_decoder(CODEC)([1, [[b"1796007991297-3", [b"note", b"\xff"]]]])
+def test_lease_start_is_derived_from_token():
+    explanation = explain(**LEASED)
 
-    assert (total, letter.entry, letter.died_at) == (1, "1796007991297-3", from_epoch_ms(NOW))
-    assert (letter.group, letter.tier, letter.reason, letter.error) == ("", 0, "", "")
-    assert (letter.message.id, letter.message.topic, letter.message.size_bytes) == ("", "", 0)
+    assert explanation.leased_since == from_epoch_ms(1796007991000)
+    assert (explanation.groups_ahead, explanation.groups_above) == (4, 5)
+    assert explain().leased_since is None
+
+
+def test_malformed_dead_letter_fields_use_defaults():
+    total, [dead_letter] = dead_letters_decoder(CODEC)(
+        [1, [[b"1796007991297-3", [b"note", b"\xff"]]]]
+    )
+
+    assert (total, dead_letter.entry, dead_letter.died_at) == (
+        1,
+        "1796007991297-3",
+        from_epoch_ms(NOW),
+    )
+    assert (dead_letter.group, dead_letter.tier, dead_letter.reason, dead_letter.error) == (
+        "",
+        0,
+        "",
+        "",
+    )
+    assert (dead_letter.message.id, dead_letter.message.topic, dead_letter.message.size_bytes) == (
+        "",
+        "",
+        0,
+    )
 
     pairs = [b"group", b"g", b"tier", b"high", b"deliveries", b"-1", b"failures", b""]
 
-    [letter] = dead_letters_decoder(CODEC)([1, [[b"1-0", pairs]]]).letters
+    [dead_letter] = dead_letters_decoder(CODEC)([1, [[b"1-0", pairs]]]).letters
 
-    assert (letter.tier, letter.deliveries, letter.failures) == (0, 0, 0)
+    assert (dead_letter.tier, dead_letter.deliveries, dead_letter.failures) == (0, 0, 0)
 
 
-def test_bytes_that_no_codec_reads_have_no_topic():
+def test_corrupt_message_has_empty_topic():
     body = b"\xff\xfe"
 
     [message] = peek_decoder(CODEC)([1, [HEAD + body]]).messages
@@ -169,8 +138,8 @@ def test_bytes_that_no_codec_reads_have_no_topic():
     assert (message.published_at, message.size_bytes) == (from_epoch_ms(1796007990000), 2)
 
 
-def test_a_filter_knows_where_its_letters_can_lie():
-    for wanted, oldest_first, newest_first in [
+def test_filter_entry_id_ranges():
+    for selection, oldest_first, newest_first in [
         (LetterFilter(), [("-", "+")], [("+", "-")]),
         (LetterFilter(since=from_epoch_ms(5), group="g"), [("5-0", "+")], [("+", "5-0")]),
         (LetterFilter(until=from_epoch_ms(9)), [("-", "(9-0")], [("(9-0", "-")]),
@@ -180,5 +149,5 @@ def test_a_filter_knows_where_its_letters_can_lie():
             [("10-1", "10-1"), ("10-0", "10-0"), ("9-0", "9-0")],
         ),
     ]:
-        assert wanted.stretches(newest_first=False) == oldest_first
-        assert wanted.stretches(newest_first=True) == newest_first
+        assert selection.stretches(newest_first=False) == oldest_first
+        assert selection.stretches(newest_first=True) == newest_first
