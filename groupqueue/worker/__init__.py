@@ -1,1 +1,1 @@
-"""How messages are handled: a supervisor, its child processes, and what runs in them."""
+"""The worker: a supervisor and the child processes that run handlers."""

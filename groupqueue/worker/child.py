@@ -1,12 +1,12 @@
-"""How one worker process begins; the supervisor runs this file as a program.
+"""The entry point of a worker process. The supervisor runs this file as a script.
 
-Its standard input is the line to the supervisor: first how to start, then the options, then
-"drain" or "stop"; its end means that the supervisor is gone. It starts clean: nothing of the
-project is imported, and nothing connected, before the supervisor's paths are known.
+Standard input is a pipe from the supervisor. It carries the startup parameters, then the options,
+then "drain" or "stop" commands. EOF means that the supervisor has exited. No project code is
+imported, and no connection is opened, until the supervisor's import path is known.
 
-If the supervisor was started from the command line, the same program runs here again, so that
-all it does before Django starts is done here as well. Its management command finds that it is
-called in a worker process, and works instead of supervising.
+If the supervisor was started from the command line, the same script runs again here, so that any
+setup it does before Django starts also applies to this process. The management command then detects
+that it is in a worker process and handles messages instead of supervising.
 """
 
 from __future__ import annotations
@@ -21,50 +21,50 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 WORKER_ENV_VAR = "GROUPQUEUE_WORKER_PROCESS"
-"""The environment variable that tells the management command that this is a worker process, and
-the numbers of two files: one to read orders from, one to report to. No handler sees it."""
+"""The environment variable that marks a worker process. It holds the file descriptors of the
+command pipe and the report pipe, and is removed before any handler runs."""
 
 
 def main() -> int:
-    """Set the project up and work; return the process's exit code."""
-    # Ctrl-C reaches us through the supervisor, which has held it back until now. Not
-    # SIG_IGN: programs that handlers start would inherit it, and Ctrl-C could not stop them.
+    """Set up the project, run the worker and return the exit code."""
+    # The supervisor forwards Ctrl-C, and started this process with SIGINT blocked. Don't use
+    # SIG_IGN: subprocesses of handlers would inherit it and ignore Ctrl-C.
     signal.signal(signal.SIGINT, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-    os.register_at_fork(after_in_child=end_on_signals)
-    orders = take_standard_input()
-    start = json.loads(_read_line(orders) or "null")
-    if start is None:
-        return 0  # the supervisor is gone already
-    # A project's program may replace itself by another one, which then needs them.
-    os.set_inheritable(orders, True)
-    os.environ[WORKER_ENV_VAR] = f"{orders} {start['report_to']}"
+    os.register_at_fork(after_in_child=reset_signal_handlers)
+    command_fd = detach_stdin()
+    startup = json.loads(_read_line(command_fd) or "null")
+    if startup is None:
+        return 0  # The supervisor has already exited.
+    # The descriptor must survive if the project's script calls exec().
+    os.set_inheritable(command_fd, True)
+    os.environ[WORKER_ENV_VAR] = f"{command_fd} {startup['report_to']}"
     try:
-        if start["program"]:
-            return run_again(start["program"], start["path"])
-        sys.path[:] = start["path"]
-        set_up()
+        if startup["program"]:
+            return run_entry_point(startup["program"], startup["path"])
+        sys.path[:] = startup["path"]
+        setup_django()
     except Exception as error:
         traceback.print_exc()
-        return _exit_code_after(error)
+        return _get_exit_code(error)
     return work()
 
 
-def set_up() -> None:
-    """Start Django as its settings say that the environment names."""
-    import django  # noqa: PLC0415 - only now is it known from where
+def setup_django() -> None:
+    """Set up Django from DJANGO_SETTINGS_MODULE."""
+    import django  # noqa: PLC0415 - sys.path must be set first
 
     django.setup()
 
 
-def run_again(program: Mapping[str, Any], path: Sequence[str]) -> int:
-    """Run the program that has started the supervisor; it ends this process with SystemExit.
+def run_entry_point(program: Mapping[str, Any], path: Sequence[str]) -> int:
+    """Run the script that started the supervisor. It is expected to raise SystemExit.
 
-    `path` has all that the supervisor could import.
+    `path` is the supervisor's import path.
     """
     kind, target = program["kind"], program["target"]
     if not sys.flags.safe_path:
-        # Where Python looks first: until now that was the directory of this file.
+        # Replace this file's directory with the entry that Python would have added for the script.
         sys.path[0] = os.getcwd() if kind else os.path.dirname(os.path.realpath(target))
     sys.path += [entry for entry in path if entry not in sys.path]
     sys.argv[:] = [f"-{kind}" if kind else target, *program["arguments"]]
@@ -72,55 +72,55 @@ def run_again(program: Mapping[str, Any], path: Sequence[str]) -> int:
         runpy.run_module(target, run_name="__main__", alter_sys=True)
     else:
         runpy.run_path(target, run_name="__main__")
-    sys.stderr.write(f"{target} has ended without running its command\n")
+    sys.stderr.write(f"{target} exited without running the management command\n")
     return 1
 
 
 def is_worker_process() -> bool:
-    """Say whether the management command is to work instead of supervising."""
+    """Return whether this process was started by a supervisor."""
     return WORKER_ENV_VAR in os.environ
 
 
 def work() -> int:
-    """Do what the supervisor says, now that Django is set up; return the process's exit code."""
+    """Run the worker process and return the exit code. Django must already be set up."""
     from groupqueue.worker.process import run  # noqa: PLC0415
 
-    # Once more, as a project's program may have replaced the one that began.
-    os.register_at_fork(after_in_child=end_on_signals)
-    # Programs that handlers start are to have none of it.
-    orders, report_to = map(int, os.environ.pop(WORKER_ENV_VAR).split())
-    for line in (orders, report_to):
-        os.set_inheritable(line, False)
-    options = _read_line(orders)
-    # Unbuffered: a buffer's lock, held by a waiting thread, breaks the interpreter's end.
-    return run(options, open(orders, "rb", buffering=0), report_to=report_to) if options else 0
+    # Register the hook again in case the project's script called exec().
+    os.register_at_fork(after_in_child=reset_signal_handlers)
+    # Subprocesses of handlers must not inherit the variable or the pipes.
+    command_fd, report_to = map(int, os.environ.pop(WORKER_ENV_VAR).split())
+    for fd in (command_fd, report_to):
+        os.set_inheritable(fd, False)
+    options = _read_line(command_fd)
+    # Unbuffered, because a blocked thread that holds a buffer's lock breaks interpreter shutdown.
+    return run(options, open(command_fd, "rb", buffering=0), report_to=report_to) if options else 0
 
 
-def end_on_signals() -> None:
-    """Let signals do what they usually do: what a handler has forked is not drained.
+def reset_signal_handlers() -> None:
+    """Restore the default signal handlers in a process forked by a handler.
 
-    Where the fork hook does not run, `os_signals.react_to` does the same when a signal arrives.
+    If the fork hook doesn't run, `os_signals.install_signal_handler` does this on the first signal.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def take_standard_input() -> int:
-    """Return the line to the supervisor; what reads standard input finds it empty."""
-    orders = os.dup(0)
-    with open(os.devnull, "rb") as nothing:
-        os.dup2(nothing.fileno(), 0)
-    return orders
+def detach_stdin() -> int:
+    """Redirect standard input to /dev/null and return a descriptor for the original pipe."""
+    command_fd = os.dup(0)
+    with open(os.devnull, "rb") as devnull:
+        os.dup2(devnull.fileno(), 0)
+    return command_fd
 
 
-def _read_line(orders: int) -> str:
-    """Return the next line, empty at the end, and leave what follows it to be read."""
-    with open(orders, "rb", buffering=0, closefd=False) as line:
-        return line.readline().decode()
+def _read_line(command_fd: int) -> str:
+    """Read one line without reading ahead. Return an empty string at EOF."""
+    with open(command_fd, "rb", buffering=0, closefd=False) as pipe:
+        return pipe.readline().decode()
 
 
-def _exit_code_after(error: Exception) -> int:
-    """Say whether another start might succeed."""
+def _get_exit_code(error: Exception) -> int:
+    """Return an exit code that indicates whether a restart could succeed."""
     from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
 
     from groupqueue.exceptions import ConfigurationError  # noqa: PLC0415

@@ -1,14 +1,14 @@
-"""What the end of a worker process tells its supervisor."""
+"""Exit codes that a worker process reports to its supervisor."""
 
 EXIT_CONFIGURATION = 78
-"""Starting again would not help (EX_CONFIG of sysexits.h)."""
+"""The configuration is invalid, so a restart wouldn't help (EX_CONFIG in sysexits.h)."""
 
-EXIT_OVERDUE = 75
-"""A handler ran out of time; a new process takes over (EX_TEMPFAIL)."""
+EXIT_TIMEOUT = 75
+"""A handler timed out. The process is restarted (EX_TEMPFAIL)."""
 
-EXIT_BROKEN = 70
-"""Messages could not be handled any more; a new process takes over (EX_SOFTWARE)."""
+EXIT_INTERNAL_ERROR = 70
+"""An internal error stopped message handling. The process is restarted (EX_SOFTWARE)."""
 
-FINISHED = frozenset({"burst", "max_messages", "max_seconds"})
-"""The reasons to stop after which nothing is left to do. Exit code 0 alone does not say so:
-a handler may call `os._exit(0)`, and a signal for one process only drains it."""
+FINAL_STOP_REASONS = frozenset({"burst", "max_messages", "max_seconds"})
+"""Stop reasons after which a process isn't restarted. Exit code 0 isn't enough to decide, because a
+handler may call `os._exit(0)`, or a single process may have been sent SIGTERM."""

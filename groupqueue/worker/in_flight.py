@@ -1,4 +1,4 @@
-"""What a worker process knows of a lease from its claim to its settlement."""
+"""The state of a lease in a worker process, from claim to settlement."""
 
 from __future__ import annotations
 
@@ -16,87 +16,90 @@ from groupqueue.worker.metrics import HandlerMetrics
 
 
 def always_false() -> bool:
-    """Say no: this is not to end early."""
+    """Return False. The default for stop conditions."""
     return False
 
 
 @dataclass(slots=True, eq=False)
 class InFlight:
-    """A lease in this process, from its claim to its settlement."""
+    """A lease held by this process."""
 
     queue: QueueConfig
     lease: Lease
     expires_at: float
-    """When the lease ends, on this process's monotonic clock, if it is not renewed."""
+    """The monotonic time at which the lease expires unless it is renewed."""
     renewed_at: float
     handles_all: bool = False
-    """Whether all messages of the lease may be handled, call after call, before it is
-    settled; else what one call takes."""
+    """Whether to keep calling handlers until the lease has no more messages. Otherwise it is
+    settled after one call."""
     is_stopping: Callable[[], bool] = always_false
-    """Says whether no further message of the lease is to be begun."""
+    """Returns True if no more messages of the lease should be started."""
     metrics: HandlerMetrics = field(default_factory=HandlerMetrics)
-    """Where is noted what handlers do for this queue."""
+    """The handler metrics for this queue."""
     shard: int = 0
-    """Where the lease is; its token says nothing in another shard."""
+    """The shard that holds the lease. Its token is only valid there."""
     pid: int = field(default_factory=os.getpid)
-    """The process that holds the lease, as opposed to one that a handler has forked."""
+    """The process that holds the lease. Used to detect a fork in a handler."""
     handler: Handler[Any] | None = None
     deliveries: list[Delivery] = field(default_factory=list)
-    """What handlers were called with under this lease, or are about to be, from its head on."""
+    """The deliveries passed to handlers so far, or about to be, starting with the head."""
     done: int = 0
-    """How many of them are finished."""
+    """The number of finished deliveries."""
     is_suspect: bool = False
-    """Whether one more crash would exhaust the message: it is handled with nothing beside
-    it, so that no message is blamed for another's doing."""
+    """Whether one more crash would exhaust the message. If so, it runs in isolation so that it
+    isn't blamed for another message's crash."""
     is_counted: bool = True
-    """Whether the server counts this delivery: a suspect that waits must not be blamed for
-    the death of its process."""
+    """Whether Redis counts this delivery. A waiting suspect must not be blamed for a crash."""
     started_at: float | None = None
-    """When its handler was called, monotonic; None before."""
+    """The monotonic time at which the handler was called, or None if it hasn't been."""
     run_until: float | None = None
-    """When no further message of the lease is to be begun; None before the first."""
-    has_gone_well: bool = False
-    """Whether the call that has ended went well, so that the settlement follows from `done`."""
-    other_settlement: Settlement | None = None
-    """What was settled in any other way; read `settlement`."""
+    """The deadline for starting more messages of the lease. Set by the first call."""
+    has_succeeded: bool = False
+    """Whether the last call succeeded, in which case the settlement is derived from `done`."""
+    explicit_settlement: Settlement | None = None
+    """An explicitly assigned settlement. Read it through `settlement`."""
     error: BaseException | None = None
-    """What the last call raised, or what made a call impossible; until the lease is settled."""
-    is_handed_back: bool = False
-    """Whether it was settled, not begun, while the pump was busy; see worker.dispatch.prefetch."""
+    """The exception that failed or prevented the last call. Cleared on settlement."""
+    is_released: bool = False
+    """Whether the prefetch thread released the lease before it started."""
     is_lost: bool = False
-    """Whether the lease is known to be gone."""
+    """Whether the lease is known to be lost."""
     is_uncertain: bool = False
-    """Whether a turn that carried its settlement lost its reply."""
+    """Whether the reply to a fetch that carried the settlement was lost."""
 
     @property
     def settlement(self) -> Settlement | None:
-        """How the lease is to end; None while that is not known. Made when it is read: of a
-        lease of several messages, that is after the last one."""
-        if self.has_gone_well:
+        """How to settle the lease, or None if undecided.
+
+        An ack is built on access, so a multi-message lease doesn't build one per message.
+        """
+        if self.has_succeeded:
             return Settlement.ack(self.lease, self.done)
-        return self.other_settlement
+        return self.explicit_settlement
 
     @settlement.setter
     def settlement(self, settlement: Settlement | None) -> None:
-        self.other_settlement = settlement
-        self.has_gone_well = False
+        self.explicit_settlement = settlement
+        self.has_succeeded = False
 
     @property
     def current_batch(self) -> list[Delivery]:
-        """What the handler is called with."""
+        """The deliveries for the current handler call."""
         return self.deliveries[self.done :]
 
     @property
     def delivery(self) -> Delivery | None:
-        """The first at hand, or the last that was; None when the message is none."""
+        """The first unfinished delivery, or else the last one. None if decoding failed."""
         return (
             self.deliveries[min(self.done, len(self.deliveries) - 1)] if self.deliveries else None
         )
 
     @property
     def acknowledged(self) -> int:
-        """How many of the lease are done whatever its handler comes to: the finished ones,
-        and those that a running batch handler has acknowledged from its first one on."""
+        """The number of messages that are done even if the current call fails.
+
+        This includes the leading messages that a running batch handler has acknowledged.
+        """
         count = self.done
         if self.handler is not None and self.handler.batch is not None:
             while count < len(self.deliveries) and self.deliveries[count].is_acknowledged:

@@ -19,14 +19,14 @@ log = logging.getLogger("groupqueue.worker")
 
 _LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
 
-REMIND_SECONDS = 30.0
+LOG_INTERVAL_SECONDS = 30.0
 
-MOST_NAMED = 20
-LAST_LOGGING_SECONDS = 1.0
+MAX_LOGGED_INTERRUPTIONS = 20
+LOGGING_TIMEOUT_SECONDS = 1.0
 
 
 def configure_logging(verbosity: int) -> None:
-    """Log events, and give the records somewhere to go if the project has not."""
+    """Connect the logging receivers, and add a log handler if the project has none."""
     root = logging.getLogger("groupqueue")
     if not root.hasHandlers():
         handler = logging.StreamHandler()
@@ -34,16 +34,16 @@ def configure_logging(verbosity: int) -> None:
         root.addHandler(handler)
     if root.level == logging.NOTSET:
         root.setLevel(_LEVELS.get(verbosity, logging.INFO))
-    _connect(signals.message_failed, _failed, logging.WARNING)
-    _connect(signals.message_dead, _dead, logging.ERROR)
-    _connect(signals.message_expired, _expired, logging.INFO)
-    _connect(signals.group_halted, _halted, logging.ERROR)
-    _connect(signals.lease_lost, _lost, logging.WARNING)
-    _connect(signals.worker_started, _worker_started, logging.INFO)
-    _connect(signals.worker_stopping, _worker_stopping, logging.INFO)
-    # Every message pays for these two, so they are made only where they are read.
-    _connect(signals.message_started, _started, logging.DEBUG)
-    _connect(signals.message_succeeded, _succeeded, logging.DEBUG)
+    _connect(signals.message_failed, _log_failed, logging.WARNING)
+    _connect(signals.message_dead, _log_dead, logging.ERROR)
+    _connect(signals.message_expired, _log_expired, logging.INFO)
+    _connect(signals.group_halted, _log_group_halted, logging.ERROR)
+    _connect(signals.lease_lost, _log_lease_lost, logging.WARNING)
+    _connect(signals.worker_started, _log_worker_started, logging.INFO)
+    _connect(signals.worker_stopping, _log_worker_stopping, logging.INFO)
+    # These two fire for every message, so they are only connected at DEBUG level.
+    _connect(signals.message_started, _log_started, logging.DEBUG)
+    _connect(signals.message_succeeded, _log_succeeded, logging.DEBUG)
 
 
 def _connect(signal: Signal, receiver: Any, level: int) -> None:
@@ -51,9 +51,9 @@ def _connect(signal: Signal, receiver: Any, level: int) -> None:
         signal.connect(receiver, dispatch_uid=f"groupqueue.logs.{receiver.__name__}")
 
 
-def fields_of(action: str, delivery: Delivery | None, **more: object) -> dict[str, object]:
-    """Return what a record says beside its text, for `extra`."""
-    fields: dict[str, object] = {"action": action, **more}
+def get_log_fields(action: str, delivery: Delivery | None, **extra: object) -> dict[str, object]:
+    """Return the `extra` fields for a log record."""
+    fields: dict[str, object] = {"action": action, **extra}
     if delivery is not None:
         fields |= {
             "message_id": delivery.id,
@@ -65,56 +65,60 @@ def fields_of(action: str, delivery: Delivery | None, **more: object) -> dict[st
     return fields
 
 
-def _started(delivery: Delivery, **_: Any) -> None:
-    log.debug("message started: %s", delivery, extra=fields_of("message_started", delivery))
+def _log_started(delivery: Delivery, **_: Any) -> None:
+    log.debug("Message started: %s", delivery, extra=get_log_fields("message_started", delivery))
 
 
-def _succeeded(delivery: Delivery, duration_seconds: float, **_: Any) -> None:
+def _log_succeeded(delivery: Delivery, duration_seconds: float, **_: Any) -> None:
     log.debug(
-        "message succeeded: %s",
+        "Message succeeded: %s",
         delivery,
-        extra=fields_of("message_succeeded", delivery, duration_seconds=duration_seconds),
+        extra=get_log_fields("message_succeeded", delivery, duration_seconds=duration_seconds),
     )
 
 
-def _failed(
+def _log_failed(
     delivery: Delivery, error: BaseException, retry_seconds: float | None, **_: Any
 ) -> None:
-    next_step = "given up" if retry_seconds is None else f"next attempt in {retry_seconds:.1f} s"
+    next_step = (
+        "not retrying" if retry_seconds is None else f"next attempt in {retry_seconds:.1f} s"
+    )
     log.warning(
-        "message failed: %s of queue %r; %s",
+        "Message failed: %s in queue %r; %s",
         delivery,
         delivery.queue,
         next_step,
-        # The record of a message's end has the traceback, too.
+        # For an exhausted message, the dead-letter or halt record has the traceback.
         exc_info=None if retry_seconds is None else error,
-        extra=fields_of("message_failed", delivery, retry_seconds=retry_seconds),
+        extra=get_log_fields("message_failed", delivery, retry_seconds=retry_seconds),
     )
 
 
-def _expired(message_id: str, group: str, queue: str, **_: Any) -> None:
+def _log_expired(message_id: str, group: str, queue: str, **_: Any) -> None:
     log.info(
-        "message %s of group %r in queue %r was dropped: it had expired",
+        "Message %s of group %r in queue %r expired and was dropped",
         message_id,
         group,
         queue,
-        extra=fields_of("message_expired", None, message_id=message_id, group=group, queue=queue),
+        extra=get_log_fields(
+            "message_expired", None, message_id=message_id, group=group, queue=queue
+        ),
     )
 
 
-def _dead(**facts: Any) -> None:
-    _given_up("message_dead", "message set aside as a dead letter: group %r, %s: %s", **facts)
+def _log_dead(**fields: Any) -> None:
+    _log_exhausted("message_dead", "Message dead-lettered: group %r, %s: %s", **fields)
 
 
-def _halted(**facts: Any) -> None:
-    text = "group %r is halted until an operator resumes it, %s: %s"
-    _given_up("group_halted", text, **facts)
-    for handler, schedule in scheduled_handlers(facts["queue"]):
-        if schedule.group == facts["group"]:
+def _log_group_halted(**fields: Any) -> None:
+    text = "Group %r is halted until an operator resumes it, %s: %s"
+    _log_exhausted("group_halted", text, **fields)
+    for handler, schedule in scheduled_handlers(fields["queue"]):
+        if schedule.group == fields["group"]:
             log_halted(handler, schedule)
 
 
-def _given_up(
+def _log_exhausted(
     action: str,
     text: str,
     *,
@@ -127,137 +131,146 @@ def _given_up(
     exception: BaseException | None,
     **_: Any,
 ) -> None:
-    facts = {"message_id": message_id, "group": group, "queue": queue, "reason": reason}
+    fields = {"message_id": message_id, "group": group, "queue": queue, "reason": reason}
     log.error(
-        text, group, reason, error, exc_info=exception, extra=fields_of(action, delivery, **facts)
+        text,
+        group,
+        reason,
+        error,
+        exc_info=exception,
+        extra=get_log_fields(action, delivery, **fields),
     )
 
 
-def _lost(delivery: Delivery, **_: Any) -> None:
-    log.warning("lease lost: %s", delivery, extra=fields_of("lease_lost", delivery))
+def _log_lease_lost(delivery: Delivery, **_: Any) -> None:
+    log.warning("Lease lost: %s", delivery, extra=get_log_fields("lease_lost", delivery))
 
 
-def _worker_started(worker_id: str, queues: tuple[str, ...], **_: Any) -> None:
-    log.info("worker %s started", worker_id, extra=fields_of("worker_started", None, queues=queues))
-
-
-def _worker_stopping(worker_id: str, reason: str, **_: Any) -> None:
+def _log_worker_started(worker_id: str, queues: tuple[str, ...], **_: Any) -> None:
     log.info(
-        "worker %s takes no new messages: %s",
+        "Worker %s started", worker_id, extra=get_log_fields("worker_started", None, queues=queues)
+    )
+
+
+def _log_worker_stopping(worker_id: str, reason: str, **_: Any) -> None:
+    log.info(
+        "Worker %s is stopping (reason: %s)",
         worker_id,
         reason,
-        extra=fields_of("worker_stopping", None, reason=reason),
+        extra=get_log_fields("worker_stopping", None, reason=reason),
     )
 
 
 # Outages ----------------------------------------------------------------------------------
 
 
-def place(queue: str, shard: int | None) -> str:
-    """Name a queue for the log, and its shard if it has several."""
+def describe_shard(queue: str, shard: int | None) -> str:
+    """Describe a queue for a log message, including the shard if there are several."""
     if shard is None or (not shard and conf.get_config(queue).shards.layout.in_use == 1):
         return f"queue {queue!r}"
     return f"shard {shard} of queue {queue!r}"
 
 
 class OutageLogger:
-    """Tells of one shard's outages: when one begins, now and then while it lasts, at its end.
+    """Logs the start and end of a shard's outages, with periodic reminders in between.
 
-    The threads that ask the server tell it of every attempt.
+    Callers record the result of every request. Thread-safe.
     """
 
-    def __init__(self, queue: str, shard: int | None = None, *, by: str = "") -> None:
+    def __init__(self, queue: str, shard: int | None = None, *, component: str = "") -> None:
         self._queue = queue
         self._shard = shard
-        self._by = by and f" by {by}"
-        self._began_at: float | None = None
-        self._remind_at = 0.0
+        self._component = component and f" from {component}"
+        self._started_at: float | None = None
+        self._next_log_at = 0.0
         self._lock = threading.Lock()
 
-    def failed(self, error: Exception) -> None:
-        """Note an attempt that failed."""
+    def record_failure(self, error: Exception) -> None:
+        """Record a failed request."""
         now = time.monotonic()
         with self._lock:
-            if self._began_at is None:
-                self._began_at = now
-            elif now < self._remind_at:
+            if self._started_at is None:
+                self._started_at = now
+            elif now < self._next_log_at:
                 return
-            self._remind_at = now + REMIND_SECONDS
-            lasted_seconds = now - self._began_at
-        since = f" for {lasted_seconds:.0f} s" if lasted_seconds else ""
+            self._next_log_at = now + LOG_INTERVAL_SECONDS
+            duration_seconds = now - self._started_at
+        duration = f" for {duration_seconds:.0f} s" if duration_seconds else ""
         log.warning(
-            "%s cannot be reached%s%s; trying again: %s",
-            place(self._queue, self._shard),
-            self._by,
-            since,
+            "Cannot reach %s%s%s; trying again: %s",
+            describe_shard(self._queue, self._shard),
+            self._component,
+            duration,
             error,
-            extra=self._fields("queue_unreachable", lasted_seconds),
+            extra=self._fields("queue_unreachable", duration_seconds),
         )
 
-    def answered(self) -> None:
-        """Note an attempt that succeeded."""
-        if self._began_at is None:  # nearly always, and not worth a lock
+    def record_success(self) -> None:
+        """Record a successful request."""
+        if self._started_at is None:  # The common case doesn't need the lock.
             return
         with self._lock:
-            if self._began_at is None:
+            if self._started_at is None:
                 return
-            lasted_seconds = time.monotonic() - self._began_at
-            self._began_at = None
+            duration_seconds = time.monotonic() - self._started_at
+            self._started_at = None
         log.info(
-            "%s is reached again%s after %.1f s",
-            place(self._queue, self._shard),
-            self._by,
-            lasted_seconds,
-            extra=self._fields("queue_reached_again", lasted_seconds),
+            "Reconnected to %s%s after %.1f s",
+            describe_shard(self._queue, self._shard),
+            self._component,
+            duration_seconds,
+            extra=self._fields("queue_reached_again", duration_seconds),
         )
 
-    def _fields(self, action: str, lasted_seconds: float) -> dict[str, object]:
+    def _fields(self, action: str, duration_seconds: float) -> dict[str, object]:
         return {
             "action": action,
             "queue": self._queue,
             "shard": self._shard or 0,
-            "outage_seconds": round(lasted_seconds, 1),
+            "outage_seconds": round(duration_seconds, 1),
         }
 
 
 class OutageLoggers(dict[tuple[str, int], OutageLogger]):
-    """The outages that renewals and heartbeats meet, by queue and shard."""
+    """The outage loggers for renewals and heartbeats, keyed by queue and shard."""
 
     def __missing__(self, key: tuple[str, int]) -> OutageLogger:
-        return self.setdefault(key, OutageLogger(*key, by="the lease keeper"))
+        return self.setdefault(key, OutageLogger(*key, component="the lease renewer"))
 
 
 # Interrupted messages ---------------------------------------------------------------------
 
 
 @contextlib.contextmanager
-def naming_interrupted(running: Sequence[tuple[Delivery, float]]) -> Iterator[None]:
-    """Log the messages whose handlers are cut off, given how many seconds each has run.
+def log_interrupted(running: Sequence[tuple[Delivery, float]]) -> Iterator[None]:
+    """Log interrupted messages, given as `(delivery, seconds)`, in a background thread.
 
-    Their leases are handed back meanwhile: neither a slow log nor a server that does not answer
-    keeps the other waiting.
+    The caller releases their leases inside the block, so that slow logging and an unresponsive
+    server don't delay each other.
     """
-    naming = threading.Thread(target=_name, args=(running,), daemon=True)
-    with contextlib.suppress(RuntimeError):  # the system has no thread left
-        naming.start()
+    thread = threading.Thread(target=_log_interruptions, args=(running,), daemon=True)
+    with contextlib.suppress(RuntimeError):  # The thread limit has been reached.
+        thread.start()
     yield
-    if naming.ident:
-        naming.join(LAST_LOGGING_SECONDS)
+    if thread.ident:
+        thread.join(LOGGING_TIMEOUT_SECONDS)
 
 
-def _name(running: Sequence[tuple[Delivery, float]]) -> None:
-    for delivery, seconds in running[:MOST_NAMED]:
+def _log_interruptions(running: Sequence[tuple[Delivery, float]]) -> None:
+    for delivery, seconds in running[:MAX_LOGGED_INTERRUPTIONS]:
         log.warning(
-            "message interrupted after %.1f s: %s of queue %r; %s",
+            "Message interrupted after %.1f s: %s in queue %r; %s",
             seconds,
             delivery,
             delivery.queue,
-            "its lease was lost before" if delivery.lease_lost else "it is handed back, uncounted",
-            extra=fields_of("message_interrupted", delivery, duration_seconds=seconds),
+            "its lease was already lost"
+            if delivery.lease_lost
+            else "releasing it without counting an attempt",
+            extra=get_log_fields("message_interrupted", delivery, duration_seconds=seconds),
         )
-    if (more := len(running) - MOST_NAMED) > 0:
+    if (omitted := len(running) - MAX_LOGGED_INTERRUPTIONS) > 0:
         log.warning(
             "%s more messages were interrupted",
-            more,
-            extra=fields_of("messages_interrupted", None, messages=len(running)),
+            omitted,
+            extra=get_log_fields("messages_interrupted", None, messages=len(running)),
         )

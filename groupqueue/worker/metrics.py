@@ -1,4 +1,4 @@
-"""What have the handlers of this process done for one queue since that was last told?"""
+"""Collect handler durations and counts between heartbeats."""
 
 from __future__ import annotations
 
@@ -10,30 +10,30 @@ from groupqueue.core.histogram import TopicStats, bin_durations
 
 
 class HandlerMetrics:
-    """Collects how long handlers took, at next to no cost for them, and adds it up."""
+    """Collects handler durations for one queue. Handlers only pay for a list append."""
 
     def __init__(self) -> None:
         self.handled: defaultdict[str, list[float]] = defaultdict(list)
-        """By topic, how many seconds each message took that was handled; from any thread."""
+        """The durations of successful messages in seconds, by topic. Any thread may append."""
         self.failed: defaultdict[str, list[float]] = defaultdict(list)
-        """The same of attempts that failed."""
-        self._figures: defaultdict[str, TopicStats] = defaultdict(TopicStats)
-        self._adding = threading.Lock()
+        """The durations of failed attempts in seconds, by topic."""
+        self._stats: defaultdict[str, TopicStats] = defaultdict(TopicStats)
+        self._lock = threading.Lock()
 
-    def add_up(self) -> None:
-        """Turn the lists into figures, so that they stay short."""
-        with self._adding:
-            for outcome, ended in (("handled", self.handled), ("failed", self.failed)):
-                for topic, seconds in list(ended.items()):
-                    taken = seconds[:]
-                    del seconds[: len(taken)]  # handlers may have added to it since
-                    if taken:
-                        self._figures[topic].update(bin_durations(taken))
-                        self._figures[topic][outcome] += len(taken)
+    def aggregate(self) -> None:
+        """Move the recorded durations into histograms to keep the lists short."""
+        with self._lock:
+            for outcome, durations in (("handled", self.handled), ("failed", self.failed)):
+                for topic, seconds in list(durations.items()):
+                    snapshot = seconds[:]
+                    del seconds[: len(snapshot)]  # Handlers may have appended more since the copy.
+                    if snapshot:
+                        self._stats[topic].update(bin_durations(snapshot))
+                        self._stats[topic][outcome] += len(snapshot)
 
     def take(self) -> Sequence[tuple[str, TopicStats]]:
-        """Return the figures since the last time, by topic."""
-        self.add_up()
-        with self._adding:
-            taken, self._figures = self._figures, defaultdict(TopicStats)
-        return list(taken.items())
+        """Return the statistics for each topic and reset them."""
+        self.aggregate()
+        with self._lock:
+            snapshot, self._stats = self._stats, defaultdict(TopicStats)
+        return list(snapshot.items())

@@ -1,4 +1,4 @@
-"""What a worker was asked to do: the command line, settled once and passed down."""
+"""Worker options, parsed once from the command line and passed to each process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from groupqueue.exceptions import ConfigurationError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerOptions:
-    """The options of `run_group_workers`; None leaves a value to the queue's settings."""
+    """The options of `run_group_workers`. None falls back to the queue's settings."""
 
     queues: tuple[str, ...]
     processes: int = 1
@@ -29,58 +29,60 @@ class WorkerOptions:
     max_seconds: float | None = None
     shutdown_timeout: float = 30.0
     http: str | None = None
-    """Where probes are answered: a port, perhaps behind a host and a colon."""
+    """The address of the health probe server, as "port" or "host:port"."""
     unsafe_server: bool = False
     verbosity: int = 1
 
     def to_json(self) -> str:
-        """Write the options for a child process."""
+        """Serialise the options for a child process."""
         return json.dumps(asdict(self))
 
     @classmethod
     def from_json(cls, text: str) -> WorkerOptions:
-        """Read what `to_json` wrote."""
+        """Deserialise the output of `to_json`."""
         values = json.loads(text)
         return cls(**values | {"queues": tuple(values["queues"])})
 
     def visibility_for(self, config: QueueConfig) -> float:
-        """Return how many seconds a lease of that queue lasts."""
+        """Return the visibility timeout for a queue, in seconds."""
         return config.visibility_timeout if self.visibility is None else self.visibility
 
 
 class ClaimShares:
-    """Which of a worker's claims go to urgent groups, so that the share comes out exactly.
+    """Allocates an exact share of a worker's claims to high-priority groups.
 
-    What is left over from one turn counts in the next: with a share of 0.8 and one
-    claim per turn, four turns in five go by priority. The first claim is one of them, so that
-    workers which live shortly favour urgent groups, too. Raises ConfigurationError when the
-    options contradict each other.
+    Fractions carry over between fetches: with a share of 0.8 and one claim per fetch, four fetches
+    in five claim by priority. The first claim always does, so that short-lived workers also favour
+    high-priority groups.
+
+    Raises:
+        ConfigurationError: If only one of the ratio and the threshold is set.
     """
 
     def __init__(self, options: WorkerOptions, config: QueueConfig) -> None:
-        def chosen(option: float | None, setting: float | None) -> float | None:
+        def resolve(option: float | None, setting: float | None) -> float | None:
             return setting if option is None else option
 
-        ratio = chosen(options.high_ratio, config.high_ratio)
-        threshold = chosen(options.priority_threshold, config.priority_threshold)
-        share = chosen(options.priority_share, config.priority_share)
+        ratio = resolve(options.high_ratio, config.high_ratio)
+        threshold = resolve(options.priority_threshold, config.priority_threshold)
+        share = resolve(options.priority_share, config.priority_share)
         self.min_priority = options.min_priority
-        """The tier below which everything is left alone."""
+        """The lowest tier to claim from."""
         self._threshold = -1
         self._share = share or 0.0
         if (ratio is None) != (threshold is None):
-            raise ConfigurationError("--high-ratio and --priority-threshold go together")
+            raise ConfigurationError("--high-ratio and --priority-threshold must be used together")
         if ratio is not None and threshold is not None:
             self._share, self._threshold = ratio, int(threshold)
-        # Just enough for the first claim; what it takes beyond the share is earned afterwards.
+        # Start with just enough credit for the first claim. Later claims make up the difference.
         self._credit = 1.0 - self._share if self._share > 0 else 0.0
 
     def preference(self, want: int) -> Preference:
-        """Return where a turn's claims should go."""
-        # The margin keeps 0.1 + 0.2 and its like from falling short of a whole claim.
+        """Return the tier preference for a fetch of `want` groups."""
+        # The epsilon stops floating-point error from rounding a whole claim down.
         earned = int(self._credit + want * self._share + 1e-9)
         return Preference(self.min_priority, min(max(earned, 0), want), self._threshold)
 
     def charge(self, preference: Preference, claimed: int) -> None:
-        """Note what the turn claimed."""
+        """Update the credit after a fetch."""
         self._credit += claimed * self._share - min(preference.preferred, claimed)

@@ -1,4 +1,4 @@
-"""Which of the system's signals does a worker heed, and until when?"""
+"""Install and restore a worker's handlers for SIGTERM and SIGINT."""
 
 from __future__ import annotations
 
@@ -11,80 +11,81 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-React = Callable[..., Any]
+SignalHandler = Callable[..., Any]
 
-STOPPING = (signal.SIGTERM, signal.SIGINT)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
-_reactions: dict[signal.Signals, React] = {}
+_installed: dict[signal.Signals, SignalHandler] = {}
 
 
 @contextlib.contextmanager
-def handle_signals(react: React, *, wakes: int = -1) -> Iterator[None]:
-    """Have SIGTERM and SIGINT call `react` meanwhile, and write to the descriptor `wakes`.
+def handle_signals(callback: SignalHandler, *, wakeup_fd: int = -1) -> Iterator[None]:
+    """Within the block, call `callback` and write to `wakeup_fd` on SIGTERM or SIGINT.
 
-    Python calls `react` between two steps of the main thread. A signal that comes just
-    before that thread begins to wait does not end the wait: what is written does.
+    Python runs signal handlers between bytecodes in the main thread. A signal that arrives just
+    before that thread blocks doesn't interrupt the wait, but the write does.
     """
     if not _is_main_thread():
-        yield  # the program around us has the main thread, and the signals
+        yield  # The host program owns the main thread and its signals.
         return
-    previous = {number: signal.signal(number, react) for number in STOPPING}
-    woken_before = signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
-    # The program that has started us may have blocked them: they would never arrive.
-    blocked_before = signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPPING)
+    previous = {signum: signal.signal(signum, callback) for signum in STOP_SIGNALS}
+    previous_fd = signal.set_wakeup_fd(wakeup_fd, warn_on_full_buffer=False)
+    # The parent process may have blocked these signals.
+    previous_mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked_before)
-        signal.set_wakeup_fd(woken_before)
-        for number, handler in previous.items():
-            signal.signal(number, handler)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+        signal.set_wakeup_fd(previous_fd)
+        for signum, handler in previous.items():
+            signal.signal(signum, handler)
 
 
-def handle_signals_until_exit(react: React) -> None:
-    """Have SIGTERM and SIGINT call `react` as long as this program runs, and do nothing while
-    the interpreter ends: that takes its time, and all has been done."""
+def handle_signals_until_exit(callback: SignalHandler) -> None:
+    """Call `callback` on SIGTERM or SIGINT, and ignore both during interpreter shutdown.
+
+    Shutdown can be slow, and there is nothing left to stop by then.
+    """
     if _is_main_thread():
-        for number in STOPPING:
-            signal.signal(number, react)
+        for signum in STOP_SIGNALS:
+            signal.signal(signum, callback)
         atexit.register(_ignore_signals)
 
 
 def _ignore_signals() -> None:
-    for number in STOPPING:
-        signal.signal(number, signal.SIG_IGN)
+    for signum in STOP_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
 
 
-# Beside handlers --------------------------------------------------------------------------
+# Protection from message handlers ---------------------------------------------------------
 #
-# They run in the main thread, where they may catch signals. Some do without knowing: an event
-# loop of their own that was told of a signal leaves the system's default behind, by which the
-# next SIGTERM would end the process in the middle of another message.
+# Message handlers run in the main thread and can replace signal handlers, sometimes by accident:
+# closing an event loop resets its signals to the default action. The next SIGTERM would then kill
+# the process in the middle of another message.
 
 
-def react_to(number: signal.Signals, react: React) -> None:
-    """Have a signal call `react` from now on, also after handlers that have caught it."""
+def install_signal_handler(signum: signal.Signals, callback: SignalHandler) -> None:
+    """Install a signal handler that is restored if a message handler replaces it."""
     pid = os.getpid()
 
-    def react_unless_forked(*arguments: object) -> None:
+    def handle_unless_forked(*arguments: object) -> None:
         if os.getpid() == pid:
-            react(*arguments)
-        else:  # forked by C code, which does not run Python's fork hooks
+            callback(*arguments)
+        else:  # Forked by C code, which doesn't run Python's fork hooks.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.signal(signal.SIGINT, signal.default_int_handler)
-            signal.raise_signal(number)
+            signal.raise_signal(signum)
 
-    _reactions[number] = react_unless_forked
-    signal.signal(number, react_unless_forked)
+    _installed[signum] = handle_unless_forked
+    signal.signal(signum, handle_unless_forked)
 
 
-def restore_reactions() -> None:
-    """Take back the signals that a handler, which is over now, has made its own."""
-    for number, react in _reactions.items():
-        # The module `signal` would make a member of an enumeration, which takes longer than many
-        # a handler.
-        if _signal.getsignal(number) is not react and _is_main_thread():
-            signal.signal(number, react)
+def restore_signal_handlers() -> None:
+    """Reinstall any signal handlers that a message handler replaced."""
+    for signum, callback in _installed.items():
+        # signal.getsignal() converts its result to an enum, which is slower than many handlers.
+        if _signal.getsignal(signum) is not callback and _is_main_thread():
+            signal.signal(signum, callback)
 
 
 def _is_main_thread() -> bool:

@@ -1,4 +1,4 @@
-"""What runs in one worker process, from its first claim to its last settlement."""
+"""Start, run and shut down a single worker process."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.execution import contexts
 from groupqueue.worker.execution.databases import check_pooled_connections, watch_connections
-from groupqueue.worker.exit_codes import EXIT_BROKEN, EXIT_CONFIGURATION, EXIT_OVERDUE
+from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_INTERNAL_ERROR, EXIT_TIMEOUT
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer
-from groupqueue.worker.logs import OutageLoggers, configure_logging, naming_interrupted
+from groupqueue.worker.logs import OutageLoggers, configure_logging, log_interrupted
 from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
-from groupqueue.worker.os_signals import react_to
+from groupqueue.worker.os_signals import install_signal_handler
 from groupqueue.worker.services.bulk_jobs import BulkJobService
 from groupqueue.worker.services.heartbeats import HeartbeatSender
 from groupqueue.worker.services.liveness import LivenessReporter
@@ -41,28 +41,28 @@ from groupqueue.worker.services.signal_thread import SignalThread
 
 log = logging.getLogger("groupqueue.worker")
 
-# How long the handlers beside an overdue one may take to finish.
-OVERDUE_GRACE_SECONDS = 10.0
+# How long other handlers get to finish after one has timed out.
+TIMEOUT_GRACE_SECONDS = 10.0
 SETTLED_CHECK_SECONDS = 0.05
-# How long the end waits for the reply of a turn, and for receivers of signals.
-LAST_TURN_SECONDS = 1.0
-LAST_RECEIVERS_SECONDS = 1.0
+# How long shutdown waits for a pending fetch and for signal receivers.
+FINAL_FETCH_SECONDS = 1.0
+SIGNAL_FLUSH_SECONDS = 1.0
 
 
-def run(options_json: str, orders: FileIO, *, report_to: int) -> int:
-    """Work as the options say until told to stop; return the process's exit code."""
+def run(options_json: str, commands: FileIO, *, report_to: int) -> int:
+    """Run a worker process until it is stopped, and return the exit code."""
     options = WorkerOptions.from_json(options_json)
     configure_logging(options.verbosity)
     try:
         process = WorkerProcess(options, report_to=report_to)
     except GroupQueueError as error:
-        log.error("the worker cannot start: %s", error, extra={"action": "start_failed"})
+        log.error("Worker failed to start: %s", error, extra={"action": "start_failed"})
         return EXIT_CONFIGURATION
-    return process.run(orders)
+    return process.run(commands)
 
 
 class WorkerProcess:
-    """What runs in one worker process."""
+    """Owns the dispatcher, lease renewer and background services of one process."""
 
     def __init__(self, options: WorkerOptions, *, report_to: int) -> None:
         self._options = options
@@ -75,15 +75,15 @@ class WorkerProcess:
         visibility = {config.name: options.visibility_for(config) for config in configs}
         self._signal_thread = SignalThread()
         metrics = {config.name: HandlerMetrics() for config in configs}
-        # The lease keeper's and those of the heartbeats, which come from the same thread.
+        # Shared by lease renewals and heartbeats, which run in the same thread.
         transports = {config.name: new_transport(config.name, patient=False) for config in configs}
         outages = OutageLoggers()
-        self._keeper = LeaseRenewer(
+        self._renewer = LeaseRenewer(
             self.worker_id,
             transports,
             visibility,
             outages=outages,
-            on_timeout=self._overdue,
+            on_timeout=self._on_timeout,
             send_signal=self._signal_thread.send_signal,
             beat_if_due=self._beat_if_due,
         )
@@ -91,7 +91,7 @@ class WorkerProcess:
             ShardClient(
                 config,
                 new_transport(config.name),
-                self._keeper,
+                self._renewer,
                 worker_id=self.worker_id,
                 shares=ClaimShares(options, config),
                 visibility_seconds=visibility[config.name],
@@ -100,113 +100,115 @@ class WorkerProcess:
             )
             for config in configs
         ]
-        self._pump = Dispatcher(
+        self._dispatcher = Dispatcher(
             clients,
-            self._keeper,
+            self._renewer,
             options,
             on_stopping=self.drain,
-            on_claimed=lambda left: self._report({"claims_left": left}),
-            on_loop_ended=self._loop_ended,
+            on_claimed=lambda remaining: self._report({"claims_left": remaining}),
+            on_loop_ended=self._on_loop_ended,
         )
         self._heartbeats = HeartbeatSender(
             self.worker_id,
             transports,
             outages,
-            dispatcher=self._pump,
-            renewer=self._keeper,
+            dispatcher=self._dispatcher,
+            renewer=self._renewer,
             describe=self._describe,
             metrics=metrics,
-            on_unknown_schema=self._unknown_schema,
-            on_wrong_shards=self._wrong_shards,
-            begin_job=BulkJobService(self.worker_id).begin,
+            on_unknown_schema=self._on_unknown_schema,
+            on_wrong_shards=self._on_wrong_shards,
+            start_job=BulkJobService(self.worker_id).start,
             send_signal=self._signal_thread.send_signal,
             report=self._report,
         )
         self._exit_code = 0
-        self._is_leaving = self._has_stopped = False
-        self._begin_leaving = threading.Lock()
-        # Taken by the thread that ends the process.
-        self._last_word = threading.Lock()
-        self._orders: SimpleQueue[str] = SimpleQueue()
+        self._is_draining = self._has_stopped = False
+        self._drain_lock = threading.Lock()
+        # Held by whichever thread exits the process.
+        self._exit_lock = threading.Lock()
+        self._commands: SimpleQueue[str] = SimpleQueue()
 
-    def run(self, orders: FileIO) -> int:
-        """Work until told to stop; return the exit code."""
-        # Only noted there: a signal may come in the middle of anything.
-        react_to(signal.SIGTERM, lambda *_: self._orders.put("SIGTERM"))
-        react_to(signal.SIGINT, lambda *_: None)  # Ctrl-C reaches us through the supervisor
-        threading.Thread(target=self._listen, args=(orders,), daemon=True).start()
-        threading.Thread(target=self._obey, name="groupqueue-commands", daemon=True).start()
-        # What the project has loaded stays: the collector need not go through it again and again.
+    def run(self, commands: FileIO) -> int:
+        """Handle messages until stopped, and return the exit code."""
+        # Only queue the signal, because it can interrupt any code.
+        install_signal_handler(signal.SIGTERM, lambda *_: self._commands.put("SIGTERM"))
+        install_signal_handler(signal.SIGINT, lambda *_: None)  # The supervisor forwards Ctrl-C.
+        threading.Thread(target=self._read_commands, args=(commands,), daemon=True).start()
+        threading.Thread(
+            target=self._process_commands, name="groupqueue-commands", daemon=True
+        ).start()
+        # Objects loaded at startup are permanent, so exclude them from garbage collection.
         gc.collect()
         gc.freeze()
-        # From here on it may leave something behind, which the supervisor has to end.
+        # From here on, the supervisor needs the id to clean up after a crash.
         self._report({"worker_id": self.worker_id})
-        self._heartbeats.enter()
-        self._keeper.start()
-        self._begin_relaying()
+        self._heartbeats.register()
+        self._renewer.start()
+        self._start_relay()
         queues = self._options.queues
         signals.send(signals.worker_started, type(self), worker_id=self.worker_id, queues=queues)
         self._report({"started": True})
-        # After the receivers: what they have set up is there for every message.
+        # Do this after worker_started, so that every message sees what its receivers set up.
         watch_connections()
         check_pooled_connections()
-        contexts.note_set_up()
-        if self._options.burst:  # it may be over before the lease keeper looks
+        contexts.capture_startup_context()
+        if self._options.burst:  # A burst may end before the lease renewer runs the scheduler.
             self._heartbeats.tick()
-        pumping = threading.Thread(
-            target=self._pump_messages, name="groupqueue-dispatcher", daemon=True
+        dispatcher_thread = threading.Thread(
+            target=self._run_dispatcher, name="groupqueue-dispatcher", daemon=True
         )
-        pumping.start()
+        dispatcher_thread.start()
         if self._options.http:
-            LivenessReporter(self._pump, self._keeper, self._report).start()
-        with self._breaking_off():
-            # Handlers may do here what only the main thread can, above all catch signals.
-            self._pump.handle()
-        pumping.join()
-        with self._last_word:
-            self._keeper.stop()
-            self._heartbeats.depart()
-            self._tell_stopped()
+            LivenessReporter(self._dispatcher, self._renewer, self._report).start()
+        with self._abort_on_error():
+            # Run handlers in the main thread so that they can install signal handlers.
+            self._dispatcher.handle()
+        dispatcher_thread.join()
+        with self._exit_lock:
+            self._renewer.stop()
+            self._heartbeats.deregister()
+            self._report_stopped()
         return self._exit_code
 
-    def _begin_relaying(self) -> None:
-        """Send what waits in databases, where the project has such tables."""
+    def _start_relay(self) -> None:
+        """Start the outbox relay if the outbox app is installed."""
         if apps.is_installed("groupqueue.outbox"):
-            from groupqueue.outbox.relay import Relay  # noqa: PLC0415 - its app has tables
+            from groupqueue.outbox.relay import Relay  # noqa: PLC0415 - optional app with models
 
             relay = Relay(self.worker_id)
             relay.start()
-            self._pump.refill = relay.catch_up
+            self._dispatcher.refill = relay.catch_up
 
-    def _pump_messages(self) -> None:
-        with self._breaking_off():
-            self._pump.run()
+    def _run_dispatcher(self) -> None:
+        with self._abort_on_error():
+            self._dispatcher.run()
 
     @contextlib.contextmanager
-    def _breaking_off(self) -> Iterator[None]:
-        """Leave on any error: a fault of ours, or SystemExit from a receiver of a signal."""
+    def _abort_on_error(self) -> Iterator[None]:
+        """Exit on any exception, such as an internal error or SystemExit from a receiver."""
         try:
             yield
         except BaseException:
-            log.exception("the pump broke", extra={"action": "pump_failed"})
-            self._break_off("pump failed")
+            log.exception("Dispatcher crashed", extra={"action": "pump_failed"})
+            self._abort("pump failed")
 
     def drain(self, reason: str, *, seconds: float | None = None) -> None:
-        """Claim nothing more and leave when the running handlers are settled.
+        """Stop claiming, and exit once the running handlers are settled.
 
-        What is unfinished after `seconds`, else --shutdown-timeout, is handed back. Only
-        the first call counts.
+        Unfinished messages are released after `seconds`, which defaults to --shutdown-timeout.
+        Later calls have no effect.
         """
-        self._pump.stop(reason)
-        with self._begin_leaving:
-            if self._is_leaving:
+        self._dispatcher.stop(reason)
+        with self._drain_lock:
+            if self._is_draining:
                 return
-            self._is_leaving = True
+            self._is_draining = True
             timeout = self._options.shutdown_timeout if seconds is None else seconds
-            timer = threading.Timer(timeout, self.hand_back)
+            timer = threading.Timer(timeout, self.force_exit)
             timer.daemon = True
             timer.start()
-            # The lease keeper drains as well, and must not wait for receivers.
+            # The lease renewer also calls this method, and must not wait for receivers.
             self._signal_thread.send_signal(
                 signals.worker_stopping,
                 type(self),
@@ -215,46 +217,47 @@ class WorkerProcess:
                 reason=reason,
             )
 
-    def hand_back(self) -> NoReturn:
-        """Release every lease, uncounted and at the head of its group, and leave at once."""
-        self._last_word.acquire()
+    def force_exit(self) -> NoReturn:
+        """Release every lease without counting a delivery, and exit immediately."""
+        self._exit_lock.acquire()
         try:
-            self._pump.close(LAST_TURN_SECONDS)
-            self._signal_thread.finish(LAST_RECEIVERS_SECONDS)
-            self._keeper.stop()
-            self._heartbeats.depart()
-            with naming_interrupted(self._keeper.running()):
-                # Last before the end: from here on others may handle the same messages.
-                handed_back = self._keeper.hand_back()
+            self._dispatcher.close(FINAL_FETCH_SECONDS)
+            self._signal_thread.flush(SIGNAL_FLUSH_SECONDS)
+            self._renewer.stop()
+            self._heartbeats.deregister()
+            with log_interrupted(self._renewer.running()):
+                # Do this last, because other workers can then claim the same messages.
+                released = self._renewer.release_all()
             log.warning(
-                "left at once; %s handed back",
-                "1 lease was" if handed_back == 1 else f"{handed_back} leases were",
-                extra={"action": "handed_back", "leases": handed_back},
+                "Forced shutdown; %s released",
+                "1 lease was" if released == 1 else f"{released} leases were",
+                extra={"action": "handed_back", "leases": released},
             )
-            self._tell_stopped()
+            self._report_stopped()
             logging.shutdown()
         except BaseException:
-            log.exception("handing back broke off", extra={"action": "hand_back_failed"})
+            log.exception("Error during forced shutdown", extra={"action": "hand_back_failed"})
         finally:
-            # Handlers may still be running: nothing but this ends their threads.
+            # This is the only way to stop handler threads that are still running.
             os._exit(self._exit_code)
 
-    def _loop_ended(self) -> NoReturn:
-        """A handler has ended the event loop, and it is not known which one: for all that ran on it
-        this is a crash, as their leases run out."""
-        self._keeper.let_run_out(
+    def _on_loop_ended(self) -> NoReturn:
+        """Exit after a handler has stopped the event loop.
+
+        The culprit is unknown, so the leases of all async handlers expire and count as crashes.
+        """
+        self._renewer.abandon(
             lambda in_flight: in_flight.handler is not None and in_flight.handler.is_async
         )
-        self._break_off("event loop ended")
+        self._abort("event loop ended")
 
-    def _break_off(self, reason: str) -> NoReturn:
-        """Leave because messages cannot be handled any more: others take over at once what
-        this process holds, and another process its place."""
-        self._exit_code = self._exit_code or EXIT_BROKEN
+    def _abort(self, reason: str) -> NoReturn:
+        """Release all leases and exit after a fatal error, so that the process is restarted."""
+        self._exit_code = self._exit_code or EXIT_INTERNAL_ERROR
         self.drain(reason)
-        self.hand_back()
+        self.force_exit()
 
-    def _tell_stopped(self) -> None:
+    def _report_stopped(self) -> None:
         if self._has_stopped:
             return
         self._has_stopped = True
@@ -262,38 +265,40 @@ class WorkerProcess:
         self._signal_thread.send_signal(
             signals.worker_stopped, type(self), worker_id=self.worker_id, queues=queues
         )
-        self._signal_thread.finish(LAST_RECEIVERS_SECONDS)
+        self._signal_thread.flush(SIGNAL_FLUSH_SECONDS)
         self._report(
             {
-                "processed": self._pump.processed,
-                "failed": self._pump.failed,
-                "reason": self._pump.stop_reason,
+                "processed": self._dispatcher.processed,
+                "failed": self._dispatcher.failed,
+                "reason": self._dispatcher.stop_reason,
             }
         )
 
-    def _listen(self, orders: FileIO) -> None:
-        """Take in the supervisor's orders; when it is gone, that is one too."""
-        for order in orders:
-            self._orders.put(order.decode().strip())
-        self._orders.put("supervisor gone")
+    def _read_commands(self, commands: FileIO) -> None:
+        """Queue the supervisor's commands. EOF counts as a command to drain."""
+        for command in commands:
+            self._commands.put(command.decode().strip())
+        self._commands.put("supervisor gone")
 
-    def _obey(self) -> None:
-        """Drain on the first order, whatever it says; hand back on "stop" or a second SIGTERM."""
+    def _process_commands(self) -> None:
+        """Drain on any command. Exit immediately on "stop" or a second SIGTERM."""
         signals_seen = 0
         while True:
-            order = self._orders.get()
-            signals_seen += order == "SIGTERM"
-            if order == "stop" or signals_seen > 1:
-                self.hand_back()
-            self.drain("asked to" if order == "drain" else order)
+            command = self._commands.get()
+            signals_seen += command == "SIGTERM"
+            if command == "stop" or signals_seen > 1:
+                self.force_exit()
+            self.drain("asked to" if command == "drain" else command)
 
-    def _overdue(self, in_flight: InFlight) -> None:
-        """A handler has run out of time. No thread can be ended from outside, so its
-        process goes: the others finish, this message counts a crash."""
-        self._keeper.untrack(in_flight)
+    def _on_timeout(self, in_flight: InFlight) -> None:
+        """Restart the process after a handler timeout, because a thread can't be killed.
+
+        Other handlers get time to finish. The timed-out message counts as a crash.
+        """
+        self._renewer.untrack(in_flight)
         seconds = 0.0 if in_flight.started_at is None else time.monotonic() - in_flight.started_at
         log.error(
-            "a handler ran out of time; its process drains and is replaced",
+            "Handler timed out; draining and restarting the process",
             extra={
                 "action": "handler_overdue",
                 "group": in_flight.lease.group,
@@ -306,44 +311,43 @@ class WorkerProcess:
             signals.message_failed,
             in_flight.handler,
             delivery=in_flight.delivery,
-            error=TimeoutError(f"the handler ran out of time after {seconds:.1f} seconds"),
+            error=TimeoutError(f"the handler timed out after {seconds:.1f} seconds"),
             duration_seconds=seconds,
-            # Its lease is not renewed any more, and ends with this process if not before.
+            # The lease is no longer renewed, and ends at the latest when this process exits.
             retry_seconds=min(
-                OVERDUE_GRACE_SECONDS, max(0.0, in_flight.expires_at - time.monotonic())
+                TIMEOUT_GRACE_SECONDS, max(0.0, in_flight.expires_at - time.monotonic())
             ),
         )
         if not self._exit_code:
-            self._exit_code = EXIT_OVERDUE
-            self.drain("handler overdue", seconds=OVERDUE_GRACE_SECONDS)
-            threading.Thread(target=self._leave_when_settled, daemon=True).start()
+            self._exit_code = EXIT_TIMEOUT
+            self.drain("handler overdue", seconds=TIMEOUT_GRACE_SECONDS)
+            threading.Thread(target=self._exit_when_settled, daemon=True).start()
 
-    def _leave_when_settled(self) -> None:
-        """End the process once only overdue handlers are left, which are not waited for."""
+    def _exit_when_settled(self) -> None:
+        """Exit once only timed-out handlers are still running."""
         time.sleep(SETTLED_CHECK_SECONDS)
-        while not self._keeper.is_idle:
+        while not self._renewer.is_idle:
             time.sleep(SETTLED_CHECK_SECONDS)
-        self.hand_back()
+        self.force_exit()
 
-    def _unknown_schema(self, schema: int | str) -> None:
-        """Newer workers have changed the layout of the keys, or the field was edited by hand: this
-        worker must not touch them."""
+    def _on_unknown_schema(self, schema: int | str) -> None:
+        """Stop, because the keys were written by a newer version or edited manually."""
         log.error(
-            "the queue's keys have schema %r, this version knows %s: upgrade groupqueue, or, if no"
-            " version wrote that, put the field schema of the queue's key meta right",
+            "The queue has schema %r, but this version supports schema %s; upgrade groupqueue, or"
+            " correct the 'schema' field of the queue's 'meta' key if it was edited manually",
             schema,
             calls.SCHEMA_VERSION,
             extra={"action": "newer_schema"},
         )
         self._exit_code = EXIT_CONFIGURATION
-        self._pump.stop("newer schema")
+        self._dispatcher.stop("newer schema")
 
-    def _wrong_shards(self, error: WrongShards) -> None:
-        """The queue has another number of shards: handlers could not publish to it."""
+    def _on_wrong_shards(self, error: WrongShards) -> None:
+        """Stop, because handlers can't publish to a queue with a different shard count."""
         if self._exit_code != EXIT_CONFIGURATION:
             log.error("%s", error, extra={"action": "wrong_shards"})
         self._exit_code = EXIT_CONFIGURATION
-        self._pump.stop("wrong number of shards")
+        self._dispatcher.stop("wrong number of shards")
 
     def _describe(self) -> dict[str, str | int]:
         return {
@@ -353,17 +357,17 @@ class WorkerProcess:
             "queues": ",".join(self._options.queues),
             "concurrency": self._options.concurrency,
             "started_at": self._started_at,
-            "state": self._pump.stop_reason or "working",
-            "processed": self._pump.processed,
-            "failed": self._pump.failed,
+            "state": self._dispatcher.stop_reason or "working",
+            "processed": self._dispatcher.processed,
+            "failed": self._dispatcher.failed,
         }
 
     def _beat_if_due(self) -> None:
         self._heartbeats.beat_if_due()
 
-    def _report(self, facts: dict[str, object]) -> None:
-        """Leave a line in the supervisor's pipe."""
-        # Short enough to come in one piece, whatever other threads report. The supervisor may be
-        # gone, and nothing else reads this.
+    def _report(self, fields: dict[str, object]) -> None:
+        """Send a line of JSON to the supervisor."""
+        # Lines are short enough to be written atomically. The write fails if the supervisor has
+        # exited, in which case nobody needs the report.
         with contextlib.suppress(OSError):
-            os.write(self._report_to, (json.dumps(facts) + "\n").encode())
+            os.write(self._report_to, (json.dumps(fields) + "\n").encode())

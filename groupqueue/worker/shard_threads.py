@@ -1,4 +1,4 @@
-"""How does a thread ask shard after shard without being held up by those that hang?"""
+"""Run per-shard calls in threads so that a hung shard doesn't block the others."""
 
 from __future__ import annotations
 
@@ -10,46 +10,50 @@ from groupqueue import conf
 
 log = logging.getLogger("groupqueue.worker")
 
-# For all shards of a queue together.
-PATIENCE_SECONDS = 0.4
+# The total time to wait for all shards of a queue.
+MAX_WAIT_SECONDS = 0.4
 
 
 class ShardThreads:
-    """Does one thing at a time per shard, in a thread that is left to itself if it takes long.
+    """Runs one call at a time per shard. A slow call continues in the background.
 
-    While servers answer, errands follow each other and so share one connection.
+    While the servers are responsive, calls run sequentially and share one connection.
     """
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._threads: dict[tuple[str, int], threading.Thread] = {}
 
-    def run(self, queue: str, shard: int, errand: Callable[[], object]) -> None:
-        """Do an errand, unless the shard's last one is still under way."""
+    def run(self, queue: str, shard: int, function: Callable[[], object]) -> None:
+        """Call a function, unless the previous call for this shard is still running."""
         last = self._threads.get((queue, shard))
         if last and last.is_alive():
             return
         shards = conf.get_config(queue).shards.layout.in_use
         if shards == 1:
-            errand()
+            function()
             return
         name = f"groupqueue-{self._name}-{queue}-{shard}"
-        thread = threading.Thread(target=self._do, args=(errand,), name=name, daemon=True)
+        thread = threading.Thread(target=self._call, args=(function,), name=name, daemon=True)
         try:
             thread.start()
-        except RuntimeError:  # the system has no thread left
-            errand()
+        except RuntimeError:  # The thread limit has been reached.
+            function()
             return
         self._threads[queue, shard] = thread
-        thread.join(PATIENCE_SECONDS / shards)
+        thread.join(MAX_WAIT_SECONDS / shards)
 
-    def finish(self) -> None:
-        """Wait for all errands that are under way."""
+    def join(self) -> None:
+        """Wait for all running calls to finish."""
         for thread in list(self._threads.values()):
             thread.join()
 
-    def _do(self, errand: Callable[[], object]) -> None:
+    def _call(self, function: Callable[[], object]) -> None:
         try:
-            errand()
+            function()
         except Exception:
-            log.exception("a %s broke off", self._name, extra={"action": "lease_keeper_failed"})
+            log.exception(
+                "Unexpected error in the %s thread",
+                self._name,
+                extra={"action": "lease_keeper_failed"},
+            )

@@ -1,7 +1,7 @@
-"""Which queue gets a turn, and what does a worker process do while the server is at it?
+"""Schedule fetches across the queues and shards of a worker process.
 
-A turn settles what is finished and claims what can be handled next. While the server works on one,
-the leases of the turn before are decoded and begun, and what handlers finish is taken in.
+A fetch settles finished leases and claims new ones in a single call. While Redis runs it, the
+leases from the previous fetch are decoded and dispatched, and handler results are collected.
 """
 
 from __future__ import annotations
@@ -14,109 +14,118 @@ from groupqueue.worker.dispatch.shard_client import Claim, Demand, ShardClient, 
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.in_flight import InFlight
 
-# A turn that fails after so long has met a server that hangs.
-HANGING_SECONDS = 1.0
+# If a fetch takes this long to fail, the server is assumed to be hung.
+HUNG_SERVER_SECONDS = 1.0
 
 
 class Fetcher:
-    """The turns of all queues of a process; used by the pump's thread, but for `close`."""
+    """Fetches from all queues of a process. Only `close` may be called from another thread."""
 
     def __init__(
         self,
-        rounds: Sequence[ShardRotation],
+        rotations: Sequence[ShardRotation],
         *,
         demand: Callable[[], Demand],
         wanted: Callable[[], int],
-        claimed: Callable[[int], None],
-        begin: Callable[[InFlight], None],
-        meanwhile: Callable[[], None] | None,
-        on_back: Callable[[ShardClient], None],
+        on_claimed: Callable[[int], None],
+        dispatch: Callable[[InFlight], None],
+        while_waiting: Callable[[], None] | None,
+        on_recovered: Callable[[ShardClient], None],
     ) -> None:
-        """`demand` says what may be claimed now, `wanted` only how many groups; `claimed` is told
-        how many leases were, and `begin` is given each. `meanwhile` is called while the server
-        works on a turn; without it each turn's leases are begun before the next turn. `on_back` is
-        told of a shard whose server answers again."""
-        self._rounds = list(rounds)
+        """Initialise the fetcher.
+
+        Args:
+            rotations: The shard rotation of each queue.
+            demand: Returns the limits for the next fetch.
+            wanted: Returns just the number of groups to claim.
+            on_claimed: Called with the number of leases that a fetch claimed.
+            dispatch: Called with each claimed lease.
+            while_waiting: Called while Redis runs a fetch. If None, the leases of each fetch are
+                dispatched before the next one starts.
+            on_recovered: Called when an unavailable shard responds again.
+        """
+        self._rotations = list(rotations)
         self._has_claimed = True
-        self.made_at = 0.0
-        """When the last turn was answered, monotonic."""
+        self.fetched_at = 0.0
+        """The monotonic time at which the last fetch completed."""
         self._demand = demand
         self._wanted = wanted
-        self._claimed = claimed
-        self._begin = begin
-        self._meanwhile = meanwhile
-        self._on_back = on_back
-        self._under_way = threading.Lock()
-        self._to_begin: list[Claim] = []
-        """Leases that nothing has been done with yet, all from one shard."""
+        self._on_claimed = on_claimed
+        self._dispatch = dispatch
+        self._while_waiting = while_waiting
+        self._on_recovered = on_recovered
+        self._fetch_lock = threading.Lock()
+        self._pending_claims: list[Claim] = []
+        """Claimed leases that haven't been dispatched yet, all from the same shard."""
         self._claimed_from: ShardClient | None = None
 
     def close(self, seconds: float) -> None:
-        """Let no turn begin any more; wait so long, at most, for one that is under way.
+        """Prevent further fetches, waiting up to `seconds` for one in progress.
 
-        For a thread that ends the process: the pump stands still from now on.
+        This blocks the dispatcher permanently, so call it only when the process is about to exit.
         """
-        self._under_way.acquire(timeout=seconds)
+        self._fetch_lock.acquire(timeout=seconds)
 
-    def make(self) -> bool:
-        """Give each shard a turn that has something to settle or to claim; say if one had."""
-        has_turned = False
+    def fetch(self) -> bool:
+        """Fetch from each shard with work to settle or claim. Return whether any had some."""
+        has_fetched = False
         now = time.monotonic()
         if self._has_claimed:
-            # The queue that was served first last time is served last this time.
-            self._rounds.append(self._rounds.pop(0))
+            # Rotate the queues so that they share the capacity fairly.
+            self._rotations.append(self._rotations.pop(0))
             self._has_claimed = False
-        for queue in self._rounds:
-            if len(queue.clients) == 1:
-                has_turned |= self._offer(queue, queue.clients[0], now, may_claim=True)
+        for rotation in self._rotations:
+            if len(rotation.clients) == 1:
+                has_fetched |= self._fetch_if_needed(
+                    rotation, rotation.clients[0], now, may_claim=True
+                )
                 continue
-            for client, may_claim in queue.candidates(now, has_capacity=self._wanted() > 0):
-                has_turned |= self._offer(queue, client, now, may_claim=may_claim)
-        return has_turned
+            for client, may_claim in rotation.candidates(now, has_capacity=self._wanted() > 0):
+                has_fetched |= self._fetch_if_needed(rotation, client, now, may_claim=may_claim)
+        return has_fetched
 
-    def begin_claimed(self) -> bool:
-        """Begin with the leases of the last turn; say if there were any."""
-        claims, self._to_begin = self._to_begin, []
+    def dispatch_claimed(self) -> bool:
+        """Dispatch the leases from the last fetch. Return whether there were any."""
+        claims, self._pending_claims = self._pending_claims, []
         for claim in claims:
-            self._begin(claim())
+            self._dispatch(claim())
         return bool(claims)
 
-    def _offer(
-        self, queue: ShardRotation, client: ShardClient, now: float, *, may_claim: bool
+    def _fetch_if_needed(
+        self, rotation: ShardRotation, client: ShardClient, now: float, *, may_claim: bool
     ) -> bool:
-        """Make a turn if the shard needs one; say if it did."""
-        # A hint that comes while all threads are busy is passed on by a turn without claims.
+        # If all threads are busy, a fetch that claims nothing passes the wake-up signal on.
         is_needed = (
             client.finished or client.has_wakeup or (client.next_due <= now and self._wanted())
         )
         if not is_needed or not client.is_ready(now):
             return False
-        self._make_one(client, may_claim=may_claim)
-        if client.is_away:
-            doubted = [client]
-            if self.made_at - now >= HANGING_SECONDS:
-                # Other shards may be on that server, and each would keep this thread as long.
-                doubted += [other for other in queue.active if not other.is_away]
-            for each in doubted:
-                each.is_away = True
-                ShardRecovery(each, self._on_back).start()
+        self._fetch_from(client, may_claim=may_claim)
+        if client.is_unavailable:
+            unavailable = [client]
+            if self.fetched_at - now >= HUNG_SERVER_SECONDS:
+                # Other shards may share the hung server, and each would block for just as long.
+                unavailable += [other for other in rotation.active if not other.is_unavailable]
+            for affected in unavailable:
+                affected.is_unavailable = True
+                ShardRecovery(affected, self._on_recovered).start()
         return True
 
-    def _make_one(self, client: ShardClient, *, may_claim: bool) -> None:
+    def _fetch_from(self, client: ShardClient, *, may_claim: bool) -> None:
         if self._claimed_from is not client:
-            self.begin_claimed()  # another server may keep this thread waiting
-        with self._under_way:
-            # Something to settle takes a turn anyway: claim with it what may have come.
+            self.dispatch_claimed()  # The next server may be slow to respond.
+        with self._fetch_lock:
+            # Settling needs a round trip anyway, so claim new messages in the same call.
             demand = self._demand()
-            turn = client.start_fetch(demand if may_claim else demand._replace(groups=0))
-            if self._meanwhile:
-                self.begin_claimed()
-                self._meanwhile()
-            claims = turn.result()
-        self.made_at = time.monotonic()
-        self._claimed(len(claims))
+            fetch = client.start_fetch(demand if may_claim else demand._replace(groups=0))
+            if self._while_waiting:
+                self.dispatch_claimed()
+                self._while_waiting()
+            claims = fetch.result()
+        self.fetched_at = time.monotonic()
+        self._on_claimed(len(claims))
         self._has_claimed |= bool(claims)
-        self._to_begin += claims
+        self._pending_claims += claims
         self._claimed_from = client
-        if not self._meanwhile:
-            self.begin_claimed()
+        if not self._while_waiting:
+            self.dispatch_claimed()

@@ -1,9 +1,9 @@
-"""Which groups may be claimed before a handler thread is free, and how long may they wait for one?
+"""Prefetch leases so that fast handlers don't wait for Redis.
 
-A turn per message costs more than a quick handler does, and the handler threads are idle while it
-is under way. So a worker whose handlers have been quick claims the next few groups together; each
-message keeps a lease and a settlement of its own. When all handler threads are busy for long, a
-thread of the queue's own hands back, uncounted, what waits for them.
+One fetch per message takes longer than a fast handler and leaves the handler threads idle. A worker
+whose handlers have been fast therefore claims several groups at once. Each message still has its
+own lease and settlement. If all handler threads stay busy, a background thread releases the waiting
+leases without counting a delivery.
 """
 
 from __future__ import annotations
@@ -15,60 +15,59 @@ from collections.abc import Callable, Sequence
 
 from groupqueue.worker.in_flight import InFlight
 
-# What is prefetched should be handled within this time, judging by the handlers so far.
-PREFETCHED_SECONDS = 0.01
-MOST_PREFETCHED = 63
-# So long may busy handler threads hold up what waits for them.
-PATIENCE_SECONDS = 0.05
+# Prefetch only as much as can be handled in this time, based on recent handler durations.
+PREFETCH_WINDOW_SECONDS = 0.01
+MAX_PREFETCH = 63
+# Waiting leases are released once all handler threads have been busy for this long.
+PREFETCH_TIMEOUT_SECONDS = 0.05
 
 
 class PrefetchQueue:
-    """Leases that wait for a handler thread, in the order of their claims."""
+    """A FIFO queue of leases that are waiting for a handler thread."""
 
-    def __init__(self, hand_back: Callable[[Sequence[InFlight]], None], *, threads: int) -> None:
-        """`threads` is how many handlers may run at once; `hand_back` is called from a thread of
-        the queue's own."""
-        self._hand_back = hand_back
+    def __init__(self, release: Callable[[Sequence[InFlight]], None], *, threads: int) -> None:
+        """`threads` is the number of handler threads. `release` runs in a background thread."""
+        self._release = release
         self._threads = threads
         self._waiting: deque[InFlight] = deque()
-        self._has_any = threading.Event()
+        self._not_empty = threading.Event()
         self._watcher: threading.Thread | None = None
-        self._noting = threading.Lock()
+        self._lock = threading.Lock()
         self._busy = 0
-        self._begun_at = 0.0
-        """When a handler thread last began with a lease."""
-        self._pace_seconds = float("inf")
-        """About how long a lease has taken of late; one that took long counts at once."""
+        self._last_started_at = 0.0
+        """The monotonic time at which a handler last started."""
+        self._average_seconds = float("inf")
+        """A moving average of the time per lease. A slow lease raises it immediately."""
 
     @property
     def spare(self) -> int:
-        """How many leases more than there are handler threads may be claimed now."""
-        if self._pace_seconds > PREFETCHED_SECONDS or self._is_held_up:
+        """The number of leases that may be claimed in addition to one per handler thread."""
+        if self._average_seconds > PREFETCH_WINDOW_SECONDS or self._is_stalled:
             return 0
-        in_time = int(PREFETCHED_SECONDS / max(self._pace_seconds, 1e-6))
-        return min(MOST_PREFETCHED, self._threads * in_time)
+        per_thread = int(PREFETCH_WINDOW_SECONDS / max(self._average_seconds, 1e-6))
+        return min(MAX_PREFETCH, self._threads * per_thread)
 
     @property
-    def is_long(self) -> bool:
-        """Whether so many wait that the next turn is better made a little later, for more."""
+    def is_backlogged(self) -> bool:
+        """Whether enough leases are waiting to delay the next fetch and make it larger."""
         return len(self._waiting) > self.spare // 2
 
     @property
-    def _is_held_up(self) -> bool:
-        """Whether all handler threads have been busy for so long that nothing should wait."""
+    def _is_stalled(self) -> bool:
+        """Whether all handler threads have been busy for longer than the prefetch timeout."""
         is_busy = self._busy == self._threads
-        return is_busy and time.monotonic() - self._begun_at >= PATIENCE_SECONDS
+        return is_busy and time.monotonic() - self._last_started_at >= PREFETCH_TIMEOUT_SECONDS
 
     @property
     def is_empty(self) -> bool:
-        """Whether no lease waits."""
+        """Whether no leases are waiting."""
         return not self._waiting
 
     def add(self, in_flight: InFlight) -> None:
-        """Let a lease wait for a handler thread."""
+        """Queue a lease for the next free handler thread."""
         self._waiting.append(in_flight)
-        if not self._has_any.is_set():
-            self._has_any.set()
+        if not self._not_empty.is_set():
+            self._not_empty.set()
             if self._watcher is None:
                 self._watcher = threading.Thread(
                     target=self._watch, name="groupqueue-prefetch", daemon=True
@@ -76,40 +75,40 @@ class PrefetchQueue:
                 self._watcher.start()
 
     def take(self) -> InFlight | None:
-        """Return the first lease, which the thread that calls has to see to from now on."""
+        """Remove and return the oldest lease, if any. The caller must handle or release it."""
         try:
             return self._waiting.popleft()
         except IndexError:
             return None
 
-    def begun(self) -> float:
-        """Note that one more handler thread is busy; return the moment, for `ended`."""
+    def record_start(self) -> float:
+        """Record that a handler has started. Return the start time to pass to `record_end`."""
         now = time.monotonic()
-        with self._noting:
+        with self._lock:
             self._busy += 1
-            self._begun_at = now
+            self._last_started_at = now
         return now
 
-    def ended(self, begun_at: float) -> None:
-        """Note that a handler thread is free again."""
-        seconds = time.monotonic() - begun_at
-        with self._noting:
+    def record_end(self, started_at: float) -> None:
+        """Record that a handler has finished, and update the average duration."""
+        seconds = time.monotonic() - started_at
+        with self._lock:
             self._busy -= 1
-            former = min(self._pace_seconds, PREFETCHED_SECONDS)
-            self._pace_seconds = max(seconds / 2, former + (seconds - former) / 5)
+            previous = min(self._average_seconds, PREFETCH_WINDOW_SECONDS)
+            self._average_seconds = max(seconds / 2, previous + (seconds - previous) / 5)
 
     def _watch(self) -> None:
-        """Hand back what has waited too long; look up while any lease waits."""
+        """Release waiting leases whenever the handler threads are stalled."""
         while True:
-            self._has_any.wait()
-            time.sleep(PATIENCE_SECONDS)
-            if self._is_held_up:
-                late = []
+            self._not_empty.wait()
+            time.sleep(PREFETCH_TIMEOUT_SECONDS)
+            if self._is_stalled:
+                stalled = []
                 while (in_flight := self.take()) is not None:
-                    late.append(in_flight)
-                if late:
-                    self._hand_back(late)
+                    stalled.append(in_flight)
+                if stalled:
+                    self._release(stalled)
             if not self._waiting:
-                self._has_any.clear()
-                if self._waiting:  # one was added in between
-                    self._has_any.set()
+                self._not_empty.clear()
+                if self._waiting:  # A lease was added after the first check.
+                    self._not_empty.set()

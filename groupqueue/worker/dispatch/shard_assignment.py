@@ -1,9 +1,9 @@
-"""Which shards does a worker watch, so that a large fleet costs little and misses nothing?
+"""Choose which shards a worker watches, to limit the polling load of a large fleet.
 
-A worker waits for hints on the shards that it watches, and looks at the others seldom. It watches
-so many, chosen by chance, that it and its peers come to WATCHERS for each shard. Peers are the
-living workers in the same state: all busy, or all idle with the same --min-priority. So the last
-idle workers of a fleet watch every shard.
+A worker listens for wake-up signals on the shards that it watches and rarely polls the others. It
+picks enough random shards for each to be watched by about WATCHERS_PER_SHARD peers. Peers are live
+workers in the same state: all busy, or all idle with the same --min-priority. The last few idle
+workers therefore watch every shard.
 """
 
 from __future__ import annotations
@@ -11,33 +11,37 @@ from __future__ import annotations
 import math
 import random
 
-# Chance leaves a shard without any in fewer than 1 of e ** WATCHERS cases, which is 3,000.
-WATCHERS = 8
+# The probability that a shard has no watcher is below e ** -8, or about 1 in 3,000.
+WATCHERS_PER_SHARD = 8
 
 
 class ShardAssignment:
-    """One worker's part in watching the shards of a queue; at first it watches all."""
+    """The shards of a queue that one worker watches. Initially this is all of them."""
 
     def __init__(self, shards: int) -> None:
         self.shards = shards
         self.order = random.sample(range(shards), shards)
-        """All shards; the first ones are watched."""
+        """All shards in random order. The watched shards are a prefix of this list."""
         self.watched = frozenset(self.order)
-        self._visits = 0
+        self._cursor = 0
 
-    def share_with(self, peers: int) -> None:
-        """Watch this worker's part; `peers` counts it, too."""
-        self.watched = frozenset(self.order[: math.ceil(WATCHERS * self.shards / max(peers, 1))])
+    def rebalance(self, peers: int) -> None:
+        """Resize the watched set for a number of peers, which includes this worker."""
+        self.watched = frozenset(
+            self.order[: math.ceil(WATCHERS_PER_SHARD * self.shards / max(peers, 1))]
+        )
 
-    def rest_seconds(self, shard: int, usual_seconds: float) -> float:
-        """Return how long an empty shard is left alone. All that are not watched cost as many
-        looks together as one that is."""
+    def poll_seconds(self, shard: int, base_seconds: float) -> float:
+        """Return the polling interval for an empty shard.
+
+        All unwatched shards together are polled as often as a single watched shard.
+        """
         if shard in self.watched:
-            return usual_seconds
-        others = self.shards - len(self.watched)
-        return usual_seconds * others * (0.5 + random.random())  # noqa: S311 - jitter
+            return base_seconds
+        unwatched = self.shards - len(self.watched)
+        return base_seconds * unwatched * (0.5 + random.random())  # noqa: S311 - jitter
 
     def next_heartbeat_shards(self) -> set[int]:
-        """Return the shards for one heartbeat: as many as are watched, and all in turn."""
-        first, self._visits = self._visits, self._visits + len(self.watched)
-        return {self.order[visit % self.shards] for visit in range(first, self._visits)}
+        """Return the next shards to send a heartbeat to: as many as are watched, round-robin."""
+        first, self._cursor = self._cursor, self._cursor + len(self.watched)
+        return {self.order[index % self.shards] for index in range(first, self._cursor)}

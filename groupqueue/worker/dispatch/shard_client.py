@@ -1,4 +1,4 @@
-"""How does a worker talk to one shard of a queue: turns, lost replies, hints, outages?"""
+"""A worker's client for one shard: fetches, wake-up signals and recovery from outages."""
 
 from __future__ import annotations
 
@@ -28,33 +28,33 @@ from groupqueue.worker.options import ClaimShares
 
 log = logging.getLogger("groupqueue.worker")
 
-# An idle worker looks for itself this often, whatever hints say.
+# An idle worker polls at least this often, even without a wake-up signal.
 MAX_IDLE_SECONDS = 2.0
-# A worker that leaves low tiers alone would take hints that are not for it, so it looks this often.
+# With --min-priority a worker polls instead, to avoid consuming wake-up signals for lower tiers.
 POLL_SECONDS = 0.05
-# With more shards to watch than this, it looks at each less often.
-MOST_POLLED = 4
+# With more watched shards than this, the polling interval grows proportionally.
+MAX_POLLED_SHARDS = 4
 Claim = Callable[[], InFlight]
-"""A lease that has only been claimed: decodes it."""
+"""A callable that decodes a claimed lease on demand."""
 
 
 class Demand(NamedTuple):
-    """What a turn may claim."""
+    """Limits on what a fetch may claim."""
 
     groups: int
     free_threads: int
-    """How many groups can be begun at once. Beyond these, other workers that wait have a share."""
+    """The number of groups that can start immediately. Any more are shared with idle workers."""
     messages_left: int | None
-    """How many messages may be claimed in all; None for any number."""
+    """The maximum total number of messages to claim, or None if unlimited."""
     is_stopping: Callable[[], bool]
-    """Asked before a further message of a lease is begun."""
+    """Checked before starting each additional message of a lease."""
 
 
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.1, 5.0
+BASE_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
 
 
 class ShardClient:
-    """Settles to and claims from one shard of a queue; used by one thread, the pump's."""
+    """Settles and claims leases on one shard of a queue. Used by the dispatcher thread."""
 
     def __init__(
         self,
@@ -72,199 +72,203 @@ class ShardClient:
         self.config = config
         self.shard = shard
         self.assignment = ShardAssignment(1)
-        """Shared by the shards of the queue; their Round sets it."""
-        self.asked_at = 0.0
-        """When a turn last wanted to claim, monotonic."""
-        self.is_behind = False
-        """Whether the last turn left due groups behind."""
+        """Shared by all shards of the queue, and set by their ShardRotation."""
+        self.requested_at = 0.0
+        """The monotonic time of the last attempt to claim."""
+        self.has_backlog = False
+        """Whether due groups remained after the last fetch."""
         self.is_listening = False
-        """Whether a WakeupListener waits."""
+        """Whether a WakeupListener is waiting on this shard."""
         self.transport = transport
         self.finished: list[InFlight] = []
-        """Handled messages whose settlement has not been answered yet."""
+        """Finished leases whose settlement Redis hasn't confirmed yet."""
         self.next_due = 0.0
-        """When it is worth claiming again, monotonic; 0 means now."""
+        """The monotonic time of the next poll. 0 means immediately."""
         self.paused_until = 0.0
-        """When Redis is worth asking again after an error, monotonic."""
-        self.is_away = False
-        """Whether Redis did not answer a turn; only a Recovery brings the shard back."""
-        self.is_reached = False
-        """Whether the server has answered the last turn."""
-        self.is_exhausted = False
-        """Whether the last turn left nothing due behind."""
+        """The monotonic time at which the backoff after an error ends."""
+        self.is_unavailable = False
+        """Whether a fetch got no reply. Only ShardRecovery clears this flag."""
+        self.is_connected = False
+        """Whether the last fetch succeeded."""
+        self.is_drained = False
+        """Whether the last fetch claimed everything that was due."""
         self.has_wakeup = False
-        """Whether a hint has come since the last turn."""
+        """Whether a wake-up signal has arrived since the last fetch."""
         self.min_priority = shares.min_priority
-        """Above 0 it waits for no hints when idle, and looks every POLL_SECONDS."""
+        """If above 0, an idle worker polls instead of listening for wake-up signals."""
         self._worker_id = worker_id
         self._prefix = config.shards.prefix(shard)
-        self._keeper = renewer
+        self._renewer = renewer
         self._shares = shares
         self._visibility_seconds = visibility_seconds
-        self._work = metrics
+        self._metrics = metrics
         self._visibility_ms = calls.to_milliseconds(visibility_seconds, "visibility", positive=True)
-        self._goes_on = batch is not None
+        self._handles_all = batch is not None
         self._lease_size = batch or largest_batch()
         self._last_token = 0
-        self._turn_number = 0
-        self._errors_in_a_row = 0
+        self._fetch_number = 0
+        self._consecutive_errors = 0
         self._outage = OutageLogger(config.name, shard)
 
-    def beside(self, shard: int) -> ShardClient:
-        """Return the source for another shard of the queue."""
+    def for_shard(self, shard: int) -> ShardClient:
+        """Return a client for another shard of the same queue."""
         return ShardClient(
             self.config,
             self.transport,
-            self._keeper,
+            self._renewer,
             worker_id=self._worker_id,
             shares=copy.copy(self._shares),
             visibility_seconds=self._visibility_seconds,
-            metrics=self._work,
-            batch=self._lease_size if self._goes_on else None,
+            metrics=self._metrics,
+            batch=self._lease_size if self._handles_all else None,
             shard=shard,
         )
 
     def is_ready(self, now: float) -> bool:
-        """Say whether a turn may be made."""
-        return not self.is_away and self.paused_until <= now
+        """Return whether the shard is available and not in backoff."""
+        return not self.is_unavailable and self.paused_until <= now
 
     def should_listen(self, now: float) -> bool:
-        """Say whether a worker with a free thread should begin to wait for a hint."""
+        """Return whether a worker with a free thread should listen for a wake-up signal."""
         if self.is_listening or self.min_priority:
             return False
         return self.next_due > now and self.shard in self.assignment.watched
 
     def start_fetch(self, demand: Demand) -> PendingFetch:
-        """Ask to settle what is finished and to claim what is wanted."""
+        """Send a request that settles finished leases and claims new ones."""
         preference = self._shares.preference(demand.groups)
         lease_size = self._lease_size
         if demand.messages_left is not None and demand.groups:
             lease_size = min(lease_size, demand.messages_left // demand.groups)
         finished = self.finished[: calls.MAX_LEASES_PER_CALL]
-        asked_at = time.monotonic()
+        requested_at = time.monotonic()
         if demand.groups:
-            self.asked_at = asked_at
-        self._turn_number += 1
-        answer = self.transport.begin(
+            self.requested_at = requested_at
+        self._fetch_number += 1
+        get_reply = self.transport.begin(
             calls.turn(
                 self._prefix,
                 self._worker_id,
-                [each.settlement for each in finished if each.settlement is not None],
+                [item.settlement for item in finished if item.settlement is not None],
                 demand.groups,
                 visibility_ms=self._visibility_ms,
                 free_threads=demand.free_threads,
                 preference=preference,
                 batch=lease_size,
-                number=self._turn_number,
+                number=self._fetch_number,
                 rates=self.config.rates,
                 decode_leases=False,
             )
         )
-        return PendingFetch(self, demand, preference, finished, asked_at, answer)
+        return PendingFetch(self, demand, preference, finished, requested_at, get_reply)
 
-    def answered(self, turn: PendingFetch, turned: Turned) -> None:
-        """Take in what the server says of a turn: settlements, losses, and when to come again."""
-        self._errors_in_a_row = 0
-        self._outage.answered()
-        self.is_reached = True
+    def process_reply(self, fetch: PendingFetch, reply: Turned) -> None:
+        """Apply a fetch reply: report the settlements and schedule the next poll."""
+        self._consecutive_errors = 0
+        self._outage.record_success()
+        self.is_connected = True
         self.has_wakeup = False
-        del self.finished[: len(turn.finished)]
-        for in_flight, settled in zip(turn.finished, turned.settled, strict=True):
-            # Until now its lease was renewed: an outage must not cost a finished message.
-            self._keeper.untrack(in_flight)
+        del self.finished[: len(fetch.finished)]
+        for in_flight, settled in zip(fetch.finished, reply.settled, strict=True):
+            # The lease was renewed until now so that an outage can't cause a redelivery.
+            self._renewer.untrack(in_flight)
             report_settlement(in_flight, settled)
-        signals.send_expired(self.config.name, turned.expired)
-        signals.send_dead_lettered(self.config.name, turned.dead_lettered)
-        self._shares.charge(turn.preference, len(turned.rows))
-        if turned.rows:
-            self._last_token = max(map(calls.decode_token, turned.rows))
-        wants_more = len(turned.rows) < turn.demand.groups
-        self.is_exhausted = wants_more and turned.wait_ms != 0
-        self.is_behind = turned.wait_ms == 0
-        self.next_due = 0.0 if self.is_behind else time.monotonic() + self._rest(turned.wait_ms)
+        signals.send_expired(self.config.name, reply.expired)
+        signals.send_dead_lettered(self.config.name, reply.dead_lettered)
+        self._shares.charge(fetch.preference, len(reply.rows))
+        if reply.rows:
+            self._last_token = max(map(calls.decode_token, reply.rows))
+        wants_more = len(reply.rows) < fetch.demand.groups
+        self.is_drained = wants_more and reply.wait_ms != 0
+        self.has_backlog = reply.wait_ms == 0
+        self.next_due = (
+            0.0 if self.has_backlog else time.monotonic() + self._poll_delay_seconds(reply.wait_ms)
+        )
 
-    def _rest(self, wait_ms: int) -> float:
-        """Return the seconds until the next look, given those that the server has named."""
-        usual_seconds = MAX_IDLE_SECONDS
+    def _poll_delay_seconds(self, wait_ms: int) -> float:
+        """Return the seconds until the next poll, given the server's suggested wait."""
+        base_seconds = MAX_IDLE_SECONDS
         if self.min_priority:
-            usual_seconds = POLL_SECONDS * max(1, len(self.assignment.watched) / MOST_POLLED)
-        seconds = self.assignment.rest_seconds(self.shard, usual_seconds)
+            base_seconds = POLL_SECONDS * max(1, len(self.assignment.watched) / MAX_POLLED_SHARDS)
+        seconds = self.assignment.poll_seconds(self.shard, base_seconds)
         return seconds if wait_ms < 0 else min(wait_ms / 1000, seconds)
 
-    def failed(self, turn: PendingFetch, error: GroupQueueError) -> None:
-        """Take in that a turn has no answer, or an error for one."""
-        self.is_reached = self.is_behind = False
+    def process_error(self, fetch: PendingFetch, error: GroupQueueError) -> None:
+        """Record a failed fetch and start the backoff."""
+        self.is_connected = self.has_backlog = False
         if isinstance(error, ServerUnavailable):
-            # The turn may have happened: its claims are unknown to us, and a second
-            # answer about its settlements will not tell whether the first was ok.
-            self.is_away = True
-            self.is_exhausted = False
-            for in_flight in turn.finished:
+            # The fetch may have run. Its claims are unknown, and resending its settlements won't
+            # reveal whether the first attempt succeeded.
+            self.is_unavailable = True
+            self.is_drained = False
+            for in_flight in fetch.finished:
                 in_flight.is_uncertain = True
-        self.paused_until = time.monotonic() + self.note_error(error)
+        self.paused_until = time.monotonic() + self.record_error(error)
 
-    def claimed(self, row: calls.LeaseRow, turn: PendingFetch) -> InFlight:
-        """Decode a lease that a turn has claimed."""
-        expires_at = turn.asked_at + self._visibility_seconds
+    def decode_claim(self, row: calls.LeaseRow, fetch: PendingFetch) -> InFlight:
+        """Decode a lease from a fetch reply."""
+        expires_at = fetch.requested_at + self._visibility_seconds
         return InFlight(
             self.config,
             calls.decode_lease(row),
             expires_at,
-            turn.asked_at,
-            self._goes_on,
-            turn.demand.is_stopping,
-            self._work,
+            fetch.requested_at,
+            self._handles_all,
+            fetch.demand.is_stopping,
+            self._metrics,
             self.shard,
         )
 
-    def awaits_answer(self, in_flight: InFlight) -> bool:
-        """Say whether a settlement is under way to a server that answers."""
-        return in_flight in self.finished and not self.is_away
+    def is_settling(self, in_flight: InFlight) -> bool:
+        """Return whether a lease is waiting to be settled on an available shard."""
+        return in_flight in self.finished and not self.is_unavailable
 
-    def wait_for_hint(self, seconds: float, *, goes_on: Callable[[], bool] | None = None) -> bool:
-        """Wait for a hint at a due group; from any thread."""
-        return self.transport.wait_for_hint(seconds, goes_on=goes_on, prefix=self._prefix)
+    def wait_for_wakeup(
+        self, seconds: float, *, should_continue: Callable[[], bool] | None = None
+    ) -> bool:
+        """Wait for a wake-up signal and return whether one arrived. Thread-safe."""
+        return self.transport.wait_for_hint(seconds, goes_on=should_continue, prefix=self._prefix)
 
-    def hand_back(self, waiting: Sequence[InFlight]) -> None:
-        """Release leases that have not begun; from any thread, while a turn may be under way.
+    def release(self, waiting: Sequence[InFlight]) -> None:
+        """Release leases that haven't started. Thread-safe, even during a fetch.
 
-        What the server did not answer for has its settlement noted, for the next turn.
+        If the call fails, the next fetch releases them instead.
         """
         releases = [Settlement.release(in_flight.lease) for in_flight in waiting]
         call = calls.turn(self._prefix, self._worker_id, releases, 0, visibility_ms=1)
         try:
-            self.transport.begin(call)()  # `perform` would wait for a shard that is away
+            self.transport.begin(call)()  # `perform` would wait for an unavailable shard.
         except GroupQueueError:
             for in_flight, release in zip(waiting, releases, strict=True):
                 in_flight.settlement = release
             return
         for in_flight in waiting:
-            in_flight.is_handed_back = True
-            self._keeper.untrack(in_flight)
+            in_flight.is_released = True
+            self._renewer.untrack(in_flight)
 
-    def recount(self, in_flight: InFlight, *, is_begun: bool) -> bool:
-        """Count a message as being handled only from when it is; False if that cannot be said."""
-        change: Literal[-1, 1] = 1 if is_begun else -1
+    def recount(self, in_flight: InFlight, *, is_started: bool) -> bool:
+        """Increment or decrement a message's delivery count. Return whether that succeeded."""
+        change: Literal[-1, 1] = 1 if is_started else -1
         try:
             self.transport.begin(calls.recount(self._prefix, in_flight.lease, change))()
         except GroupQueueError as error:
             log.warning(
-                "a suspect's delivery cannot be counted rightly: %s",
+                "Could not update the delivery count of a quarantined message: %s",
                 error,
                 extra={"action": "recount_failed", "group": in_flight.lease.group},
             )
             return False
-        in_flight.is_counted = is_begun
+        in_flight.is_counted = is_started
         return True
 
     def recover(self) -> None:
-        """Hand back what turns without an answer have claimed, or will claim yet."""
+        """Release the leases of fetches that got no reply, and stop late ones from claiming."""
         released = self.transport.recover(
-            self._worker_id, self._last_token, self._turn_number, prefix=self._prefix
+            self._worker_id, self._last_token, self._fetch_number, prefix=self._prefix
         )
         if released:
             log.info(
-                "leases of a turn without a reply were handed back",
+                "Released leases claimed by a fetch whose reply was lost",
                 extra={
                     "action": "recovered",
                     "queue": self.config.name,
@@ -273,54 +277,54 @@ class ShardClient:
                 },
             )
 
-    def note_error(self, error: GroupQueueError) -> float:
-        """Tell of an error; return the seconds to wait before asking again."""
-        self._errors_in_a_row += 1
+    def record_error(self, error: GroupQueueError) -> float:
+        """Log an error and return the backoff delay in seconds."""
+        self._consecutive_errors += 1
         ceiling = min(
-            FIRST_PAUSE_SECONDS * 2.0 ** min(self._errors_in_a_row, 60), LONGEST_PAUSE_SECONDS
+            BASE_BACKOFF_SECONDS * 2.0 ** min(self._consecutive_errors, 60), MAX_BACKOFF_SECONDS
         )
-        pause_seconds = ceiling * (0.5 + random.random() / 2)  # noqa: S311 - jitter
-        self._outage.failed(error)
-        return pause_seconds
+        delay_seconds = ceiling * (0.5 + random.random() / 2)  # noqa: S311 - jitter
+        self._outage.record_failure(error)
+        return delay_seconds
 
 
 @dataclass(frozen=True, slots=True)
 class PendingFetch:
-    """A turn that the server is at."""
+    """A fetch that has been sent and is awaiting its reply."""
 
     client: ShardClient
     demand: Demand
     preference: Preference
     finished: Sequence[InFlight]
-    """What it is to settle."""
-    asked_at: float
-    answer: Callable[[], Turned]
+    """The leases that this fetch settles."""
+    requested_at: float
+    get_reply: Callable[[], Turned]
 
     def result(self) -> Sequence[Claim]:
-        """Wait for the answer; return the leases claimed, each to be decoded when it is begun.
+        """Wait for the reply and return the claimed leases, which are decoded on demand.
 
-        There are none when the server does not answer, which makes the shard `is_away`. What was
-        finished is kept until the server has answered for it.
+        If there is no reply, mark the shard as unavailable and return no leases. Finished leases
+        are kept until Redis confirms their settlement.
         """
         try:
-            turned = self.answer()
+            reply = self.get_reply()
         except GroupQueueError as error:
-            self.client.failed(self, error)
+            self.client.process_error(self, error)
             return []
-        self.client.answered(self, turned)
-        return [partial(self.client.claimed, row, self) for row in turned.rows]
+        self.client.process_reply(self, reply)
+        return [partial(self.client.decode_claim, row, self) for row in reply.rows]
 
 
 def report_settlement(in_flight: InFlight, settled: Settled) -> None:
-    """Tell what the server answered to a settlement."""
+    """Log the result of a settlement and send the matching signals."""
     settlement = in_flight.settlement
     if settlement is None:
         return
-    # Its traceback keeps all that the handler had at hand.
+    # Drop the reference, because the traceback keeps the handler's local variables alive.
     exception, in_flight.error = in_flight.error, None
     if settled.word == "ok":
         if settlement.outcome in ("dead", "dead_group", "halt"):
-            _tell_exhausted(in_flight, exception)
+            _report_exhausted(in_flight, exception)
         return
     fields = {
         "group": in_flight.lease.group,
@@ -329,18 +333,18 @@ def report_settlement(in_flight: InFlight, settled: Settled) -> None:
     }
     if in_flight.is_uncertain:
         log.info(
-            "whether the settlement took effect is unknown: its first reply was lost",
+            "Settlement result is unknown because the first reply was lost",
             extra={"action": "settlement_unknown", **fields},
         )
         return
     log.warning(
-        "the lease ended before the settlement; the result was dropped",
+        "Lease was lost before settlement; the result was discarded",
         extra={"action": "stale_settlement", **fields},
     )
     mark_lost([in_flight])
 
 
-def _tell_exhausted(in_flight: InFlight, exception: BaseException | None) -> None:
+def _report_exhausted(in_flight: InFlight, exception: BaseException | None) -> None:
     settlement = in_flight.settlement
     if settlement is None:
         return
@@ -359,29 +363,31 @@ def _tell_exhausted(in_flight: InFlight, exception: BaseException | None) -> Non
 
 
 class ShardRecovery(threading.Thread):
-    """Brings a shard back whose Redis did not answer, while the pump serves the others."""
+    """Reconnects to an unavailable shard while the dispatcher serves the others."""
 
-    def __init__(self, client: ShardClient, on_back: Callable[[ShardClient], None]) -> None:
+    def __init__(self, client: ShardClient, on_recovered: Callable[[ShardClient], None]) -> None:
         super().__init__(
             name=f"groupqueue-recovery-{client.config.name}-{client.shard}", daemon=True
         )
-        self._source = client
-        self._on_back = on_back
+        self._client = client
+        self._on_recovered = on_recovered
 
     def run(self) -> None:
-        """Ask until Redis answers, for ever; then let the pump have the shard again."""
-        client = self._source
+        """Retry until Redis responds, then return the shard to the dispatcher."""
+        client = self._client
         time.sleep(max(0.0, client.paused_until - time.monotonic()))
         while True:
             try:
                 client.recover()
                 break
             except GroupQueueError as error:
-                pause_seconds = client.note_error(error)
+                delay_seconds = client.record_error(error)
             except Exception:
-                # Whatever it was, no other thread would bring the shard back.
-                log.exception("a recovery broke off", extra={"action": "recovery_failed"})
-                pause_seconds = LONGEST_PAUSE_SECONDS
-            time.sleep(pause_seconds)
-        client.is_away = False
-        self._on_back(client)
+                # Keep trying, because no other thread would recover the shard.
+                log.exception(
+                    "Unexpected error during shard recovery", extra={"action": "recovery_failed"}
+                )
+                delay_seconds = MAX_BACKOFF_SECONDS
+            time.sleep(delay_seconds)
+        client.is_unavailable = False
+        self._on_recovered(client)

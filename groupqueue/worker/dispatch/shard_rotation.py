@@ -1,4 +1,4 @@
-"""In which order do the shards of a queue get their turns, so that none waits for another?"""
+"""Order the fetches from a queue's shards so that no shard is starved."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ from groupqueue.worker.dispatch.shard_client import ShardClient
 
 log = logging.getLogger("groupqueue.worker")
 
-# Claiming where there is something to settle saves a turn. For so long other shards may wait.
-STAY_SECONDS = 0.05
-# A worker that one shard keeps busy waits for no hints. It looks at those it watches this often.
-GLANCE_SECONDS = 0.25
-# For so long a worker tells the others of a backlog that it has seen: for two heartbeats.
-NEWS_SECONDS = 11.0
+# Claiming from the shard being settled saves a round trip. Other shards wait at most this long.
+SHARD_AFFINITY_SECONDS = 0.05
+# A busy worker doesn't listen for wake-up signals, so it polls its watched shards this often.
+BUSY_POLL_SECONDS = 0.25
+# How long a worker advertises a backlog to its peers: two heartbeats.
+BACKLOG_REPORT_SECONDS = 11.0
 
-_ASKED_AT = attrgetter("asked_at")
+_REQUESTED_AT = attrgetter("requested_at")
 
 
 class ShardRotation:
-    """The shards of one queue; used by the pump's thread, but for `news` and `hear`."""
+    """The shards of one queue. Used by the dispatcher thread, except for the heartbeat methods."""
 
     def __init__(self, first: ShardClient) -> None:
         self.config = first.config
         self.clients = [first]
-        """By shard. One that is out of use stays: it may have leases to settle."""
+        """Indexed by shard. Retired shards are kept because they may have leases to settle."""
         self.active = [first]
-        """Those that are claimed from."""
+        """The clients of the shards that are in use."""
         self.assignment = first.assignment
         self._watched = self.assignment.watched
-        self._stays_until = 0.0
-        self._serve(self.config.shards.layout.in_use)
+        self._affinity_until = 0.0
+        self._resize(self.config.shards.layout.in_use)
 
     def sync_layout(self) -> None:
-        """Take on or drop shards as the layout says; look at those that are newly watched."""
+        """Add or retire shards to match the shard layout, and poll newly watched shards."""
         if (shards := self.config.shards.layout.in_use) != len(self.active):
-            self._serve(shards)
+            self._resize(shards)
             log.info(
-                "queue %r is served in %s from now on",
+                "Queue %r now uses %s",
                 self.config.name,
                 "1 shard" if shards == 1 else f"{shards} shards",
                 extra={"action": "shards_changed", "queue": self.config.name, "shards": shards},
@@ -54,60 +54,68 @@ class ShardRotation:
             self._watched = watched
 
     def candidates(self, now: float, *, has_capacity: bool) -> Iterator[tuple[ShardClient, bool]]:
-        """Yield the shards that may need a turn, each with whether that turn may claim.
+        """Yield `(client, may_claim)` for each shard that may need a fetch.
 
-        Settlements come first: a crash of what is claimed must not cost what is finished.
+        Settlements come first, so that a crash on a new message can't repeat finished work.
         """
         settling = [client for client in self.clients if client.finished]
-        moves_on = False
-        if settling and has_capacity and now >= self._stays_until:
-            self._stays_until = now + STAY_SECONDS
-            self._glance(now)
-            moves_on = any(not client.finished for client in self._due(now))
-        for client in sorted(settling, key=_ASKED_AT):
-            yield client, not moves_on and client.shard < len(self.active)
-        for client in sorted(self._due(now), key=_ASKED_AT):
-            if moves_on or client not in settling:
+        should_switch = False
+        if settling and has_capacity and now >= self._affinity_until:
+            self._affinity_until = now + SHARD_AFFINITY_SECONDS
+            self._schedule_polls(now)
+            should_switch = any(not client.finished for client in self._due_clients(now))
+        for client in sorted(settling, key=_REQUESTED_AT):
+            yield client, not should_switch and client.shard < len(self.active)
+        for client in sorted(self._due_clients(now), key=_REQUESTED_AT):
+            if should_switch or client not in settling:
                 yield client, True
 
     def get_peer_fields(self, *, is_idle: bool) -> dict[str, str | int]:
-        """Return what a heartbeat in shard 0 tells other workers.
+        """Return the fields that the heartbeat on shard 0 shares with other workers.
 
         See sample_peers in lua/worker/_registry.lua.
         """
         if len(self.active) == 1:
             return {}
-        since = time.monotonic() - NEWS_SECONDS
-        behind = [each.shard for each in self.active if each.is_behind and each.asked_at > since]
+        since = time.monotonic() - BACKLOG_REPORT_SECONDS
+        behind = [
+            client.shard
+            for client in self.active
+            if client.has_backlog and client.requested_at > since
+        ]
         return {
             "peer": f"{'idle' if is_idle else 'busy'} {self.clients[0].min_priority}",
-            "behind": random.choice(behind) if behind else "",  # noqa: S311 - no secret
+            "behind": random.choice(behind) if behind else "",  # noqa: S311 - not cryptographic
         }
 
-    def update_from_heartbeat(self, answer: Heartbeat) -> list[ShardClient]:
-        """Take in what shard 0 says of other workers; return the shards that are worth a look."""
-        self.assignment.share_with(answer.peers)
-        return [each for each in self.active if each.shard in answer.behind and not each.is_behind]
+    def update_from_heartbeat(self, reply: Heartbeat) -> list[ShardClient]:
+        """Apply the peer data from shard 0, and return the shards with a newly reported backlog."""
+        self.assignment.rebalance(reply.peers)
+        return [
+            client
+            for client in self.active
+            if client.shard in reply.behind and not client.has_backlog
+        ]
 
-    def _due(self, now: float) -> list[ShardClient]:
-        return [each for each in self.active if each.next_due <= now and each.is_ready(now)]
+    def _due_clients(self, now: float) -> list[ShardClient]:
+        return [client for client in self.active if client.next_due <= now and client.is_ready(now)]
 
-    def _glance(self, now: float) -> None:
+    def _schedule_polls(self, now: float) -> None:
         for shard in self._watched:
             client = self.clients[shard]
-            if not client.is_listening and now - client.asked_at >= GLANCE_SECONDS:
+            if not client.is_listening and now - client.requested_at >= BUSY_POLL_SECONDS:
                 client.next_due = 0.0
 
-    def _serve(self, shards: int) -> None:
+    def _resize(self, shards: int) -> None:
         if shards == len(self.active):
             return
-        self.clients += map(self.clients[0].beside, range(len(self.clients), shards))
+        self.clients += map(self.clients[0].for_shard, range(len(self.clients), shards))
         self.assignment = ShardAssignment(shards)
         self._watched = self.assignment.watched
-        for place, shard in enumerate(self.assignment.order):
+        for position, shard in enumerate(self.assignment.order):
             client = self.clients[shard]
-            # Workers that start together begin with different shards.
-            client.assignment, client.asked_at = self.assignment, place - shards
-            # Each gets a turn even if all threads are busy: probes ask whether it is reached.
-            client.next_due, client.has_wakeup, client.is_exhausted = 0.0, True, False
+            # Make workers that start at the same time begin on different shards.
+            client.assignment, client.requested_at = self.assignment, position - shards
+            # Fetch from every shard even if all threads are busy: readiness probes depend on it.
+            client.next_due, client.has_wakeup, client.is_drained = 0.0, True, False
         self.active = self.clients[:shards]

@@ -1,4 +1,4 @@
-"""How does a worker wait for hints while its pump waits for other things?"""
+"""Listen for wake-up signals in the background while the dispatcher waits for other events."""
 
 from __future__ import annotations
 
@@ -9,43 +9,43 @@ from collections.abc import Callable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.worker.dispatch.shard_client import ShardClient
 
-PAUSE_AFTER_ERROR_SECONDS = 0.5
+ERROR_DELAY_SECONDS = 0.5
 
 
 class WakeupListener(threading.Thread):
-    """Waits for hints on one shard while the pump has nothing to do, on its own connection."""
+    """Waits for wake-up signals on one shard, using a dedicated connection."""
 
     def __init__(
         self,
         client: ShardClient,
-        on_hint: Callable[[ShardClient], None],
-        on_none: Callable[[], None],
+        on_wakeup: Callable[[ShardClient], None],
+        on_timeout: Callable[[], None],
     ) -> None:
         super().__init__(name=f"groupqueue-wakeup-{client.config.name}-{client.shard}", daemon=True)
-        self._source = client
-        self._on_hint = on_hint
-        self._wanted = threading.Semaphore(0)
-        self._on_none = on_none
+        self._client = client
+        self._on_wakeup = on_wakeup
+        self._requests = threading.Semaphore(0)
+        self._on_timeout = on_timeout
         self._seconds = 0.0
 
     def listen(self, seconds: float) -> None:
-        """Wait once, for at most that long; call `on_hint` if a hint comes, else `on_none`."""
+        """Start one wait of up to `seconds`. It ends by calling `on_wakeup` or `on_timeout`."""
         self._seconds = seconds
-        self._source.is_listening = True
-        self._wanted.release()
+        self._client.is_listening = True
+        self._requests.release()
 
     def run(self) -> None:
-        """Serve one wait after the other."""
+        """Perform each wait requested by `listen`."""
         while True:
-            self._wanted.acquire()
-            hinted = False
+            self._requests.acquire()
+            has_wakeup = False
             try:
-                hinted = self._source.wait_for_hint(self._seconds)
+                has_wakeup = self._client.wait_for_wakeup(self._seconds)
             except GroupQueueError:
-                # The pump's next turn meets the same error and reports it.
-                time.sleep(min(self._seconds, PAUSE_AFTER_ERROR_SECONDS))
-            self._source.is_listening = False
-            if hinted:
-                self._on_hint(self._source)
+                # The dispatcher's next fetch reports the error.
+                time.sleep(min(self._seconds, ERROR_DELAY_SECONDS))
+            self._client.is_listening = False
+            if has_wakeup:
+                self._on_wakeup(self._client)
             else:
-                self._on_none()
+                self._on_timeout()

@@ -1,8 +1,8 @@
-"""What does a delivery find in its context? What was set up for all, and nothing of another.
+"""Isolate context variables between handler calls.
 
-Language, time zone, the precision of decimals, and what tracing and logging note for later are all
-kept in context variables. So each call of a handler gets a copy of its thread's context, and each
-thread begins with that of the worker process as it was set up.
+The active language, time zone, decimal precision, and tracing and logging state are all stored in
+context variables. Each handler call gets a copy of its thread's context, and each thread starts
+with the context that the worker process had after startup.
 """
 
 from __future__ import annotations
@@ -18,36 +18,36 @@ from django.utils import timezone, translation
 
 
 def fresh_context(origin: Context | None = None) -> Context:
-    """Return a copy of a context, else of the current one, for one delivery."""
+    """Return a copy of `origin`, or of the current context, for one delivery."""
     context = copy_context() if origin is None else origin.copy()
-    context.run(_own_what_changes_in_place, context)
+    context.run(_copy_mutable_values, context)
     return context
 
 
-def note_set_up() -> None:
-    """Let the threads that handle messages begin with the context of this thread as it is now."""
-    _SetUp.latest = _SetUp()
+def capture_startup_context() -> None:
+    """Save the current context as the initial context of all handler threads."""
+    _StartupContext.latest = _StartupContext()
 
 
-def run_as_set_up(function: Callable[..., Any], *arguments: Any) -> None:
-    """Call a function that handles messages for as long as this thread lives."""
-    set_up = _SetUp.latest or _SetUp()
-    fresh_context(set_up.context).run(set_up.begin, function, *arguments)
+def run_in_startup_context(function: Callable[..., Any], *arguments: Any) -> None:
+    """Run a handler thread's main function in a copy of the startup context."""
+    startup = _StartupContext.latest or _StartupContext()
+    fresh_context(startup.context).run(startup.run, function, *arguments)
 
 
-class _SetUp:
-    """What was set up, in the thread that makes this, for all messages."""
+class _StartupContext:
+    """A snapshot of the current thread's context, language and time zone."""
 
-    latest: ClassVar[_SetUp | None] = None
+    latest: ClassVar[_StartupContext | None] = None
 
     def __init__(self) -> None:
         self.context = copy_context()
         self._language = translation.get_language()
         self._zone = timezone.get_current_timezone()
 
-    def begin(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Call a function with all of it; in a copy of the context, and in any thread."""
-        # asgiref, which keeps these for Django, shows them to the thread alone that has set them.
+    def run(self, function: Callable[..., Any], *arguments: Any) -> None:
+        """Activate the snapshot and call a function. Must run in a copy of `context`."""
+        # Django stores these in asgiref locals, which only the thread that set them can see.
         if translation.get_language() != self._language:
             if self._language is None:
                 translation.deactivate_all()
@@ -55,28 +55,27 @@ class _SetUp:
                 translation.activate(self._language)
         if timezone.get_current_timezone() != self._zone:
             timezone.activate(self._zone)
-        _keep_cache_clients()
+        _create_cache_clients()
         function(*arguments)
 
 
-def _keep_cache_clients() -> None:
-    """Give this thread a client of each cache, which all of its deliveries find.
+def _create_cache_clients() -> None:
+    """Create cache clients for all deliveries in this thread to share.
 
-    Django keeps them in context variables: each delivery would make, and connect, its own. They
-    connect when they are first used.
+    Django stores them in context variables, so each delivery would otherwise open its own
+    connections. The clients connect on first use.
     """
-    # A handler that uses a cache which cannot be made meets the same error.
+    # A misconfigured cache raises the same error when a handler uses it.
     with contextlib.suppress(Exception):
         for alias in caches:
             with contextlib.suppress(Exception):
                 caches[alias] = caches.create_connection(alias)
 
 
-def _own_what_changes_in_place(context: Context) -> None:
-    """Copy the values of a context that are changed without being set anew."""
+def _copy_mutable_values(context: Context) -> None:
     for variable, value in context.items():
         if isinstance(value, decimal.Context) or (
-            # So asgiref kept Django's language, time zone and caches until 3.9.1.
+            # Until 3.9.1, asgiref stored Django's language, time zone and caches in a shared dict.
             type(value) is dict and variable.name == "asgiref.local"
         ):
             variable.set(value.copy())

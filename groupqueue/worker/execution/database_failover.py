@@ -38,7 +38,7 @@ def record_error(error: BaseException) -> None:
 
 
 def watch_query(execute: Callable[..., Any], *arguments: Any) -> Any:
-    """Record the errors of queries, even those that a handler catches; an execute wrapper."""
+    """An execute wrapper that records query errors, even those that a handler catches."""
     try:
         return execute(*arguments)
     except Exception as error:
@@ -47,7 +47,7 @@ def watch_query(execute: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def should_reconnect() -> bool:
-    """Return whether there has been a read-only error since this thread last asked."""
+    """Return whether there has been a read-only error since this thread last checked."""
     generation = _generation
     if not generation or getattr(_thread, "generation", 0) == generation:
         return False

@@ -1,4 +1,4 @@
-"""Does each message find usable database connections, and leave none in a transaction?"""
+"""Keep database connections usable between messages, and detect transactions left open."""
 
 from __future__ import annotations
 
@@ -23,26 +23,25 @@ from groupqueue.worker.execution.manual_transactions import TransactionTracker
 
 log = logging.getLogger("groupqueue.worker")
 
-# For so long after PostgreSQL has answered a check, a look at the socket replaces the next ones.
+# For this long after a PostgreSQL health check, poll the socket instead of running another query.
 TRUSTED_SECONDS = 0.1
 _CAN_POLL = hasattr(select, "poll")  # not on Windows
 _middleware_may_commit = ContextVar("middleware_may_commit", default=False)
 
 
 def check_pooled_connections() -> None:
-    """Have Django's connection pools ask the server whether it still knows a connection before
-    they hand it out, whatever CONN_HEALTH_CHECKS says: a worker idles for hours."""
+    """Enable health checks on connection pools, because a worker can be idle for hours."""
     for alias in connections:
         settings = connections.settings[alias]
         if settings["OPTIONS"].get("pool") and not settings["CONN_HEALTH_CHECKS"]:
             settings["CONN_HEALTH_CHECKS"] = True
-            if _Use.has_begun:
-                _forget_pool(connections[alias])
+            if _Usage.has_connected:
+                _close_pool(connections[alias])
 
 
 def watch_connections() -> None:
     """Watch this process's connections for read-only errors and uncommitted writes."""
-    _Use.has_manual_commits = not all(
+    _Usage.has_manual_commits = not all(
         settings["AUTOCOMMIT"] for settings in connections.settings.values()
     )
     connection_created.connect(_install_wrappers)
@@ -52,10 +51,12 @@ def watch_connections() -> None:
 
 
 def clean_connections() -> None:
-    """Give the next message usable database connections: none that died, grew too old or
-    was left inside a transaction, nor the queries that DEBUG has noted. Never raises: what is
-    wrong, the next query tells."""
-    if not _Use.has_begun:
+    """Prepare this thread's database connections for the next message.
+
+    Close connections that are broken, obsolete or inside a transaction, and clear the DEBUG query
+    log. Database errors are only logged, because the next query will raise them.
+    """
+    if not _Usage.has_connected:
         return
     should_reconnect = database_failover.should_reconnect()
     for connection in connections.all(initialized_only=True):
@@ -63,24 +64,26 @@ def clean_connections() -> None:
         try:
             _clean(connection, should_reconnect=should_reconnect)
         except Error:
-            log.exception("a connection cannot be cleaned", extra={"action": "clean_up_failed"})
+            log.exception(
+                "Could not clean up a database connection", extra={"action": "clean_up_failed"}
+            )
 
 
-def refuse_open_transactions() -> None:
+def check_transactions() -> None:
     """Raise TransactionManagementError when the handler left a transaction open.
 
     With AUTOCOMMIT = False only uncommitted work counts, and pending commit hooks are run.
     """
-    if not _Use.has_begun:
+    if not _Usage.has_connected:
         return
     for connection in connections.all(initialized_only=True):
         if _is_left_open(connection):
             connection.needs_rollback = True  # A middleware's atomic() must not commit it.
             raise TransactionManagementError(
-                f"the handler left a transaction of database {connection.alias!r} open, or a"
-                " middleware opened one around it; what it wrote is rolled back"
+                "the handler or a middleware left a transaction open on database"
+                f" {connection.alias!r}; its writes will be rolled back"
             )
-        if tracker := _tracker(connection):
+        if tracker := _get_tracker(connection):
             tracker.awaits_commit = tracker.has_uncommitted_work()
             if not tracker.awaits_commit:
                 tracker.run_commit_hooks()
@@ -90,7 +93,7 @@ def refuse_open_transactions() -> None:
 
 def with_commit_check(middleware: Sequence[Any]) -> Sequence[Any]:
     """Let a project's middleware commit for the handler if a database has AUTOCOMMIT = False."""
-    if _Use.has_manual_commits:
+    if _Usage.has_manual_commits:
         for index, instance in enumerate(middleware):
             # Integrations never commit, and should see the failure.
             is_integration = type(instance).__module__.startswith("groupqueue.integrations.")
@@ -100,11 +103,11 @@ def with_commit_check(middleware: Sequence[Any]) -> Sequence[Any]:
 
 
 aclean_connections = sync_to_async(clean_connections)
-arefuse_open_transactions = sync_to_async(refuse_open_transactions)
+acheck_transactions = sync_to_async(check_transactions)
 
 
 class _CommitCheck:
-    """A middleware that fails the attempt unless those inside it commit what the handler left."""
+    """A middleware that fails the attempt unless an inner one commits the handler's work."""
 
     required = True
     uses_database = True
@@ -114,7 +117,7 @@ class _CommitCheck:
         _middleware_may_commit.set(True)  # Each call has its own context.
         yield
         for connection in connections.all(initialized_only=True):
-            if call.done and (tracker := _tracker(connection)) and tracker.awaits_commit:
+            if call.done and (tracker := _get_tracker(connection)) and tracker.awaits_commit:
                 raise call.error or _uncommitted_error(connection)
 
 
@@ -125,18 +128,18 @@ def _uncommitted_error(connection: BaseDatabaseWrapper) -> TransactionManagement
     )
 
 
-class _Use:
-    """Whether any database was used in this process: else there is nothing to look after."""
+class _Usage:
+    """Process-wide flags that let workers skip the checks if no database is used."""
 
-    has_begun = False
+    has_connected = False
     has_manual_commits = False
 
 
-def _note_use(**_: object) -> None:
-    _Use.has_begun = True
+def _record_connection(**_: object) -> None:
+    _Usage.has_connected = True
 
 
-connection_created.connect(_note_use)
+connection_created.connect(_record_connection)
 
 
 def _install_wrappers(connection: BaseDatabaseWrapper, **_: object) -> None:
@@ -148,8 +151,12 @@ def _install_wrappers(connection: BaseDatabaseWrapper, **_: object) -> None:
             wrappers.insert(0, TransactionTracker(connection))
 
 
-def _tracker(connection: BaseDatabaseWrapper) -> TransactionTracker | None:
-    return None if connection.settings_dict["AUTOCOMMIT"] else TransactionTracker.of(connection)
+def _get_tracker(connection: BaseDatabaseWrapper) -> TransactionTracker | None:
+    return (
+        None
+        if connection.settings_dict["AUTOCOMMIT"]
+        else TransactionTracker.for_connection(connection)
+    )
 
 
 def _is_left_open(connection: BaseDatabaseWrapper) -> bool:
@@ -161,7 +168,7 @@ def _is_left_open(connection: BaseDatabaseWrapper) -> bool:
 
 def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
     is_left_open = _is_left_open(connection)
-    if tracker := _tracker(connection):
+    if tracker := _get_tracker(connection):
         is_left_open |= tracker.has_written or bool(connection.run_on_commit)
     if should_reconnect:
         database_failover.discard(connection)
@@ -180,17 +187,20 @@ def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
         except Error:
             connection.close()
             return
-    # A worker idles for hours: whether the server still knows a connection that was kept is
-    # asked before its next use, whatever CONN_HEALTH_CHECKS says.
-    if connection.vendor == "postgresql" and not isinstance(connection.is_usable, _QuickCheck):
-        connection.is_usable = _QuickCheck(connection)  # type: ignore[method-assign]
+    # A worker can be idle for hours, so check a persistent connection before its next use
+    # regardless of CONN_HEALTH_CHECKS.
+    if connection.vendor == "postgresql" and not isinstance(connection.is_usable, _FastHealthCheck):
+        connection.is_usable = _FastHealthCheck(connection)  # type: ignore[method-assign]
     connection.health_check_enabled = True
     connection.close_if_unusable_or_obsolete()
 
 
-class _QuickCheck:
-    """Stands in for `is_usable` of a PostgreSQL connection, whose query would add a sixth to the
-    cost of a short transaction. A server that ends a session makes its socket readable."""
+class _FastHealthCheck:
+    """A cheaper `is_usable` for PostgreSQL connections.
+
+    Django's query adds a sixth to the cost of a short transaction. Polling works because the socket
+    becomes readable when the server closes the session.
+    """
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
@@ -199,7 +209,7 @@ class _QuickCheck:
 
     def __call__(self) -> bool:
         now = time.monotonic()
-        if self._may_trust and now < self._trusted_until and self._is_quiet():
+        if self._may_trust and now < self._trusted_until and self._is_idle():
             return True
         session = self._connection.connection
         # Without autocommit the query would open a transaction, in which set_autocommit() fails.
@@ -212,8 +222,8 @@ class _QuickCheck:
         self._trusted_until = now + TRUSTED_SECONDS if is_usable else 0.0
         return is_usable
 
-    def _is_quiet(self) -> bool:
-        """Say whether the session has had no error, is idle, and has nothing to read."""
+    def _is_idle(self) -> bool:
+        """Return whether the session is idle, with no errors and no data to read."""
         session = self._connection.connection
         if session is None or self._connection.errors_occurred or session.info.transaction_status:
             return False
@@ -222,27 +232,27 @@ class _QuickCheck:
         return not events.poll(0)
 
 
-def _forget_pool(connection: BaseDatabaseWrapper) -> None:
-    """Close the pool that may have been made while Django was set up; the next use makes one."""
+def _close_pool(connection: BaseDatabaseWrapper) -> None:
+    """Close any pool created during Django setup. It is recreated on next use."""
     connection.close()
     if close_pool := getattr(connection, "close_pool", None):
-        with contextlib.suppress(ImproperlyConfigured):  # the first query tells
+        with contextlib.suppress(ImproperlyConfigured):  # The first query will raise it.
             close_pool()
 
 
 def _end_transaction(connection: BaseDatabaseWrapper) -> None:
     log.warning(
-        "a handler left a transaction open; it is rolled back",
+        "A handler left a transaction open; rolling it back",
         extra={"action": "transaction_left_open", "database": connection.alias},
     )
     try:
         connection.close()
     finally:
-        # A wrapper that is closed inside a transaction refuses to connect again.
+        # A connection that was closed inside an atomic block can't reconnect.
         del connections[connection.alias]
 
 
-# What was connected to before this module was there to hear of it.
-_Use.has_begun = any(
+# Account for connections that were opened before this module was imported.
+_Usage.has_connected = any(
     connection.connection is not None for connection in connections.all(initialized_only=True)
 )

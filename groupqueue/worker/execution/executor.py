@@ -1,4 +1,4 @@
-"""How is a leased message handled?"""
+"""Decode leased messages, call their handlers and record the outcome."""
 
 from __future__ import annotations
 
@@ -24,60 +24,62 @@ from groupqueue.middleware import partition_key
 from groupqueue.worker.execution import failures
 from groupqueue.worker.execution.contexts import fresh_context
 from groupqueue.worker.execution.databases import (
+    acheck_transactions,
     aclean_connections,
-    arefuse_open_transactions,
+    check_transactions,
     clean_connections,
-    refuse_open_transactions,
 )
-from groupqueue.worker.execution.failures import exhausted, note_failure
+from groupqueue.worker.execution.failures import exhausted_settlement, record_failure
 from groupqueue.worker.execution.middleware import get_middleware_stack
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.os_signals import restore_reactions
+from groupqueue.worker.os_signals import restore_signal_handlers
 
 log = logging.getLogger("groupqueue.worker")
 
-# A lease of several messages is settled after this time, and what it has left handed back:
-# a crash repeats no more than was handled meanwhile.
-LONGEST_RUN_SECONDS = 1.0
+# A multi-message lease is settled after this long and its remaining messages are released. This
+# limits how much work a crash repeats.
+MAX_RUN_SECONDS = 1.0
 
 
 def prepare(in_flight: InFlight) -> bool:
-    """Find deliveries and handler; False when the lease is settled without being handled."""
+    """Decode the message and find its handler. Return False if it must be settled unhandled."""
     lease, config = in_flight.lease, in_flight.queue
     try:
         content = config.codec.decode(lease.payload)
     except CorruptMessage as error:
         in_flight.error = error
-        in_flight.settlement = exhausted(lease, config.policy, "corrupt", str(error))
+        in_flight.settlement = exhausted_settlement(lease, config.policy, "corrupt", str(error))
         return False
-    except Exception as error:  # a codec of the project's own may raise anything
+    except Exception as error:  # A custom codec can raise anything.
         in_flight.error = error
-        in_flight.settlement = exhausted(lease, config.policy, "codec", format_error(error))
+        in_flight.settlement = exhausted_settlement(
+            lease, config.policy, "codec", format_error(error)
+        )
         return False
     in_flight.deliveries.append(Delivery(lease, content, config.name))
     in_flight.handler = get_handler(content.topic)
     if in_flight.handler is None:
-        pause_seconds = failures.pause_seconds(content.topic, lease.group, config.name)
-        in_flight.settlement = Settlement.unhandled(lease, pause_seconds, content.topic)
+        delay_seconds = failures.record_unknown_topic(content.topic, lease.group, config.name)
+        in_flight.settlement = Settlement.unhandled(lease, delay_seconds, content.topic)
         return False
     policy = in_flight.handler.policy_for(config.policy)
     if policy.is_poison(lease.crashes):
         error_text = (
-            f"{lease.crashes} workers died, fell silent or ran out of time while handling"
+            f"{lease.crashes} workers crashed, stopped responding or timed out while handling"
             " this message"
         )
-        settlement = exhausted(lease, policy, "poison", error_text)
+        settlement = exhausted_settlement(lease, policy, "poison", error_text)
         in_flight.settlement = settlement.with_details(content.topic)
         return False
     if in_flight.handler.read_payload and (
-        text := misfit(in_flight.handler, in_flight.deliveries[0])
+        payload_error := validate_payload(in_flight.handler, in_flight.deliveries[0])
     ):
-        settlement = exhausted(lease, policy, "payload", text)
+        settlement = exhausted_settlement(lease, policy, "payload", payload_error)
         in_flight.settlement = settlement.with_details(content.topic)
         return False
     in_flight.is_suspect = lease.crashes > 0 and policy.is_poison(lease.crashes + 1)
     if policy.is_poison(1):
-        # A crash counts at the head, which might not have caused it: this one must go alone.
+        # A crash is blamed on the head, so it must be the only message handled under this lease.
         in_flight.handles_all = False
     elif in_flight.handler.batch is not None:
         _fill_batch(in_flight, in_flight.handler, in_flight.handler.batch)
@@ -85,62 +87,67 @@ def prepare(in_flight: InFlight) -> bool:
 
 
 def advance(in_flight: InFlight) -> bool:
-    """Take the next messages of a lease of several, if all has gone well so far.
+    """Move to the next messages of a lease after a successful call. Return False to stop.
 
-    What is not taken is handed back with the settlement, as if never delivered.
+    Any remaining messages are released on settlement, as if they had never been delivered.
     """
-    if not (in_flight.handles_all and in_flight.has_gone_well):
+    if not (in_flight.handles_all and in_flight.has_succeeded):
         return False
     now = time.monotonic()
-    is_over = now >= in_flight.expires_at or (
+    is_out_of_time = now >= in_flight.expires_at or (
         in_flight.run_until is not None and now >= in_flight.run_until
     )
-    if is_over or in_flight.is_lost or in_flight.is_stopping():
+    if is_out_of_time or in_flight.is_lost or in_flight.is_stopping():
         return False
-    following = _following(in_flight)
-    found = get_handler(following.topic) if following else None
-    former = in_flight.handler
-    if following is None or found is None or former is None or found.is_async != former.is_async:
+    next_delivery = _next_delivery(in_flight)
+    next_handler = get_handler(next_delivery.topic) if next_delivery else None
+    previous_handler = in_flight.handler
+    if (
+        next_delivery is None
+        or next_handler is None
+        or previous_handler is None
+        or next_handler.is_async != previous_handler.is_async
+    ):
         return False
-    if found.read_payload and misfit(found, following):
-        return False  # That is told once it is the head.
-    in_flight.started_at = None  # first: the time of the former call is nothing to the new handler
-    in_flight.handler = found
-    in_flight.deliveries.append(following)
-    if found.batch is not None:
-        _fill_batch(in_flight, found, found.batch)
+    if next_handler.read_payload and validate_payload(next_handler, next_delivery):
+        return False  # The error is reported when the message becomes the head.
+    in_flight.started_at = None  # Reset first, so the new handler's timeout doesn't use it.
+    in_flight.handler = next_handler
+    in_flight.deliveries.append(next_delivery)
+    if next_handler.batch is not None:
+        _fill_batch(in_flight, next_handler, next_handler.batch)
     if in_flight.is_lost:
-        # The lease keeper found out meanwhile, and has told those that were there.
+        # The lease was lost in the meantime, and the renewer only marked the earlier deliveries.
         for delivery in in_flight.current_batch:
             delivery.mark_lost()
     in_flight.settlement = None
     return True
 
 
-def _fill_batch(in_flight: InFlight, handler: Handler[Any], most: int) -> None:
-    """Let a batch handler take the messages of its topic and partition that follow."""
+def _fill_batch(in_flight: InFlight, handler: Handler[Any], max_size: int) -> None:
+    """Extend a batch with consecutive messages of the same topic and partition."""
     middleware = in_flight.queue.middleware
     partition = partition_key(middleware, in_flight.deliveries[-1].headers)
-    while len(in_flight.deliveries) - in_flight.done < most:
-        following = _following(in_flight)
-        if following is None or following.topic != handler.topic:
+    while len(in_flight.deliveries) - in_flight.done < max_size:
+        next_delivery = _next_delivery(in_flight)
+        if next_delivery is None or next_delivery.topic != handler.topic:
             return
-        if partition and partition_key(middleware, following.headers) != partition:
+        if partition and partition_key(middleware, next_delivery.headers) != partition:
             return
-        if handler.read_payload and misfit(handler, following):
+        if handler.read_payload and validate_payload(handler, next_delivery):
             return
-        in_flight.deliveries.append(following)
+        in_flight.deliveries.append(next_delivery)
 
 
-def _following(in_flight: InFlight) -> Delivery | None:
-    """Return the next message of the lease, if it has one more.
+def _next_delivery(in_flight: InFlight) -> Delivery | None:
+    """Return the next message of the lease, or None if there is none or it can't be decoded.
 
-    None for bytes that are no message: that is told once they are the head.
+    A decoding error is reported when the message becomes the head.
     """
-    place = len(in_flight.deliveries) - 1
-    if place >= len(in_flight.lease.rest):
+    index = len(in_flight.deliveries) - 1
+    if index >= len(in_flight.lease.rest):
         return None
-    leased = in_flight.lease.rest[place]
+    leased = in_flight.lease.rest[index]
     try:
         content = in_flight.queue.codec.decode(leased.payload)
     except Exception:
@@ -149,24 +156,23 @@ def _following(in_flight: InFlight) -> Delivery | None:
 
 
 def handle(in_flight: InFlight) -> None:
-    """Call sync handlers, each in a context of its own, between clean-ups of the thread's database
-    connections and signals.
+    """Run the sync handlers for a lease, each call in a fresh context.
 
-    A handler that leaves a transaction open has failed: what it wrote is rolled back.
+    Database connections and signal handlers are reset after each call. A handler that leaves a
+    transaction open fails, and its writes are rolled back.
     """
     clean_connections()
-    goes_on = True
-    while goes_on:
+    should_continue = True
+    while should_continue:
         fresh_context().run(_handle_next, in_flight)
-        restore_reactions()
+        restore_signal_handlers()
         clean_connections()
-        goes_on = advance(in_flight)
+        should_continue = advance(in_flight)
 
 
 def _handle_next(in_flight: InFlight) -> None:
-    if (
-        stack := get_middleware_stack(in_flight)
-    ) is None:  # a null context costs as much as a quick call
+    # Avoid nullcontext(), which costs as much as a fast handler.
+    if (stack := get_middleware_stack(in_flight)) is None:
         _call_next(in_flight, None)
     else:
         with stack as middleware_error:
@@ -175,51 +181,51 @@ def _handle_next(in_flight: InFlight) -> None:
 
 def _call_next(in_flight: InFlight, middleware_error: BaseException | None) -> None:
     try:
-        call(in_flight, middleware_error, check=refuse_open_transactions)
+        call(in_flight, middleware_error, check=check_transactions)
     except BaseException as error:
-        _tell_failed(in_flight, error, refuse_open_transactions)
+        _report_failure(in_flight, error, check_transactions)
 
 
 async def handle_async(in_flight: InFlight) -> bool:
-    """Await an async handler between clean-ups of the database connections.
+    """Await an async handler, cleaning up database connections before and after.
 
-    Returns whether the lease goes on: then this is to be awaited again, in another context.
+    Return True if the lease has more messages. The caller must then call again in a fresh context.
     """
-    if in_flight.run_until is None:  # else they were cleaned after the call before this one
+    if in_flight.run_until is None:  # Otherwise they were cleaned up after the previous call.
         await aclean_connections()
     async with get_middleware_stack(in_flight) or contextlib.nullcontext() as middleware_error:
         try:
-            await call_async(in_flight, middleware_error, check=arefuse_open_transactions)
+            await call_async(in_flight, middleware_error, check=acheck_transactions)
         except BaseException as error:
-            await _atell_failed(in_flight, error, arefuse_open_transactions)
+            await _areport_failure(in_flight, error, acheck_transactions)
     await aclean_connections()
     return advance(in_flight)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     pass
 
 
-async def _nothing_async() -> None:
+async def _anoop() -> None:
     pass
 
 
-# `handle` goes on whatever a handler raises, as a worker must; `call` lets through what
-# ends a program, such as KeyboardInterrupt. It wants `surroundings` around it.
+# `handle` catches everything, as a worker must, whereas `call` propagates exceptions such as
+# KeyboardInterrupt. Callers must wrap `call` in `get_middleware_stack`.
 
 
 def call(
     in_flight: InFlight,
     middleware_error: BaseException | None = None,
     *,
-    check: Callable[[], None] = _nothing,
+    check: Callable[[], None] = _noop,
 ) -> None:
-    """Call a sync handler and note how the delivery ended.
+    """Call a sync handler and record the outcome.
 
     With a `middleware_error`, the attempt fails with that error and the handler is not called.
-    `check` may raise once the handler is over: then it has failed, and has acknowledged nothing.
+    `check` runs after the handler. If it raises, the attempt fails and nothing is acknowledged.
     """
-    handler, argument = _begun(in_flight)
+    handler, argument = _start_call(in_flight)
     try:
         if middleware_error is not None:
             raise middleware_error
@@ -227,26 +233,26 @@ def call(
             for delivery in in_flight.current_batch:
                 signals.send(signals.message_started, handler, delivery=delivery)
         try:
-            _caller(in_flight, handler)(argument)
+            _get_callable(in_flight, handler)(argument)
         finally:
             if os.getpid() != in_flight.pid:
-                leave_fork(sys.exception())
+                exit_fork(sys.exception())
         check()
     except (Exception, SystemExit) as error:
-        _tell_failed(in_flight, error, check)
+        _report_failure(in_flight, error, check)
     else:
-        for facts in _returned(in_flight):
-            signals.send(signals.message_succeeded, handler, **facts)
+        for arguments in _record_return(in_flight):
+            signals.send(signals.message_succeeded, handler, **arguments)
 
 
 async def call_async(
     in_flight: InFlight,
     middleware_error: BaseException | None = None,
     *,
-    check: Callable[[], Awaitable[None]] = _nothing_async,
+    check: Callable[[], Awaitable[None]] = _anoop,
 ) -> None:
-    """Await an async handler and note how the delivery ended; see `call`."""
-    handler, argument = _begun(in_flight)
+    """Await an async handler and record the outcome. See `call`."""
+    handler, argument = _start_call(in_flight)
     try:
         if middleware_error is not None:
             raise middleware_error
@@ -254,23 +260,23 @@ async def call_async(
             for delivery in in_flight.current_batch:
                 await signals.asend(signals.message_started, handler, delivery=delivery)
         try:
-            await _caller(in_flight, handler)(argument)
+            await _get_callable(in_flight, handler)(argument)
         finally:
             if os.getpid() != in_flight.pid:
-                leave_fork(sys.exception())
+                exit_fork(sys.exception())
         await check()
     except (Exception, SystemExit, asyncio.CancelledError) as error:
-        await _atell_failed(in_flight, error, check)
+        await _areport_failure(in_flight, error, check)
     else:
-        for facts in _returned(in_flight):
-            await signals.asend(signals.message_succeeded, handler, **facts)
+        for arguments in _record_return(in_flight):
+            await signals.asend(signals.message_succeeded, handler, **arguments)
 
 
-def _caller(in_flight: InFlight, handler: Handler[Any]) -> Callable[[Any], Any]:
-    """Return what calls a handler: itself, unless messages are to have their effect once."""
+def _get_callable(in_flight: InFlight, handler: Handler[Any]) -> Callable[[Any], Any]:
+    """Return the handler, wrapped in the inbox check if it has `once` set."""
     if not handler.once:
         return handler
-    from groupqueue.outbox.exactly_once import acall_once, call_once  # noqa: PLC0415 - its app has tables
+    from groupqueue.outbox.exactly_once import acall_once, call_once  # noqa: PLC0415 - optional app with models
 
     return functools.partial(
         acall_once if handler.is_async else call_once,
@@ -280,10 +286,10 @@ def _caller(in_flight: InFlight, handler: Handler[Any]) -> Callable[[Any], Any]:
     )
 
 
-def leave_fork(error: BaseException | None) -> NoReturn:
-    """End a forked process as the interpreter would, but for what belongs to its parent.
+def exit_fork(error: BaseException | None) -> NoReturn:
+    """Exit a process forked by a handler, without running the parent's cleanup.
 
-    A fork that returned from the handler would settle and claim under the worker's name.
+    If the fork returned from the handler, it would settle and claim under the worker's id.
     """
     code: object = 0
     if isinstance(error, SystemExit):
@@ -300,91 +306,91 @@ def leave_fork(error: BaseException | None) -> NoReturn:
     os._exit(code)
 
 
-def _begun(in_flight: InFlight) -> tuple[Handler[Any], Any]:
-    """Note that a handler is about to be called; return it and what to call it with."""
+def _start_call(in_flight: InFlight) -> tuple[Handler[Any], Any]:
+    """Record the start time, and return the handler and its argument."""
     handler = in_flight.handler
     if handler is None:
-        raise RuntimeError("a message is handled only after prepare() said so")
+        raise RuntimeError("prepare() must succeed before a message is handled")
     in_flight.started_at = time.monotonic()
     if in_flight.run_until is None:
-        in_flight.run_until = in_flight.started_at + LONGEST_RUN_SECONDS
+        in_flight.run_until = in_flight.started_at + MAX_RUN_SECONDS
     return handler, in_flight.deliveries[
         in_flight.done
     ] if handler.batch is None else in_flight.current_batch
 
 
-def _returned(in_flight: InFlight) -> Sequence[dict[str, Any]]:
+def _record_return(in_flight: InFlight) -> Sequence[dict[str, Any]]:
     """Record that the handler returned; return the arguments for message_succeeded."""
     if not in_flight.is_lost:
-        return _finished(in_flight, len(in_flight.deliveries) - in_flight.done)
+        return _mark_done(in_flight, len(in_flight.deliveries) - in_flight.done)
     # The handler may have stopped early on `lease_lost`. Redis can still hold the lease, for
     # example if only the reply to a renewal was lost, and would then accept an ack.
-    facts = _acknowledged(in_flight)
+    arguments = _mark_acknowledged(in_flight)
     if in_flight.current_batch:
         in_flight.settlement = Settlement.release(in_flight.lease, done=in_flight.done)
-    return facts
+    return arguments
 
 
-def _finished(in_flight: InFlight, count: int) -> Sequence[dict[str, Any]]:
-    """Note the first ones at hand as finished; return what to tell of each, if anybody asks."""
+def _mark_done(in_flight: InFlight, count: int) -> Sequence[dict[str, Any]]:
+    """Mark `count` messages as done. Return signal arguments if there are receivers."""
     finished = in_flight.current_batch[:count] if signals.message_succeeded.receivers else ()
     in_flight.done += count
-    in_flight.has_gone_well = True
+    in_flight.has_succeeded = True
     now = time.monotonic()
     seconds = now - (in_flight.started_at or now)
     if in_flight.handler:
-        ended = in_flight.metrics.handled[in_flight.handler.topic]
-        ended.append(seconds)
+        durations = in_flight.metrics.handled[in_flight.handler.topic]
+        durations.append(seconds)
         if count > 1:
-            ended.extend([seconds] * (count - 1))
+            durations.extend([seconds] * (count - 1))
     if not finished:
         return ()
     return [{"delivery": delivery, "duration_seconds": seconds} for delivery in finished]
 
 
-def _tell_failed(in_flight: InFlight, error: BaseException, check: Callable[[], None]) -> None:
-    """Note and tell what a handler's error means for the messages that it was called with."""
+def _report_failure(in_flight: InFlight, error: BaseException, check: Callable[[], None]) -> None:
+    """Record a handler's error and send the signals for the affected messages."""
     handler = in_flight.handler
     with contextlib.suppress(Exception):
         check()
-        for facts in _acknowledged(in_flight):
-            signals.send(signals.message_succeeded, handler, **facts)
-    failure = note_failure(in_flight, error)
+        for arguments in _mark_acknowledged(in_flight):
+            signals.send(signals.message_succeeded, handler, **arguments)
+    failure = record_failure(in_flight, error)
     if failure is not None:
         signals.send(signals.message_failed, handler, **failure)
 
 
-async def _atell_failed(
+async def _areport_failure(
     in_flight: InFlight, error: BaseException, check: Callable[[], Awaitable[None]]
 ) -> None:
     handler = in_flight.handler
     with contextlib.suppress(Exception):
         await check()
-        for facts in _acknowledged(in_flight):
-            await signals.asend(signals.message_succeeded, handler, **facts)
-    failure = note_failure(in_flight, error)
+        for arguments in _mark_acknowledged(in_flight):
+            await signals.asend(signals.message_succeeded, handler, **arguments)
+    failure = record_failure(in_flight, error)
     if failure is not None:
         await signals.asend(signals.message_failed, handler, **failure)
 
 
-def _acknowledged(in_flight: InFlight) -> Sequence[dict[str, Any]]:
-    """Note as finished what a batch handler acknowledged before it raised an error."""
+def _mark_acknowledged(in_flight: InFlight) -> Sequence[dict[str, Any]]:
+    """Mark the messages that an unfinished batch handler acknowledged as done."""
     count = in_flight.acknowledged - in_flight.done
     if not count or in_flight.settlement is not None:
         return []
-    facts = _finished(in_flight, count)
+    arguments = _mark_done(in_flight, count)
     if in_flight.current_batch:
-        in_flight.settlement = None  # that of the first one which is not acknowledged is to come
-    return facts
+        in_flight.settlement = None  # The first unacknowledged message decides the settlement.
+    return arguments
 
 
 # Typed payloads ---------------------------------------------------------------------------
 
 
-def misfit(handler: Handler[Any], delivery: Delivery) -> str:
-    """Give a delivery's payload the handler's type; return what does not fit, or an empty text.
+def validate_payload(handler: Handler[Any], delivery: Delivery) -> str:
+    """Convert a payload to the handler's declared type. Return an error message, or "".
 
-    For a handler with `read_payload`; callers look first, as most handlers have none.
+    Callers check `read_payload` first, because most handlers don't declare a type.
     """
     read = handler.read_payload
     try:

@@ -1,4 +1,4 @@
-"""What becomes of a message whose handler raised an error, or that cannot be handled?"""
+"""Decide how to settle a message that failed or has no handler."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from groupqueue.worker.in_flight import InFlight
 
 log = logging.getLogger("groupqueue.worker")
 
-MOST_FRAMES = 20
+MAX_TRACEBACK_FRAMES = 20
 
-SHORTEST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 5.0, 300.0
-REMIND_SECONDS = 60.0
-MOST_TOPICS = 1000
+MIN_PARK_SECONDS, MAX_PARK_SECONDS = 5.0, 300.0
+LOG_INTERVAL_SECONDS = 60.0
+MAX_UNKNOWN_TOPICS = 1000
 
 
-def exhausted(
+def exhausted_settlement(
     lease: Lease, policy: RetryPolicy, reason: str, error_text: str, *, done: int = 0
 ) -> Settlement:
-    """Return what the policy has in store for a message that is not tried again."""
+    """Return the settlement that the policy specifies for an exhausted message."""
     if policy.on_exhausted == "dead_letter":
         return Settlement.dead(lease, reason, error_text, done=done)
     if policy.on_exhausted == "dead_letter_group":
@@ -39,22 +39,22 @@ def exhausted(
     return Settlement.halt(lease, reason, error_text, done=done)
 
 
-def _prepared(in_flight: InFlight) -> tuple[Handler[Any], Delivery]:
+def _get_handler_and_delivery(in_flight: InFlight) -> tuple[Handler[Any], Delivery]:
     if in_flight.handler is None or in_flight.delivery is None:
-        raise RuntimeError("a message is handled only after prepare() said so")
+        raise RuntimeError("prepare() must succeed before a message is handled")
     return in_flight.handler, in_flight.delivery
 
 
-def note_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] | None:
-    """Note what becomes of the message whose handler raised; return what to tell of it.
+def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] | None:
+    """Set the settlement for a failed message and return the arguments for message_failed.
 
-    None when there is nothing to tell: it is to be snoozed, or how it ended is settled.
+    Return None if the message was snoozed or already has a settlement.
     """
-    handler, delivery = _prepared(in_flight)
+    handler, delivery = _get_handler_and_delivery(in_flight)
     database_failover.record_error(error)  # COMMIT and COPY bypass execute wrappers.
     if in_flight.settlement is not None:
         log.error(
-            "an error was raised after a message had been handled; it changes nothing",
+            "Ignoring an error raised after the message was handled",
             exc_info=error,
             extra={"action": "failed_when_done", "group": delivery.group, "topic": delivery.topic},
         )
@@ -68,15 +68,15 @@ def note_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] | 
     now = time.monotonic()
     policy = handler.policy_after(error, in_flight.queue.policy)
     is_outage = policy.is_outage(error)
-    reason, retry_seconds = _judged(in_flight, delivery.lease, error, policy, now)
+    reason, retry_seconds = _decide_retry(in_flight, delivery.lease, error, policy, now)
     text, done = format_error(error), in_flight.done
     if retry_seconds is None:
-        settlement = exhausted(in_flight.lease, policy, reason, text, done=done)
+        settlement = exhausted_settlement(in_flight.lease, policy, reason, text, done=done)
     else:
         settlement = Settlement.retry(
             in_flight.lease, retry_seconds, text, done=done, is_outage=is_outage
         )
-    in_flight.settlement = settlement.with_details(delivery.topic, _traceback_of(error))
+    in_flight.settlement = settlement.with_details(delivery.topic, _format_traceback(error))
     seconds = now - (in_flight.started_at or now)
     in_flight.metrics.failed[handler.topic].append(seconds)
     return {
@@ -87,84 +87,86 @@ def note_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] | 
     }
 
 
-def _judged(
+def _decide_retry(
     in_flight: InFlight, lease: Lease, error: BaseException, policy: RetryPolicy, now: float
 ) -> tuple[str, float | None]:
-    """Return the seconds until the next attempt, or None and why the message is given up."""
+    """Return `("", delay_seconds)` to retry, or `(reason, None)` if the message is exhausted."""
     if isinstance(error, Reject):
         return error.reason, None
     is_outage = policy.is_outage(error)
-    # Trouble outside and all other errors are counted apart.
+    # Transient errors are counted separately from other failures.
     failures = 1 + (lease.outages if is_outage else lease.failures - lease.outages)
     if not is_outage and policy.is_exhausted(failures):
         return "max_attempts", None
-    left = policy.block_left_seconds(_seconds_since(lease.failing_since_ms, in_flight, now))
-    if left <= 0:
+    remaining = policy.block_left_seconds(_seconds_since(lease.failing_since_ms, in_flight, now))
+    if remaining <= 0:
         return "max_block", None
     if is_outage:
-        lasted = _seconds_since(lease.outage_since_ms, in_flight, now)
-        left = min(left, policy.outage_left_seconds(lasted))
-        if left <= 0:
+        elapsed = _seconds_since(lease.outage_since_ms, in_flight, now)
+        remaining = min(remaining, policy.outage_left_seconds(elapsed))
+        if remaining <= 0:
             return "outage", None
     if isinstance(error, Retry) and error.delay_seconds is not None:
-        return "", min(error.delay_seconds, left)
-    # Jitter spreads retries out; it is no secret.
-    return "", min(policy.backoff_seconds(failures, random.random()), left)  # noqa: S311
+        return "", min(error.delay_seconds, remaining)
+    # Jitter doesn't need cryptographic randomness.
+    return "", min(policy.backoff_seconds(failures, random.random()), remaining)  # noqa: S311
 
 
 def _seconds_since(failed_ms: int, in_flight: InFlight, now: float) -> float:
-    """Return how long ago a failure was, by the server's clock; 0 for none."""
+    """Return the time since a failure by the server's clock, or 0 if there was none."""
     if not failed_ms:
         return 0.0
-    # A token is the server's clock in µs when the lease was given, or a little later.
+    # A token is the server time of the claim in microseconds, or slightly later.
     until_claimed = in_flight.lease.token / 1_000_000 - failed_ms / 1000
     return max(0.0, until_claimed) + now - (in_flight.started_at or now)
 
 
-def _traceback_of(error: BaseException) -> str:
-    """Return where an error was raised: the handler's own frames are the last ones."""
+def _format_traceback(error: BaseException) -> str:
+    """Format the innermost frames of a traceback, which include the handler's."""
     try:
-        return "".join(traceback.format_exception(error, limit=-MOST_FRAMES))
-    except Exception:  # as in `format_error`
-        return "".join(traceback.format_tb(error.__traceback__, limit=-MOST_FRAMES))
+        return "".join(traceback.format_exception(error, limit=-MAX_TRACEBACK_FRAMES))
+    except Exception:  # Formatting a custom exception can itself fail.
+        return "".join(traceback.format_tb(error.__traceback__, limit=-MAX_TRACEBACK_FRAMES))
 
 
 # Topics without a handler -----------------------------------------------------------------
 #
-# A worker that knows the topic lets the group go on when it starts, and with each heartbeat; see
-# `Heartbeats`. So the pause may grow: it only keeps the other workers from looking too often.
+# A worker that has the handler unparks the group at startup and on each heartbeat (see
+# `HeartbeatSender`). The delay can therefore grow: it only limits how often other workers retry.
 
 
 @dataclass(slots=True)
-class _Topic:
+class _UnknownTopic:
     since: float
-    remind_at: float = 0.0
-    untold: int = 0
-    """How many deliveries no line of the log has told of."""
+    next_log_at: float = 0.0
+    unlogged: int = 0
+    """The number of deliveries since the last log record."""
 
 
-_topics: dict[str, _Topic] = {}
+_unknown_topics: dict[str, _UnknownTopic] = {}
 
 
-def pause_seconds(topic: str, group: str, queue: str) -> float:
-    """Return how long the group waits, as long again as the topic has been unknown; log it now and
-    then."""
+def record_unknown_topic(topic: str, group: str, queue: str) -> float:
+    """Log an unknown topic periodically, and return the seconds to park its group for.
+
+    The delay is proportional to how long the topic has been unknown.
+    """
     now = time.monotonic()
-    # Ids in topics, by mistake, must not fill the memory: the last place is for all further ones.
-    name = topic if topic in _topics or len(_topics) < MOST_TOPICS else ""
-    known = _topics.setdefault(name, _Topic(since=now))
-    known.untold += 1
-    pause = min(max(now - known.since, SHORTEST_PAUSE_SECONDS), LONGEST_PAUSE_SECONDS)
-    if now >= known.remind_at:
+    # Bound memory use in case topics contain ids by mistake. Extra topics share one entry.
+    name = topic if topic in _unknown_topics or len(_unknown_topics) < MAX_UNKNOWN_TOPICS else ""
+    state = _unknown_topics.setdefault(name, _UnknownTopic(since=now))
+    state.unlogged += 1
+    delay = min(max(now - state.since, MIN_PARK_SECONDS), MAX_PARK_SECONDS)
+    if now >= state.next_log_at:
         log.error(
-            "this worker has no handler for topic %r; group %r of queue %r waits for a worker that"
-            " has one (%d deliveries since the last such line)",
+            "This worker has no handler for topic %r; group %r of queue %r is waiting for a worker"
+            " that has one (%d deliveries since last logged)",
             topic,
             group,
             queue,
-            known.untold,
+            state.unlogged,
             extra={"action": "unknown_topic", "topic": topic, "group": group, "queue": queue},
         )
-        known.remind_at, known.untold = now + REMIND_SECONDS, 0
-    # Groups that were parked together are not looked at together again.
-    return pause * (0.5 + random.random() / 2)  # noqa: S311 - jitter
+        state.next_log_at, state.unlogged = now + LOG_INTERVAL_SECONDS, 0
+    # Add jitter so that groups parked together don't all become due together.
+    return delay * (0.5 + random.random() / 2)  # noqa: S311 - jitter

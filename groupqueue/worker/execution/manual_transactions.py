@@ -49,7 +49,7 @@ class TransactionTracker:
         )
 
     @classmethod
-    def of(cls, connection: BaseDatabaseWrapper) -> TransactionTracker | None:
+    def for_connection(cls, connection: BaseDatabaseWrapper) -> TransactionTracker | None:
         """Return the tracker that is installed on a connection, if any."""
         return next((item for item in connection.execute_wrappers if isinstance(item, cls)), None)
 

@@ -1,4 +1,4 @@
-"""What does middleware see of a call of a handler, and of the way in which it ends?"""
+"""Run middleware around a handler call and expose the outcome to it."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from groupqueue.core.calls import Outcome
 from groupqueue.handler_call import CallOutcome
 from groupqueue.middleware import Call, MiddlewareStack, installed
 from groupqueue.worker.execution.databases import with_commit_check
-from groupqueue.worker.execution.failures import note_failure
+from groupqueue.worker.execution.failures import record_failure
 from groupqueue.worker.in_flight import InFlight
 
 log = logging.getLogger("groupqueue.worker")
 
-_ENDINGS: Mapping[Outcome, CallOutcome] = {
+_CALL_OUTCOMES: Mapping[Outcome, CallOutcome] = {
     "ack": "handled",
     "retry": "retried",
     "release": "snoozed",
@@ -48,13 +48,13 @@ class _ReportingStack(MiddlewareStack):
         self._failure: dict[str, Any] | None = None
 
     def __exit__(self, *_: object) -> None:
-        _note_end(self._call, self._in_flight, self._done_before)
+        _record_outcome(self._call, self._in_flight, self._done_before)
         super().__exit__()
         if self._failure:
             signals.send(signals.message_failed, self._call.handler, **self._failure)
 
     async def __aexit__(self, *_: object) -> None:
-        _note_end(self._call, self._in_flight, self._done_before)
+        _record_outcome(self._call, self._in_flight, self._done_before)
         await super().__aexit__()
         if self._failure:
             await signals.asend(signals.message_failed, self._call.handler, **self._failure)
@@ -62,7 +62,7 @@ class _ReportingStack(MiddlewareStack):
     def _exit_failed(self, error: BaseException) -> None:
         if not self._call.done:
             log.error(
-                "a required middleware raised an error after the attempt had already failed",
+                "A required middleware raised an error after the attempt had already failed",
                 exc_info=error,
                 extra={"action": "middleware_failed"},
             )
@@ -71,20 +71,20 @@ class _ReportingStack(MiddlewareStack):
             delivery.take_back()
         self._in_flight.settlement = None
         self._in_flight.done = self._done_before
-        self._failure = note_failure(self._in_flight, error)
+        self._failure = record_failure(self._in_flight, error)
         self._call.reason, self._call.retry_seconds = "", None
-        _note_end(self._call, self._in_flight, self._done_before)
+        _record_outcome(self._call, self._in_flight, self._done_before)
 
 
-def _note_end(call: Call, in_flight: InFlight, done_before: int) -> None:
+def _record_outcome(call: Call, in_flight: InFlight, done_before: int) -> None:
     call.done = in_flight.done - done_before
     settlement = in_flight.settlement
-    if settlement is None:  # the program is being ended, as by KeyboardInterrupt in a test
+    if settlement is None:  # The program is exiting, e.g. on KeyboardInterrupt in a test.
         return
-    if settlement.outcome == "release" and in_flight.error is None:  # the lease was lost
+    if settlement.outcome == "release" and in_flight.error is None:  # The lease was lost.
         return
     call.error = in_flight.error
-    call.outcome = _ENDINGS[settlement.outcome]
+    call.outcome = _CALL_OUTCOMES[settlement.outcome]
     if call.outcome == "exhausted":
         call.reason = settlement.value
     elif call.outcome != "handled":

@@ -1,4 +1,4 @@
-"""How does a worker process carry out what operators leave to the workers?"""
+"""Run bulk jobs in the background of a worker process."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from groupqueue.transport.connections import new_transport
 
 log = logging.getLogger("groupqueue.worker")
 
-AFTER_ERROR_SECONDS = 5.0
+RETRY_SECONDS = 5.0
 
 
 class BulkJobService:
-    """Carries out operators' jobs, each in a thread of its own, beside the handlers.
+    """Runs each bulk job in its own thread, alongside the handlers.
 
-    The threads end with the process: then its worker leaves the registry, and others take over.
+    The threads die with the process. Once it has left the registry, other workers resume the jobs.
     """
 
     def __init__(self, worker_id: str) -> None:
         self._worker_id = worker_id
         self._under_way: set[str] = set()
 
-    def begin(self, queue: str, job_id: str) -> None:
-        """Carry out a job that no living worker has, unless another one is quicker."""
+    def start(self, queue: str, job_id: str) -> None:
+        """Start an unowned job, unless another worker claims it first."""
         if job_id in self._under_way:
             return
         thread = threading.Thread(
-            target=self._carry_out,
+            target=self._run,
             args=(queue, job_id),
             name=f"groupqueue-bulk-job-{job_id}",
             daemon=True,
@@ -39,10 +39,10 @@ class BulkJobService:
         self._under_way.add(job_id)
         try:
             thread.start()
-        except RuntimeError:  # the system has no thread left
+        except RuntimeError:  # The thread limit has been reached.
             self._under_way.discard(job_id)
 
-    def _carry_out(self, queue: str, job_id: str) -> None:
+    def _run(self, queue: str, job_id: str) -> None:
         fields = {"action": "job_interrupted", "queue": queue, "job": job_id}
         transport, config = new_transport(queue), conf.get_config(queue)
         try:
@@ -52,10 +52,15 @@ class BulkJobService:
                     calls.run_flow(flow, transport.perform, time.sleep)
                     return
                 except TRANSIENT_ERRORS as error:
-                    log.warning("job %s is begun anew: %s", job_id, error, extra=fields)
+                    log.warning(
+                        "Bulk job %s was interrupted; restarting it: %s",
+                        job_id,
+                        error,
+                        extra=fields,
+                    )
                 except Exception:
-                    log.exception("job %s broke off, and is begun anew", job_id, extra=fields)
-                time.sleep(AFTER_ERROR_SECONDS)
+                    log.exception("Bulk job %s failed; restarting it", job_id, extra=fields)
+                time.sleep(RETRY_SECONDS)
         finally:
             transport.close()
             self._under_way.discard(job_id)

@@ -1,10 +1,10 @@
-"""How does a worker tell its queues that it is alive, what it is at and what it has handled?
+"""Send heartbeats with a worker's status, running messages and metrics.
 
-With each heartbeat dead letters are thrown away that DEAD_RETENTION does not keep. Between them
-periodic messages are published.
+Each heartbeat also trims dead letters according to DEAD_RETENTION. Periodic messages are published
+between heartbeats.
 
-Shard 0 gets every heartbeat, and so does a shard where the worker has leases. The others get them
-in turn: see worker.dispatch.shard_assignment.
+Shard 0 and any shard where the worker holds leases get every heartbeat. The other shards take
+turns; see `worker.dispatch.shard_assignment`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.leases import LeaseRenewer
-from groupqueue.worker.logs import OutageLogger, place
+from groupqueue.worker.logs import OutageLogger, describe_shard
 from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.services.scheduler import Scheduler
 from groupqueue.worker.shard_threads import ShardThreads
@@ -36,18 +36,18 @@ if TYPE_CHECKING:
 log = logging.getLogger("groupqueue.worker")
 
 HEARTBEAT_SECONDS = 5.0
-# A worker that has been silent for twelve heartbeats is forgotten.
+# A worker is removed from the registry after twelve missed heartbeats.
 REGISTRY_TTL_MS = 60_000
-# Of the messages that handlers are at: the longest running ones are worth a look.
-MOST_RUNNING = 10
-# Of 500 letters or so each: renewals must not wait for long.
-MOST_TRIMS_PER_BEAT = 10
+# Only the longest-running messages are reported.
+MAX_REPORTED_RUNNING = 10
+# Each trim deletes about 500 dead letters. The limit keeps it from delaying lease renewals.
+MAX_TRIMS_PER_BEAT = 10
 
 
 class HeartbeatSender:
-    """Says in every queue's registry that this worker is alive, and does what the answers ask for.
+    """Keeps this worker in each queue's registry and acts on the heartbeat replies.
 
-    Called by the lease keeper's thread, so on its connections.
+    Runs in the lease renewer's thread and shares its connections.
     """
 
     def __init__(
@@ -62,79 +62,81 @@ class HeartbeatSender:
         metrics: Mapping[str, HandlerMetrics],
         on_unknown_schema: Callable[[int | str], None],
         on_wrong_shards: Callable[[WrongShards], None],
-        begin_job: Callable[[str, str], None],
+        start_job: Callable[[str, str], None],
         send_signal: Callable[..., None],
         report: Callable[[dict[str, object]], None],
     ) -> None:
-        """`report` tells the supervisor."""
+        """`report` sends status fields to the supervisor."""
         self._worker_id = worker_id
         self._transports = transports
         self._outages = outages
-        self._pump = dispatcher
-        self._keeper = renewer
+        self._dispatcher = dispatcher
+        self._renewer = renewer
         self._describe = describe
         self._on_wrong_shards = on_wrong_shards
-        self._work = metrics
+        self._metrics = metrics
         self._on_unknown_schema = on_unknown_schema
-        self._begin_job = begin_job
-        self._ticking = {
+        self._start_job = start_job
+        self._schedulers = {
             name: Scheduler(name, transport, send_signal=send_signal)
             for name, transport in transports.items()
         }
         self._report = report
         self._clocks_back_ms: dict[tuple[str, int], int] = {}
-        self._errands = ShardThreads("heartbeat")
-        self._served = dict.fromkeys(transports, 0)
-        """How many shards of each queue were served at the last heartbeat."""
-        self._grown: dict[str, int] = {}
-        """The most shards that a queue has had, where that is more than its setting."""
-        self._due = 0.0
+        self._threads = ShardThreads("heartbeat")
+        self._shard_counts = dict.fromkeys(transports, 0)
+        """The number of active shards of each queue at the last heartbeat."""
+        self._peak_shard_counts: dict[str, int] = {}
+        """The highest shard count seen for each queue that has exceeded its SHARDS setting."""
+        self._next_beat_at = 0.0
 
     def beat_if_due(self) -> None:
-        """Beat if the last time is long enough ago; to be called at least once a second."""
-        for metrics in self._work.values():
-            metrics.add_up()
-        rounds = self._pump.rounds
-        has_changed = any(len(rounds[name].active) != told for name, told in self._served.items())
-        if has_changed or time.monotonic() >= self._due:
+        """Send heartbeats if they are due. Must be called at least once a second."""
+        for metrics in self._metrics.values():
+            metrics.aggregate()
+        rotations = self._dispatcher.rotations
+        has_changed = any(
+            len(rotations[name].active) != count for name, count in self._shard_counts.items()
+        )
+        if has_changed or time.monotonic() >= self._next_beat_at:
             self._beat()
         self.tick(wait=False)
 
     def tick(self, *, wait: bool = True) -> None:
-        """Publish the periodic messages that are due; any thread may call this."""
-        for ticking in list(self._ticking.values()):
-            ticking.publish_due(wait=wait)
+        """Publish the periodic messages that are due. Thread-safe."""
+        for scheduler in list(self._schedulers.values()):
+            scheduler.publish_due(wait=wait)
 
-    def enter(self) -> None:
-        """Send the first heartbeats, and wait for what the answers say."""
+    def register(self) -> None:
+        """Send the first heartbeats and wait for the replies."""
         self._beat()
-        self._errands.finish()
+        self._threads.join()
 
-    def depart(self) -> None:
-        """Take this worker out of the registries."""
-        self._errands.finish()
-        errands = ShardThreads("deregistration")
-        for name, queue in self._pump.rounds.items():
-            for shard in range(len(queue.clients)):
-                errands.run(name, shard, partial(self._depart_from, name, shard))
-        errands.finish()
+    def deregister(self) -> None:
+        """Remove this worker from all registries."""
+        self._threads.join()
+        threads = ShardThreads("deregistration")
+        for name, rotation in self._dispatcher.rotations.items():
+            for shard in range(len(rotation.clients)):
+                threads.run(name, shard, partial(self._deregister_from, name, shard))
+        threads.join()
 
     def _beat(self) -> None:
-        """Enter this worker in the registries, or keep it there."""
-        self._due = time.monotonic() + HEARTBEAT_SECONDS
-        leased = self._keeper.by_shard()
-        for name, queue in self._pump.rounds.items():
-            former, self._served[name] = self._served[name], len(queue.active)
-            self._note_growth(name)
-            visits = queue.assignment.next_heartbeat_shards()
-            for shard in range(max(former, self._served[name])):
-                if shard >= self._served[name]:
-                    self._errands.run(name, shard, partial(self._depart_from, name, shard))
-                elif not shard or shard in visits or (name, shard) in leased:
-                    self._errands.run(name, shard, partial(self._beat_in, name, shard))
+        """Add or refresh this worker's registry entries."""
+        self._next_beat_at = time.monotonic() + HEARTBEAT_SECONDS
+        leased = self._renewer.by_shard()
+        for name, rotation in self._dispatcher.rotations.items():
+            previous, self._shard_counts[name] = self._shard_counts[name], len(rotation.active)
+            self._report_added_shards(name)
+            selected = rotation.assignment.next_heartbeat_shards()
+            for shard in range(max(previous, self._shard_counts[name])):
+                if shard >= self._shard_counts[name]:
+                    self._threads.run(name, shard, partial(self._deregister_from, name, shard))
+                elif not shard or shard in selected or (name, shard) in leased:
+                    self._threads.run(name, shard, partial(self._send_heartbeat, name, shard))
 
-    def _beat_in(self, name: str, shard: int) -> None:
-        transport, shards = self._transports[name], self._pump.rounds[name].config.shards
+    def _send_heartbeat(self, name: str, shard: int) -> None:
+        transport, shards = self._transports[name], self._dispatcher.rotations[name].config.shards
         if shard >= shards.layout.in_use:
             return
         fields = self._fields(name, shard)
@@ -142,93 +144,94 @@ class HeartbeatSender:
             calls.heartbeat, worker_id=self._worker_id, fields=fields, kept_ms=REGISTRY_TTL_MS
         )
         try:
-            answer = calls.run_flow(shards.at(shard, heartbeat), transport.perform, time.sleep)
+            reply = calls.run_flow(shards.at(shard, heartbeat), transport.perform, time.sleep)
             if not shard:
-                self._tell_work(name, transport)
-            if answer.unhandled:
+                self._send_metrics(name, transport)
+            if reply.unhandled:
                 self._adopt(transport, shards.prefix(shard))
         except WrongShards as error:
             self._on_wrong_shards(error)
-            self._ticking.pop(name, None)
-            if not self._keeper.is_idle:  # While it drains, it must not pass for dead.
+            self._schedulers.pop(name, None)
+            if not self._renewer.is_idle:  # A draining worker must not appear dead.
                 with contextlib.suppress(GroupQueueError):
                     transport.perform(heartbeat(shards.prefix(shard)))
         except GroupQueueError as error:
-            self._outages[name, shard].failed(error)
+            self._outages[name, shard].record_failure(error)
         else:
-            self._outages[name, shard].answered()
-            self._act_on(answer, name, shard)
+            self._outages[name, shard].record_success()
+            self._process_reply(reply, name, shard)
 
     def _fields(self, name: str, shard: int) -> dict[str, str | int]:
-        """Describe this worker; shard 0 hears of the running handlers of all shards."""
-        among = self._keeper.by_shard().get((name, shard), []) if shard else None
-        longest = [each for each in self._keeper.running(among) if each[0].queue == name]
+        """Return the heartbeat fields. Shard 0 gets the running messages of all shards."""
+        leases = self._renewer.by_shard().get((name, shard), []) if shard else None
+        longest = [item for item in self._renewer.running(leases) if item[0].queue == name]
         fields = self._describe()
-        fields["shards"] = self._served[name]
+        fields["shards"] = self._shard_counts[name]
         fields["running"] = encode_running(
             (delivery.topic, delivery.group, seconds)
-            for delivery, seconds in longest[:MOST_RUNNING]
+            for delivery, seconds in longest[:MAX_REPORTED_RUNNING]
         )
         if not shard:
-            fields |= self._pump.rounds[name].get_peer_fields(is_idle=self._pump.has_free_thread)
+            fields |= self._dispatcher.rotations[name].get_peer_fields(
+                is_idle=self._dispatcher.has_free_thread
+            )
         return fields
 
-    def _act_on(self, answer: calls.Heartbeat, name: str, shard: int) -> None:
-        queue = self._pump.rounds[name]
-        self._watch_clock(name, shard, answer.clock_back_ms)
-        if isinstance(answer.schema, str) or answer.schema > calls.SCHEMA_VERSION:
-            self._on_unknown_schema(answer.schema)
-            self._ticking.pop(name, None)
+    def _process_reply(self, reply: calls.Heartbeat, name: str, shard: int) -> None:
+        rotation = self._dispatcher.rotations[name]
+        self._check_clock(name, shard, reply.clock_back_ms)
+        if isinstance(reply.schema, str) or reply.schema > calls.SCHEMA_VERSION:
+            self._on_unknown_schema(reply.schema)
+            self._schedulers.pop(name, None)
             return
         if not shard:
-            for job_id in answer.jobs:
-                self._begin_job(name, job_id)
-            self._note_growth(name)
-            for client in queue.update_from_heartbeat(answer):
-                self._pump.wake(client)
-            if queue.config.shards.layout.in_use != len(queue.active):
-                self._pump.wake()
-        if queue.config.dead_retention != Retention():
+            for job_id in reply.jobs:
+                self._start_job(name, job_id)
+            self._report_added_shards(name)
+            for client in rotation.update_from_heartbeat(reply):
+                self._dispatcher.wake(client)
+            if rotation.config.shards.layout.in_use != len(rotation.active):
+                self._dispatcher.wake()
+        if rotation.config.dead_retention != Retention():
             self._trim(name, shard)
 
-    def _note_growth(self, name: str) -> None:
-        """Tell the supervisor of further shards, where it would have to end leases."""
-        shards = self._pump.rounds[name].config.shards
-        if shards.layout.in_use > self._grown.get(name, shards.setting):
-            self._grown[name] = shards.layout.in_use
-            self._report({"shards": dict(self._grown)})
+    def _report_added_shards(self, name: str) -> None:
+        """Report added shards to the supervisor, which must clean them up after a crash."""
+        shards = self._dispatcher.rotations[name].config.shards
+        if shards.layout.in_use > self._peak_shard_counts.get(name, shards.setting):
+            self._peak_shard_counts[name] = shards.layout.in_use
+            self._report({"shards": dict(self._peak_shard_counts)})
 
-    def _depart_from(self, name: str, shard: int) -> None:
-        transport, shards = self._transports[name], self._pump.rounds[name].config.shards
+    def _deregister_from(self, name: str, shard: int) -> None:
+        transport, shards = self._transports[name], self._dispatcher.rotations[name].config.shards
         try:
             if not shard:
-                self._tell_work(name, transport)
+                self._send_metrics(name, transport)
             transport.perform(calls.depart(shards.prefix(shard), self._worker_id))
         except GroupQueueError as error:
-            self._outages[name, shard].failed(error)
+            self._outages[name, shard].record_failure(error)
 
-    def _tell_work(self, name: str, transport: RedisTransport) -> None:
-        """Tell what was handled since the last time; if the server does not answer, it is not told
-        again: it might count twice."""
-        metrics = self._work[name].take()
-        for topic, figures in metrics:
-            self._report({"work": (name, topic, encode_stats(figures))})
+    def _send_metrics(self, name: str, transport: RedisTransport) -> None:
+        """Send the latest metrics. A failed call isn't retried, to avoid counting twice."""
+        metrics = self._metrics[name].take()
+        for topic, stats in metrics:
+            self._report({"work": (name, topic, encode_stats(stats))})
         for chunk in calls.chunked(metrics, calls.MAX_TOPICS_PER_CALL):
             transport.perform(calls.report(transport.prefix, chunk))
 
     def _adopt(self, transport: RedisTransport, prefix: str) -> None:
-        """Let groups go on that other workers have parked for want of a handler that is here."""
+        """Unpark groups that were waiting for a handler that this worker has."""
         topics, cursor = list(registered()), ""
         while topics and cursor != "0":
             step = transport.perform(calls.adopt(prefix, topics, cursor or "0"))
             cursor = step.cursor
 
-    def _watch_clock(self, name: str, shard: int, back_ms: int) -> None:
-        """Tell once of each time that a server's clock goes back."""
+    def _check_clock(self, name: str, shard: int, back_ms: int) -> None:
+        """Log a warning once each time a server's clock moves backwards."""
         if back_ms and back_ms != self._clocks_back_ms.get((name, shard)):
             log.warning(
-                "the clock of the server of %s went back by %.0f seconds",
-                place(name, shard),
+                "The server clock for %s moved backwards by %.0f seconds",
+                describe_shard(name, shard),
                 back_ms / 1000,
                 extra={
                     "action": "clock_went_back",
@@ -240,30 +243,30 @@ class HeartbeatSender:
         self._clocks_back_ms[name, shard] = back_ms
 
     def _trim(self, name: str, shard: int) -> None:
-        """Throw the dead letters of a shard away that it is not to keep, never silently."""
-        config = self._pump.rounds[name].config
+        """Delete the dead letters that exceed DEAD_RETENTION, and log how many."""
+        config = self._dispatcher.rotations[name].config
         retention, layout = config.dead_retention, config.shards.layout
-        # While letters move, a shard may have its part by either number.
-        parts = min(layout.shards, layout.former) if layout.is_changing else layout.shards
-        most = retention.max_count
+        # During resharding, allow each shard the larger of its old and new shares.
+        shard_count = min(layout.shards, layout.former) if layout.is_changing else layout.shards
+        max_count = retention.max_count
         transport, age, trimmed = self._transports[name], retention.max_age_seconds, 0
         call = calls.trim(
             config.shards.prefix(shard),
             max_age_ms=None if age is None else calls.to_milliseconds(age, "age"),
-            max_count=None if most is None else math.ceil(most / parts),
+            max_count=None if max_count is None else math.ceil(max_count / shard_count),
         )
         fields = {"action": "dead_letters_trimmed", "queue": name, "shard": shard}
         try:
-            for _ in range(MOST_TRIMS_PER_BEAT):
-                if not (gone := transport.perform(call)):
+            for _ in range(MAX_TRIMS_PER_BEAT):
+                if not (deleted := transport.perform(call)):
                     break
-                trimmed += gone
+                trimmed += deleted
         except GroupQueueError as error:
-            log.warning("dead letters could not be thrown away: %s", error, extra=fields)
+            log.warning("Could not trim dead letters: %s", error, extra=fields)
         if trimmed:
             log.warning(
-                "%s dead letters of %s were thrown away, as DEAD_RETENTION says",
+                "Deleted %s dead letters from %s according to DEAD_RETENTION",
                 trimmed,
-                place(name, shard),
+                describe_shard(name, shard),
                 extra=fields | {"letters": trimmed},
             )

@@ -1,4 +1,4 @@
-"""What does a worker process tell its supervisor every second, so that probes can be answered?"""
+"""Report a worker process's health to the supervisor, which serves the HTTP probes."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from collections.abc import Callable
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.leases import LeaseRenewer
 
-PULSE_SECONDS = 1.0
-# For each queue: its server may keep a thread waiting.
-LONGEST_STANDSTILL_SECONDS = 60.0
+REPORT_SECONDS = 1.0
+# Multiplied by the number of queues, because each queue's server can block a thread.
+MAX_STALL_SECONDS = 60.0
 
 
 class LivenessReporter(threading.Thread):
-    """Says again and again whether the threads of this process move, and whether it claims.
+    """Reports every second whether this process is live and ready to claim messages.
 
-    That it speaks at all tells that no handler keeps the interpreter to itself.
+    The report itself shows that no handler is holding the GIL.
     """
 
     def __init__(
@@ -27,37 +27,46 @@ class LivenessReporter(threading.Thread):
         report: Callable[[dict[str, object]], None],
     ) -> None:
         super().__init__(name="groupqueue-liveness", daemon=True)
-        self._pump = dispatcher
-        self._keeper = renewer
+        self._dispatcher = dispatcher
+        self._renewer = renewer
         self._report = report
 
     def run(self) -> None:
-        """Tell for as long as the process lives."""
+        """Send reports until the process exits."""
         while True:
-            running = self._keeper.running()[:1]
-            longest = [(each.queue, each.topic, round(seconds, 3)) for each, seconds in running]
+            running = self._renewer.running()[:1]
+            longest = [
+                (delivery.queue, delivery.topic, round(seconds, 3)) for delivery, seconds in running
+            ]
             self._report(
-                {"trouble": self._trouble(), "hindrance": self._hindrance(), "longest": longest}
+                {
+                    "trouble": self._liveness_error(),
+                    "hindrance": self._readiness_error(),
+                    "longest": longest,
+                }
             )
-            time.sleep(PULSE_SECONDS)
+            time.sleep(REPORT_SECONDS)
 
-    def _trouble(self) -> str:
-        """Say which thread does not move, if any."""
+    def _liveness_error(self) -> str:
+        """Describe a stalled thread, or return an empty string."""
         now = time.monotonic()
-        moved = {"pump": self._pump.moved_at, "lease keeper": self._keeper.moved_at}
-        for name, moved_at in moved.items():
-            if now - moved_at > LONGEST_STANDSTILL_SECONDS * len(self._pump.rounds):
-                return f"its {name} has stood still for {now - moved_at:.0f} seconds"
+        threads = {
+            "dispatcher": self._dispatcher.last_active_at,
+            "lease renewer": self._renewer.last_active_at,
+        }
+        for name, last_active_at in threads.items():
+            if now - last_active_at > MAX_STALL_SECONDS * len(self._dispatcher.rotations):
+                return f"the {name} has been stalled for {now - last_active_at:.0f} seconds"
         return ""
 
-    def _hindrance(self) -> str:
-        """Say why this process neither claims nor waits to claim, if so."""
-        if self._pump.stop_reason:
-            return f"leaving: {self._pump.stop_reason}"
-        away = [
-            f"{name} (shard {client.shard})" if len(queue.active) > 1 else name
-            for name, queue in self._pump.rounds.items()
-            for client in queue.active
-            if client.is_away or not client.is_reached
+    def _readiness_error(self) -> str:
+        """Return why this process can't claim messages, or an empty string."""
+        if self._dispatcher.stop_reason:
+            return f"stopping (reason: {self._dispatcher.stop_reason})"
+        unavailable = [
+            f"{name} (shard {client.shard})" if len(rotation.active) > 1 else name
+            for name, rotation in self._dispatcher.rotations.items()
+            for client in rotation.active
+            if client.is_unavailable or not client.is_connected
         ]
-        return f"has no answer from the server of {', '.join(away)}" if away else ""
+        return f"no response from the server for {', '.join(unavailable)}" if unavailable else ""

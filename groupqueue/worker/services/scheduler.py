@@ -47,12 +47,12 @@ RETRY_SECONDS = 5.0
 CLOCK_SYNC_SECONDS = 60.0
 HALT_CHECK_SECONDS = 60.0
 # Per schedule, so that catching up doesn't delay lease renewals.
-MAX_TICKS_PER_LOOK = 10
+MAX_TICKS_PER_PASS = 10
 # A schedule's key expires 30 days after the last submission, but it may tick only once a year.
 MAX_IDLE_MS = 24 * 3600 * 1000
-LEFT_OUT = {
-    "late": "no worker ran when it was due",
-    "running": "the message before is not done",
+SKIP_REASONS = {
+    "late": "no worker was running when it was due",
+    "running": "the previous message has not finished",
     "full": "its group is full",
 }
 
@@ -63,16 +63,16 @@ class Scheduler:
     def __init__(
         self, queue: str, transport: RedisTransport, *, send_signal: Callable[..., None]
     ) -> None:
-        """`tell` sends a signal without waiting for its receivers."""
+        """`send_signal` must send a signal without waiting for its receivers."""
         self._queue = queue
         self._transport = transport
-        self._tell = send_signal
+        self._send_signal = send_signal
         self._shards = conf.get_config(queue).shards
         self._started_at = time.monotonic()
         self._cursors: dict[str, _Cursor] = {}
         self._clocks: defaultdict[int, _ServerClock] = defaultdict(_ServerClock)
         self._outages: dict[int, OutageLogger] = {}
-        self._errands = ShardThreads("scheduler")
+        self._threads = ShardThreads("scheduler")
         self._lock = threading.Lock()
 
     def publish_due(self, *, wait: bool = True) -> None:
@@ -83,9 +83,11 @@ class Scheduler:
         with self._lock:
             caller = threading.current_thread()
             for shard, cursors in self._due_by_shard().items():
-                self._errands.run(self._queue, shard, partial(self._serve, shard, cursors, caller))
+                self._threads.run(
+                    self._queue, shard, partial(self._publish_to_shard, shard, cursors, caller)
+                )
         if wait:
-            self._errands.finish()
+            self._threads.join()
 
     def _due_by_shard(self) -> dict[int, list[_Cursor]]:
         due = defaultdict(list)
@@ -100,9 +102,11 @@ class Scheduler:
                 due[shard].append(cursor)
         return due
 
-    def _serve(self, shard: int, cursors: Sequence[_Cursor], caller: threading.Thread) -> None:
+    def _publish_to_shard(
+        self, shard: int, cursors: Sequence[_Cursor], caller: threading.Thread
+    ) -> None:
         outage = self._outages.setdefault(
-            shard, OutageLogger(self._queue, shard, by="the scheduler")
+            shard, OutageLogger(self._queue, shard, component="the scheduler")
         )
         for cursor in cursors:
             if time.monotonic() < cursor.retry_at:
@@ -110,21 +114,21 @@ class Scheduler:
             try:
                 self._catch_up(shard, cursor)
             except ServerUnavailable as error:
-                outage.failed(error)
+                outage.record_failure(error)
                 # During resharding the other groups may already be on a different node.
                 for affected in [cursor] if self._shards.layout.is_changing else cursors:
                     affected.retry_at = time.monotonic() + RETRY_SECONDS
             except Exception as error:  # A custom codec can raise anything.
                 cursor.retry_at = time.monotonic() + RETRY_SECONDS
                 log.warning(
-                    "the periodic message of topic %r cannot be published: %s",
+                    "Could not publish the periodic message for topic %r: %s",
                     cursor.handler.topic,
                     error,
                     exc_info=not isinstance(error, GroupQueueError),
                     extra=self._fields("tick_failed", cursor.handler),
                 )
             else:
-                outage.answered()
+                outage.record_success()
         if threading.current_thread() is not caller:
             connections.close_all()  # Middleware may have opened some, and this thread ends.
 
@@ -133,7 +137,7 @@ class Scheduler:
         if clock.is_stale:
             clock.sync(self._transport.perform(calls.ticks(self._shards.prefix(shard), [])).now_ms)
         cursor.since_ms = cursor.since_ms or round(clock.ms_at(self._started_at))
-        for _ in range(MAX_TICKS_PER_LOOK):
+        for _ in range(MAX_TICKS_PER_PASS):
             if not cursor.is_due(clock.now_ms):
                 return
             tick = cursor.next_tick(from_epoch_ms(clock.now_ms))
@@ -157,14 +161,14 @@ class Scheduler:
         )
         if result.word == "published":
             for sender, arguments in published_signal_arguments(self._queue, [envelope], ()):
-                self._tell(signals.message_published, sender, **arguments)
-        elif result.word in LEFT_OUT:
+                self._send_signal(signals.message_published, sender, **arguments)
+        elif result.word in SKIP_REASONS:
             log.log(
                 logging.WARNING if result.word == "full" else logging.INFO,
-                "the message of topic %r for %s was left out: %s",
+                "Skipped the periodic message for topic %r at %s: %s",
                 handler.topic,
                 tick.isoformat(),
-                LEFT_OUT[result.word],
+                SKIP_REASONS[result.word],
                 extra=self._fields("tick_left_out", handler),
             )
         return result
@@ -255,5 +259,5 @@ def _build_message(handler: Handler[Any], schedule: Schedule, tick: datetime.dat
 
 
 def _do_not_wait(_seconds: float) -> None:
-    """Leave a tick for later: this thread may have leases to renew."""
-    raise GroupQueueError("its group is on its way to another shard")
+    """Raise instead of sleeping, because this thread may have leases to renew."""
+    raise GroupQueueError("the group is being moved to another shard")

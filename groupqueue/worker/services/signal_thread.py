@@ -1,4 +1,4 @@
-"""How a thread that must not be held up tells receivers of what happened."""
+"""Send Django signals in the background for threads that must not block."""
 
 from __future__ import annotations
 
@@ -16,42 +16,42 @@ log = logging.getLogger("groupqueue.worker")
 
 
 class SignalThread:
-    """Calls the receivers of signals in a thread of its own, in the order of `tell`."""
+    """Calls signal receivers in a dedicated thread, in the order the signals were sent."""
 
     def __init__(self) -> None:
-        self._untold: SimpleQueue[tuple[Signal, object, dict[str, Any]] | threading.Event] = (
+        self._pending: SimpleQueue[tuple[Signal, object, dict[str, Any]] | threading.Event] = (
             SimpleQueue()
         )
         self._thread: threading.Thread | None = None
-        self._starting = threading.Lock()
+        self._start_lock = threading.Lock()
 
     def send_signal(self, signal: Signal, sender: object, **arguments: Any) -> None:
-        """Have the receivers called; returns at once."""
-        self._untold.put((signal, sender, arguments))
-        with self._starting:
+        """Queue a signal and return immediately."""
+        self._pending.put((signal, sender, arguments))
+        with self._start_lock:
             if self._thread is None:
                 thread = threading.Thread(target=self._run, name="groupqueue-signals", daemon=True)
                 thread.start()
                 self._thread = thread
 
-    def finish(self, seconds: float) -> None:
-        """Wait until all of that is told, at most so long: a receiver may hang."""
+    def flush(self, seconds: float) -> None:
+        """Wait for the queued signals to be sent, with a timeout in case a receiver hangs."""
         if self._thread is None:
             return
-        all_told = threading.Event()
-        self._untold.put(all_told)
-        all_told.wait(seconds)
+        flushed = threading.Event()
+        self._pending.put(flushed)
+        flushed.wait(seconds)
 
     def _run(self) -> None:
         while True:
-            told = self._untold.get()
-            if isinstance(told, threading.Event):
-                told.set()
+            item = self._pending.get()
+            if isinstance(item, threading.Event):
+                item.set()
                 continue
-            signal, sender, arguments = told
+            signal, sender, arguments = item
             clean_connections()
             try:
                 signals.send(signal, sender, **arguments)
-            except BaseException:  # such as SystemExit: the next ones are to be told all the same
-                log.exception("a receiver broke off", extra={"action": "signal_receiver_failed"})
+            except BaseException:  # Even SystemExit must not prevent later signals.
+                log.exception("Signal receiver failed", extra={"action": "signal_receiver_failed"})
             clean_connections()

@@ -1,8 +1,8 @@
-"""How --reload notices changed code, and starts the worker anew.
+"""Restart the worker when code changes (--reload).
 
-Django's autoreloader keeps the program in a thread, away from signals, and kills it with
-SIGKILL on Ctrl-C. So only its watching is used here: the worker keeps the main thread,
-drains when code has changed, and then replaces itself.
+Django's autoreloader runs the program in a thread that can't receive signals, and kills it with
+SIGKILL on Ctrl-C. Only its file watcher is used here: the worker keeps the main thread, drains when
+code changes, and then re-executes itself.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from groupqueue.worker.supervisor.entry_point import EntryPoint
 
 
 def watch(on_change: Callable[[], None]) -> None:
-    """Call `on_change`, from another thread, when code of the project changes."""
+    """Call `on_change` from a background thread when the project's code changes."""
 
     def changed(**_: Any) -> bool:
         on_change()
-        return True  # handled: the autoreloader itself does nothing
+        return True  # Stop the autoreloader from restarting the process itself.
 
     autoreload.file_changed.connect(changed, weak=False)
     threading.Thread(
@@ -33,13 +33,13 @@ def watch(on_change: Callable[[], None]) -> None:
 
 
 def restart(entry_point: EntryPoint | None) -> NoReturn:
-    """Run the same command again in this process, with the code as it is now."""
+    """Replace this process with a new run of the same command."""
     sys.stdout.flush()
     sys.stderr.flush()
     if entry_point:
-        with contextlib.suppress(OSError):  # it may be gone, and not be needed
+        with contextlib.suppress(OSError):  # The directory may be deleted and no longer needed.
             os.chdir(entry_point.directory)
         arguments = [sys.executable, *sys.orig_argv[1:]]
     else:
         arguments = autoreload.get_child_arguments()
-    os.execv(arguments[0], arguments)  # noqa: S606 - as we were started ourselves
+    os.execv(arguments[0], arguments)  # noqa: S606 - this process's own command line

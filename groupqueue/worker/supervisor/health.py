@@ -1,4 +1,4 @@
-"""Is a worker alive, is it ready, and what has it done? As its supervisor knows, without Redis."""
+"""Track a worker's liveness, readiness and metrics in the supervisor, without querying Redis."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import NamedTuple
 from groupqueue.core.histogram import TopicStats, decode_stats
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 
-# A process that is silent for so long has lost its leases by default, and so its messages.
-LONGEST_SILENCE_SECONDS = 30.0
+# With the default visibility timeout, a process that is silent this long has lost its leases.
+MAX_SILENCE_SECONDS = 30.0
 
 
-class Longest(NamedTuple):
-    """The call of a handler that has run longest in one process."""
+class RunningCall(NamedTuple):
+    """The longest-running handler call in one process."""
 
     queue: str
     topic: str
@@ -23,51 +23,51 @@ class Longest(NamedTuple):
 
 
 class Health:
-    """What can be said of a worker at any moment, from any thread."""
+    """The current health of a worker. Safe to read from any thread."""
 
     def __init__(self, slots: Sequence[ProcessSlot]) -> None:
         self._slots = slots
         self.metrics: defaultdict[tuple[str, str], TopicStats] = defaultdict(TopicStats)
-        """What was handled since the worker began, by queue and topic."""
+        """Handler statistics since the worker started, by queue and topic."""
 
-    def add_metrics(self, queue: str, topic: str, figures: str) -> None:
-        """Take in what a process has handled since it last told."""
-        self.metrics[queue, topic].update(decode_stats(figures))
+    def add_metrics(self, queue: str, topic: str, stats: str) -> None:
+        """Add the statistics that a process has reported."""
+        self.metrics[queue, topic].update(decode_stats(stats))
 
     def liveness_errors(self) -> list[str]:
-        """Return why the worker is to be started anew; nothing while its threads move.
+        """Return the reasons to restart the worker, or an empty list if it is healthy.
 
-        A process that starts is given any time, and Redis has no part in it.
+        Slow startup and Redis outages don't affect liveness.
         """
-        return self._found(_trouble)
+        return self._collect_errors(_liveness_error)
 
     def readiness_errors(self) -> list[str]:
-        """Return why a part of the worker neither claims nor waits to claim; nothing if all do."""
-        return self._found(_hindrance)
+        """Return the reasons why processes can't claim messages, or an empty list if all can."""
+        return self._collect_errors(_readiness_error)
 
-    def longest_running(self) -> list[Longest]:
+    def longest_running(self) -> list[RunningCall]:
         """Return the longest running call of each process."""
-        told = [slot.status for slot in self._slots if slot.process is not None]
-        return [Longest(*call) for facts in told for call in facts.get("longest", ())]
+        statuses = [slot.status for slot in self._slots if slot.process is not None]
+        return [RunningCall(*call) for status in statuses for call in status.get("longest", ())]
 
-    def _found(self, judge: Callable[[ProcessSlot], str]) -> list[str]:
+    def _collect_errors(self, check: Callable[[ProcessSlot], str]) -> list[str]:
         return [
-            f"process {slot.number + 1}: {found}"
+            f"process {slot.number + 1}: {error}"
             for slot in self._slots
-            if not slot.is_done and (found := judge(slot))
+            if not slot.is_done and (error := check(slot))
         ]
 
 
-def _trouble(slot: ProcessSlot) -> str:
+def _liveness_error(slot: ProcessSlot) -> str:
     if slot.restart_at is not None or "trouble" not in slot.status:
         return ""
-    silent_seconds = time.monotonic() - slot.heard_at
-    if silent_seconds > LONGEST_SILENCE_SECONDS:
-        return f"silent for {silent_seconds:.0f} seconds"
+    silent_seconds = time.monotonic() - slot.reported_at
+    if silent_seconds > MAX_SILENCE_SECONDS:
+        return f"unresponsive for {silent_seconds:.0f} seconds"
     return str(slot.status["trouble"])
 
 
-def _hindrance(slot: ProcessSlot) -> str:
+def _readiness_error(slot: ProcessSlot) -> str:
     if slot.restart_at is not None:
-        return "died, and is started again"
-    return _trouble(slot) or str(slot.status.get("hindrance", "starting"))
+        return "restarting after a crash"
+    return _liveness_error(slot) or str(slot.status.get("hindrance", "starting"))

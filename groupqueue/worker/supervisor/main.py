@@ -1,4 +1,4 @@
-"""How the processes of a worker are started, watched, replaced and stopped."""
+"""Start, monitor, restart and stop worker processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from groupqueue.worker import child
-from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_OVERDUE, FINISHED
+from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor.entry_point import EntryPoint, import_path
@@ -26,176 +26,178 @@ from groupqueue.worker.supervisor.reaper import Reaper
 
 log = logging.getLogger("groupqueue.worker")
 
-# A process that lives this long has started well; its next death begins a new count.
+# The restart backoff is reset once a process has run for this long.
 HEALTHY_SECONDS = 10.0
-# A process that dies before it could claim anything will hardly ever start.
-FAILED_STARTS_TOLERATED = 5
-FIRST_RESTART_SECONDS, LONGEST_RESTART_SECONDS = 0.1, 10.0
-# What a child needs beyond --shutdown-timeout to hand its leases back.
+# A process that repeatedly exits during startup is unlikely to ever start.
+MAX_FAILED_STARTS = 5
+BASE_RESTART_SECONDS, MAX_RESTART_SECONDS = 0.1, 10.0
+# Extra time after --shutdown-timeout for a child to release its leases.
 EXIT_GRACE_SECONDS = 10.0
-# What the supervisor itself needs beyond its processes to end the leases of a dead one.
-BURIAL_SECONDS = 1.0
-MOST_REPORT_BYTES = 65536
+# How long the supervisor waits for the reaper before exiting.
+REAPER_TIMEOUT_SECONDS = 1.0
+READ_SIZE_BYTES = 65536
 
 
 @dataclass(slots=True)
 class Summary:
-    """What the worker did, over all its processes."""
+    """Totals across all processes of a worker."""
 
     processed: int = 0
     failed: int = 0
     restarts: int = 0
     seconds: float = 0.0
-    untold: int = 0
-    """How many processes ended without telling their figures, which are missing here."""
+    unreported: int = 0
+    """The number of processes that exited without reporting their totals."""
     gave_up: bool = False
-    """Whether a process died for good."""
+    """Whether a process failed permanently."""
     should_reload: bool = False
-    """Whether it ended because its code has changed."""
+    """Whether the worker stopped because its code changed."""
 
 
 class Supervisor:
-    """Keeps a worker's processes running until they finish or are told to."""
+    """Keeps a worker's processes running until they finish or are stopped."""
 
     def __init__(self, options: WorkerOptions, entry_point: EntryPoint | None = None) -> None:
-        """`entry_point` is the program that sets a process up; without it Django is started."""
+        """Each process runs `entry_point`, or just `django.setup()` if it is None."""
         self._options = options
         self._entry_point = entry_point
         self._slots = [
-            ProcessSlot(number, self._share(number)) for number in range(options.processes)
+            ProcessSlot(number, self._get_process_options(number))
+            for number in range(options.processes)
         ]
         self.health = Health(self._slots)
         self._summary = Summary()
-        self._burials = Reaper(options.queues)
-        self._orders_given: list[str] = []
+        self._reaper = Reaper(options.queues)
+        self._commands_sent: list[str] = []
         self._kill_at: float | None = None
-        """When processes that were told to leave have had time enough, monotonic."""
+        """The monotonic time at which to kill processes that haven't stopped."""
         self._signals_seen = 0
         self._has_code_changed = False
-        self._began_at = 0.0
-        # Signals and dying children write here, so that one wait covers everything.
-        self._bell, self._ring = os.pipe()
-        os.set_blocking(self._ring, False)
-        os.set_blocking(self._bell, False)
-        # Made once: later there may be no file descriptor left for it.
+        self._started_at = 0.0
+        # Signals and child exits write to this pipe, so that one select() covers every event.
+        self._wakeup_read_fd, self._wakeup_write_fd = os.pipe()
+        os.set_blocking(self._wakeup_write_fd, False)
+        os.set_blocking(self._wakeup_read_fd, False)
+        # Create it now, because file descriptors may run out later.
         self._selector = selectors.DefaultSelector()
-        self._selector.register(self._bell, selectors.EVENT_READ)
+        self._selector.register(self._wakeup_read_fd, selectors.EVENT_READ)
 
     def run(self, announce: Callable[[], None]) -> Summary:
-        """Run the processes; return when the last one has left.
+        """Run the processes until all have exited, and return their totals.
 
-        `announce` tells people of the start, once signals are heeded.
+        `announce` is called once the signal handlers are installed.
         """
-        self._began_at = time.monotonic()
-        with handle_signals(self._note_signal, wakes=self._ring):
+        self._started_at = time.monotonic()
+        with handle_signals(self._on_signal, wakeup_fd=self._wakeup_write_fd):
             try:
                 announce()
                 for slot in self._slots:
-                    self._heed_signals()
+                    self._process_signals()
                     self._start(slot)
                 while not all(slot.is_done for slot in self._slots):
                     self._wait()
-                    self._heed_signals()
-                    self._kill_if_late()
+                    self._process_signals()
+                    self._kill_after_deadline()
                     for slot in self._slots:
-                        self._look_after(slot)
+                        self._check_process(slot)
             finally:
-                self._end_all()
-                self._burials.wait(BURIAL_SECONDS)
-        self._summary.seconds = time.monotonic() - self._began_at
-        # Who has pressed Ctrl-C meanwhile wants it to end.
+                self._stop_all()
+                self._reaper.wait(REAPER_TIMEOUT_SECONDS)
+        self._summary.seconds = time.monotonic() - self._started_at
+        # A stop signal takes precedence over a reload.
         self._summary.should_reload = self._has_code_changed and not self._signals_seen
         return self._summary
 
     def request_reload(self) -> None:
-        """Drain and end, to be started anew; may be called from any thread."""
+        """Drain and stop so that the worker can be reloaded. Thread-safe."""
         self._has_code_changed = True
-        self._ring_bell()
+        self._wake()
 
-    def order(self, order: str) -> None:
-        """Tell all processes to "drain" or to "stop" (hand back and leave at once)."""
-        self._orders_given.append(order)
-        patience = self._options.shutdown_timeout if order == "drain" else 0.0
-        self._kill_at = time.monotonic() + patience + EXIT_GRACE_SECONDS
+    def broadcast(self, command: str) -> None:
+        """Send "drain" or "stop" (release leases and exit immediately) to all processes."""
+        self._commands_sent.append(command)
+        timeout = self._options.shutdown_timeout if command == "drain" else 0.0
+        self._kill_at = time.monotonic() + timeout + EXIT_GRACE_SECONDS
         for slot in self._slots:
             if slot.restart_at is not None:
                 slot.restart_at, slot.is_done = None, True
-            self._tell(slot, order)
+            self._send(slot, command)
 
-    def _note_signal(self, *_: object) -> None:
-        # Only noted here: a signal may come in the middle of a write to a child.
+    def _on_signal(self, *_: object) -> None:
+        # Only count the signal, because it may have interrupted a write to a child.
         self._signals_seen += 1
-        self._ring_bell()
+        self._wake()
 
-    def _heed_signals(self) -> None:
-        """Drain on changed code and the first SIGTERM or SIGINT, hand back on the second."""
-        wanted = ("drain", "stop")[: max(self._signals_seen, self._has_code_changed)]
-        for order in wanted:
-            if order not in self._orders_given:
-                self.order(order)
+    def _process_signals(self) -> None:
+        """Drain on a code change or the first signal. Stop immediately on the second signal."""
+        commands = ("drain", "stop")[: max(self._signals_seen, self._has_code_changed)]
+        for command in commands:
+            if command not in self._commands_sent:
+                self.broadcast(command)
 
-    def _share(self, number: int) -> WorkerOptions:
-        """Return a process's options: --max-messages is shared out among all."""
+    def _get_process_options(self, number: int) -> WorkerOptions:
+        """Return the options for one process, with its share of --max-messages."""
         total = self._options.max_messages
         if total is None:
             return self._options
-        share, rest = divmod(total, self._options.processes)
-        return replace(self._options, max_messages=share + (number < rest))
+        share, remainder = divmod(total, self._options.processes)
+        return replace(self._options, max_messages=share + (number < remainder))
 
     def _with_time_left(self, options: WorkerOptions) -> WorkerOptions:
-        """A process that is replaced does not start the clock of --max-seconds anew."""
+        """Deduct the elapsed time from --max-seconds, so that a restart doesn't reset it."""
         if options.max_seconds is None:
             return options
-        left = options.max_seconds - (time.monotonic() - self._began_at)
-        return replace(options, max_seconds=max(0.001, left))
+        remaining = options.max_seconds - (time.monotonic() - self._started_at)
+        return replace(options, max_seconds=max(0.001, remaining))
 
     def _start(self, slot: ProcessSlot) -> None:
-        if slot.options.max_messages == 0 or self._orders_given:
+        if slot.options.max_messages == 0 or self._commands_sent:
             slot.is_done = True
             return
-        # A program that cannot run twice, as it takes a port for example, costs every second try.
-        slot.entry_point = None if slot.failed_starts_in_a_row % 2 else self._entry_point
+        # The script may not be able to run twice (if it binds a port, say), so skip it on every
+        # other attempt.
+        slot.entry_point = None if slot.consecutive_failed_starts % 2 else self._entry_point
         if self._entry_point and not slot.entry_point:
             log.warning(
-                "a worker process did not start by %s; the next one only starts Django",
+                "Worker process failed to start via %s; retrying with django.setup() only",
                 self._entry_point,
                 extra={"action": "entry_point_left_out"},
             )
         try:
-            slot.process, slot.report, report_to = _start_child(slot.entry_point, self._ring_bell)
+            slot.process, slot.report_fd, report_to = _start_child(slot.entry_point, self._wake)
         except (OSError, RuntimeError) as error:
             self._start_later(slot, error)
             return
-        self._selector.register(slot.report, selectors.EVENT_READ, slot)
-        slot.status, slot.unread = {}, b""
+        self._selector.register(slot.report_fd, selectors.EVENT_READ, slot)
+        slot.status, slot.partial_line = {}, b""
         slot.started_at, slot.restart_at = time.monotonic(), None
-        start = {"path": import_path(), "report_to": report_to, "program": None}
+        startup = {"path": import_path(), "report_to": report_to, "program": None}
         if program := slot.entry_point:
-            start["program"] = {
+            startup["program"] = {
                 "kind": program.kind,
                 "target": program.target,
                 "arguments": program.arguments,
             }
-        self._tell(slot, json.dumps(start))
-        self._tell(slot, self._with_time_left(slot.options).to_json())
+        self._send(slot, json.dumps(startup))
+        self._send(slot, self._with_time_left(slot.options).to_json())
 
     def _start_later(self, slot: ProcessSlot, error: Exception) -> None:
-        """The system has no process, thread, memory or file left, for an unknown time."""
-        slot.deaths_in_a_row += 1
-        pause = _pause_seconds(slot.deaths_in_a_row)
-        slot.restart_at = time.monotonic() + pause
+        """Schedule another attempt after running out of processes, threads, memory or files."""
+        slot.consecutive_crashes += 1
+        delay = _restart_delay_seconds(slot.consecutive_crashes)
+        slot.restart_at = time.monotonic() + delay
         log.error(
-            "a worker process cannot be started; trying again: %s",
+            "Could not start a worker process; trying again: %s",
             error,
-            extra={"action": "start_failed", "pause_seconds": pause},
+            extra={"action": "start_failed", "pause_seconds": delay},
         )
 
-    def _ring_bell(self) -> None:
-        # A full pipe rings already.
+    def _wake(self) -> None:
+        # If the pipe is full, a wake-up is already pending.
         with contextlib.suppress(BlockingIOError):
-            os.write(self._ring, b".")
+            os.write(self._wakeup_write_fd, b".")
 
-    def _tell(self, slot: ProcessSlot, line: str) -> None:
+    def _send(self, slot: ProcessSlot, line: str) -> None:
         process = slot.process
         if process is None or process.stdin is None or process.poll() is not None:
             return
@@ -204,133 +206,133 @@ class Supervisor:
             process.stdin.flush()
 
     def _wait(self) -> None:
-        moments = [slot.restart_at for slot in self._slots] + [self._kill_at]
-        nearest = min((moment for moment in moments if moment is not None), default=None)
+        deadlines = [slot.restart_at for slot in self._slots] + [self._kill_at]
+        nearest = min((deadline for deadline in deadlines if deadline is not None), default=None)
         timeout = None if nearest is None else max(0.0, nearest - time.monotonic())
         for key, _ in self._selector.select(timeout):
             if key.data is not None:
-                self._hear(key.data)
+                self._read_reports(key.data)
         with contextlib.suppress(BlockingIOError):
-            os.read(self._bell, 4096)
+            os.read(self._wakeup_read_fd, 4096)
 
-    def _hear(self, slot: ProcessSlot) -> None:
-        """Take in what a process has reported since."""
-        if slot.report is None:
+    def _read_reports(self, slot: ProcessSlot) -> None:
+        """Read the pending status reports of a process."""
+        if slot.report_fd is None:
             return
-        # Programs that handlers started may have inherited the other end: they are not waited for.
+        # Don't wait for EOF, because a handler's subprocess may have inherited the write end.
         with contextlib.suppress(BlockingIOError):
-            while chunk := os.read(slot.report, MOST_REPORT_BYTES):
-                *lines, slot.unread = (slot.unread + chunk).split(b"\n")
-                slot.heard_at = time.monotonic()
+            while chunk := os.read(slot.report_fd, READ_SIZE_BYTES):
+                *lines, slot.partial_line = (slot.partial_line + chunk).split(b"\n")
+                slot.reported_at = time.monotonic()
                 for line in lines:
-                    facts = json.loads(line)
-                    if "work" in facts:
-                        self.health.add_metrics(*facts["work"])
+                    fields = json.loads(line)
+                    if "work" in fields:
+                        self.health.add_metrics(*fields["work"])
                     else:
-                        slot.status |= facts
-            # Closed at the other end, it would be ready to be read for ever.
-            self._listen_no_more(slot.report)
+                        slot.status |= fields
+            # At EOF the pipe would be reported as readable forever.
+            self._unregister(slot.report_fd)
 
-    def _listen_no_more(self, report: int) -> None:
+    def _unregister(self, report_fd: int) -> None:
         with contextlib.suppress(KeyError):
-            self._selector.unregister(report)
+            self._selector.unregister(report_fd)
 
-    def _kill_if_late(self) -> None:
-        """End processes that cannot leave: stopped, or with a handler that blocks all threads."""
+    def _kill_after_deadline(self) -> None:
+        """Kill processes that missed the deadline, e.g. while suspended or holding the GIL."""
         if self._kill_at is None or time.monotonic() < self._kill_at:
             return
         self._kill_at = None
         for slot in self._slots:
             if slot.process is not None and slot.process.poll() is None:
                 log.error(
-                    "a worker process does not leave; it is killed, and its messages are"
-                    " delivered again",
+                    "Worker process did not exit in time; killing it. Its messages will be"
+                    " redelivered",
                     extra={"action": "process_killed", "pid": slot.process.pid},
                 )
                 slot.process.kill()
 
-    def _look_after(self, slot: ProcessSlot) -> None:
+    def _check_process(self, slot: ProcessSlot) -> None:
         if slot.restart_at is not None and time.monotonic() >= slot.restart_at:
             self._start(slot)
         if slot.process is None or slot.is_done or slot.process.poll() is None:
             return
         code = slot.process.returncode
         self._close(slot)
-        slot.failed_starts_in_a_row = (
-            0 if "started" in slot.status else slot.failed_starts_in_a_row + 1
+        slot.consecutive_failed_starts = (
+            0 if "started" in slot.status else slot.consecutive_failed_starts + 1
         )
-        left = slot.status.get("claims_left", slot.options.max_messages)
-        slot.options = replace(slot.options, max_messages=left)
-        has_finished = code == 0 and slot.status.get("reason") in FINISHED
-        if has_finished or self._orders_given:
+        messages_left = slot.status.get("claims_left", slot.options.max_messages)
+        slot.options = replace(slot.options, max_messages=messages_left)
+        has_finished = code == 0 and slot.status.get("reason") in FINAL_STOP_REASONS
+        if has_finished or self._commands_sent:
             slot.is_done = True
-        elif left == 0:
+        elif messages_left == 0:
             slot.is_done = True
             log.error(
-                "a worker process died (%s); nothing of its share of --max-messages is left",
-                _died_how(slot, code),
+                "Worker process died (%s) after using its share of --max-messages; not restarting",
+                _describe_exit(slot, code),
                 extra={"action": "process_not_replaced", "exit_code": code},
             )
         elif code == EXIT_CONFIGURATION and slot.entry_point is self._entry_point:
             self._give_up(slot, code)
         else:
-            self._replace(slot, code)
+            self._schedule_restart(slot, code)
 
-    def _replace(self, slot: ProcessSlot, code: int) -> None:
-        lived_seconds = time.monotonic() - slot.started_at
-        if lived_seconds >= HEALTHY_SECONDS or code == EXIT_OVERDUE:
-            slot.deaths_in_a_row = 0
-        slot.deaths_in_a_row += 1
-        if slot.failed_starts_in_a_row > FAILED_STARTS_TOLERATED:
+    def _schedule_restart(self, slot: ProcessSlot, code: int) -> None:
+        uptime_seconds = time.monotonic() - slot.started_at
+        if uptime_seconds >= HEALTHY_SECONDS or code == EXIT_TIMEOUT:
+            slot.consecutive_crashes = 0
+        slot.consecutive_crashes += 1
+        if slot.consecutive_failed_starts > MAX_FAILED_STARTS:
             self._give_up(slot, code)
             return
-        pause = _pause_seconds(slot.deaths_in_a_row)
-        slot.restart_at = time.monotonic() + pause
+        delay = _restart_delay_seconds(slot.consecutive_crashes)
+        slot.restart_at = time.monotonic() + delay
         self._summary.restarts += 1
-        fields = {"action": "process_replaced", "exit_code": code, "pause_seconds": pause}
+        fields = {"action": "process_replaced", "exit_code": code, "pause_seconds": delay}
         if code == 0 and slot.status.get("reason") == "SIGTERM":
-            log.info("a worker process left on a SIGTERM of its own; it is replaced", extra=fields)
+            log.info("Worker process exited on SIGTERM; restarting it", extra=fields)
             return
-        how = _died_how(slot, code)
-        log.error("a worker process died (%s); it is replaced", how, extra=fields)
+        cause = _describe_exit(slot, code)
+        log.error("Worker process died (%s); restarting it", cause, extra=fields)
 
     def _give_up(self, slot: ProcessSlot, code: int) -> None:
         log.error(
-            "a worker process died for good (%s); the worker drains and ends",
-            _died_how(slot, code),
+            "Worker process failed permanently (%s); shutting down",
+            _describe_exit(slot, code),
             extra={"action": "process_given_up", "exit_code": code},
         )
         slot.is_done = True
         self._summary.gave_up = True
-        if not self._orders_given:
-            self.order("drain")
+        if not self._commands_sent:
+            self.broadcast("drain")
 
     def _close(self, slot: ProcessSlot) -> None:
-        """Let go of a process that has ended, and take in the last of what it told."""
+        """Read the final reports of an exited process and clean up after it."""
         if slot.process is not None and slot.process.stdin is not None:
             with contextlib.suppress(BrokenPipeError):
                 slot.process.stdin.close()
-        if slot.report is not None:
-            self._hear(slot)
-            self._listen_no_more(slot.report)
-            os.close(slot.report)
-        has_left = (
+        if slot.report_fd is not None:
+            self._read_reports(slot)
+            self._unregister(slot.report_fd)
+            os.close(slot.report_fd)
+        exited_cleanly = (
             slot.process is not None and slot.process.returncode == 0 and "reason" in slot.status
         )
-        if not has_left and "worker_id" in slot.status:
-            self._burials.begin(slot.status["worker_id"], slot.status.get("shards", {}))
-        slot.process = slot.report = None
+        if not exited_cleanly and "worker_id" in slot.status:
+            self._reaper.reap(slot.status["worker_id"], slot.status.get("shards", {}))
+        slot.process = slot.report_fd = None
         self._summary.processed += slot.status.get("processed", 0)
         self._summary.failed += slot.status.get("failed", 0)
-        self._summary.untold += "started" in slot.status and "processed" not in slot.status
+        self._summary.unreported += "started" in slot.status and "processed" not in slot.status
 
-    def _end_all(self) -> None:
-        """Leave no process behind, whatever ended the supervisor."""
+    def _stop_all(self) -> None:
+        """Stop all remaining processes, even if the supervisor is exiting on an error."""
         deadline = time.monotonic() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
         for slot in self._slots:
             if slot.process is None:
                 continue
-            self._tell(slot, "drain")
+            self._send(slot, "drain")
             try:
                 slot.process.wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
@@ -340,52 +342,52 @@ class Supervisor:
 
 
 def _start_child(
-    entry_point: EntryPoint | None, on_ended: Callable[[], None]
+    entry_point: EntryPoint | None, on_exit: Callable[[], None]
 ) -> tuple[subprocess.Popen[bytes], int, int]:
-    """Start a process; return it, where to read its reports, and where it writes them.
+    """Start a process, and return it with the read and write ends of its report pipe.
 
-    `on_ended` is called from another thread. Raises OSError or RuntimeError when the
-    system cannot have one more process or thread, or has no memory or file for it.
+    `on_exit` is called from another thread. Raises OSError or RuntimeError if the system is out of
+    processes, threads, memory or file descriptors.
     """
     flags, directory = _interpreter_flags(), None
     if entry_point:
         flags = entry_point.interpreter_options
         directory = entry_point.directory if os.path.isdir(entry_point.directory) else None
-    with contextlib.ExitStack() as undo:
-        reading, writing = os.pipe()
-        undo.callback(os.close, reading)
-        os.set_blocking(reading, False)
-        # Ctrl-C goes to all processes: a new one inherits that it waits until it is handled.
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    with contextlib.ExitStack() as cleanup:
+        read_fd, write_fd = os.pipe()
+        cleanup.callback(os.close, read_fd)
+        os.set_blocking(read_fd, False)
+        # Ctrl-C reaches the whole process group. Block it until the child has installed a handler.
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
-            process = undo.enter_context(
+            process = cleanup.enter_context(
                 subprocess.Popen(
                     [sys.executable, *flags, child.__file__],
                     stdin=subprocess.PIPE,
-                    pass_fds=(writing,),
+                    pass_fds=(write_fd,),
                     cwd=directory,
                 )
             )
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
-            os.close(writing)
-        undo.callback(process.kill)
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+            os.close(write_fd)
+        cleanup.callback(process.kill)
 
         def wait() -> None:
             process.wait()
-            on_ended()
+            on_exit()
 
         threading.Thread(target=wait, daemon=True).start()
-        undo.pop_all()
-    return process, reading, writing
+        cleanup.pop_all()
+    return process, read_fd, write_fd
 
 
-def _pause_seconds(deaths_in_a_row: int) -> float:
-    return min(FIRST_RESTART_SECONDS * 2.0 ** min(deaths_in_a_row, 60), LONGEST_RESTART_SECONDS)
+def _restart_delay_seconds(consecutive_crashes: int) -> float:
+    return min(BASE_RESTART_SECONDS * 2.0 ** min(consecutive_crashes, 60), MAX_RESTART_SECONDS)
 
 
 def _interpreter_flags() -> Sequence[str]:
-    """Return the options that this interpreter was started with, for its children."""
+    """Return the -W and -X options of this interpreter, to pass on to children."""
     warnings = [f"-W{option}" for option in sys.warnoptions]
     return warnings + [
         f"-X{name}" if value is True else f"-X{name}={value}"
@@ -393,7 +395,7 @@ def _interpreter_flags() -> Sequence[str]:
     ]
 
 
-def _died_how(slot: ProcessSlot, code: int) -> str:
+def _describe_exit(slot: ProcessSlot, code: int) -> str:
     if code < 0:
         return f"signal {signal.Signals(-code).name}"
     reason = slot.status.get("reason")

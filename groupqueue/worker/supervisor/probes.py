@@ -1,4 +1,4 @@
-"""What does a worker answer over HTTP, at once and whatever Redis does?"""
+"""Serve health probes and metrics over HTTP, independently of Redis."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from groupqueue.worker.supervisor.health import Health
 
-# A client that says nothing may not keep its thread.
-LONGEST_REQUEST_SECONDS = 5.0
+# Stops an idle client from holding a thread forever.
+REQUEST_TIMEOUT_SECONDS = 5.0
 
 
 class ProbeResponse(NamedTuple):
-    """What is sent back."""
+    """An HTTP response."""
 
     status: HTTPStatus
     text: str
@@ -25,20 +25,21 @@ class ProbeResponse(NamedTuple):
 
 
 def serve(address: str, health: Health) -> None:
-    """Answer at "port" or "host:port" from now on, in threads that end with the process.
+    """Start serving on "port" or "host:port" in daemon threads.
 
-    Raises OSError when the address cannot be had.
+    Raises:
+        OSError: If the address cannot be bound.
     """
     routes = {
-        "/healthz": lambda: _judged(health.liveness_errors()),
-        "/readyz": lambda: _judged(health.readiness_errors()),
-        "/metrics": lambda: _metrics(health),
+        "/healthz": lambda: _health_response(health.liveness_errors()),
+        "/readyz": lambda: _health_response(health.readiness_errors()),
+        "/metrics": lambda: _metrics_response(health),
     }
-    server = _Server(_listening(address), routes)
+    server = _Server(_bind(address), routes)
     threading.Thread(target=server.serve_forever, name="groupqueue-http", daemon=True).start()
 
 
-def _listening(address: str) -> socket.socket:
+def _bind(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
     if host:
@@ -53,43 +54,43 @@ class _Server(ThreadingTCPServer):
     daemon_threads = True
 
     def __init__(
-        self, listening: socket.socket, routes: Mapping[str, Callable[[], ProbeResponse]]
+        self, listener: socket.socket, routes: Mapping[str, Callable[[], ProbeResponse]]
     ) -> None:
-        super().__init__(listening.getsockname(), _Request, bind_and_activate=False)
+        super().__init__(listener.getsockname(), _RequestHandler, bind_and_activate=False)
         self.socket.close()
-        self.socket = listening
+        self.socket = listener
         self.routes = routes
 
 
-class _Request(BaseHTTPRequestHandler):
+class _RequestHandler(BaseHTTPRequestHandler):
     server: _Server
-    timeout = LONGEST_REQUEST_SECONDS
+    timeout = REQUEST_TIMEOUT_SECONDS
     server_version, sys_version = "groupqueue", ""
 
     def do_GET(self) -> None:
-        """Answer; anything else than GET is refused by the base class."""
+        """Respond to a GET request. The base class rejects other methods."""
         route = self.server.routes.get(self.path.partition("?")[0])
-        answer = route() if route else ProbeResponse(HTTPStatus.NOT_FOUND, "not found\n")
-        body = answer.text.encode(errors="replace")
-        self.send_response(answer.status)
-        self.send_header("Content-Type", answer.content_type)
+        response = route() if route else ProbeResponse(HTTPStatus.NOT_FOUND, "not found\n")
+        body = response.text.encode(errors="replace")
+        self.send_response(response.status)
+        self.send_header("Content-Type", response.content_type)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Say nothing: a probe comes every few seconds."""
+        """Disable request logging, because probes arrive every few seconds."""
 
 
-def _judged(reasons: list[str]) -> ProbeResponse:
-    if not reasons:
+def _health_response(errors: list[str]) -> ProbeResponse:
+    if not errors:
         return ProbeResponse(HTTPStatus.OK, "ok\n")
-    return ProbeResponse(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join([*reasons, ""]))
+    return ProbeResponse(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join([*errors, ""]))
 
 
-def _metrics(health: Health) -> ProbeResponse:
+def _metrics_response(health: Health) -> ProbeResponse:
     try:
-        from groupqueue.integrations import prometheus  # noqa: PLC0415 - an extra
+        from groupqueue.integrations import prometheus  # noqa: PLC0415 - optional dependency
     except ImportError:
         text = "metrics need prometheus-client: pip install 'groupqueue[prometheus]'\n"
         return ProbeResponse(HTTPStatus.NOT_IMPLEMENTED, text)

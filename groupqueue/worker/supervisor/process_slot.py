@@ -12,23 +12,23 @@ from groupqueue.worker.supervisor.entry_point import EntryPoint
 
 @dataclass(slots=True, eq=False)
 class ProcessSlot:
-    """Where one of the worker's processes runs, and after its death the next one."""
+    """The state of one worker process, kept across restarts."""
 
     number: int
     options: WorkerOptions
     process: subprocess.Popen[bytes] | None = None
-    report: int | None = None
-    """The file descriptor on which the process tells of its start, and its figures."""
-    unread: bytes = b""
-    """The beginning of a line that has not arrived completely."""
+    report_fd: int | None = None
+    """The read end of the process's report pipe."""
+    partial_line: bytes = b""
+    """An incomplete line read from the report pipe."""
     status: dict[str, Any] = field(default_factory=dict)
-    """What the process has reported, the latest of each kind."""
-    heard_at: float = 0.0
-    """When it last reported anything, monotonic."""
+    """The latest value of each field that the process has reported."""
+    reported_at: float = 0.0
+    """The monotonic time of the last report."""
     started_at: float = 0.0
-    deaths_in_a_row: int = 0
-    failed_starts_in_a_row: int = 0
+    consecutive_crashes: int = 0
+    consecutive_failed_starts: int = 0
     restart_at: float | None = None
     entry_point: EntryPoint | None = None
-    """The program that the process runs; None if it only starts Django."""
+    """The script that the process runs, or None if it only calls `django.setup()`."""
     is_done: bool = field(default=False)

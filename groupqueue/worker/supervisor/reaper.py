@@ -1,6 +1,6 @@
-"""What becomes of the groups of a worker process that has died while its supervisor lives?
+"""Expire the leases of crashed worker processes.
 
-The supervisor ends its leases, so that they go on at once instead of after the visibility timeout.
+Their groups can then be claimed immediately instead of after the visibility timeout.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import new_transport
-from groupqueue.worker.logs import place
+from groupqueue.worker.logs import describe_shard
 
 log = logging.getLogger("groupqueue.worker")
 
 
 class Reaper:
-    """What the supervisor does for its dead; it never waits for a server meanwhile."""
+    """Cleans up after crashed worker processes without blocking the supervisor."""
 
     def __init__(self, queues: Sequence[str]) -> None:
         self._queues = queues
         self._under_way: list[threading.Thread] = []
 
-    def begin(self, worker_id: str, shards: Mapping[str, int]) -> None:
-        """End the leases of a process that is gone, in each shard by a thread of its own.
+    def reap(self, worker_id: str, shards: Mapping[str, int]) -> None:
+        """Expire the leases of a dead process, using one thread per shard.
 
-        `shards` has the process's word on queues with more shards than the settings say.
+        `shards` holds the shard counts that the process reported, where they exceed the settings.
         """
         self._under_way = [thread for thread in self._under_way if thread.is_alive()]
         places = [
@@ -39,57 +39,59 @@ class Reaper:
         ]
         for queue, shard in places:
             thread = threading.Thread(
-                target=_bury,
+                target=_reap_shard,
                 args=(queue, shard, worker_id),
                 name=f"groupqueue-reaper-{queue}-{shard}",
                 daemon=True,
             )
             try:
                 thread.start()
-            except RuntimeError as error:  # the system has no thread left
-                _tell_failed(queue, shard, worker_id, error)
+            except RuntimeError as error:  # The thread limit has been reached.
+                _log_failure(queue, shard, worker_id, error)
             else:
                 self._under_way.append(thread)
 
     def wait(self, seconds: float) -> None:
-        """Let what has begun come to its end, for so long at most."""
+        """Wait up to `seconds` for pending cleanups to finish."""
         deadline = time.monotonic() + seconds
         for thread in self._under_way:
             thread.join(max(0.0, deadline - time.monotonic()))
 
 
-def _bury(queue: str, shard: int, worker_id: str) -> None:
-    """End the leases of a dead process as if they had run out, and take it out of the registry.
+def _reap_shard(queue: str, shard: int, worker_id: str) -> None:
+    """Expire a dead process's leases on one shard and remove it from the registry.
 
-    What it has sent, and the server has not read yet, will change nothing: its settlements name
-    leases that have ended, and its turns claim no more.
+    Requests still in transit have no effect: their settlements refer to expired leases, and their
+    claims are rejected.
     """
     prefix = conf.get_config(queue).shards.prefix(shard)
     try:
         transport = new_transport(queue, patient=False)
         try:
-            ended = transport.recover(worker_id, 0, calls.ALL_FETCHES, is_dead=True, prefix=prefix)
+            expired = transport.recover(
+                worker_id, 0, calls.ALL_FETCHES, is_dead=True, prefix=prefix
+            )
             transport.perform(calls.depart(prefix, worker_id))
         finally:
             transport.close()
     except (GroupQueueError, OSError) as error:
-        _tell_failed(queue, shard, worker_id, error)
+        _log_failure(queue, shard, worker_id, error)
         return
-    if ended:
+    if expired:
         log.info(
-            "%s of %s went on without worker %s, which has died",
-            "1 group" if ended == 1 else f"{ended} groups",
-            place(queue, shard),
+            "Recovered %s in %s from dead worker %s",
+            "1 group" if expired == 1 else f"{expired} groups",
+            describe_shard(queue, shard),
             worker_id,
-            extra={"action": "leases_ended", "queue": queue, "shard": shard, "leases": ended},
+            extra={"action": "leases_ended", "queue": queue, "shard": shard, "leases": expired},
         )
 
 
-def _tell_failed(queue: str, shard: int, worker_id: str, error: Exception) -> None:
+def _log_failure(queue: str, shard: int, worker_id: str, error: Exception) -> None:
     log.warning(
-        "the leases of worker %s, which has died, cannot be ended in %s and run out: %s",
+        "Could not recover the leases of dead worker %s in %s; they will expire: %s",
         worker_id,
-        place(queue, shard),
+        describe_shard(queue, shard),
         error,
         extra={"action": "burial_failed", "queue": queue, "shard": shard},
     )

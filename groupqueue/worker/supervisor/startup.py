@@ -1,4 +1,4 @@
-"""What a worker checks before it starts, and what it says of itself then and at the end."""
+"""Startup checks, the startup banner and the exit summary."""
 
 from __future__ import annotations
 
@@ -22,30 +22,33 @@ from groupqueue.transport.diagnostics.preflight import check_queue
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.supervisor.main import Summary
 
-# Findings about servers that no worker could work with.
-USELESS = ("old-server", "replica", "permissions")
+# Findings that make a server unusable, even with --unsafe-server.
+FATAL_FINDINGS = ("old-server", "replica", "permissions")
 
 
 class UnsafeServer(GroupQueueError):
-    """The server is set up in a way that could lose messages."""
+    """The server's configuration could lose messages."""
 
 
 def check_servers(options: WorkerOptions) -> Iterator[str]:
-    """Ask each queue's server and tell what an operator should know.
+    """Check each queue's server and yield warnings for the operator.
 
-    A server that does not answer is only reported: the processes wait for it. Raises
-    ServerUnsupported for one that no worker could work with, and UnsafeServer for one that
-    could lose messages, unless the options allow it, and WrongShards.
+    An unreachable server is only a warning, because the processes wait for it.
+
+    Raises:
+        ServerUnsupported: If a server cannot be used at all.
+        UnsafeServer: If a server could lose messages and --unsafe-server is not set.
+        WrongShards: If a queue's shard count differs from the settings.
     """
     for queue in options.queues:
         try:
-            found = check_queue(queue)
+            findings = check_queue(queue)
         except (ServerUnavailable, ServerRefused) as error:
             yield f"queue {queue!r}: {error}"
             continue
-        for finding in found:
+        for finding in findings:
             text = f"queue {queue!r}: {finding.text}. {finding.hint}"
-            if finding.id in USELESS:
+            if finding.id in FATAL_FINDINGS:
                 raise ServerUnsupported(text)
             if finding.level == "error" and not options.unsafe_server:
                 raise UnsafeServer(text)
@@ -54,38 +57,40 @@ def check_servers(options: WorkerOptions) -> Iterator[str]:
 
 
 def format_banner(options: WorkerOptions) -> str:
-    """Return what the worker says when it starts."""
+    """Return the text that the worker prints at startup."""
     lines = [
-        f"groupqueue {__version__}: {_counted(options.processes, 'process', 'processes')}, "
-        f"each handling {_counted(options.concurrency, 'message', 'messages')} at once"
+        f"groupqueue {__version__}: {_pluralize(options.processes, 'process', 'processes')}, "
+        f"each handling {_pluralize(options.concurrency, 'message', 'messages')} at once"
     ]
     for queue in options.queues:
         config = conf.get_config(queue)
         seconds = options.visibility_for(config)
-        # Where projects share a database, this tells which of them the worker serves.
+        # The prefix identifies the project when several share a database.
         keys = "" if config.prefix == shard_prefix(queue) else f" under {config.prefix}"
         if (shards := config.shards.layout.in_use) > 1:
             keys += f", {shards} shards"
         lines.append(f"  queue    {queue} at {location(queue)}{keys}, visibility {seconds:g} s")
     if options.http:
         lines.append(f"  http     /healthz, /readyz and /metrics at {options.http}")
-    lines += [f"  handler  {topic}: {found.where}" for topic, found in sorted(registered().items())]
+    lines += [
+        f"  handler  {topic}: {handler.where}" for topic, handler in sorted(registered().items())
+    ]
     if not registered():
         lines.append("  no handlers: none of the installed apps has a handlers.py with @handler")
-    return "\n".join([*lines, "  stop with Ctrl-C or SIGTERM; a second one leaves at once"])
+    return "\n".join([*lines, "  stop with Ctrl-C or SIGTERM; repeat to exit immediately"])
 
 
 def format_summary(summary: Summary) -> str:
-    """Return what the worker says when it ends."""
+    """Return the line that the worker prints on exit."""
     rate = summary.processed / summary.seconds if summary.seconds else 0.0
     line = (
         f"groupqueue: {summary.processed} processed, {summary.failed} failed, "
-        f"{_counted(summary.restarts, 'restart', 'restarts')} in {summary.seconds:.1f} s "
+        f"{_pluralize(summary.restarts, 'restart', 'restarts')} in {summary.seconds:.1f} s "
         f"({rate:.0f}/s)"
     )
-    if summary.untold:
-        died = _counted(summary.untold, "process", "processes")
-        line += f"; the figures of {died} that died are missing"
+    if summary.unreported:
+        died = _pluralize(summary.unreported, "process", "processes")
+        line += f"; totals exclude {died} that died"
     return line
 
 
@@ -96,8 +101,8 @@ def _check_shards(queue: str) -> None:
         except WrongShards:
             raise
         except GroupQueueError:
-            return  # The processes tell of it, and ask again with each heartbeat.
+            return  # The processes log the error and check again on each heartbeat.
 
 
-def _counted(number: int, one: str, many: str) -> str:
-    return f"{number} {one if number == 1 else many}"
+def _pluralize(number: int, singular: str, plural: str) -> str:
+    return f"{number} {singular if number == 1 else plural}"
