@@ -1,1 +1,1 @@
-"""The worker, proved on real processes and real servers."""
+"""Worker tests, using real processes and real servers."""

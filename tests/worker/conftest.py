@@ -1,4 +1,4 @@
-"""Where does a test of the worker get its stage?"""
+"""Fixtures for worker tests."""
 
 from __future__ import annotations
 
@@ -19,31 +19,30 @@ from tests.worker.harness import WorkerHarness
 
 @pytest.fixture
 def harness(default_server: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
-    """A queue on the shared server, for workers of this test alone."""
-    yield from _stage(default_server, tmp_path, settings)
+    """A harness with its own queue on the shared server."""
+    yield from _create_harness(default_server, tmp_path, settings)
 
 
 @pytest.fixture(scope="module")
-def lasting_stage(
+def shared_harness(
     servers: Servers, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[WorkerHarness]:
-    """A queue on the shared server, for one worker that serves all tests of a module.
-
-    They publish to a `group` of their own each.
-    """
+    """A harness shared by a module's tests, each of which publishes to its own `group`."""
     server = servers.get(servers.default_kind)
     with contextlib.ExitStack() as settings:
-        yield from _stage(server, tmp_path_factory.mktemp("harness"), _LastingSettings(settings))
+        yield from _create_harness(
+            server, tmp_path_factory.mktemp("harness"), _ModuleSettings(settings)
+        )
 
 
-class _LastingSettings:
-    """What the fixture `settings` is to one test."""
+class _ModuleSettings:
+    """A module-scoped equivalent of the `settings` fixture."""
 
-    def __init__(self, kept: contextlib.ExitStack) -> None:
-        vars(self)["_kept"] = kept
+    def __init__(self, stack: contextlib.ExitStack) -> None:
+        vars(self)["_stack"] = stack
 
     def __setattr__(self, name: str, value: object) -> None:
-        self._kept.enter_context(override_settings(**{name: value}))
+        self._stack.enter_context(override_settings(**{name: value}))
 
 
 @pytest.fixture
@@ -53,14 +52,14 @@ def group() -> str:
 
 
 @pytest.fixture
-def own_stage(own_server: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
-    """A queue on a server that this test may hurt, of each kind in turn."""
-    yield from _stage(own_server, tmp_path, settings)
+def own_harness(own_server: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
+    """A harness on a disposable server, parametrized by server type."""
+    yield from _create_harness(own_server, tmp_path, settings)
 
 
 @pytest.fixture
 def valkey(tmp_path: Path) -> Iterator[Server]:
-    """A server for one test alone, where it does not matter of which kind."""
+    """A disposable server, for tests that don't depend on the server type."""
     server = start_server("valkey", tmp_path / "valkey")
     try:
         yield server
@@ -69,12 +68,12 @@ def valkey(tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.fixture
-def valkey_stage(valkey: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
-    """A queue on a server that this test may hurt."""
-    yield from _stage(valkey, tmp_path, settings)
+def valkey_harness(valkey: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
+    """A harness on a disposable Valkey server."""
+    yield from _create_harness(valkey, tmp_path, settings)
 
 
-def _stage(server: Server, directory: Path, settings: Any) -> Iterator[WorkerHarness]:
+def _create_harness(server: Server, directory: Path, settings: Any) -> Iterator[WorkerHarness]:
     harness = WorkerHarness(server.url, directory, settings)
     try:
         yield harness

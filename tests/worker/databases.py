@@ -1,4 +1,4 @@
-"""Which databases can handlers, and the code that publishes, use on this machine?"""
+"""Temporary SQLite, PostgreSQL and MariaDB databases for tests."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ MYSQLD = os.environ.get("GROUPQUEUE_TEST_MYSQLD")
 
 
 class Database(ABC):
-    """A database with the table `notes` in it."""
+    """A database with a `notes` table."""
 
     @abstractmethod
-    def settings(self, **more: Any) -> dict[str, Any]:
-        """Return what Django's setting DATABASES says of it."""
+    def settings(self, **overrides: Any) -> dict[str, Any]:
+        """Return an entry for the DATABASES setting."""
 
     @abstractmethod
     def count_notes(self) -> int:
@@ -39,20 +39,20 @@ class Database(ABC):
 
     @abstractmethod
     def drop(self) -> None:
-        """Leave nothing of it behind."""
+        """Delete the database."""
 
 
 class SQLite(Database):
-    """A file of the test's own."""
+    """A temporary SQLite file."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "notes.sqlite3"
         with contextlib.closing(sqlite3.connect(self._path)) as connection:
             connection.execute(TABLE)
 
-    def settings(self, **more: Any) -> dict[str, Any]:
+    def settings(self, **overrides: Any) -> dict[str, Any]:
         engine = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(self._path)}
-        return engine | {"OPTIONS": {"timeout": 5}} | more
+        return engine | {"OPTIONS": {"timeout": 5}} | overrides
 
     def count_notes(self) -> int:
         with contextlib.closing(sqlite3.connect(self._path)) as connection:
@@ -74,28 +74,28 @@ class PostgreSQL(Database):
         self._connection.execute(f"SET search_path = {self._schema}")
         self._connection.execute(TABLE)
 
-    def settings(self, **more: Any) -> dict[str, Any]:
+    def settings(self, **overrides: Any) -> dict[str, Any]:
         from psycopg.conninfo import conninfo_to_dict
 
-        given = {name: str(value) for name, value in conninfo_to_dict(_postgresql_url()).items()}
+        params = {name: str(value) for name, value in conninfo_to_dict(_postgresql_url()).items()}
         return {
             "ENGINE": "django.db.backends.postgresql",
-            "HOST": given.pop("host", ""),
-            "PORT": given.pop("port", ""),
-            "USER": given.pop("user", ""),
-            "PASSWORD": given.pop("password", ""),
-            "NAME": given.pop("dbname", ""),
-            "OPTIONS": {**given, "options": f"-c search_path={self._schema}"},
-            **more,
+            "HOST": params.pop("host", ""),
+            "PORT": params.pop("port", ""),
+            "USER": params.pop("user", ""),
+            "PASSWORD": params.pop("password", ""),
+            "NAME": params.pop("dbname", ""),
+            "OPTIONS": {**params, "options": f"-c search_path={self._schema}"},
+            **overrides,
         }
 
     def count_notes(self) -> int:
         return int(self._connection.execute("SELECT COUNT(*) FROM notes").fetchone()[0])
 
     def cut(self, session: int) -> None:
-        """End a session, as a restart of the server or a firewall would."""
-        ended = self._connection.execute("SELECT pg_terminate_backend(%s, 5000)", [session])
-        assert ended.fetchone()[0]
+        """Terminate a session, as a server restart or a firewall would."""
+        result = self._connection.execute("SELECT pg_terminate_backend(%s, 5000)", [session])
+        assert result.fetchone()[0]
 
     def drop(self) -> None:
         self._connection.execute(f"DROP SCHEMA {self._schema} CASCADE")
@@ -103,12 +103,12 @@ class PostgreSQL(Database):
 
 
 class PgBouncer(PostgreSQL):
-    """The same behind a pool in transaction mode."""
+    """A private schema behind PgBouncer in transaction mode."""
 
-    def settings(self, **more: Any) -> dict[str, Any]:
-        direct = super().settings(**more)
-        given = [key for key in ("HOST", "PORT", "USER", "PASSWORD") if direct[key]]
-        target = " ".join(f"{key.lower()}={direct[key]}" for key in given)
+    def settings(self, **overrides: Any) -> dict[str, Any]:
+        direct = super().settings(**overrides)
+        params = [key for key in ("HOST", "PORT", "USER", "PASSWORD") if direct[key]]
+        target = " ".join(f"{key.lower()}={direct[key]}" for key in params)
         port = start_pgbouncer(f"{target} connect_query='SET search_path = {self._schema}'")
         return direct | {"HOST": "127.0.0.1", "PORT": port, "OPTIONS": {}}
 
@@ -119,24 +119,24 @@ class MariaDB(Database):
     def __init__(self) -> None:
         self._name = f"groupqueue_{uuid.uuid4().hex[:12]}"
         self._connection: Any = _mariadb(_mariadb_port())
-        self._do(f"CREATE DATABASE {self._name}")
-        self._do(f"USE {self._name}")
-        self._do(TABLE)
+        self._execute(f"CREATE DATABASE {self._name}")
+        self._execute(f"USE {self._name}")
+        self._execute(TABLE)
 
-    def _do(self, statement: str) -> Any:
+    def _execute(self, statement: str) -> Any:
         with self._connection.cursor() as cursor:
             cursor.execute(statement)
             return cursor.fetchone()
 
-    def settings(self, **more: Any) -> dict[str, Any]:
+    def settings(self, **overrides: Any) -> dict[str, Any]:
         engine = {"ENGINE": "django.db.backends.mysql", "NAME": self._name, "PORT": _mariadb_port()}
-        return engine | MARIADB | {"OPTIONS": {"isolation_level": "repeatable read"}} | more
+        return engine | MARIADB | {"OPTIONS": {"isolation_level": "repeatable read"}} | overrides
 
     def count_notes(self) -> int:
-        return int(self._do("SELECT COUNT(*) FROM notes")[0])
+        return int(self._execute("SELECT COUNT(*) FROM notes")[0])
 
     def drop(self) -> None:
-        self._do(f"DROP DATABASE {self._name}")
+        self._execute(f"DROP DATABASE {self._name}")
         self._connection.close()
 
 
@@ -161,18 +161,18 @@ def _mariadb(port: int) -> Any:
 
 @contextlib.contextmanager
 def as_default(database: Database) -> Iterator[None]:
-    """Have Django's connection "default" lead to this database, in all threads."""
-    kept = connections.settings["default"]
+    """Point Django's default connection at this database in all threads."""
+    original = connections.settings["default"]
     connections["default"].close()
     del connections["default"]
-    given = connections.configure_settings({"default": database.settings()})
-    connections.settings["default"] = given["default"]
+    params = connections.configure_settings({"default": database.settings()})
+    connections.settings["default"] = params["default"]
     try:
         yield
     finally:
         connections["default"].close()
         del connections["default"]
-        connections.settings["default"] = kept
+        connections.settings["default"] = original
 
 
 requires_postgresql = pytest.mark.skipif(
@@ -184,4 +184,4 @@ requires_mariadb = pytest.mark.skipif(
     reason="MariaDB or PyMySQL is not installed",
 )
 DATABASE_PARAMS = ("sqlite", pytest.param("postgresql", marks=requires_postgresql))
-"""The parameters of a test for each kind of database."""
+"""Parameters that run a test on SQLite and PostgreSQL."""

@@ -1,9 +1,8 @@
-"""How does a worker start in milliseconds? Its processes are forked from one that has all imported.
+"""Start test workers quickly by forking them from a preloaded process.
 
-Most of a worker's start is the import of Django and the driver, twice: for the supervisor and for
-its child. One process of the suite, the nursery, has done that and does nothing but fork.
-`WarmProcess` asks it for a process, and has as much of `subprocess.Popen` as workers and tests
-use. `make test-all` starts workers as programs, as users do.
+Most of a worker's startup time goes to importing Django and redis-py, in both the supervisor and
+its child. The fork server imports them once. `WarmProcess` requests a fork and implements the parts
+of `subprocess.Popen` that workers and tests use. `make test-all` starts workers normally.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import IO, Any, Self
 
-ADDRESS = "GROUPQUEUE_TEST_NURSERY"
-# Nothing that needs Django's settings or registry: those are each worker's own.
-IMPORTED = (
+ADDRESS_ENV_VAR = "GROUPQUEUE_TEST_NURSERY"
+# These must not need Django's settings or app registry, which differ between workers.
+PRELOADED_MODULES = (
     "asgiref.sync",
     "ctypes",
     "django.contrib.auth.hashers",
@@ -46,14 +45,14 @@ IMPORTED = (
     "redis.asyncio",
     "tests.worker.traces",
 )
-# Numbers of descriptors from here on are free for a moment's use.
-HIGH = 500
-NUMBER = 8
-"""Bytes of a pid or an exit code on the way to who has asked for the process."""
+# File descriptors from this number up are free for temporary use.
+MIN_TEMPORARY_FD = 500
+INT_BYTES = 8
+"""The size of a pid or exit code sent to the client."""
 
 
 class WarmProcess:
-    """A process that the nursery has forked; it is waited for as a child is."""
+    """A `Popen`-like handle for a process created by the fork server."""
 
     def __init__(
         self,
@@ -70,49 +69,52 @@ class WarmProcess:
         self.args = command
         self.returncode: int | None = None
         files = {number: number for number in pass_fds}
-        with contextlib.ExitStack() as theirs:
+        with contextlib.ExitStack() as child_fds:
             ends = []
-            for number, wanted in enumerate((stdin, stdout, stderr)):
-                files[number], end = _standard_file(number, wanted)
+            for number, target in enumerate((stdin, stdout, stderr)):
+                files[number], end = _standard_file(number, target)
                 ends.append(end)
-                if wanted is not None:
-                    theirs.callback(os.close, files[number])
+                if target is not None:
+                    child_fds.callback(os.close, files[number])
             self.stdin, self.stdout, self.stderr = ends
             request = {
                 "command": list(command),
                 "files": list(files),
-                "environment": {**(os.environ if env is None else env), ADDRESS: nursery_address()},
+                "environment": {
+                    **(os.environ if env is None else env),
+                    ADDRESS_ENV_VAR: get_server_address(),
+                },
                 "folder": str(cwd or Path.cwd()),
                 "group": 0 if start_new_session else os.getpgrp(),
                 "blocked": list(map(int, signal.pthread_sigmask(signal.SIG_BLOCK, ()))),
             }
-            self._line = socket.socket(socket.AF_UNIX)
-            self._line.connect(nursery_address())
-            socket.send_fds(self._line, [json.dumps(request).encode() + b"\n"], files.values())
-            self.pid = int.from_bytes(self._line.recv(NUMBER))
-            weakref.finalize(self, self._line.close)
+            self._socket = socket.socket(socket.AF_UNIX)
+            self._socket.connect(get_server_address())
+            socket.send_fds(self._socket, [json.dumps(request).encode() + b"\n"], files.values())
+            self.pid = int.from_bytes(self._socket.recv(INT_BYTES))
+            weakref.finalize(self, self._socket.close)
 
     def wait(self, timeout: float | None = None) -> int:
-        """Return the exit code once it has ended; any thread may wait."""
-        if not select.select([self._line], [], [], timeout)[0]:
+        """Wait for the process and return its exit code. Thread-safe."""
+        if not select.select([self._socket], [], [], timeout)[0]:
             raise subprocess.TimeoutExpired(self.args, timeout or 0)
-        told = self._line.recv(NUMBER, socket.MSG_PEEK)
-        self.returncode = int.from_bytes(told, signed=True) if told else -signal.SIGKILL
+        data = self._socket.recv(INT_BYTES, socket.MSG_PEEK)
+        self.returncode = int.from_bytes(data, signed=True) if data else -signal.SIGKILL
         return self.returncode
 
     def poll(self) -> int | None:
-        """Return the exit code, None while it runs."""
+        """Return the exit code, or None if the process is running."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             return self.wait(0)
         return None
 
     def send_signal(self, number: int) -> None:
-        """Send a signal, unless it has ended."""
+        """Send a signal if the process is running."""
         if self.poll() is None:
             os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """End it at once."""
+        """Send SIGKILL."""
         self.send_signal(signal.SIGKILL)
 
     def __enter__(self) -> Self:
@@ -124,23 +126,22 @@ class WarmProcess:
         self.wait()
 
 
-def _standard_file(number: int, wanted: int | None) -> tuple[int, IO[bytes] | None]:
-    """Return the descriptor that the process gets as standard input (0), output or error, and
-    the other end of it if that is a pipe."""
-    if wanted is None:
+def _standard_file(number: int, target: int | None) -> tuple[int, IO[bytes] | None]:
+    """Return the child's descriptor for a standard stream, and the parent's end if it is a pipe."""
+    if target is None:
         return number, None
-    if wanted == subprocess.DEVNULL:
+    if target == subprocess.DEVNULL:
         return os.open(os.devnull, os.O_RDWR), None
-    reading, writing = os.pipe()
-    return (writing, os.fdopen(reading, "rb")) if number else (reading, os.fdopen(writing, "wb"))
+    read_fd, write_fd = os.pipe()
+    return (write_fd, os.fdopen(read_fd, "rb")) if number else (read_fd, os.fdopen(write_fd, "wb"))
 
 
 @functools.cache
-def nursery_address() -> str:
-    """Return where the nursery listens; start it if this process is the first to ask."""
-    if ADDRESS not in os.environ:
+def get_server_address() -> str:
+    """Return the fork server's socket path, starting the server if needed."""
+    if ADDRESS_ENV_VAR not in os.environ:
         folder = tempfile.TemporaryDirectory(prefix="groupqueue-")
-        os.environ[ADDRESS] = f"{folder.name}/nursery"
+        os.environ[ADDRESS_ENV_VAR] = f"{folder.name}/fork-server"
         process = subprocess.Popen(
             [sys.executable, "-m", "tests.worker.fork_server"],
             stdin=subprocess.PIPE,
@@ -150,84 +151,84 @@ def nursery_address() -> str:
         assert process.stdout is not None
         process.stdout.readline()
         atexit.register(folder.cleanup)
-        # The end of its input ends it, and all that it has forked, whatever ends the suite.
+        # On EOF the server kills its children and exits, even if the test run crashes.
         atexit.register(process.communicate)
-    return os.environ[ADDRESS]
+    return os.environ[ADDRESS_ENV_VAR]
 
 
-# In the nursery ------------------------------------------------------------------------------
+# Server process ---------------------------------------------------------------------------
 
 
 def main() -> None:
-    """Fork until standard input ends; in a forked process, be the program asked for."""
-    for name in IMPORTED:
+    """Serve fork requests until EOF. In a forked process, run the requested program."""
+    for name in PRELOADED_MODULES:
         importlib.import_module(name)
     gc.collect()
     gc.freeze()
-    if request := _fork_when_asked():
-        _become(request)
+    if request := _serve():
+        _run_command(request)
 
 
-def _fork_when_asked() -> dict[str, Any] | None:
-    """Return a request in the process forked for it, None in the nursery at its end."""
+def _serve() -> dict[str, Any] | None:
+    """Return the request in each forked child, or None in the server on EOF."""
     children: dict[int, socket.socket] = {}
     listener = socket.socket(socket.AF_UNIX)
-    listener.bind(os.environ[ADDRESS])
+    listener.bind(os.environ[ADDRESS_ENV_VAR])
     listener.listen(64)
-    bell, ring = os.pipe()
-    os.set_blocking(ring, False)
+    wakeup_read_fd, wakeup_write_fd = os.pipe()
+    os.set_blocking(wakeup_write_fd, False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.set_wakeup_fd(ring, warn_on_full_buffer=False)
+    signal.set_wakeup_fd(wakeup_write_fd, warn_on_full_buffer=False)
     os.write(1, b"ready\n")
     while True:
-        ready, _, _ = select.select([0, bell, listener], [], [])
+        ready, _, _ = select.select([0, wakeup_read_fd, listener], [], [])
         if 0 in ready:
             for pid in children:
                 os.kill(pid, signal.SIGKILL)
             return None
-        if bell in ready:
-            os.read(bell, 4096)
+        if wakeup_read_fd in ready:
+            os.read(wakeup_read_fd, 4096)
             while children and (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 code = os.waitstatus_to_exitcode(ended[1])
-                with children.pop(ended[0]) as line, contextlib.suppress(OSError):
-                    line.send(code.to_bytes(NUMBER, signed=True))
+                with children.pop(ended[0]) as client, contextlib.suppress(OSError):
+                    client.send(code.to_bytes(INT_BYTES, signed=True))
         if listener in ready:
-            line, _ = listener.accept()
-            text, files, _, _ = socket.recv_fds(line, 1 << 20, 64)
+            client, _ = listener.accept()
+            text, files, _, _ = socket.recv_fds(client, 1 << 20, 64)
             while not text.endswith(b"\n"):
-                text += line.recv(1 << 20)
+                text += client.recv(1 << 20)
             if pid := os.fork():
-                children[pid] = line
-                line.send(pid.to_bytes(NUMBER))
+                children[pid] = client
+                client.send(pid.to_bytes(INT_BYTES))
                 for number in files:
                     os.close(number)
                 continue
-            for opened in (listener, line, *children.values()):
+            for opened in (listener, client, *children.values()):
                 opened.close()
-            os.close(bell)
-            os.close(ring)
+            os.close(wakeup_read_fd)
+            os.close(wakeup_write_fd)
             request: dict[str, Any] = json.loads(text)
-            _take(dict(zip(request["files"], files, strict=True)))
+            _install_fds(dict(zip(request["files"], files, strict=True)))
             return request
 
 
-def _take(files: dict[int, int]) -> None:
-    """Give the descriptors received the numbers that they are wanted under."""
-    high = {}
-    for wanted, received in files.items():
-        high[wanted] = fcntl.fcntl(received, fcntl.F_DUPFD, HIGH)
+def _install_fds(files: dict[int, int]) -> None:
+    """Renumber the received file descriptors as requested."""
+    temporary = {}
+    for target, received in files.items():
+        temporary[target] = fcntl.fcntl(received, fcntl.F_DUPFD, MIN_TEMPORARY_FD)
         os.close(received)
-    for wanted, number in high.items():
-        os.dup2(number, wanted)
+    for target, number in temporary.items():
+        os.dup2(number, target)
         os.close(number)
 
 
-def _become(request: dict[str, Any]) -> None:
-    """Run the program as if it had been started."""
+def _run_command(request: dict[str, Any]) -> None:
+    """Run the requested command as if in a new interpreter."""
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, request["blocked"])
-    # Only now: signals for the group are held back as long as its founder wants.
+    # Join the process group only after the signal mask is set.
     os.setpgid(0, request["group"])
     os.environ.clear()
     os.environ.update(request["environment"])
@@ -236,13 +237,15 @@ def _become(request: dict[str, Any]) -> None:
     supervisor = importlib.import_module("groupqueue.worker.supervisor.main")
     supervisor.subprocess = SimpleNamespace(**vars(subprocess) | {"Popen": WarmProcess})  # type: ignore[attr-defined]
     sys.orig_argv = request["command"]
-    words = [word for word in request["command"][1:] if not word.startswith(("-W", "-X"))]
-    if words[0] == "-m":
-        sys.argv = words[1:]
-        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+    arguments = [
+        argument for argument in request["command"][1:] if not argument.startswith(("-W", "-X"))
+    ]
+    if arguments[0] == "-m":
+        sys.argv = arguments[1:]
+        runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
     else:
-        sys.argv = words
-        runpy.run_path(words[0], run_name="__main__")
+        sys.argv = arguments
+        runpy.run_path(arguments[0], run_name="__main__")
 
 
 if __name__ == "__main__":

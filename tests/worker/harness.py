@@ -1,4 +1,4 @@
-"""How does a test run a worker, and be sure that nothing of it is left?"""
+"""Run real workers in tests and clean up their processes afterwards."""
 
 from __future__ import annotations
 
@@ -24,35 +24,35 @@ from groupqueue.transport.connections import get_transport
 from tests import settings as suite
 from tests.servers import ALL, guardian
 from tests.worker.fork_server import WarmProcess
-from tests.worker.process_config import VARIABLE, Plan
-from tests.worker.traces import GIVE_UP_SECONDS, Trace, Traces, wait_until
+from tests.worker.process_config import CONFIG_ENV_VAR, ProcessConfig
+from tests.worker.traces import TIMEOUT_SECONDS, Trace, Traces, wait_until
 
-EVERY_GATE = "every"
-PATIENT = {"groupqueue.worker.dispatch.shard_client.MAX_IDLE_SECONDS": 3600}
-"""Constants with which only a hint, or a moment that the server named, wakes an idle worker."""
+ALL_GATES = "every"
+NO_POLLING = {"groupqueue.worker.dispatch.shard_client.MAX_IDLE_SECONDS": 3600}
+"""Disables idle polling, so that only a wake-up signal or a due time wakes a worker."""
 REPOSITORY = Path(__file__).parents[2]
 
 
 class Worker:
-    """One `run_group_workers` in processes of its own."""
+    """A `run_group_workers` subprocess and its children."""
 
     def __init__(
         self,
         options: Iterable[object],
         environment: dict[str, str],
         *,
-        started_by: Iterable[str] = (),
+        launcher: Iterable[str] = (),
     ) -> None:
         command = [sys.executable, "-m", "django", "run_group_workers", *map(str, options)]
-        start = subprocess.Popen if started_by or ALL else WarmProcess
+        start = subprocess.Popen if launcher or ALL else WarmProcess
         self._process = start(
-            [*started_by, *command],
+            [*launcher, *command],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             cwd=REPOSITORY,
             env={**os.environ, **environment},
-            # A process group of its own: signals for it are not for the suite.
+            # Use a separate process group so that its signals don't reach pytest.
             start_new_session=True,
         )
         guardian.watch(self.pid)
@@ -65,70 +65,69 @@ class Worker:
 
     @property
     def pid(self) -> int:
-        """The pid of the supervisor, or of the program that has started it."""
+        """The pid of the supervisor, or of its launcher."""
         return self._process.pid
 
     @property
     def is_running(self) -> bool:
-        """Whether the supervisor has not ended."""
+        """Whether the supervisor is running."""
         return self._process.poll() is None
 
     @property
     def printed(self) -> str:
-        """What it wrote to stdout so far."""
+        """The output on stdout so far."""
         return b"".join(self._printed).decode()
 
     @property
     def log(self) -> str:
-        """What it wrote to stderr so far."""
+        """The output on stderr so far."""
         return b"".join(self._logged).decode()
 
     def signal(self, number: int = signal.SIGTERM) -> None:
-        """Send a signal to the supervisor alone, as `kill` and service managers do."""
+        """Signal only the supervisor, as `kill` and service managers do."""
         self._process.send_signal(number)
 
     def signal_all(self, number: int) -> None:
-        """Send a signal to all its processes at once, as a terminal does at Ctrl-C."""
+        """Signal the whole process group, as a terminal does on Ctrl-C."""
         os.killpg(self.pid, number)
 
     def kill_supervisor(self) -> None:
-        """End the supervisor alone, without a chance to tell its children."""
+        """Kill only the supervisor, leaving its children running."""
         self._process.kill()
         self._process.wait()
 
     def wait_for_printed(self, text: str) -> None:
-        """Return once it has written the text to stdout."""
+        """Wait until the text appears on stdout."""
         wait_until(lambda: text in self.printed, f"{text!r} on stdout")
 
     def wait_for_logged(self, text: str, *, times: int = 1) -> None:
-        """Return once it has written the text to stderr, so many times."""
+        """Wait until the text has appeared on stderr `times` times."""
         wait_until(lambda: self.log.count(text) >= times, f"{text!r} in the log")
 
-    def wait(self, seconds: float = GIVE_UP_SECONDS) -> int:
-        """Return the exit code once the supervisor and all its processes have ended."""
-        wait_until(lambda: not self.is_running, "the worker's end", seconds=seconds)
+    def wait(self, seconds: float = TIMEOUT_SECONDS) -> int:
+        """Wait for all processes to exit, and return the supervisor's exit code."""
+        wait_until(lambda: not self.is_running, "the worker to exit", seconds=seconds)
         self.wait_until_gone(seconds)
         return self._process.returncode
 
-    def wait_until_gone(self, seconds: float = GIVE_UP_SECONDS) -> None:
-        """Return once none of its processes is left: none holds its output open."""
+    def wait_until_gone(self, seconds: float = TIMEOUT_SECONDS) -> None:
+        """Wait until every process has exited and closed its output pipes."""
         wait_until(
             lambda: not any(reader.is_alive() for reader in self._readers),
-            "the end of all the worker's processes",
+            "all worker processes to exit",
             seconds=seconds,
         )
 
-    def ask_to_end(self) -> None:
-        """Let it drain, if it still can."""
+    def request_stop(self) -> None:
+        """Send SIGTERM if the supervisor is running."""
         if self.is_running:
             self.signal()
 
-    def end(self) -> None:
-        """Leave nothing of it behind, whatever state it is in."""
+    def close(self) -> None:
+        """Wait briefly, then kill any remaining processes."""
         with contextlib.suppress(TimeoutError):
             self.wait_until_gone(seconds=3)
-        # The group keeps its id while any of its processes lives, and the supervisor is
-        # not waited for before, so that the id cannot be another process's.
+        # The group id can't be reused while a member is alive or the supervisor hasn't been reaped.
         if any(reader.is_alive() for reader in self._readers) or self._process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
@@ -137,12 +136,12 @@ class Worker:
             reader.join(5)
         guardian.unwatch(self.pid)
 
-    def _read(self, pipe: IO[bytes] | None, into: list[bytes]) -> threading.Thread:
+    def _read(self, pipe: IO[bytes] | None, chunks: list[bytes]) -> threading.Thread:
         def read() -> None:
             if pipe is not None:
                 with pipe:
                     while chunk := pipe.read1(65536):  # type: ignore[attr-defined]
-                        into.append(chunk)
+                        chunks.append(chunk)
 
         reader = threading.Thread(target=read, daemon=True)
         reader.start()
@@ -150,27 +149,27 @@ class Worker:
 
 
 class WorkerHarness:
-    """A queue of the test's own, its traces, and the workers on it."""
+    """A test's private queue, with its workers and their traces."""
 
     def __init__(self, url: str, directory: Path, settings: Any) -> None:
-        self.queue = f"stage-{uuid.uuid4().hex[:12]}"
+        self.queue = f"test-{uuid.uuid4().hex[:12]}"
         self.traces = Traces(directory)
         self.directory = directory
-        self.config = Plan(directory=str(directory))
+        self.config = ProcessConfig(directory=str(directory))
         self.workers: list[Worker] = []
         self.client = redis.Redis.from_url(url, retry=None)
         self._url = url
         self._settings = settings
         self.add_queue(self.queue)
 
-    # Before the worker starts ------------------------------------------------------------
+    # Setup --------------------------------------------------------------------------------
 
     def add_queue(self, name: str, **keys: Any) -> None:
-        """Add a queue to the settings, on this stage's server unless keys say otherwise."""
+        """Add a queue to the settings, by default on this harness's server."""
         defaults = {
             "CONNECTION": self._url,
-            # Long enough for a machine that has much else to do. Tests do not wait for the end
-            # of a lease: see `let_go` and `bury`. It is renewed, and a loss found, every 2 s.
+            # Long enough for a loaded machine. Leases are renewed every 2 s. Tests use
+            # `expire_lease` or `wait_until_reaped` instead of waiting for expiry.
             "VISIBILITY_TIMEOUT": 6,
             "BACKOFF": (0.05, 0.2),
         }
@@ -178,18 +177,18 @@ class WorkerHarness:
         self._settings.GROUPQUEUE = suite.GROUPQUEUE | self.config.queues
 
     def configure(self, **keys: Any) -> None:
-        """Change keys of the stage's queue."""
+        """Override settings of the main queue."""
         self.add_queue(self.queue, **self.config.queues[self.queue] | keys)
 
-    def work_through(self, url: str) -> None:
-        """Let workers reach the stage's queue at another address than the test does."""
+    def connect_workers_via(self, url: str) -> None:
+        """Make workers, but not the test, connect through another URL such as a proxy."""
         self.config.queues[self.queue] = self.config.queues[self.queue] | {"CONNECTION": url}
 
     def add_app(self, name: str, handlers: str) -> Path:
-        """Write an app with these handlers; workers started from now on have it installed."""
+        """Create an app with the given handlers.py, and install it in future workers."""
         app = self.directory / "apps" / name
         app.mkdir(parents=True)
-        (app / "__init__.py").write_text('"""An app of one test."""\n')
+        (app / "__init__.py").write_text('"""A temporary test app."""\n')
         (app / "handlers.py").write_text(handlers)
         self.config.apps.append(name)
         return app / "handlers.py"
@@ -198,23 +197,23 @@ class WorkerHarness:
         self,
         *options: object,
         queues: Iterable[str] | None = None,
-        started_by: Iterable[str] = (),
+        launcher: Iterable[str] = (),
     ) -> Worker:
-        """Start a worker on the stage's queue, or on those given, by another program if named."""
+        """Start a worker, by default on the main queue. `launcher` is a command prefix."""
         names = [self.queue] if queues is None else list(queues)
-        worker = Worker([*names, *options], self.environment(), started_by=started_by)
+        worker = Worker([*names, *options], self.environment(), launcher=launcher)
         self.workers.append(worker)
         return worker
 
     def environment(self) -> dict[str, str]:
-        """Return what hands the plan down, as it is now."""
+        """Write the current configuration and return the environment for a worker."""
         return {
             "DJANGO_SETTINGS_MODULE": "tests.worker.settings",
-            VARIABLE: str(self.config.write()),
+            CONFIG_ENV_VAR: str(self.config.write()),
             "PYTHONPATH": str(self.directory / "apps"),
         }
 
-    # While it works -----------------------------------------------------------------------
+    # Actions and waits --------------------------------------------------------------------
 
     def publish(
         self,
@@ -227,7 +226,7 @@ class WorkerHarness:
         options: Mapping[str, Any] = MappingProxyType({}),
         **payload: Any,
     ) -> str:
-        """Publish one message, with further options of `publish`; return its id."""
+        """Publish a message and return its id. `options` are passed to `publish()`."""
         return publish(
             topic,
             payload,
@@ -240,36 +239,36 @@ class WorkerHarness:
         )
 
     def kill(self, pid: int) -> None:
-        """Kill a worker process; return once its supervisor has ended its leases."""
+        """Kill a worker process and wait until the supervisor has expired its leases."""
         os.kill(pid, signal.SIGKILL)
-        self.bury(pid)
+        self.wait_until_reaped(pid)
 
-    def bury(self, pid: int) -> None:
-        """Wait until a worker process has ended, and its supervisor has ended its leases."""
-        wait_until(lambda: not _is_alive(pid), f"the end of process {pid}")
+    def wait_until_reaped(self, pid: int) -> None:
+        """Wait until a process has exited and the supervisor has expired its leases."""
+        wait_until(lambda: not _is_alive(pid), f"process {pid} to exit")
 
-        def has_none(snapshot: Snapshot) -> bool:
+        def has_no_leases(snapshot: Snapshot) -> bool:
             return not any(f":{pid}:" in lease.holder for lease in snapshot.leased)
 
-        self.wait_until(has_none, f"the end of the leases of process {pid}")
+        self.wait_until(has_no_leases, f"the leases of process {pid} to expire")
 
     def publish_suspect(self, topic: str, group: str, **payload: Any) -> str:
-        """Publish a message that has taken a worker down; no worker gets it before `let_go`."""
-        identifier = self.publish(topic, group, **payload)
-        assert get_transport(self.queue).claim("died long ago", 3600) is not None
-        return identifier
+        """Publish a message leased to a dead worker. `expire_lease` makes it available."""
+        message_id = self.publish(topic, group, **payload)
+        assert get_transport(self.queue).claim("dead-worker", 3600) is not None
+        return message_id
 
-    def let_go(self, group: str) -> None:
-        """Let the lease of a group run out."""
-        with self.client.pipeline(transaction=True) as at_once:
-            at_once.zadd(self.keys.ready(0), {group: 0})
-            at_once.delete(self.keys.lock(group))
-            at_once.execute()
+    def expire_lease(self, group: str) -> None:
+        """Expire a group's lease immediately."""
+        with self.client.pipeline(transaction=True) as pipeline:
+            pipeline.zadd(self.keys.ready(0), {group: 0})
+            pipeline.delete(self.keys.lock(group))
+            pipeline.execute()
 
     def publish_numbered(
         self, topic: str, groups: Iterable[str], count: int, *, width: int | None = None
     ) -> None:
-        """Publish `count` messages with rising n to each group, the groups taking turns."""
+        """Publish `count` numbered messages to each group, interleaving the groups."""
         names = list(groups)
         messages = [
             Outgoing(topic, {"n": n}, group=group, width=width)
@@ -279,24 +278,24 @@ class WorkerHarness:
         publish_many(messages, queue=self.queue, on_commit=False)
 
     def open_gate(self, name: str = "gate") -> None:
-        """Let the handlers that wait at a gate go on, now and later."""
+        """Unblock all current and future handlers that wait at a gate."""
         (self.directory / f"gate-{name}").touch()
 
     def wait_for_started(self, count: int = 1, **details: Any) -> list[Trace]:
-        """Return the traces of handlers' starts once there are `count`."""
+        """Wait for `count` matching handlers to start, and return their traces."""
         return self.traces.wait_for("started", count, **details)
 
     def wait_for_ended(
-        self, count: int = 1, *, seconds: float = GIVE_UP_SECONDS, **details: Any
+        self, count: int = 1, *, seconds: float = TIMEOUT_SECONDS, **details: Any
     ) -> list[Any]:
-        """Return the traces of handlers' ends once there are `count`."""
+        """Wait for `count` matching handlers to finish, and return their traces."""
         return self.traces.wait_for("ended", count, seconds=seconds, **details)
 
     def wait_for_processes(self, count: int = 1) -> list[int]:
-        """Return the pids of the worker processes started so far once there are `count`."""
+        """Wait for `count` worker processes to start, and return their pids."""
         return [trace.pid for trace in self.traces.wait_for("worker_started", count)]
 
-    def wait_until(self, condition: Callable[[Snapshot], object], what: str) -> Snapshot:
+    def wait_until(self, condition: Callable[[Snapshot], object], description: str) -> Snapshot:
         """Return the first snapshot of the queue for which the condition holds."""
         seen: list[Snapshot] = []
 
@@ -304,39 +303,41 @@ class WorkerHarness:
             seen[:] = [self.snapshot()]
             return bool(condition(seen[0]))
 
-        wait_until(holds, what)
+        wait_until(holds, description)
         return seen[0]
 
     def wait_until_idle(self, workers: int = 1) -> None:
-        """Return once so many worker processes on the server wait for hints."""
+        """Wait until `workers` processes are listening for wake-up signals."""
 
         def are_waiting() -> bool:
             clients = self.client.client_list(_type="normal")
-            waiting = [one for one in clients if one["cmd"] == "blpop" and "b" in one["flags"]]
+            waiting = [
+                client for client in clients if client["cmd"] == "blpop" and "b" in client["flags"]
+            ]
             return len(waiting) >= workers
 
-        wait_until(are_waiting, f"{workers} that wait for a hint")
+        wait_until(are_waiting, f"{workers} idle workers")
 
     def wait_for_renewal(self, group: str = "g") -> None:
-        """Return once the lease that a group has now was renewed."""
+        """Wait until a group's current lease is renewed."""
         lease = self.group(group)
 
         def is_renewed() -> bool:
-            now = self.group(group)
-            assert now.token == lease.token, f"{group!r} has another lease"
-            return bool(lease.due_at and now.due_at and lease.due_at < now.due_at)
+            current = self.group(group)
+            assert current.token == lease.token, f"{group!r} has another lease"
+            return bool(lease.due_at and current.due_at and lease.due_at < current.due_at)
 
         wait_until(is_renewed, f"a renewal of {group!r}")
 
-    def wait_until_drained(self, seconds: float = GIVE_UP_SECONDS) -> None:
-        """Return once no message is left in the queue."""
+    def wait_until_drained(self, seconds: float = TIMEOUT_SECONDS) -> None:
+        """Wait until the queue is empty."""
         wait_until(lambda: self.backlog() == 0, "an empty queue", seconds=seconds)
 
-    # What the server holds ------------------------------------------------------------------
+    # Inspection ---------------------------------------------------------------------------
 
     @property
     def keys(self) -> ShardKeys:
-        """The keys of the stage's queue."""
+        """The Redis keys of the main queue."""
         return ShardKeys(shard_prefix(self.queue))
 
     def snapshot(self, queue: str = "") -> Snapshot:
@@ -354,7 +355,7 @@ class WorkerHarness:
         return next(view for view in views if view.group == name)
 
     def dead_letters(self, group: str | None = None, queue: str = "") -> list[dict[str, str]]:
-        """Return what was set aside, of one group or of all, oldest first."""
+        """Return the dead letters, oldest first, optionally for a single group."""
         keys = ShardKeys(shard_prefix(queue or self.queue))
         entries: Any = self.client.xrange(keys.named("dead"))
         letters = [
@@ -363,15 +364,15 @@ class WorkerHarness:
         ]
         return [letter for letter in letters if group in (None, letter["group"])]
 
-    # Afterwards -----------------------------------------------------------------------------
+    # Teardown -----------------------------------------------------------------------------
 
     def close(self) -> None:
-        """End the workers, and show what they said should the test have failed."""
-        self.open_gate(EVERY_GATE)
+        """Stop the workers and print their output, which pytest shows on failure."""
+        self.open_gate(ALL_GATES)
         for worker in self.workers:
-            worker.ask_to_end()
+            worker.request_stop()
         for number, worker in enumerate(self.workers, 1):
-            worker.end()
+            worker.close()
             sys.stdout.write(f"--- worker {number} printed\n{worker.printed}")
             sys.stdout.write(f"--- worker {number} logged\n{worker.log}")
         self.client.close()

@@ -1,6 +1,6 @@
-"""What does a test tell the processes that it starts?
+"""Pass configuration from a test to its worker processes.
 
-A plan is a JSON file whose path is handed down in the environment.
+The configuration is a JSON file whose path is set in an environment variable.
 """
 
 from __future__ import annotations
@@ -12,29 +12,27 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-VARIABLE = "GROUPQUEUE_TEST_PLAN"
+CONFIG_ENV_VAR = "GROUPQUEUE_TEST_PLAN"
 
 
 @dataclass(kw_only=True)
-class Plan:
-    """The settings of the worker under test, and where its handlers leave their traces."""
+class ProcessConfig:
+    """The settings of the worker under test."""
 
     directory: str
-    """Holds the traces, and the gates at which handlers wait."""
+    """The directory for trace and gate files."""
     queues: dict[str, dict[str, Any]] = field(default_factory=dict)
     databases: dict[str, dict[str, Any]] = field(default_factory=dict)
     apps: list[str] = field(default_factory=list)
-    """Installed beside the project of these tests."""
+    """Additional apps to install."""
     constants: dict[str, Any] = field(default_factory=dict)
-    """Values for constants of the package, by dotted path: what is a minute in production
-    may be a moment in a test."""
-    broken_children: str = ""
-    """How the settings fail in child processes alone, a word of the settings module;
-    empty for not at all."""
+    """Overrides for module constants by dotted path, typically to shorten timeouts."""
+    child_failure: str = ""
+    """A startup failure to simulate in child processes. See tests/worker/settings.py."""
 
     def write(self) -> Path:
-        """Write the plan for the processes started from now on; return where it is."""
-        path = Path(self.directory) / "plan.json"
+        """Write the configuration file and return its path."""
+        path = Path(self.directory) / "config.json"
         path.write_text(json.dumps(asdict(self)))
         return path
 
@@ -43,10 +41,10 @@ class Plan:
         for path, value in self.constants.items():
             module, _, name = path.rpartition(".")
             if not hasattr(importlib.import_module(module), name):
-                raise AttributeError(f"{path} is not a constant of the package any more")
+                raise AttributeError(f"{path} does not exist")
             setattr(importlib.import_module(module), name, value)
 
 
-def current_plan() -> Plan:
-    """Return the plan that this process was started with."""
-    return Plan(**json.loads(Path(os.environ[VARIABLE]).read_text()))
+def load_config() -> ProcessConfig:
+    """Return the configuration that this process was started with."""
+    return ProcessConfig(**json.loads(Path(os.environ[CONFIG_ENV_VAR]).read_text()))

@@ -1,4 +1,4 @@
-"""Who learns of messages that are given up? Sentry, by one event each, and readers of the log."""
+"""Tests for reporting exhausted messages to Sentry and the log."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from groupqueue import Delivery, handler
 from tests.worker.project.handlers import traces
 
 
-def note_event(event, hint):
+def record_event(event, hint):
     errors = event.get("exception", {}).get("values", [])
     frames = [frame for error in errors for frame in error["stacktrace"]["frames"]]
-    traces.leave(
+    traces.record(
         "event",
         errors=[error["type"] for error in errors],
         functions=[frame["function"] for frame in frames],
@@ -31,16 +31,16 @@ def note_event(event, hint):
     )
 
 
-sentry_sdk.init(dsn="http://key@127.0.0.1:9/1", before_send=note_event)
+sentry_sdk.init(dsn="http://key@127.0.0.1:9/1", before_send=record_event)
 
 
-class Noting(logging.Handler):
+class TraceHandler(logging.Handler):
     def emit(self, record):
         error = type(record.exc_info[1]).__name__ if record.exc_info else None
-        traces.leave("record", error=error, level=record.levelname, group=record.group)
+        traces.record("record", error=error, level=record.levelname, group=record.group)
 
 
-logging.getLogger("groupqueue").addHandler(Noting(logging.WARNING))
+logging.getLogger("groupqueue").addHandler(TraceHandler(logging.WARNING))
 
 
 @handler("charge")
@@ -76,9 +76,9 @@ GROUPS = ("sync", "async", "batch", "forwarded", "typed", "corrupt")
 
 
 @pytest.fixture(scope="module")
-def worked(lasting_stage: WorkerHarness) -> WorkerHarness:
-    """A stage whose worker has Sentry; it has given up one message of each group, and ended."""
-    harness = lasting_stage
+def finished(shared_harness: WorkerHarness) -> WorkerHarness:
+    """A harness whose worker ran with Sentry and exhausted one message in each group."""
+    harness = shared_harness
     harness.add_app("shop", APP)
     harness.configure(MAX_ATTEMPTS=2, ON_EXHAUSTED="dead_letter")
     harness.publish("charge", "sync", n=17)
@@ -88,7 +88,7 @@ def worked(lasting_stage: WorkerHarness) -> WorkerHarness:
         "forward", "first", options={"headers": {"sentry-trace": f"{TRACE}-{'1' * 16}"}}
     )
     harness.publish("typed", "typed")
-    get_transport(harness.queue).publish("corrupt", b"no message")
+    get_transport(harness.queue).publish("corrupt", b"corrupt data")
     worker = harness.start_worker("--concurrency", 2)
     harness.traces.wait_for("message_dead", len(GROUPS))
     worker.signal()
@@ -96,9 +96,9 @@ def worked(lasting_stage: WorkerHarness) -> WorkerHarness:
     return harness
 
 
-def event_of(harness: WorkerHarness, group: str) -> Trace:
-    """Return the one event that Sentry got of a group."""
-    [event] = [each for each in harness.traces.all("event") if each.message["group"] == group]
+def get_event(harness: WorkerHarness, group: str) -> Trace:
+    """Return the only Sentry event for a group."""
+    [event] = [trace for trace in harness.traces.all("event") if trace.message["group"] == group]
     return event
 
 
@@ -106,12 +106,12 @@ def event_of(harness: WorkerHarness, group: str) -> Trace:
     ("group", "topic", "order"),
     [("sync", "charge", 17), ("async", "charge.async", 18), ("batch", "charge.all", 1)],
 )
-def test_sentry_gets_one_event_of_a_message_whose_last_attempt_failed(
-    worked: WorkerHarness, group: str, topic: str, order: int
+def test_last_failed_attempt_sends_one_sentry_event(
+    finished: WorkerHarness, group: str, topic: str, order: int
 ) -> None:
-    event = event_of(worked, group)
+    event = get_event(finished, group)
 
-    [dead] = worked.traces.all("message_dead", group=group)
+    [dead] = finished.traces.all("message_dead", group=group)
     assert event.errors == ["ValueError"]
     assert "charge" in event.functions
     assert event.order == order
@@ -119,35 +119,37 @@ def test_sentry_gets_one_event_of_a_message_whose_last_attempt_failed(
         "message_id": dead.id,
         "topic": topic,
         "group": group,
-        "queue": worked.queue,
+        "queue": finished.queue,
         "attempt": 2,
     }
 
 
-def test_sentry_gets_one_event_of_a_message_that_no_handler_was_called_with(
-    worked: WorkerHarness,
+def test_undeliverable_message_sends_one_sentry_event(
+    finished: WorkerHarness,
 ) -> None:
-    corrupt, typed = event_of(worked, "corrupt"), event_of(worked, "typed")
+    corrupt, typed = get_event(finished, "corrupt"), get_event(finished, "typed")
 
     assert corrupt.errors[-1] == "CorruptMessage"
     assert (typed.errors, typed.message["topic"]) == ([], "typed")
-    assert typed.text.startswith("message given up, payload: ")
+    assert "Expected `int`" in typed.text
 
 
-def test_sentry_gets_nothing_else(worked: WorkerHarness) -> None:
-    assert sorted(each.message["group"] for each in worked.traces.all("event")) == sorted(GROUPS)
+def test_no_other_sentry_events_are_sent(finished: WorkerHarness) -> None:
+    assert sorted(trace.message["group"] for trace in finished.traces.all("event")) == sorted(
+        GROUPS
+    )
 
 
-def test_an_event_belongs_to_the_trace_of_the_publisher(worked: WorkerHarness) -> None:
-    assert event_of(worked, "forwarded").trace == TRACE
+def test_sentry_event_continues_publisher_trace(finished: WorkerHarness) -> None:
+    assert get_event(finished, "forwarded").trace == TRACE
 
 
 @pytest.mark.parametrize(
     ("group", "error"), [("sync", "ValueError"), ("corrupt", "CorruptMessage"), ("typed", None)]
 )
-def test_one_error_in_the_log_has_the_exception(
-    worked: WorkerHarness, group: str, error: str | None
+def test_exception_is_logged_once_at_error_level(
+    finished: WorkerHarness, group: str, error: str | None
 ) -> None:
-    records = worked.traces.all("record", group=group)
+    records = finished.traces.all("record", group=group)
 
-    assert [each.error for each in records if each.level == "ERROR"] == [error]
+    assert [trace.error for trace in records if trace.level == "ERROR"] == [error]

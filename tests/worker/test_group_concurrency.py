@@ -1,4 +1,4 @@
-"""Do workers have as many messages of a wide group in hand as it is wide, and no more?"""
+"""Tests for concurrent groups in running workers."""
 
 from __future__ import annotations
 
@@ -10,63 +10,65 @@ from tests.worker.traces import Trace
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
-    """A stage with a worker of two processes."""
-    lasting_stage.configure(MAX_ATTEMPTS=1)
-    lasting_stage.start_worker("--processes", 2, "--concurrency", 3)
-    lasting_stage.wait_for_processes(2)
-    return lasting_stage
+def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
+    """A harness with a two-process worker."""
+    shared_harness.configure(MAX_ATTEMPTS=1)
+    shared_harness.start_worker("--processes", 2, "--concurrency", 3)
+    shared_harness.wait_for_processes(2)
+    return shared_harness
 
 
-def most_at_once(traces: list[Trace]) -> int:
-    """Return how many handlers ran at the same time, given the traces of starts and ends."""
-    running = most = 0
+def peak_concurrency(traces: list[Trace]) -> int:
+    """Return the peak number of concurrent handlers, given their start and end traces."""
+    running = peak = 0
     for trace in sorted(traces, key=lambda trace: trace.at):
         running += 1 if trace.event == "started" else -1
-        most = max(most, running)
-    return most
+        peak = max(peak, running)
+    return peak
 
 
-def test_processes_together_never_have_more_in_hand_than_the_width(
-    at_work: WorkerHarness, group: str
-) -> None:
-    at_work.publish_numbered("note", [group], 30, width=3)
-    at_work.publish_numbered("note.async", [group], 30, width=3)
+def test_width_limits_concurrency_across_processes(live_harness: WorkerHarness, group: str) -> None:
+    live_harness.publish_numbered("note", [group], 30, width=3)
+    live_harness.publish_numbered("note.async", [group], 30, width=3)
 
-    at_work.wait_for_ended(60, group=group)
+    live_harness.wait_for_ended(60, group=group)
 
-    ran = [
-        trace for trace in at_work.traces.all(group=group) if trace.event in ("started", "ended")
+    traces = [
+        trace
+        for trace in live_harness.traces.all(group=group)
+        if trace.event in ("started", "ended")
     ]
-    assert most_at_once(ran) <= 3
-    assert len(ran) == 120
+    assert peak_concurrency(traces) <= 3
+    assert len(traces) == 120
 
 
-def test_messages_are_started_in_order_with_as_many_in_hand_as_the_width(
-    at_work: WorkerHarness, group: str
-) -> None:
+def test_messages_start_in_order_up_to_width(live_harness: WorkerHarness, group: str) -> None:
     for n in range(5):
-        at_work.publish("gate", group, width=2, n=n, gate=f"{group}.{n}")
+        live_harness.publish("gate", group, width=2, n=n, gate=f"{group}.{n}")
 
     for n in range(5):
-        started = at_work.wait_for_started(min(n + 2, 5), group=group)
+        started = live_harness.wait_for_started(min(n + 2, 5), group=group)
         assert sorted(trace.n for trace in started) == list(range(min(n + 2, 5)))
-        at_work.open_gate(f"{group}.{n}")
+        live_harness.open_gate(f"{group}.{n}")
 
 
-def test_what_is_given_up_is_told_under_the_groups_own_name_and_the_rest_goes_on(
-    at_work: WorkerHarness, group: str
+def test_halted_message_reports_group_name_and_others_continue(
+    live_harness: WorkerHarness, group: str
 ) -> None:
-    identifier = at_work.publish("fail", group, width=2)
-    at_work.publish_numbered("note", [group], 5)
+    message_id = live_harness.publish("fail", group, width=2)
+    live_harness.publish_numbered("note", [group], 5)
 
-    at_work.wait_for_ended(5, group=group)
-    [halted] = at_work.traces.wait_for("group_halted", group=group)
+    live_harness.wait_for_ended(5, group=group)
+    [halted] = live_harness.traces.wait_for("group_halted", group=group)
 
-    assert halted.message_id == identifier
-    [worker] = at_work.workers
-    worker.wait_for_logged(f"group {group!r} is halted")
+    assert halted.message_id == message_id
+    [worker] = live_harness.workers
+    worker.wait_for_logged(f"{group!r} is halted")
     assert "\\xff" not in worker.log
     assert "\\udcff" not in worker.log
-    found = get_queue(at_work.queue).explain(group)
-    assert (found.state, found.group.halted, found.group.depth) == ("halted", 1, 0)
+    explanation = get_queue(live_harness.queue).explain(group)
+    assert (explanation.state, explanation.group.halted, explanation.group.depth) == (
+        "halted",
+        1,
+        0,
+    )

@@ -1,4 +1,4 @@
-"""Does a worker wait for Redis for ever, and a supervisor replace processes for ever?"""
+"""Tests that reconnects and process restarts are retried indefinitely."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ import pytest
 
 from groupqueue import conf
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.worker.dispatch.shard_client import LONGEST_PAUSE_SECONDS, Demand, ShardClient
+from groupqueue.worker.dispatch.shard_client import MAX_BACKOFF_SECONDS, Demand, ShardClient
 from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.supervisor import main
-from groupqueue.worker.supervisor.main import LONGEST_RESTART_SECONDS, Supervisor
+from groupqueue.worker.supervisor.main import MAX_RESTART_SECONDS, Supervisor
 
 OPTIONS = WorkerOptions(queues=("default",))
-TIMES = 2000  # 2.0 to that power is no float any more
+ATTEMPTS = 2000  # 2.0 ** 2000 overflows a float.
 
 
-class AwayTransport:
-    """A transport whose server never answers."""
+class UnavailableTransport:
+    """A transport whose server is always unavailable."""
 
     prefix = "gq:{away:0}"
 
@@ -33,11 +33,11 @@ class AwayTransport:
         raise ServerUnavailable
 
 
-def test_failure_28_a_source_goes_on_asking_however_long_redis_is_away() -> None:
+def test_failure_28_reconnect_backoff_is_capped() -> None:
     config = conf.get_config()
     client = ShardClient(
         config,
-        cast(Any, AwayTransport()),
+        cast(Any, UnavailableTransport()),
         cast(Any, None),
         worker_id="worker",
         shares=ClaimShares(OPTIONS, config),
@@ -47,13 +47,13 @@ def test_failure_28_a_source_goes_on_asking_however_long_redis_is_away() -> None
 
     demand = Demand(groups=1, free_threads=1, messages_left=None, is_stopping=lambda: False)
 
-    for _ in range(TIMES):
+    for _ in range(ATTEMPTS):
         assert client.start_fetch(demand).result() == []
 
-    assert client.paused_until <= time.monotonic() + LONGEST_PAUSE_SECONDS
+    assert client.paused_until <= time.monotonic() + MAX_BACKOFF_SECONDS
 
 
-def test_a_signal_keeps_further_processes_from_being_started(
+def test_signal_stops_further_process_starts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     starts = []
@@ -61,7 +61,7 @@ def test_a_signal_keeps_further_processes_from_being_started(
     def start(*_: object) -> None:
         starts.append(1)
         signal.raise_signal(signal.SIGTERM)
-        raise OSError("no process is left")
+        raise OSError("process limit reached")
 
     monkeypatch.setattr(main, "_start_child", start)
     Supervisor(replace(OPTIONS, processes=3)).run(lambda: None)
@@ -69,14 +69,14 @@ def test_a_signal_keeps_further_processes_from_being_started(
     assert len(starts) == 1
 
 
-def test_a_process_is_replaced_however_often_it_dies() -> None:
-    replacing = Supervisor(OPTIONS)
-    slot = replacing._slots[0]
+def test_restart_backoff_is_capped() -> None:
+    supervisor = Supervisor(OPTIONS)
+    slot = supervisor._slots[0]
 
-    for _ in range(TIMES):
-        slot.failed_starts_in_a_row = 0
+    for _ in range(ATTEMPTS):
+        slot.consecutive_failed_starts = 0
         slot.started_at = time.monotonic()
-        replacing._replace(slot, 1)
+        supervisor._schedule_restart(slot, 1)
 
     assert slot.restart_at is not None
-    assert slot.restart_at <= time.monotonic() + LONGEST_RESTART_SECONDS
+    assert slot.restart_at <= time.monotonic() + MAX_RESTART_SECONDS

@@ -1,4 +1,4 @@
-"""Does a worker stay as small as it was, however many messages and groups go through it?"""
+"""Tests that a worker's memory doesn't grow with the number of messages or groups."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from tests.worker.traces import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
-# Measured: 0 to 1. Python takes memory by the MB, and one more is 9 for each of 120,000 messages.
-# What keeps a little of each message keeps a hundred.
-FLAT_BYTES = 25.0
+# Measured growth is 0 to 1 bytes per message. Python allocates 1 MB at a time, which adds 9 bytes
+# per message over 120,000 messages. Even a small leak adds about 100.
+MAX_GROWTH_BYTES = 25.0
 LEAKED_BYTES = 100
 MESSAGES_PER_GROUP = 10
 
@@ -22,7 +22,7 @@ PLAIN_AND_LEAKING = f"""
 from groupqueue import handler, signals
 from tests.worker.project.handlers import RECEIVERS
 
-# Traces of so many messages would take longer than the messages.
+# Tracing this many messages would take longer than handling them.
 for name in ("message_started", "message_succeeded"):
     getattr(signals, name).disconnect(RECEIVERS[name])
 
@@ -39,9 +39,9 @@ def leaking(delivery):
 
 
 def growth_per_message(harness: WorkerHarness, topic: str, count: int, *, warm_up: int) -> float:
-    """Have a worker drain so many messages; return by how many bytes each after the first grew it.
+    """Drain `count` messages and return the bytes of growth per message after the warm-up.
 
-    All the while it meets groups that it has not met before.
+    The worker keeps encountering new groups throughout.
     """
     harness.configure(VISIBILITY_TIMEOUT=30)
     harness.add_app("leaking", PLAIN_AND_LEAKING)
@@ -56,7 +56,7 @@ def growth_per_message(harness: WorkerHarness, topic: str, count: int, *, warm_u
 
 
 def wait_for_acked(harness: WorkerHarness, count: int) -> None:
-    """Return once so many messages are handled and settled."""
+    """Wait until `count` messages have been acknowledged."""
     stats = harness.keys.named("stats")
     wait_until(
         lambda: int(harness.client.hget(stats, "acked") or 0) >= count,
@@ -65,17 +65,17 @@ def wait_for_acked(harness: WorkerHarness, count: int) -> None:
     )
 
 
-def test_a_worker_does_not_grow_with_the_messages_and_groups_that_it_has_handled(
+def test_memory_does_not_grow(
     harness: WorkerHarness,
 ) -> None:
     growth = growth_per_message(harness, "plain", 150_000, warm_up=30_000)
 
-    assert growth < FLAT_BYTES
+    assert growth < MAX_GROWTH_BYTES
 
 
-def test_a_handler_that_keeps_a_hundred_bytes_of_each_message_is_noticed(
+def test_small_leak_is_detected(
     harness: WorkerHarness,
 ) -> None:
     growth = growth_per_message(harness, "leaking", 40_000, warm_up=10_000)
 
-    assert FLAT_BYTES * 2 < growth < LEAKED_BYTES * 2
+    assert MAX_GROWTH_BYTES * 2 < growth < LEAKED_BYTES * 2

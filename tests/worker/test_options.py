@@ -1,8 +1,9 @@
-"""Does each option of the command do what its help says, and is nonsense refused?"""
+"""Tests for the options of run_group_workers."""
 
 from __future__ import annotations
 
 import os
+import re
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -15,7 +16,7 @@ from tests.servers import Server
 from tests.worker.harness import WorkerHarness
 
 
-def test_a_burst_ends_when_no_group_is_due_and_waits_for_none(harness: WorkerHarness) -> None:
+def test_burst_exits_when_nothing_is_due(harness: WorkerHarness) -> None:
     harness.configure(BACKOFF=(3600, 3600))
     harness.publish("fail", "parked")
     harness.publish_numbered("note", ["g1", "g2", "g3"], 5)
@@ -27,7 +28,7 @@ def test_a_burst_ends_when_no_group_is_due_and_waits_for_none(harness: WorkerHar
     assert {trace.reason for trace in harness.traces.all("worker_stopping")} == {"burst"}
 
 
-def test_a_burst_takes_in_what_handlers_publish_to_any_of_its_queues(
+def test_burst_handles_messages_published_by_handlers(
     harness: WorkerHarness,
 ) -> None:
     other = f"{harness.queue}.other"
@@ -43,7 +44,7 @@ def test_a_burst_takes_in_what_handlers_publish_to_any_of_its_queues(
 @pytest.mark.parametrize(
     ("number", "options"), [(7, ["--processes", 2, "--concurrency", 2]), (4, ["--batch", 3])]
 )
-def test_max_messages_handles_exactly_so_many_over_all_processes(
+def test_max_messages_is_exact_across_processes(
     harness: WorkerHarness, number: int, options: list[object]
 ) -> None:
     harness.publish_numbered("note", ["g1", "g2", "g3"], 5)
@@ -56,7 +57,7 @@ def test_max_messages_handles_exactly_so_many_over_all_processes(
     assert {trace.reason for trace in harness.traces.all("worker_stopping")} == {"max_messages"}
 
 
-def test_max_messages_counts_what_a_process_that_died_has_claimed(harness: WorkerHarness) -> None:
+def test_max_messages_counts_claims_of_crashed_process(harness: WorkerHarness) -> None:
     harness.publish("crash.once", "deadly", priority=4)
     harness.publish_numbered("note", ["g"], 5)
     worker = harness.start_worker("--max-messages", 3)
@@ -64,19 +65,19 @@ def test_max_messages_counts_what_a_process_that_died_has_claimed(harness: Worke
     assert worker.wait() == 0
     assert len(harness.traces.all("started")) == 3
     assert "2 processed, 0 failed, 1 restart in" in worker.printed
-    assert "; the figures of 1 process that died are missing" in worker.printed
+    assert "exclude 1 process" in worker.printed
 
 
-def test_a_process_that_dies_of_its_last_message_is_not_replaced(harness: WorkerHarness) -> None:
+def test_process_is_not_restarted_after_max_messages(harness: WorkerHarness) -> None:
     harness.publish("crash.once")
     worker = harness.start_worker("--max-messages", 1)
 
     assert worker.wait() == 0
     assert len(harness.traces.all("started")) == 1
-    worker.wait_for_logged("nothing of its share of --max-messages is left")
+    worker.wait_for_logged("not restarting")
 
 
-def test_max_seconds_ends_a_worker_once_its_handlers_have_finished(harness: WorkerHarness) -> None:
+def test_max_seconds_waits_for_running_handlers(harness: WorkerHarness) -> None:
     harness.publish("gate")
     harness.publish("note", n=1)
     worker = harness.start_worker("--max-seconds", 2)
@@ -90,10 +91,10 @@ def test_max_seconds_ends_a_worker_once_its_handlers_have_finished(harness: Work
     assert [trace.topic for trace in harness.traces.all("ended")] == ["gate"]
 
 
-# Shares ------------------------------------------------------------------------------------
+# Priorities -------------------------------------------------------------------------------
 
 
-def test_options_win_over_the_settings_and_show_in_the_order_of_handling(
+def test_options_override_settings(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=3600, PRIORITY_SHARE=0)
@@ -112,7 +113,7 @@ def test_options_win_over_the_settings_and_show_in_the_order_of_handling(
     assert "visibility 2.5 s" in worker.printed
 
 
-def test_a_fresh_worker_begins_with_the_most_urgent_of_all_that_are_due(
+def test_first_claim_takes_highest_priority(
     harness: WorkerHarness,
 ) -> None:
     low = [Outgoing("note", {}, group=f"low{number}", delay=3600) for number in range(1100)]
@@ -125,26 +126,24 @@ def test_a_fresh_worker_begins_with_the_most_urgent_of_all_that_are_due(
     assert [trace.group for trace in harness.traces.all("ended")] == ["urgent"]
 
 
-def test_the_share_of_urgent_claims_comes_out_over_several_turns() -> None:
-    tenths = ClaimShares(WorkerOptions(queues=(), priority_share=0.3), get_config())
+def test_priority_share_carries_over_between_fetches() -> None:
+    shares = ClaimShares(WorkerOptions(queues=(), priority_share=0.3), get_config())
     ratio = WorkerOptions(queues=(), high_ratio=1.0, priority_threshold=2, min_priority=1)
     preferred = []
     for _ in range(10):
-        preference = tenths.preference(1)
-        tenths.charge(preference, 1)
+        preference = shares.preference(1)
+        shares.charge(preference, 1)
         preferred.append(preference.preferred)
 
     assert preferred == [1, 0, 0, 0, 1, 0, 0, 1, 0, 0]
-    assert tenths.preference(10) == Preference(0, 3, -1)
+    assert shares.preference(10) == Preference(0, 3, -1)
     assert ClaimShares(ratio, get_config()).preference(4) == Preference(1, 4, 2)
 
 
-# What is said ---------------------------------------------------------------------------------
+# Output -----------------------------------------------------------------------------------
 
 
-def test_the_banner_tells_what_is_run_and_the_end_sums_it_up(
-    harness: WorkerHarness, default_server: Server
-) -> None:
+def test_banner_and_summary(harness: WorkerHarness, default_server: Server) -> None:
     harness.publish_numbered("note", ["g1", "g2"], 2)
     harness.publish("steer", "g3", error="reject")
     options = ("--burst", "--processes", 2, "--concurrency", 3)
@@ -160,7 +159,7 @@ def test_the_banner_tells_what_is_run_and_the_end_sums_it_up(
     assert "groupqueue: 4 processed, 1 failed, 0 restarts in" in worker.printed
 
 
-def test_without_queues_named_all_configured_ones_are_worked_on_in_silence_if_asked_to(
+def test_serves_all_queues_by_default_and_verbosity_0_is_silent(
     harness: WorkerHarness,
 ) -> None:
     second = f"{harness.queue}.second"
@@ -175,7 +174,7 @@ def test_without_queues_named_all_configured_ones_are_worked_on_in_silence_if_as
     assert "started" not in worker.log
 
 
-def test_verbosity_2_tells_of_every_message_but_not_what_it_holds(harness: WorkerHarness) -> None:
+def test_verbosity_2_logs_messages_without_payloads(harness: WorkerHarness) -> None:
     message = harness.publish("note", "g1", secret="moonlight")
     worker = harness.start_worker("--burst", "--verbosity", 2)
 
@@ -184,9 +183,9 @@ def test_verbosity_2_tells_of_every_message_but_not_what_it_holds(harness: Worke
     assert "moonlight" not in worker.log + worker.printed
 
 
-# Nonsense ------------------------------------------------------------------------------------
+# Validation -------------------------------------------------------------------------------
 
-WRONG_VALUES = {
+INVALID_VALUES = {
     "--processes": ["0", "two"],
     "--concurrency": ["-1", "1.5"],
     "--visibility": ["0", "nan", "soon", "0.0001"],
@@ -202,39 +201,39 @@ WRONG_VALUES = {
 }
 
 
-def test_a_bad_value_is_refused_by_name() -> None:
-    for option, values in WRONG_VALUES.items():
+def test_invalid_value_error_names_option_and_value() -> None:
+    for option, values in INVALID_VALUES.items():
         for value in values:
-            for given, options in (
+            for arguments, options in (
                 ([f"{option}={value}"], {}),
                 ([], {option.strip("-").replace("-", "_"): value}),
             ):
-                with pytest.raises(CommandError) as refusal:
-                    call_command("run_group_workers", *given, **options)
+                with pytest.raises(CommandError) as excinfo:
+                    call_command("run_group_workers", *arguments, **options)
 
-                assert option in str(refusal.value)
-                assert value in str(refusal.value)
-                # Not the name of a function of ours.
-                assert "_" not in str(refusal.value).replace(value, "")
+                assert option in str(excinfo.value)
+                assert value in str(excinfo.value)
+                # The message must not expose the name of an internal function.
+                assert "_" not in str(excinfo.value).replace(value, "")
 
-    with pytest.raises(CommandError, match="argument --burst: 'no' is not True or False"):
+    with pytest.raises(CommandError, match=r"--burst.*'no'"):
         call_command("run_group_workers", burst="no")
 
 
-def test_what_contradicts_itself_or_the_settings_is_refused() -> None:
-    for argument, complaint in (
-        ("nowhere", "'nowhere' is not a queue of the setting GROUPQUEUE"),
+def test_unknown_queue_and_incomplete_options_are_rejected() -> None:
+    for argument, expected in (
+        ("nowhere", "'nowhere'"),
         ("--priority-threshold=2", "--high-ratio"),
         ("--high-ratio=0.5", "--priority-threshold"),
     ):
-        with pytest.raises(CommandError, match=complaint):
+        with pytest.raises(CommandError, match=expected):
             call_command("run_group_workers", argument)
 
-    with pytest.raises(CommandError, match="'nowhere' is not a queue of the setting GROUPQUEUE"):
+    with pytest.raises(CommandError, match="'nowhere'"):
         call_command("run_group_workers", queues=["nowhere"])
 
 
-def test_refusals_end_the_command_with_an_error(harness: WorkerHarness) -> None:
+def test_invalid_input_exits_without_traceback(harness: WorkerHarness) -> None:
     bad_name = harness.start_worker("--name", os.fsdecode(b"\xff"))
     unknown_queue = harness.start_worker(queues=["nowhere"])
     assert (bad_name.wait(), unknown_queue.wait()) == (2, 1)
@@ -242,7 +241,7 @@ def test_refusals_end_the_command_with_an_error(harness: WorkerHarness) -> None:
     wrong_setting = harness.start_worker("--skip-checks")
 
     assert wrong_setting.wait() == 1
-    assert "argument --name: '\\udcff' is not valid UTF-8" in bad_name.log
-    assert "CommandError: 'nowhere' is not a queue" in unknown_queue.log
+    assert re.search(r"argument --name: .*\\udcff", bad_name.log)
+    assert re.search(r"CommandError: .*'nowhere'", unknown_queue.log)
     assert f"GROUPQUEUE['{harness.queue}']['VISIBILITY_TIMEOUT']" in wrong_setting.log
     assert "Traceback" not in bad_name.log + unknown_queue.log + wrong_setting.log

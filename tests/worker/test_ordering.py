@@ -1,4 +1,4 @@
-"""Are the messages of a group handled in order and one at a time, and groups in parallel?"""
+"""Tests that messages run in order within a group and in parallel across groups."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from tests.worker.traces import Trace, by_group
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
-    """A stage whose worker handles three messages at once, of two queues."""
-    lasting_stage.add_queue(f"{lasting_stage.queue}.second")
-    lasting_stage.start_worker("--concurrency", 3, queues=lasting_stage.config.queues)
-    return lasting_stage
+def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
+    """A harness whose worker serves two queues with a concurrency of 3."""
+    shared_harness.add_queue(f"{shared_harness.queue}.second")
+    shared_harness.start_worker("--concurrency", 3, queues=shared_harness.config.queues)
+    return shared_harness
 
 
-def test_failure_12_several_workers_never_have_two_messages_of_a_group_at_once(
+def test_failure_12_group_messages_never_overlap_across_workers(
     harness: WorkerHarness,
 ) -> None:
     groups, count = ("g1", "g2", "g3"), 20
     harness.configure(VISIBILITY_TIMEOUT=60)
-    # More hands than groups; each failure makes room for another process.
+    # There are more threads than groups, so each failure lets another process take over.
     harness.start_worker("--processes", 2, "--concurrency", 2)
     harness.start_worker("--processes", 2)
     harness.wait_for_processes(4)
@@ -45,54 +45,48 @@ def test_failure_12_several_workers_never_have_two_messages_of_a_group_at_once(
 
 
 def assert_one_at_a_time(started: list[Trace], ended: list[Trace]) -> None:
-    """Expect each delivery to have ended before the next one starts."""
+    """Assert that each delivery ended before the next one started."""
     ends = {trace.token: trace.at for trace in ended}
     for before, after in itertools.pairwise(started):
         assert ends[before.token] <= after.at, (before, after)
 
 
-def test_sync_handlers_run_in_parallel_one_of_them_in_the_main_thread(
-    at_work: WorkerHarness, group: str
+def test_sync_handlers_run_in_parallel_including_main_thread(
+    live_harness: WorkerHarness, group: str
 ) -> None:
     for number in range(3):
-        at_work.publish("meet", f"{group}.{number}", parties=3)
+        live_harness.publish("barrier", f"{group}.{number}", parties=3)
 
-    met = at_work.wait_for_ended(3, topic="meet")
+    ended = live_harness.wait_for_ended(3, topic="barrier")
 
-    assert len({trace.thread for trace in met}) == 3
-    are_main = [trace.is_main for trace in at_work.traces.all("started", topic="meet")]
+    assert len({trace.thread for trace in ended}) == 3
+    are_main = [trace.is_main for trace in live_harness.traces.all("started", topic="barrier")]
     assert sorted(are_main) == [False, False, True]
 
 
-def test_async_handlers_run_in_parallel_on_one_event_loop_whatever_their_queue(
-    at_work: WorkerHarness, group: str
-) -> None:
-    for number, queue in enumerate([*at_work.config.queues, ""]):
-        at_work.publish("meet.async", f"{group}.{number}", queue=queue, parties=3)
+def test_async_handlers_share_one_event_loop(live_harness: WorkerHarness, group: str) -> None:
+    for number, queue in enumerate([*live_harness.config.queues, ""]):
+        live_harness.publish("barrier.async", f"{group}.{number}", queue=queue, parties=3)
 
-    met = at_work.wait_for_ended(3, topic="meet.async")
+    ended = live_harness.wait_for_ended(3, topic="barrier.async")
 
-    assert len({trace.thread for trace in met}) == 1
+    assert len({trace.thread for trace in ended}) == 1
 
 
-def test_a_waiting_async_handler_does_not_hold_up_a_sync_one(
-    at_work: WorkerHarness, group: str
-) -> None:
-    at_work.publish("gate.async", group, gate=group)
-    at_work.wait_for_started(group=group)
+def test_async_handler_does_not_block_sync_handler(live_harness: WorkerHarness, group: str) -> None:
+    live_harness.publish("gate.async", group, gate=group)
+    live_harness.wait_for_started(group=group)
 
-    at_work.publish("note", f"{group}.other")
+    live_harness.publish("note", f"{group}.other")
 
-    at_work.wait_for_ended(group=f"{group}.other")
-    at_work.open_gate(group)
-    at_work.wait_for_ended(group=group)
+    live_harness.wait_for_ended(group=f"{group}.other")
+    live_harness.open_gate(group)
+    live_harness.wait_for_ended(group=group)
 
 
-def test_what_the_project_has_loaded_is_left_alone_by_the_collector(
-    at_work: WorkerHarness, group: str
-) -> None:
-    at_work.publish("collector", group)
+def test_startup_objects_are_frozen_for_gc(live_harness: WorkerHarness, group: str) -> None:
+    live_harness.publish("collector", group)
 
-    [trace] = at_work.wait_for_ended(group=group)
+    [trace] = live_harness.wait_for_ended(group=group)
 
-    assert trace.left_alone > 10_000 > trace.seen
+    assert trace.frozen > 10_000 > trace.seen

@@ -1,4 +1,4 @@
-"""Does a worker send what waits in an outbox, however short its life is?"""
+"""Tests for the outbox relay in a burst worker."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.worker.project.handlers import traces
 
 @handler("kept")
 def kept(delivery):
-    traces.leave("kept", delivery)
+    traces.record("kept", delivery)
 """
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_burst_ends_only_when_the_outbox_has_nothing_more_for_it(
+def test_burst_drains_outbox_before_exiting(
     harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queries, "_names", {})
@@ -34,7 +34,7 @@ def test_a_burst_ends_only_when_the_outbox_has_nothing_more_for_it(
     for number in range(4):
         publish("kept", {"n": number}, group="g", queue=harness.queue)
     harness.client.set(
-        harness.keys.named(f"relay:{queries.get_database_name('default')}"), "an earlier one", ex=60
+        harness.keys.named(f"relay:{queries.get_database_name('default')}"), "previous-relay", ex=60
     )
 
     assert harness.start_worker("--burst").wait() == 0

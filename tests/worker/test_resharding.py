@@ -1,4 +1,4 @@
-"""Do running workers and publishers live through changes of the number of shards?"""
+"""Tests for resharding while workers and publishers are running."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ GROUPS = [f"g{number}" for number in range(20)]
 
 
 @pytest.mark.long
-def test_each_group_keeps_its_order_there_and_back(harness: WorkerHarness) -> None:
+def test_order_is_preserved_when_adding_and_removing_shards(harness: WorkerHarness) -> None:
     harness.config.constants |= {"groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.2}
     harness.configure(SHARDS=2)
-    worker, is_over = harness.start_worker("--processes", 2, "--concurrency", 2), threading.Event()
+    worker, stopped = harness.start_worker("--processes", 2, "--concurrency", 2), threading.Event()
 
     def publish() -> int:
         rounds = 0
-        while not is_over.wait(0.02):
+        while not stopped.wait(0.02):
             for group in GROUPS:
                 harness.publish("note", group, n=rounds)
             rounds += 1
@@ -33,12 +33,12 @@ def test_each_group_keeps_its_order_there_and_back(harness: WorkerHarness) -> No
         try:
             for shards in (5, 2):
                 harness.wait_for_ended(len(harness.traces.all("ended")) + 100)
-                said = run_cli(
+                result = run_cli(
                     "reshard", "--to", shards, "--allow-former", "--queue", harness.queue
                 )
-                assert said.code == 0
+                assert result.code == 0
         finally:
-            is_over.set()
+            stopped.set()
 
     ended = by_group(harness.wait_for_ended(publishing.result() * len(GROUPS)))
     for group in GROUPS:

@@ -1,4 +1,4 @@
-"""How does a worker leave: at once, in good order, and never without giving back what it holds?"""
+"""Tests for graceful and forced shutdown."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from groupqueue import Delivery
-from groupqueue.worker.logs import naming_interrupted
+from groupqueue.worker.logs import log_interrupted
 from tests.core.test_delivery import CONTENT, LEASE
 from tests.servers import Server
 from tests.worker.harness import Worker, WorkerHarness
@@ -24,12 +24,12 @@ from tests.worker.traces import wait_until
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
-def expect_draining_then_leaving(
+def assert_drains_then_exits(
     harness: WorkerHarness, worker: Worker, send: Callable[[], object], *, processes: int = 1
 ) -> None:
-    """Expect the first signal to let handlers finish, and the second to hand back the rest.
+    """Assert that the first signal drains and the second releases the remaining leases.
 
-    The worker was just started, and handles two messages at once in so many processes.
+    The worker must be newly started, with a total concurrency of 2 across `processes`.
     """
     harness.publish("gate", "finished", gate="first")
     harness.publish("note", "finished", n=1)
@@ -54,52 +54,52 @@ def expect_draining_then_leaving(
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_failure_35_the_first_signal_drains_and_the_second_hands_back_uncounted(
+def test_failure_35_first_signal_drains_and_second_releases(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
     worker = harness.start_worker("--concurrency", 2)
 
-    expect_draining_then_leaving(harness, worker, lambda: worker.signal(number))
+    assert_drains_then_exits(harness, worker, lambda: worker.signal(number))
 
     assert worker.wait() == 0
     assert (
         len(harness.traces.all("worker_stopping")) == len(harness.traces.all("worker_stopped")) == 1
     )
-    worker.wait_for_logged("left at once; 1 lease was handed back")
+    worker.wait_for_logged("1 lease was released")
     assert "1 processed, 0 failed, 0 restarts" in worker.printed
     assert "Traceback" not in worker.log
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_failure_35_a_signal_that_reaches_all_processes_counts_once(
+def test_failure_35_process_group_signal_counts_once(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
     worker = harness.start_worker("--processes", 2)
 
-    expect_draining_then_leaving(harness, worker, lambda: worker.signal_all(number), processes=2)
+    assert_drains_then_exits(harness, worker, lambda: worker.signal_all(number), processes=2)
 
     assert worker.wait() == 0
     assert "Traceback" not in worker.log
 
 
-# Under a shell, and as process 1 ----------------------------------------------------------------
+# Under a shell and as PID 1 ---------------------------------------------------------------
 
 
 @pytest.mark.long
-def test_failure_35_a_worker_under_a_shell_heeds_both_signals_when_all_get_them(
+def test_failure_35_shutdown_under_shell(
     harness: WorkerHarness,
 ) -> None:
-    # As service managers send it; the shell itself is gone with the first.
+    # Signal the whole group, as service managers do. The first signal kills the shell.
     script = '"$@"; echo "the shell has something to do afterwards"'
-    worker = harness.start_worker("--concurrency", 2, started_by=("sh", "-c", script, "sh"))
+    worker = harness.start_worker("--concurrency", 2, launcher=("sh", "-c", script, "sh"))
 
-    expect_draining_then_leaving(harness, worker, lambda: worker.signal_all(signal.SIGTERM))
+    assert_drains_then_exits(harness, worker, lambda: worker.signal_all(signal.SIGTERM))
 
 
-def as_process_1() -> tuple[str, ...] | None:
-    """Return what starts a program as process 1 of a world of its own, where that is permitted."""
-    for own_user in ((), ("--user", "--map-root-user")):
-        command = ("unshare", *own_user, "--pid", "--fork", "--kill-child")
+def get_pid_1_launcher() -> tuple[str, ...] | None:
+    """Return a command prefix that runs a program as PID 1, or None if that isn't permitted."""
+    for user_options in ((), ("--user", "--map-root-user")):
+        command = ("unshare", *user_options, "--pid", "--fork", "--kill-child")
         try:
             subprocess.run([*command, "true"], check=True, capture_output=True)
         except (OSError, subprocess.CalledProcessError):
@@ -108,62 +108,60 @@ def as_process_1() -> tuple[str, ...] | None:
     return None
 
 
-if (isolating := as_process_1()) is not None:
+if (pid_1_launcher := get_pid_1_launcher()) is not None:
 
-    def test_failure_35_a_worker_that_is_process_1_heeds_both_signals(
+    def test_failure_35_shutdown_as_pid_1(
         harness: WorkerHarness,
     ) -> None:
-        worker = harness.start_worker("--concurrency", 2, started_by=isolating)
+        worker = harness.start_worker("--concurrency", 2, launcher=pid_1_launcher)
         harness.wait_for_processes()
         children = Path(f"/proc/{worker.pid}/task/{worker.pid}/children")
         [first] = map(int, children.read_text().split())
         assert Path(f"/proc/{first}/status").read_text().split("NSpid:")[1].split()[1] == "1"
 
-        expect_draining_then_leaving(harness, worker, lambda: os.kill(first, signal.SIGTERM))
+        assert_drains_then_exits(harness, worker, lambda: os.kill(first, signal.SIGTERM))
 
         assert worker.wait() == 0
 
 
-# One process of several ---------------------------------------------------------------------------
+# Signals to a single process --------------------------------------------------------------
 
 
-def test_sigterm_to_one_process_drains_and_replaces_it_and_leaves_the_others_at_work(
+def test_sigterm_to_child_restarts_only_that_process(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate", "finished", gate="first")
     harness.publish("gate", "unfinished")
     worker = harness.start_worker("--concurrency", 2)
-    [one, _] = harness.wait_for_started(2)
+    [first, _] = harness.wait_for_started(2)
     other = harness.start_worker()
     harness.wait_for_processes(2)
 
-    os.kill(one.pid, signal.SIGTERM)
+    os.kill(first.pid, signal.SIGTERM)
     [stopping] = harness.traces.wait_for("worker_stopping")
-    assert (stopping.pid, stopping.reason) == (one.pid, "SIGTERM")
+    assert (stopping.pid, stopping.reason) == (first.pid, "SIGTERM")
     harness.publish("note", "new")
-    assert harness.wait_for_ended(group="new")[0].pid != one.pid
+    assert harness.wait_for_ended(group="new")[0].pid != first.pid
     harness.open_gate("first")
-    assert harness.wait_for_ended(group="finished")[0].pid == one.pid
-    os.kill(one.pid, signal.SIGTERM)
+    assert harness.wait_for_ended(group="finished")[0].pid == first.pid
+    os.kill(first.pid, signal.SIGTERM)
 
-    again = harness.wait_for_started(2, group="unfinished")[1]
-    assert again.pid != one.pid
-    assert (again.deliveries, again.crashes) == (1, 0)
-    worker.wait_for_logged("INFO a worker process left on a SIGTERM of its own; it is replaced")
+    redelivered = harness.wait_for_started(2, group="unfinished")[1]
+    assert redelivered.pid != first.pid
+    assert (redelivered.deliveries, redelivered.crashes) == (1, 0)
+    worker.wait_for_logged("INFO Worker process exited on SIGTERM; restarting")
     harness.wait_for_processes(3)
-    assert "replaced" not in other.log
+    assert "restarting" not in other.log
 
 
-@pytest.mark.parametrize("whose", ["supervisor", "process"])
-def test_failure_35_a_signal_that_comes_just_before_the_main_thread_waits_is_heeded(
-    harness: WorkerHarness, whose: str
-) -> None:
+@pytest.mark.parametrize("target", ["supervisor", "process"])
+def test_failure_35_signal_just_before_wait_is_handled(harness: WorkerHarness, target: str) -> None:
     worker = harness.start_worker()
     [process] = harness.wait_for_processes()
-    pid = worker.pid if whose == "supervisor" else process
+    pid = worker.pid if target == "supervisor" else process
     harness.wait_until_idle()
 
-    # A signal that another thread takes does not interrupt that wait either.
+    # Simulate the race by signalling another thread, which doesn't interrupt the wait either.
     other = next(int(thread) for thread in os.listdir(f"/proc/{pid}/task") if int(thread) != pid)
     ctypes.CDLL(None).tgkill(pid, other, signal.SIGTERM)
 
@@ -171,10 +169,10 @@ def test_failure_35_a_signal_that_comes_just_before_the_main_thread_waits_is_hee
     assert stopping.pid == process
 
 
-# What leaves in the middle of something ----------------------------------------------------------
+# Interrupted work -------------------------------------------------------------------------
 
 
-def test_failure_04_what_is_unfinished_when_the_shutdown_timeout_ends_is_handed_back(
+def test_failure_04_shutdown_timeout_releases_unfinished_messages(
     harness: WorkerHarness,
 ) -> None:
     for topic in ("gate", "gate.async"):
@@ -187,10 +185,10 @@ def test_failure_04_what_is_unfinished_when_the_shutdown_timeout_ends_is_handed_
     assert worker.wait() == 0
     waiting = harness.snapshot().waiting
     assert {(view.group, view.deliveries) for view in waiting} == {("gate", 0), ("gate.async", 0)}
-    worker.wait_for_logged("left at once; 2 leases were handed back")
+    worker.wait_for_logged("2 leases were released")
 
 
-def test_the_log_names_what_was_interrupted_up_to_a_readable_number(harness: WorkerHarness) -> None:
+def test_interrupted_messages_are_logged_up_to_limit(harness: WorkerHarness) -> None:
     ids = {
         harness.publish("gate.async", f"group {number}", secret="moonlight"): f"group {number}"
         for number in range(22)
@@ -201,30 +199,30 @@ def test_the_log_names_what_was_interrupted_up_to_a_readable_number(harness: Wor
     worker.signal()
 
     assert worker.wait() == 0
-    named = re.findall(
-        r"interrupted after .* s: <.*'gate.async' (\w+) in group '(.*?)',.*; it is handed back",
+    logged = re.findall(
+        r"interrupted after .* s: <.*'gate.async' (\w+) in group '(.*?)',.*; releasing",
         worker.log,
     )
-    assert len(named) == 20
-    assert set(named) <= set(ids.items())
+    assert len(logged) == 20
+    assert set(logged) <= set(ids.items())
     worker.wait_for_logged("2 more messages were interrupted")
     assert "moonlight" not in worker.log
 
 
-def test_what_was_interrupted_after_it_had_lost_its_lease_is_not_called_handed_back(
+def test_interrupted_lost_lease_is_not_logged_as_released(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     delivery = Delivery(LEASE, CONTENT, "default")
     delivery.mark_lost()
 
-    with naming_interrupted([(delivery, 2.0)]):
+    with log_interrupted([(delivery, 2.0)]):
         pass
 
-    assert "its lease was lost before" in caplog.text
-    assert "handed back" not in caplog.text
+    assert "already lost" in caplog.text
+    assert "releasing" not in caplog.text
 
 
-def test_the_second_signal_hands_back_what_a_turn_in_flight_has_claimed(
+def test_second_signal_releases_claims_of_pending_fetch(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=3600)
@@ -243,17 +241,17 @@ def test_the_second_signal_hands_back_what_a_turn_in_flight_has_claimed(
     assert harness.traces.all("started") == []
 
 
-def test_a_process_that_leaves_an_overdue_handler_hands_back_what_a_turn_in_flight_has_claimed(
+def test_handler_timeout_releases_claims_of_pending_fetch(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=3600)
-    harness.add_app("slow", SLOW_CLAIMS + OVERDUE_ONCE_CLAIMED)
+    harness.add_app("slow", SLOW_CLAIMS + TIMEOUT_AFTER_CLAIM)
     harness.publish("gate", "overdue")
     harness.start_worker("--concurrency", 2)
     [started] = harness.wait_for_started(group="overdue")
 
     harness.publish("note", "slow")
-    harness.bury(started.pid)
+    harness.wait_until_reaped(started.pid)
     harness.open_gate("claim")
     harness.open_gate()
 
@@ -263,7 +261,7 @@ def test_a_process_that_leaves_an_overdue_handler_hands_back_what_a_turn_in_flig
     assert (note.deliveries, note.crashes) == (1, 0)
     assert (overdue.deliveries, overdue.crashes) == (2, 1)
     [failed] = harness.traces.all("message_failed")
-    assert failed.retry_seconds <= 10  # its lease ends with its process
+    assert failed.retry_seconds <= 10  # The lease ends when the process exits.
 
 
 SLOW_CLAIMS = """
@@ -274,35 +272,35 @@ from tests.worker.traces import wait_until
 begin = RedisTransport.begin
 
 def begin_slow(transport, call):
-    answer = begin(transport, call)
+    get_reply = begin(transport, call)
 
-    def slow_answer():
-        # A reply that takes long to arrive.
-        turned = answer()
-        if any(row[0] == b"slow" for row in turned.rows):
-            traces.leave("claimed")
+    def slow_reply():
+        # Delay the reply.
+        reply = get_reply()
+        if any(row[0] == b"slow" for row in reply.rows):
+            traces.record("claimed")
             wait_until(lambda: is_open("claim"), "the gate")
-        return turned
+        return reply
 
-    return slow_answer
+    return slow_reply
 
 RedisTransport.begin = begin_slow
 """
 
-OVERDUE_ONCE_CLAIMED = """
+TIMEOUT_AFTER_CLAIM = """
 import os
 
 from groupqueue.handlers import Handler
 
 def timeout_for(handler, queue):
-    # The first process to claim has no time left from then on, however fast the machine is.
+    # Time out in the first process as soon as it has claimed, regardless of machine speed.
     return 0 if [claimed.pid for claimed in traces.all("claimed")][:1] == [os.getpid()] else None
 
 Handler.timeout_for = timeout_for
 """
 
 
-def test_a_process_that_dies_while_draining_is_not_replaced(harness: WorkerHarness) -> None:
+def test_process_is_not_restarted_while_draining(harness: WorkerHarness) -> None:
     harness.publish("gate")
     worker = harness.start_worker()
     [started] = harness.wait_for_started()
@@ -316,7 +314,7 @@ def test_a_process_that_dies_while_draining_is_not_replaced(harness: WorkerHarne
     assert harness.backlog() == 1
 
 
-def test_a_process_that_can_do_nothing_any_more_is_ended_by_the_supervisor(
+def test_supervisor_kills_unresponsive_process(
     harness: WorkerHarness,
 ) -> None:
     harness.config.constants["groupqueue.worker.supervisor.main.EXIT_GRACE_SECONDS"] = 0.3
@@ -327,32 +325,30 @@ def test_a_process_that_can_do_nothing_any_more_is_ended_by_the_supervisor(
     worker.signal()
 
     assert worker.wait() == 0
-    worker.wait_for_logged("it is killed")
+    worker.wait_for_logged("killing it")
 
 
-def test_signals_end_a_worker_whose_server_is_gone(
-    valkey_stage: WorkerHarness, valkey: Server
-) -> None:
-    valkey_stage.publish("gate")
-    worker = valkey_stage.start_worker("--shutdown-timeout", 1)
-    valkey_stage.wait_for_started()
+def test_shutdown_while_server_is_down(valkey_harness: WorkerHarness, valkey: Server) -> None:
+    valkey_harness.publish("gate")
+    worker = valkey_harness.start_worker("--shutdown-timeout", 1)
+    valkey_harness.wait_for_started()
     valkey.kill()
 
     worker.signal()
-    valkey_stage.open_gate()
+    valkey_harness.open_gate()
 
-    # The result cannot be delivered: it is kept for as long as the timeout allows.
+    # The settlement is retried until the shutdown timeout.
     assert worker.wait() == 0
     valkey.start()
-    view = valkey_stage.group()
+    view = valkey_harness.group()
     assert (view.depth, view.deliveries) == (1, 1)
 
 
-# Around the start and the end ---------------------------------------------------------------------
+# Signals during startup and exit ----------------------------------------------------------
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_a_signal_during_the_checks_before_the_start_ends_the_worker(
+def test_signal_during_system_checks_exits_cleanly(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
     harness.add_app("checked", SLOW_CHECK)
@@ -374,14 +370,14 @@ from tests.worker.traces import wait_until
 
 @checks.register
 def check(**_):
-    traces.leave("checking")
+    traces.record("checking")
     wait_until(lambda: is_open("checks"), "the gate")
     return []
 """
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_a_signal_before_the_processes_are_ready_is_heeded(
+def test_signal_during_process_startup_exits_cleanly(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
     worker = harness.start_worker("--processes", 2)
@@ -393,21 +389,21 @@ def test_a_signal_before_the_processes_are_ready_is_heeded(
     assert "Traceback" not in worker.log
 
 
-def test_signals_that_come_until_the_very_end_make_no_failure_of_it(harness: WorkerHarness) -> None:
+def test_repeated_signals_exit_cleanly(harness: WorkerHarness) -> None:
     worker = harness.start_worker()
     harness.wait_for_processes()
 
     def has_ended() -> bool:
-        with contextlib.suppress(ProcessLookupError):  # it ended just now
-            worker.ask_to_end()
+        with contextlib.suppress(ProcessLookupError):  # It has just exited.
+            worker.request_stop()
         return not worker.is_running
 
-    wait_until(has_ended, "the worker's end")
+    wait_until(has_ended, "the worker to exit")
 
     assert worker.wait() == 0
 
 
-def test_signals_that_were_blocked_at_the_start_are_heeded(harness: WorkerHarness) -> None:
+def test_inherited_signal_mask_is_cleared(harness: WorkerHarness) -> None:
     before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     try:
         worker = harness.start_worker()
@@ -422,10 +418,10 @@ def test_signals_that_were_blocked_at_the_start_are_heeded(harness: WorkerHarnes
     assert worker.wait() == 0
 
 
-# Handlers that have to do with signals, too -----------------------------------------------------
+# Handlers that use signals ----------------------------------------------------------------
 
 
-def test_processes_that_handlers_start_can_be_ended_by_signals(harness: WorkerHarness) -> None:
+def test_handler_subprocesses_respond_to_signals(harness: WorkerHarness) -> None:
     worker = harness.start_worker()
     for number, by in itertools.product(SIGNALS, ("fork", "program")):
         group = f"{by} {number}"
@@ -440,16 +436,14 @@ def test_processes_that_handlers_start_can_be_ended_by_signals(harness: WorkerHa
     assert worker.wait() == 0
 
 
-@pytest.mark.parametrize("by", ["loop", "hand", "mask"])
-def test_signals_are_heeded_again_after_a_handler_that_has_caught_them(
-    harness: WorkerHarness, by: str
-) -> None:
+@pytest.mark.parametrize("by", ["loop", "signal", "mask"])
+def test_signal_handlers_are_restored_after_handler(harness: WorkerHarness, by: str) -> None:
     harness.publish("catch", by=by)
     harness.publish("gate")
     worker = harness.start_worker()
     [started] = harness.wait_for_started(topic="gate")
 
-    # Ctrl-C is the supervisor's alone, and fails no message.
+    # Only the supervisor acts on SIGINT, so it must not fail the message.
     os.kill(started.pid, signal.SIGINT)
     os.kill(started.pid, signal.SIGTERM)
     [stopping] = harness.traces.wait_for("worker_stopping")
@@ -461,10 +455,10 @@ def test_signals_are_heeded_again_after_a_handler_that_has_caught_them(
     assert worker.wait() == 0
 
 
-def test_ctrl_c_under_reload_drains_and_hands_back_as_without_it(harness: WorkerHarness) -> None:
+def test_ctrl_c_with_reload_drains_then_releases(harness: WorkerHarness) -> None:
     worker = harness.start_worker("--reload", "--concurrency", 2)
 
-    expect_draining_then_leaving(harness, worker, lambda: worker.signal_all(signal.SIGINT))
+    assert_drains_then_exits(harness, worker, lambda: worker.signal_all(signal.SIGINT))
 
     assert worker.wait() == 0
     assert len(harness.traces.all("worker_started")) == 1

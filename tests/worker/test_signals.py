@@ -1,4 +1,4 @@
-"""Which signals does a worker send, when, and with which arguments?"""
+"""Tests for the Django signals that a worker sends."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from groupqueue.transport.connections import get_transport
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import Trace
 
-BOTH = pytest.mark.parametrize("suffix", ["", ".async"])
-OF_A_MESSAGE = ["error", "exception", "group", "message_id", "queue", "reason"]
+sync_and_async = pytest.mark.parametrize("suffix", ["", ".async"])
+DEAD_ARGUMENTS = ["error", "exception", "group", "message_id", "queue", "reason"]
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
-    """A stage whose worker sets aside what has failed twice."""
-    lasting_stage.configure(MAX_ATTEMPTS=2, ON_EXHAUSTED="dead_letter")
-    lasting_stage.start_worker("--concurrency", 3)
-    return lasting_stage
+def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
+    """A harness whose worker dead-letters a message after two failures."""
+    shared_harness.configure(MAX_ATTEMPTS=2, ON_EXHAUSTED="dead_letter")
+    shared_harness.start_worker("--concurrency", 3)
+    return shared_harness
 
 
 def arguments(trace: Trace) -> list[str]:
@@ -26,105 +26,107 @@ def arguments(trace: Trace) -> list[str]:
     return sorted(trace.details["arguments"])
 
 
-@BOTH
-def test_a_message_that_succeeds_is_started_then_succeeded(
-    at_work: WorkerHarness, group: str, suffix: str
+@sync_and_async
+def test_success_sends_started_and_succeeded(
+    live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
-    message = at_work.publish(f"note{suffix}", group)
+    message = live_harness.publish(f"note{suffix}", group)
 
-    [succeeded] = at_work.traces.wait_for("message_succeeded", group=group)
+    [succeeded] = live_harness.traces.wait_for("message_succeeded", group=group)
 
-    told = [trace for trace in at_work.traces.all(id=message) if "message_" in trace.event]
-    assert [trace.event for trace in told] == ["message_started", "message_succeeded"]
-    assert [trace.sender for trace in told] == [f"note{suffix}"] * 2
-    assert arguments(told[0]) == ["delivery"]
+    received = [trace for trace in live_harness.traces.all(id=message) if "message_" in trace.event]
+    assert [trace.event for trace in received] == ["message_started", "message_succeeded"]
+    assert [trace.sender for trace in received] == [f"note{suffix}"] * 2
+    assert arguments(received[0]) == ["delivery"]
     assert arguments(succeeded) == ["delivery", "duration_seconds"]
     assert succeeded.duration_seconds >= 0
 
 
-@BOTH
-def test_a_message_that_fails_is_told_of_with_its_error_and_the_wait(
-    at_work: WorkerHarness, group: str, suffix: str
+@sync_and_async
+def test_failure_sends_failed_and_dead(
+    live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
-    message = at_work.publish(f"fail{suffix}", group)
-    [dead] = at_work.traces.wait_for("message_dead", group=group)
+    message = live_harness.publish(f"fail{suffix}", group)
+    [dead] = live_harness.traces.wait_for("message_dead", group=group)
 
-    first, second = at_work.traces.all("message_failed", group=group)
+    first, second = live_harness.traces.all("message_failed", group=group)
     assert arguments(first) == ["delivery", "duration_seconds", "error", "retry_seconds"]
-    assert (first.attempt, first.error) == (1, "RuntimeError('out of paint')")
+    assert (first.attempt, first.error) == (1, "RuntimeError('simulated failure')")
     assert 0.025 <= first.retry_seconds <= 0.05
     assert (second.attempt, second.retry_seconds) == (2, None)
-    assert arguments(dead) == ["delivery", *OF_A_MESSAGE]
-    assert (dead.sender, dead.message_id, dead.queue) == (f"fail{suffix}", message, at_work.queue)
-    assert (dead.reason, dead.error) == ("max_attempts", "RuntimeError: out of paint")
+    assert arguments(dead) == ["delivery", *DEAD_ARGUMENTS]
+    assert (dead.sender, dead.message_id, dead.queue) == (
+        f"fail{suffix}",
+        message,
+        live_harness.queue,
+    )
+    assert (dead.reason, dead.error) == ("max_attempts", "RuntimeError: simulated failure")
 
 
-def test_a_failure_is_logged_with_its_queue_and_what_comes_next(
-    at_work: WorkerHarness, group: str
-) -> None:
-    message = at_work.publish("fail", group)
-    at_work.traces.wait_for("message_dead", group=group)
+def test_failure_log_includes_queue_and_next_step(live_harness: WorkerHarness, group: str) -> None:
+    message = live_harness.publish("fail", group)
+    live_harness.traces.wait_for("message_dead", group=group)
 
-    [worker] = at_work.workers
+    [worker] = live_harness.workers
     worker.wait_for_logged(f"{message} in group {group!r}, attempt 2")
     failures = [line for line in worker.log.splitlines() if message in line][:2]
     for number, (line, next_step) in enumerate(
-        zip(failures, ("; next attempt in 0.0 s", "; given up"), strict=True), 1
+        zip(failures, ("; next attempt in 0.0 s", "; not retrying"), strict=True), 1
     ):
-        assert f"attempt {number}> of queue {at_work.queue!r}" in line
+        assert f"attempt {number}> in queue {live_harness.queue!r}" in line
         assert next_step in line
 
 
-def test_bytes_that_are_no_message_are_told_of_without_a_delivery(
-    at_work: WorkerHarness, group: str
+def test_corrupt_message_sends_dead_without_delivery(
+    live_harness: WorkerHarness, group: str
 ) -> None:
-    get_transport(at_work.queue).publish(group, b"no message")
+    get_transport(live_harness.queue).publish(group, b"corrupt data")
 
-    [dead] = at_work.traces.wait_for("message_dead", group=group)
+    [dead] = live_harness.traces.wait_for("message_dead", group=group)
 
-    assert arguments(dead) == OF_A_MESSAGE
+    assert arguments(dead) == DEAD_ARGUMENTS
     assert (dead.sender, dead.reason) == ("None", "corrupt")
 
 
-def test_a_message_that_came_too_late_is_told_of_once_and_never_handled(
-    at_work: WorkerHarness, group: str
+def test_expired_message_sends_expired_and_is_not_handled(
+    live_harness: WorkerHarness, group: str
 ) -> None:
-    queue = get_queue(at_work.queue)
+    queue = get_queue(live_harness.queue)
     queue.pause(group)
-    late = at_work.publish("note", group, options={"expires_in": 0.001})
-    at_work.publish("note", group, n=1)
-    wait_for_the_next_moment(at_work)
+    late = live_harness.publish("note", group, options={"expires_in": 0.001})
+    live_harness.publish("note", group, n=1)
+    wait_for_clock_tick(live_harness)
     queue.resume(group)
 
-    at_work.wait_for_ended(group=group, n=1)
+    live_harness.wait_for_ended(group=group, n=1)
 
-    [expired] = at_work.traces.all("message_expired", group=group)
+    [expired] = live_harness.traces.all("message_expired", group=group)
     assert arguments(expired) == ["group", "message_id", "queue"]
-    assert (expired.sender, expired.message_id, expired.queue) == ("None", late, at_work.queue)
-    assert len(at_work.traces.all("started", group=group)) == 1
-    [worker] = at_work.workers
-    worker.wait_for_logged(f"message {late} of group {group!r} in queue {at_work.queue!r} was dro")
+    assert (expired.sender, expired.message_id, expired.queue) == ("None", late, live_harness.queue)
+    assert len(live_harness.traces.all("started", group=group)) == 1
+    [worker] = live_harness.workers
+    worker.wait_for_logged(f"{late} of group {group!r} in queue {live_harness.queue!r} expired")
 
 
-def wait_for_the_next_moment(harness: WorkerHarness) -> None:
-    """Return once the server's clock has gone on by more than a millisecond."""
+def wait_for_clock_tick(harness: WorkerHarness) -> None:
+    """Wait until the server's clock has advanced by more than a millisecond."""
     now = harness.snapshot().taken_at
     harness.wait_until(
         lambda snapshot: (snapshot.taken_at - now).total_seconds() > 0.002, "two milliseconds"
     )
 
 
-def test_messages_that_handlers_publish_are_told_of(at_work: WorkerHarness, group: str) -> None:
-    at_work.publish("relay", group, n=7, to=at_work.queue)
-    [note] = at_work.wait_for_ended(topic="note", group="relayed")
+def test_publish_in_handler_sends_published(live_harness: WorkerHarness, group: str) -> None:
+    live_harness.publish("relay", group, n=7, to=live_harness.queue)
+    [note] = live_harness.wait_for_ended(topic="note", group="relayed")
 
-    [published] = at_work.traces.all("message_published")
+    [published] = live_harness.traces.all("message_published")
 
     assert arguments(published) == ["group", "message_id", "queue", "topic"]
     assert (published.message_id, published.topic) == (note.id, "note")
 
 
-def test_a_worker_process_tells_of_its_start_and_of_both_steps_of_its_end(
+def test_worker_lifecycle_signals(
     harness: WorkerHarness,
 ) -> None:
     worker = harness.start_worker()
@@ -139,43 +141,41 @@ def test_a_worker_process_tells_of_its_start_and_of_both_steps_of_its_end(
     assert arguments(started) == arguments(stopped) == ["queues", "worker_id"]
     assert arguments(stopping) == ["queues", "reason", "worker_id"]
     for trace in (started, stopping, stopped):
-        told = (trace.sender, trace.worker_id, trace.queues)
-        assert told == ("WorkerProcess", registered.id, repr((harness.queue,)))
+        received = (trace.sender, trace.worker_id, trace.queues)
+        assert received == ("WorkerProcess", registered.id, repr((harness.queue,)))
     assert started.at < stopping.at < stopped.at
 
 
-# Receivers that misbehave -----------------------------------------------------------------------
+# Misbehaving receivers --------------------------------------------------------------------
 
 
-def test_a_receiver_that_raises_disturbs_neither_message_nor_worker(harness: WorkerHarness) -> None:
-    harness.add_app("rude", RUDE_RECEIVERS)
+def test_receiver_error_does_not_affect_messages(harness: WorkerHarness) -> None:
+    harness.add_app("failing_receivers", FAILING_RECEIVERS)
     for topic in ("note", "note.async"):
         harness.publish_numbered(topic, [topic], 2)
     worker = harness.start_worker("--burst")
 
     assert worker.wait() == 0
     assert [trace.attempt for trace in harness.traces.all("ended")] == [1] * 4
-    worker.wait_for_logged("a receiver of a signal raised an error")
+    worker.wait_for_logged("ValueError: receiver failed")
     assert harness.backlog() == 0
 
 
-RUDE_RECEIVERS = """
+FAILING_RECEIVERS = """
 from groupqueue import signals
 
-def refuse(**_):
-    raise ValueError("not interested")
+def fail(**_):
+    raise ValueError("receiver failed")
 
 for name in (
     "message_started", "message_succeeded", "worker_started", "worker_stopping", "worker_stopped"
 ):
-    getattr(signals, name).connect(refuse)
+    getattr(signals, name).connect(fail)
 """
 
 
 @pytest.mark.parametrize("signal", ["message_failed", "group_halted"])
-def test_a_receiver_that_would_end_the_program_costs_no_message(
-    harness: WorkerHarness, signal: str
-) -> None:
+def test_system_exit_in_receiver_loses_no_messages(harness: WorkerHarness, signal: str) -> None:
     harness.configure(MAX_ATTEMPTS=1)
     harness.add_app("final", EXITING_RECEIVER.replace("SIGNAL", signal))
     harness.publish("fail", group="failing")
@@ -186,7 +186,7 @@ def test_a_receiver_that_would_end_the_program_costs_no_message(
 
     assert (ended.attempt, ended.crashes) == (1, 0)
     harness.traces.wait_for("group_halted")
-    # Where the pump itself tells of something, its process is replaced.
+    # If the dispatcher thread sent the signal, the process is restarted.
     is_replaced = ended.pid != harness.traces.all("started")[0].pid
     assert is_replaced or signal == "message_failed"
     worker.signal()
@@ -196,23 +196,23 @@ def test_a_receiver_that_would_end_the_program_costs_no_message(
 EXITING_RECEIVER = """
 from groupqueue import signals
 
-def leave(**_):
+def exit_process(**_):
     raise SystemExit(0)
 
-signals.SIGNAL.connect(leave)
+signals.SIGNAL.connect(exit_process)
 """
 
 
-def test_a_receiver_that_hangs_keeps_no_lease_from_being_renewed(harness: WorkerHarness) -> None:
+def test_hung_receiver_does_not_block_renewal(harness: WorkerHarness) -> None:
     harness.add_app("hanging", HANGING_RECEIVER)
-    harness.publish("gate", "patient")
-    harness.publish("mind_lease", "other")
+    harness.publish("gate", "neighbour")
+    harness.publish("watch_lease", "other")
     harness.start_worker("--concurrency", 2)
     harness.wait_for_started(2)
     get_queue(harness.queue).release("other")
     harness.traces.wait_for("hanging")
 
-    harness.wait_for_renewal("patient")
+    harness.wait_for_renewal("neighbour")
 
 
 HANGING_RECEIVER = """
@@ -221,7 +221,7 @@ from tests.worker.project.handlers import is_open, traces
 from tests.worker.traces import wait_until
 
 def hang(**_):
-    traces.leave("hanging")
+    traces.record("hanging")
     wait_until(lambda: is_open("receiver"), "the gate")
 
 signals.lease_lost.connect(hang)

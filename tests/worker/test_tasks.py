@@ -1,4 +1,4 @@
-"""What becomes of tasks of Django's framework when workers die?"""
+"""Tests for Django tasks whose worker crashes."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ if not hasattr(settings, "TASKS"):
     pytest.skip("there is no Tasks framework", allow_module_level=True)
 
 
-def test_a_task_outlives_its_worker_and_fails_when_it_has_killed_too_many(
+def test_task_is_retried_until_max_crashes(
     harness: WorkerHarness,
 ) -> None:
     from tests.tasks.shop import kill_worker
 
     harness.configure(VISIBILITY_TIMEOUT=3600, MAX_CRASHES=2)
-    on_stage = kill_worker.using(queue_name=harness.queue)
-    survivor, killer = on_stage.enqueue(1), on_stage.enqueue(100)
+    task = kill_worker.using(queue_name=harness.queue)
+    survivor, killer = task.enqueue(1), task.enqueue(100)
 
     harness.start_worker()
 
@@ -29,4 +29,4 @@ def test_a_task_outlives_its_worker_and_fails_when_it_has_killed_too_many(
     assert survivor.return_value == "survived"
     assert len(set(survivor.worker_ids)) == 2
     assert (killer.status, killer.attempts) == ("FAILED", 2)
-    assert "2 workers died" in killer.errors[0].traceback
+    assert "2 workers crashed" in killer.errors[0].traceback

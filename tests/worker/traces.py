@@ -1,8 +1,7 @@
-"""What did the handlers and receivers do, in which process, and when?
+"""Record events in worker processes and read them from tests.
 
-Each trace is a line of JSON in one file that all processes append to. A line is
-written by a single call, so that no two mingle, and is there even when its writer is
-killed the moment after.
+Each trace is a line of JSON appended to a shared file. It is written with a single system call, so
+lines never interleave and survive even if the process is killed immediately afterwards.
 """
 
 from __future__ import annotations
@@ -18,23 +17,23 @@ from typing import Any, NamedTuple
 from groupqueue import Delivery
 from tests import servers
 
-GIVE_UP_SECONDS = 80.0
-"""After so long a test has failed: it may run on a machine that is eight times slower."""
+TIMEOUT_SECONDS = 80.0
+"""The timeout for waits, with enough margin for a machine that is eight times slower."""
 
 
 def wait_until(
-    condition: Callable[[], object], what: str, *, seconds: float = GIVE_UP_SECONDS
+    condition: Callable[[], object], description: str, *, seconds: float = TIMEOUT_SECONDS
 ) -> None:
-    """Return once the condition holds; fail naming `what` when it does not in time."""
-    servers.wait_until(lambda: bool(condition()), what, seconds=seconds)
+    """Wait until the condition is true, or fail with `description` on timeout."""
+    servers.wait_until(lambda: bool(condition()), description, seconds=seconds)
 
 
 class Trace(NamedTuple):
-    """One thing that happened."""
+    """A recorded event."""
 
     event: str
     at: float
-    """By the monotonic clock, which all processes of the machine share."""
+    """The monotonic time, which is comparable across processes."""
     pid: int
     thread: int
     details: dict[str, Any]
@@ -43,11 +42,11 @@ class Trace(NamedTuple):
         try:
             return self.details[name]
         except KeyError:
-            raise AttributeError(f"{self} says nothing of {name!r}") from None
+            raise AttributeError(f"{self} has no field {name!r}") from None
 
 
 class Traces:
-    """The traces in one directory: `leave` in a worker's process, the rest in the test's."""
+    """A trace file. Workers call `record`, and tests call the other methods."""
 
     def __init__(self, directory: str | Path) -> None:
         self._path = Path(directory) / "traces.jsonl"
@@ -56,7 +55,7 @@ class Traces:
         self._offset = 0
         self._lock = threading.Lock()
 
-    def leave(self, event: str, delivery: Delivery | None = None, **details: Any) -> None:
+    def record(self, event: str, delivery: Delivery | None = None, **details: Any) -> None:
         """Append a trace."""
         if delivery is not None:
             details |= {
@@ -69,14 +68,14 @@ class Traces:
                 "token": delivery.fencing_token,
                 "n": delivery.payload.get("n") if isinstance(delivery.payload, dict) else None,
             }
-        if self._file is None:  # else without the lock: a forked process may find it taken for ever
+        if self._file is None:  # Avoid the lock otherwise: a fork may inherit it locked.
             with self._lock:
                 self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         trace = [event, time.monotonic(), os.getpid(), threading.get_ident(), details]
         os.write(self._file, json.dumps(trace).encode() + b"\n")
 
     def all(self, event: str | None = None, **details: Any) -> list[Trace]:
-        """Return the traces so far, in the order written, which match."""
+        """Return the matching traces in the order they were written."""
         with self._lock:
             self._catch_up()
             return [
@@ -87,7 +86,7 @@ class Traces:
             ]
 
     def wait_for(
-        self, event: str, count: int = 1, *, seconds: float = GIVE_UP_SECONDS, **details: Any
+        self, event: str, count: int = 1, *, seconds: float = TIMEOUT_SECONDS, **details: Any
     ) -> list[Trace]:
         """Return the matching traces once there are at least `count`."""
         wait_until(
@@ -98,29 +97,29 @@ class Traces:
         return self.all(event, **details)
 
     def _catch_up(self) -> None:
-        """Read the lines that have come since the last time."""
+        """Read any new lines."""
         if not self._path.exists():
             return
         with self._path.open("rb") as file:
             file.seek(self._offset)
-            whole, _, _ = file.read().rpartition(b"\n")
-        if whole:
-            self._offset += len(whole) + 1
-            self._read += [Trace(*json.loads(line)) for line in whole.splitlines()]
+            complete, _, _ = file.read().rpartition(b"\n")
+        if complete:
+            self._offset += len(complete) + 1
+            self._read += [Trace(*json.loads(line)) for line in complete.splitlines()]
 
 
 def by_group(traces: Iterable[Trace]) -> dict[str, list[Trace]]:
-    """Sort traces into their groups, each in the order written."""
+    """Return the traces by group, preserving their order."""
     groups: dict[str, list[Trace]] = {}
     for trace in traces:
         groups.setdefault(trace.group, []).append(trace)
     return groups
 
 
-def without_repeats(numbers: Iterable[int]) -> list[int]:
-    """Drop what equals its predecessor: a message that was delivered again in its place."""
-    kept: list[int] = []
+def collapse_repeats(numbers: Iterable[int]) -> list[int]:
+    """Remove consecutive duplicates, which come from redeliveries."""
+    result: list[int] = []
     for number in numbers:
-        if not kept or kept[-1] != number:
-            kept.append(number)
-    return kept
+        if not result or result[-1] != number:
+            result.append(number)
+    return result

@@ -1,2 +1,4 @@
-"""An app whose handlers take lists; installed for the tests of batches alone, as it is the
-largest batch declared that decides how much every lease takes."""
+"""An app with batch handlers.
+
+Only batch tests install it, because the largest declared batch sets the size of every lease.
+"""

@@ -1,4 +1,4 @@
-"""How do the tests' batch handlers behave? Each message says what is to be done with it."""
+"""Batch handlers whose behaviour is controlled by each message's payload."""
 
 from __future__ import annotations
 
@@ -13,125 +13,118 @@ from django.db import transaction
 from groupqueue import Delivery, handler
 from groupqueue.exceptions import Snooze
 from tests.worker.project.handlers import (
-    PATIENCE_SECONDS,
-    at_gate,
-    fails_now,
+    BLOCK_SECONDS,
+    async_wait_until,
+    build_exception,
+    is_gate_open,
     query,
-    steering,
+    should_fail,
     traces,
-    until,
     wait_until,
     write_note,
 )
 
 
-def tell_called(deliveries: list[Delivery]) -> None:
-    """Leave a trace of the call, and one of each message."""
+def record_call(deliveries: list[Delivery]) -> None:
+    """Record a trace for the call and one for each message."""
     first = deliveries[0]
     numbers = [delivery.payload.get("n") for delivery in deliveries]
     assert {delivery.group for delivery in deliveries} == {first.group}
     assert {delivery.fencing_token for delivery in deliveries} == {first.fencing_token}
-    traces.leave("called", first, numbers=numbers)
+    traces.record("called", first, numbers=numbers)
     for delivery in deliveries:
-        traces.leave("started", delivery)
+        traces.record("started", delivery)
 
 
-def tell_ended(deliveries: Iterable[Delivery]) -> None:
-    """Leave a trace of each message."""
+def record_ended(deliveries: Iterable[Delivery]) -> None:
     for delivery in deliveries:
-        traces.leave("ended", delivery, lease_lost=delivery.lease_lost)
+        traces.record("ended", delivery, lease_lost=delivery.lease_lost)
 
 
-def do(delivery: Delivery) -> None:
-    """Do what the message says, but for waiting."""
-    orders = delivery.payload
-    if orders.get("kill"):
+def process(delivery: Delivery) -> None:
+    """Crash, fail or acknowledge as the payload specifies."""
+    payload = delivery.payload
+    if payload.get("kill"):
         os.kill(os.getpid(), signal.SIGKILL)
-    if "error" in orders and fails_now(delivery):
-        if orders["error"] == "snooze":
+    if "error" in payload and should_fail(delivery):
+        if payload["error"] == "snooze":
             raise Snooze(3600)
-        raise steering(orders)
-    if orders.get("acknowledge"):
+        raise build_exception(payload)
+    if payload.get("acknowledge"):
         delivery.acknowledge()
-    if orders.get("late"):
+    if payload.get("late"):
         raise RuntimeError("too late")
 
 
-def take(deliveries: list[Delivery]) -> None:
-    """Do what each message says, in order; wait at the gate of those that name one."""
-    tell_called(deliveries)
+def process_batch(deliveries: list[Delivery]) -> None:
+    """Process each message in order, waiting at its gate if it has one."""
+    record_call(deliveries)
     for delivery in deliveries:
         if "gate" in delivery.payload:
-            wait_until(lambda one=delivery: at_gate(one), "the gate", seconds=PATIENCE_SECONDS)
-        do(delivery)
-    tell_ended(deliveries)
+            wait_until(
+                lambda current=delivery: is_gate_open(current), "the gate", seconds=BLOCK_SECONDS
+            )
+        process(delivery)
+    record_ended(deliveries)
 
 
 @handler("batch", batch=3)
 def batch(deliveries: list[Delivery]) -> None:
-    """Take up to three."""
-    take(deliveries)
+    process_batch(deliveries)
 
 
 @handler("batch.other", batch=2)
 def batch_other(deliveries: list[Delivery]) -> None:
-    """Take up to two."""
-    take(deliveries)
+    process_batch(deliveries)
 
 
 @handler("batch.single", batch=1)
 def batch_single(deliveries: list[Delivery]) -> None:
-    """Take a list of one."""
-    take(deliveries)
+    process_batch(deliveries)
 
 
 class Numbered(TypedDict):
-    """What the handler below takes."""
-
     n: int
 
 
 @handler("note.typed")
 def note_typed(delivery: Delivery[Numbered]) -> None:
-    """Take messages that have a number, one by one."""
-    tell_ended([delivery])
+    record_ended([delivery])
 
 
 @handler("batch.async", batch=3)
 async def batch_async(deliveries: list[Delivery]) -> None:
-    """Take up to three on the event loop."""
-    tell_called(deliveries)
+    record_call(deliveries)
     for delivery in deliveries:
         if "gate" in delivery.payload:
-            await until(lambda one=delivery: at_gate(one))
-        do(delivery)
-    tell_ended(deliveries)
+            await async_wait_until(lambda current=delivery: is_gate_open(current))
+        process(delivery)
+    record_ended(deliveries)
 
 
-@handler("batch.wary", batch=3, max_crashes=1)
-def batch_wary(deliveries: list[Delivery]) -> None:
-    """Take up to three, none of which may ever take its worker down."""
-    take(deliveries)
+@handler("batch.no_crashes", batch=3, max_crashes=1)
+def batch_no_crashes(deliveries: list[Delivery]) -> None:
+    process_batch(deliveries)
 
 
 @handler("batch.overrun", batch=3, timeout=0.3)
 def batch_overrun(deliveries: list[Delivery]) -> None:
-    """Run out of time, but not alone."""
-    tell_called(deliveries)
+    """Time out unless the batch has a single message."""
+    record_call(deliveries)
     if len(deliveries) > 1:
-        time.sleep(PATIENCE_SECONDS)
-    tell_ended(deliveries)
+        time.sleep(BLOCK_SECONDS)
+    record_ended(deliveries)
 
 
 @handler("batch.leave_open", batch=3)
 def batch_leave_open(deliveries: list[Delivery]) -> None:
-    """Acknowledge what is done in a transaction that is left open, the first time."""
-    tell_called(deliveries)
+    """On the first attempt, acknowledge messages inside a transaction that is left open."""
+    record_call(deliveries)
     if deliveries[0].attempt == 1:
         transaction.atomic().__enter__()
     for delivery in deliveries:
         write_note()
         delivery.acknowledge()
         if delivery.payload.get("error") and delivery.attempt == 1:
-            raise RuntimeError("out of paint")
-    traces.leave("ended", deliveries[0], rows=query("SELECT COUNT(*) FROM notes"))
+            raise RuntimeError("simulated failure")
+    traces.record("ended", deliveries[0], rows=query("SELECT COUNT(*) FROM notes"))

@@ -1,4 +1,4 @@
-"""Does a worker prefetch while its handlers are quick, and no other worker lose by it?"""
+"""Tests for prefetching leases without starving other workers."""
 
 from __future__ import annotations
 
@@ -9,47 +9,45 @@ from collections.abc import Sequence
 import pytest
 
 from groupqueue.worker.dispatch import prefetch
-from groupqueue.worker.dispatch.prefetch import MOST_PREFETCHED, PrefetchQueue
+from groupqueue.worker.dispatch.prefetch import MAX_PREFETCH, PrefetchQueue
 from groupqueue.worker.in_flight import InFlight
 from tests.worker.harness import WorkerHarness
-from tests.worker.traces import GIVE_UP_SECONDS, wait_until
+from tests.worker.traces import TIMEOUT_SECONDS, wait_until
 
-QUICK = [f"quick-{number:02d}" for number in range(40)]
-BEHIND = [f"behind-{number}" for number in range(MOST_PREFETCHED - 3)]
+FAST = [f"quick-{number:02d}" for number in range(40)]
+BEHIND = [f"behind-{number}" for number in range(MAX_PREFETCH - 3)]
 
 
-def a_lease() -> InFlight:
-    """A lease that is never looked into."""
+def dummy_lease() -> InFlight:
     return InFlight(queue=None, lease=None, expires_at=0, renewed_at=0)  # type: ignore[arg-type]
 
 
-def refuse(waiting: Sequence[InFlight]) -> None:
-    """Expect nothing to be handed back."""
-    raise AssertionError(f"{len(waiting)} handed back")
+def fail_on_release(waiting: Sequence[InFlight]) -> None:
+    raise AssertionError(f"{len(waiting)} released")
 
 
 def handle(queue: PrefetchQueue, monkeypatch, seconds: float) -> None:
-    """Let a handler thread be busy for so long, by the queue's clock."""
-    moments = iter((0.0, seconds))
-    monkeypatch.setattr(prefetch.time, "monotonic", lambda: next(moments))
-    queue.ended(queue.begun())
+    """Simulate a handler call that takes `seconds`."""
+    times = iter((0.0, seconds))
+    monkeypatch.setattr(prefetch.time, "monotonic", lambda: next(times))
+    queue.record_end(queue.record_start())
     monkeypatch.undo()
 
 
-def test_nothing_is_prefetched_until_handlers_have_been_quick_for_a_while(monkeypatch):
-    queue = PrefetchQueue(refuse, threads=1)
+def test_prefetch_grows_with_fast_handlers(monkeypatch):
+    queue = PrefetchQueue(fail_on_release, threads=1)
     assert queue.spare == 0
 
     handle(queue, monkeypatch, 0.0001)
 
-    assert 0 < queue.spare < MOST_PREFETCHED
+    assert 0 < queue.spare < MAX_PREFETCH
     for _ in range(30):
         handle(queue, monkeypatch, 0.0001)
-    assert queue.spare == MOST_PREFETCHED
+    assert queue.spare == MAX_PREFETCH
 
 
-def test_one_slow_handler_ends_it_at_once(monkeypatch):
-    queue = PrefetchQueue(refuse, threads=1)
+def test_one_slow_handler_stops_prefetch(monkeypatch):
+    queue = PrefetchQueue(fail_on_release, threads=1)
     for _ in range(30):
         handle(queue, monkeypatch, 0.0001)
 
@@ -58,83 +56,83 @@ def test_one_slow_handler_ends_it_at_once(monkeypatch):
     assert queue.spare == 0
 
 
-@pytest.mark.parametrize(("busy", "spare"), [(0, MOST_PREFETCHED), (1, MOST_PREFETCHED), (2, 0)])
-def test_nothing_is_prefetched_while_all_threads_are_held_up(monkeypatch, busy, spare):
-    queue = PrefetchQueue(refuse, threads=2)
+@pytest.mark.parametrize(("busy", "spare"), [(0, MAX_PREFETCH), (1, MAX_PREFETCH), (2, 0)])
+def test_no_prefetch_while_all_threads_are_stalled(monkeypatch, busy, spare):
+    queue = PrefetchQueue(fail_on_release, threads=2)
     for _ in range(30):
         handle(queue, monkeypatch, 0.0001)
     now = 0.0
     monkeypatch.setattr(prefetch.time, "monotonic", lambda: now)
 
-    begun_at = [queue.begun() for _ in range(busy)]
-    assert queue.spare == MOST_PREFETCHED
-    now = prefetch.PATIENCE_SECONDS
+    start_times = [queue.record_start() for _ in range(busy)]
+    assert queue.spare == MAX_PREFETCH
+    now = prefetch.PREFETCH_TIMEOUT_SECONDS
     assert queue.spare == spare
 
-    for moment in begun_at:
-        queue.ended(moment)
-    assert queue.spare == (0 if busy else MOST_PREFETCHED)  # they were slow
+    for started_at in start_times:
+        queue.record_end(started_at)
+    assert queue.spare == (0 if busy else MAX_PREFETCH)  # The handlers were slow.
 
 
-def test_what_is_prefetched_can_be_handled_soon(monkeypatch):
-    queue = PrefetchQueue(refuse, threads=3)
+def test_prefetch_is_limited_by_handler_duration(monkeypatch):
+    queue = PrefetchQueue(fail_on_release, threads=3)
     for _ in range(60):
         handle(queue, monkeypatch, 0.002)
 
-    assert queue.spare == 12  # of 2 ms each, within 10 ms, the last of them begun before
+    assert queue.spare == 12  # Four leases of just over 2 ms per thread fit in 10 ms.
 
 
-def test_what_waits_behind_busy_threads_is_handed_back_once_and_in_order():
-    handed_back: list[InFlight] = []
+def test_stalled_leases_are_released_in_order():
+    released: list[InFlight] = []
     is_done = threading.Event()
 
-    def hand_back(waiting: Sequence[InFlight]) -> None:
-        handed_back.extend(waiting)
+    def release(waiting: Sequence[InFlight]) -> None:
+        released.extend(waiting)
         is_done.set()
 
-    queue = PrefetchQueue(hand_back, threads=2)
-    first, second = a_lease(), a_lease()
+    queue = PrefetchQueue(release, threads=2)
+    first, second = dummy_lease(), dummy_lease()
     queue.add(first)
     queue.add(second)
     for _ in range(2):
-        queue.begun()
+        queue.record_start()
 
-    assert is_done.wait(GIVE_UP_SECONDS)
-    assert handed_back == [first, second]
+    assert is_done.wait(TIMEOUT_SECONDS)
+    assert released == [first, second]
     assert queue.take() is None
 
 
-# In workers ----------------------------------------------------------------------------------
+# With real workers ------------------------------------------------------------------------
 
 THREADS = 3
 SLOW = [f"slow-{number}" for number in range(THREADS)]
-# However busy the machine is, handlers are quick.
-ALWAYS_QUICK = {"groupqueue.worker.dispatch.prefetch.PREFETCHED_SECONDS": 3600}
-ALWAYS_PATIENT = {"groupqueue.worker.dispatch.prefetch.PATIENCE_SECONDS": 3600}
+# Treat handlers as fast regardless of machine load.
+ALWAYS_FAST = {"groupqueue.worker.dispatch.prefetch.PREFETCH_WINDOW_SECONDS": 3600}
+NO_PREFETCH_TIMEOUT = {"groupqueue.worker.dispatch.prefetch.PREFETCH_TIMEOUT_SECONDS": 3600}
 
 
 def fill(harness: WorkerHarness) -> None:
-    """Publish quick messages, one at a gate for each thread, then quick ones again."""
-    harness.publish_numbered("note", QUICK, 2)
+    """Publish fast messages, then one blocking message per thread, then more fast ones."""
+    harness.publish_numbered("note", FAST, 2)
     harness.publish_numbered("gate", SLOW, 1)
     harness.publish_numbered("note", BEHIND, 1)
 
 
-def test_quick_messages_cost_far_fewer_turns_than_there_are(
-    valkey_stage: WorkerHarness,
+def test_prefetch_reduces_round_trips(
+    valkey_harness: WorkerHarness,
 ) -> None:
-    valkey_stage.config.constants |= ALWAYS_QUICK | ALWAYS_PATIENT
-    valkey_stage.publish_numbered("note", QUICK, 10)
+    valkey_harness.config.constants |= ALWAYS_FAST | NO_PREFETCH_TIMEOUT
+    valkey_harness.publish_numbered("note", FAST, 10)
 
-    assert valkey_stage.start_worker("--burst", "--concurrency", THREADS).wait() == 0
+    assert valkey_harness.start_worker("--burst", "--concurrency", THREADS).wait() == 0
 
-    ended = valkey_stage.traces.all("ended")
+    ended = valkey_harness.traces.all("ended")
     assert [trace.deliveries for trace in ended] == [1] * 400
-    assert valkey_stage.client.info("commandstats")["cmdstat_evalsha"]["calls"] < 300
+    assert valkey_harness.client.info("commandstats")["cmdstat_evalsha"]["calls"] < 300
 
 
-def test_what_waits_behind_slow_handlers_goes_to_another_worker(harness: WorkerHarness) -> None:
-    harness.config.constants |= ALWAYS_QUICK
+def test_stalled_leases_move_to_another_worker(harness: WorkerHarness) -> None:
+    harness.config.constants |= ALWAYS_FAST
     fill(harness)
     harness.start_worker("--concurrency", THREADS)
     [pid] = {trace.pid for trace in harness.wait_for_started(THREADS, topic="gate")}
@@ -144,17 +142,17 @@ def test_what_waits_behind_slow_handlers_goes_to_another_worker(harness: WorkerH
     for group in BEHIND:
         [trace] = harness.wait_for_ended(group=group)
         assert trace.pid != pid
-        # It was handed back as if it had never been claimed.
+        # Releasing it didn't count a delivery.
         assert (trace.deliveries, trace.attempt) == (1, 1)
 
 
 @pytest.mark.long
-def test_a_worker_that_comes_late_gets_its_share_of_a_few_groups(harness: WorkerHarness) -> None:
-    harness.config.constants |= ALWAYS_QUICK
-    for group in QUICK[:16]:
-        harness.publish("again", group, to=harness.queue)
+def test_late_worker_gets_share_of_groups(harness: WorkerHarness) -> None:
+    harness.config.constants |= ALWAYS_FAST
+    for group in FAST[:16]:
+        harness.publish("republish", group, to=harness.queue)
     harness.start_worker("--concurrency", THREADS)
-    # It takes all of them at once by now.
+    # By now the first worker claims all groups in one fetch.
     [first] = {trace.pid for trace in harness.wait_for_ended(100)}
 
     harness.start_worker("--concurrency", THREADS)
@@ -166,15 +164,15 @@ def test_a_worker_that_comes_late_gets_its_share_of_a_few_groups(harness: Worker
     harness.open_gate()
 
 
-def test_a_worker_that_drains_hands_back_what_it_prefetched(harness: WorkerHarness) -> None:
-    harness.config.constants |= ALWAYS_QUICK | ALWAYS_PATIENT
+def test_drain_releases_prefetched_leases(harness: WorkerHarness) -> None:
+    harness.config.constants |= ALWAYS_FAST | NO_PREFETCH_TIMEOUT
     fill(harness)
     worker = harness.start_worker("--concurrency", THREADS)
     harness.wait_for_started(THREADS, topic="gate")
-    harness.wait_until(lambda snapshot: len(snapshot.leased) > THREADS, "leases that wait in line")
+    harness.wait_until(lambda snapshot: len(snapshot.leased) > THREADS, "prefetched leases")
 
     worker.signal()
-    worker.wait_for_logged("takes no new messages")
+    worker.wait_for_logged("is stopping")
     harness.open_gate()
 
     assert worker.wait() == 0
@@ -184,10 +182,10 @@ def test_a_worker_that_drains_hands_back_what_it_prefetched(harness: WorkerHarne
     assert harness.backlog() == 0
 
 
-def test_where_one_crash_is_too_many_nothing_waits_beside_a_running_message(
+def test_max_crashes_of_one_disables_prefetch(
     harness: WorkerHarness,
 ) -> None:
-    harness.config.constants |= ALWAYS_QUICK | ALWAYS_PATIENT
+    harness.config.constants |= ALWAYS_FAST | NO_PREFETCH_TIMEOUT
     harness.configure(MAX_CRASHES=1)
     fill(harness)
     harness.start_worker("--concurrency", THREADS)

@@ -1,4 +1,4 @@
-"""What does a worker do while there is nothing to do, and what wakes it in time?"""
+"""Tests for waking idle workers."""
 
 from __future__ import annotations
 
@@ -8,36 +8,36 @@ import pytest
 
 from groupqueue import Outgoing, get_queue, publish_many
 from tests.servers import Server
-from tests.worker.harness import PATIENT, WorkerHarness
+from tests.worker.harness import NO_POLLING, WorkerHarness
 from tests.worker.traces import wait_until
 
 HOUR = 3600
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
-    """A stage whose worker does not look for messages by itself."""
-    lasting_stage.config.constants |= PATIENT
-    lasting_stage.configure(BACKOFF=(0.3, 0.3))
-    lasting_stage.start_worker("--concurrency", 2)
-    return lasting_stage
+def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
+    """A harness whose worker doesn't poll."""
+    shared_harness.config.constants |= NO_POLLING
+    shared_harness.configure(BACKOFF=(0.3, 0.3))
+    shared_harness.start_worker("--concurrency", 2)
+    return shared_harness
 
 
 @pytest.fixture
-def idle(at_work: WorkerHarness) -> WorkerHarness:
-    """The same, once it waits."""
-    at_work.wait_until_idle()
-    return at_work
+def idle(live_harness: WorkerHarness) -> WorkerHarness:
+    """The shared harness, once its worker is idle."""
+    live_harness.wait_until_idle()
+    return live_harness
 
 
-def test_each_publish_wakes_an_idle_worker(idle: WorkerHarness, group: str) -> None:
+def test_publish_wakes_idle_worker(idle: WorkerHarness, group: str) -> None:
     for n in range(3):
         idle.wait_until_idle()
         idle.publish("note", group, n=n)
         idle.wait_for_ended(group=group, n=n)
 
 
-def test_a_publish_wakes_the_free_hand_of_a_worker(idle: WorkerHarness, group: str) -> None:
+def test_publish_wakes_partly_busy_worker(idle: WorkerHarness, group: str) -> None:
     idle.publish("gate", group, gate=group)
     idle.wait_for_started(group=group)
     idle.wait_until_idle()
@@ -48,28 +48,26 @@ def test_a_publish_wakes_the_free_hand_of_a_worker(idle: WorkerHarness, group: s
     idle.open_gate(group)
 
 
-def test_what_an_operator_allows_again_wakes_an_idle_worker(
-    idle: WorkerHarness, group: str
-) -> None:
+def test_resume_start_and_rate_change_wake_worker(idle: WorkerHarness, group: str) -> None:
     queue = get_queue(idle.queue)
-    for n, (forbid, allow) in enumerate(
+    for n, (block, unblock) in enumerate(
         (
             (lambda: queue.pause(group), lambda: queue.resume(group)),
-            (lambda: queue.stop("moving house"), queue.start),
+            (lambda: queue.stop("maintenance"), queue.start),
             (lambda: queue.set_rate("1/h:1", group), lambda: queue.set_rate("none", group)),
         )
     ):
-        forbid()
+        block()
         idle.publish_numbered("note", [group], 2)
         idle.wait_until_idle()
         assert len(idle.traces.all("started", group=group)) <= 2 * n + 1
 
-        allow()
+        unblock()
 
         idle.wait_for_ended(2 * n + 2, group=group)
 
 
-def test_a_message_is_handled_when_it_is_due(idle: WorkerHarness, group: str) -> None:
+def test_delayed_message_is_handled_when_due(idle: WorkerHarness, group: str) -> None:
     idle.publish("note", f"{group}.later", options={"delay": HOUR})
     idle.wait_until_idle()
     published_at = time.monotonic()
@@ -82,11 +80,9 @@ def test_a_message_is_handled_when_it_is_due(idle: WorkerHarness, group: str) ->
         assert started.at >= published_at + 0.498
 
 
-def test_what_is_rescheduled_or_no_longer_held_up_wakes_an_idle_worker(
-    idle: WorkerHarness, group: str
-) -> None:
+def test_reschedule_and_cancel_wake_worker(idle: WorkerHarness, group: str) -> None:
     queue = get_queue(idle.queue)
-    for change in (lambda one: queue.reschedule(one, delay=0), queue.cancel):
+    for change in (lambda message_id: queue.reschedule(message_id, delay=0), queue.cancel):
         name = f"{group}.{change}"
         holding = idle.publish("note", name, options={"delay": HOUR, "hold": True}, n=1)
         idle.publish("note", name, n=2)
@@ -97,7 +93,7 @@ def test_what_is_rescheduled_or_no_longer_held_up_wakes_an_idle_worker(
         idle.wait_for_ended(group=name, n=2)
 
 
-def test_a_parked_group_is_handled_when_it_is_due(idle: WorkerHarness, group: str) -> None:
+def test_parked_group_is_handled_when_due(idle: WorkerHarness, group: str) -> None:
     idle.publish("fail", group, times=2)
 
     idle.wait_for_ended(group=group)
@@ -105,7 +101,7 @@ def test_a_parked_group_is_handled_when_it_is_due(idle: WorkerHarness, group: st
     assert [trace.attempt for trace in idle.traces.all("started", group=group)] == [1, 2, 3]
 
 
-def test_a_burst_handles_all_that_is_due_however_much_and_leaves_the_rest(
+def test_burst_handles_only_due_messages(
     harness: WorkerHarness,
 ) -> None:
     def send(group: str, count: int, **options: float) -> None:
@@ -127,8 +123,8 @@ def test_a_burst_handles_all_that_is_due_however_much_and_leaves_the_rest(
 # Several workers ---------------------------------------------------------------------------
 
 
-def test_a_hint_that_a_busy_worker_took_reaches_an_idle_one(harness: WorkerHarness) -> None:
-    harness.config.constants |= PATIENT
+def test_busy_worker_forwards_wakeup(harness: WorkerHarness) -> None:
+    harness.config.constants |= NO_POLLING
     harness.publish("gate", "busy")
     harness.start_worker()
     harness.wait_for_started(group="busy")
@@ -141,42 +137,42 @@ def test_a_hint_that_a_busy_worker_took_reaches_an_idle_one(harness: WorkerHarne
     harness.wait_for_ended(6, topic="note")
 
 
-def test_a_worker_that_leaves_low_tiers_alone_takes_no_hint_from_the_others(
-    valkey_stage: WorkerHarness,
+def test_min_priority_worker_does_not_consume_wakeups(
+    valkey_harness: WorkerHarness,
 ) -> None:
-    valkey_stage.config.constants |= PATIENT
-    valkey_stage.start_worker("--min-priority", 3)
-    [high] = valkey_stage.wait_for_processes()
-    valkey_stage.start_worker()
+    valkey_harness.config.constants |= NO_POLLING
+    valkey_harness.start_worker("--min-priority", 3)
+    [high] = valkey_harness.wait_for_processes()
+    valkey_harness.start_worker()
 
     for n in range(3):
-        valkey_stage.wait_until_idle()
-        valkey_stage.publish("note", n=n)
-        [trace] = valkey_stage.wait_for_ended(n=n)
+        valkey_harness.wait_until_idle()
+        valkey_harness.publish("note", n=n)
+        [trace] = valkey_harness.wait_for_ended(n=n)
         assert trace.pid != high
-    # It looks for itself, and so handles what is for it while the other one is busy.
-    valkey_stage.publish("gate", "low")
-    valkey_stage.wait_for_started(group="low")
+    # It polls, so it handles high-priority messages while the other worker is busy.
+    valkey_harness.publish("gate", "low")
+    valkey_harness.wait_for_started(group="low")
     for n in range(3, 6):
-        valkey_stage.publish("note", n=n, priority=3)
-        [trace] = valkey_stage.wait_for_ended(n=n)
+        valkey_harness.publish("note", n=n, priority=3)
+        [trace] = valkey_harness.wait_for_ended(n=n)
         assert trace.pid == high
 
 
-def test_an_idle_worker_sends_few_commands(valkey_stage: WorkerHarness, valkey: Server) -> None:
-    valkey_stage.config.constants |= {
+def test_idle_worker_sends_few_commands(valkey_harness: WorkerHarness, valkey: Server) -> None:
+    valkey_harness.config.constants |= {
         "groupqueue.worker.dispatch.shard_client.MAX_IDLE_SECONDS": 0.1,
         "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": HOUR,
     }
-    valkey_stage.start_worker("--concurrency", 4)
-    valkey_stage.wait_until_idle()
+    valkey_harness.start_worker("--concurrency", 4)
+    valkey_harness.wait_until_idle()
 
     def calls(*names: str) -> int:
-        statistics = valkey_stage.client.info("commandstats")
+        statistics = valkey_harness.client.info("commandstats")
         return sum(statistics.get(f"cmdstat_{name}", {"calls": 0})["calls"] for name in names)
 
-    polls, turns = calls("blpop"), calls("evalsha", "eval")
+    polls, fetches = calls("blpop"), calls("evalsha", "eval")
     wait_until(lambda: calls("blpop") >= polls + 5, "five polls")
 
-    # Between two waits there is one turn.
-    assert calls("evalsha", "eval") - turns <= calls("blpop") - polls + 1
+    # There is one fetch between consecutive waits.
+    assert calls("evalsha", "eval") - fetches <= calls("blpop") - polls + 1

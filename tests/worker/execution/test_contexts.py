@@ -1,4 +1,4 @@
-"""Does one delivery leave anything behind for the next, and is what was set up there for all?"""
+"""Tests for context isolation between deliveries."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.worker.harness import WorkerHarness
 
-BOTH = pytest.mark.parametrize("suffix", ["", ".async"])
+sync_and_async = pytest.mark.parametrize("suffix", ["", ".async"])
 
 APP = """
 import decimal
@@ -33,24 +33,24 @@ def set_up(**_):
 signals.worker_started.connect(set_up)
 
 
-def look(delivery):
+def observe(delivery):
     found = [
         translation.get_language(),
         timezone.get_current_timezone_name(),
         tenant.get(),
         decimal.getcontext().prec,
     ]
-    traces.leave("looked", delivery, found=found, cache=id(caches["default"]))
+    traces.record("observed", delivery, found=found, cache=id(caches["default"]))
 
 
 @handler("set")
 def set_all(delivery):
-    look(delivery)
+    observe(delivery)
     translation.activate("de")
     timezone.activate(ZoneInfo("Asia/Tokyo"))
     tenant.set("acme")
     decimal.getcontext().prec = 3
-    traces.leave("ended", delivery)
+    traces.record("ended", delivery)
 
 
 @handler("set.async")
@@ -62,48 +62,48 @@ async def set_all_async(delivery):
 def query(delivery):
     connection.force_debug_cursor = True  # as DEBUG does
     connection.cursor().execute("SELECT 1")
-    traces.leave("ended", delivery, queries=len(connection.queries))
+    traces.record("ended", delivery, queries=len(connection.queries))
 """
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
-    """A stage whose worker has handlers that change all that is kept in a context."""
-    lasting_stage.add_app("changing", APP)
-    lasting_stage.start_worker("--concurrency", 3)
-    return lasting_stage
+def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
+    """A harness whose handlers modify their context variables."""
+    shared_harness.add_app("changing", APP)
+    shared_harness.start_worker("--concurrency", 3)
+    return shared_harness
 
 
-@BOTH
-def test_each_delivery_begins_with_what_was_set_up_for_all(
-    at_work: WorkerHarness, group: str, suffix: str
+@sync_and_async
+def test_each_delivery_starts_with_startup_context(
+    live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
-    at_work.publish_numbered(f"set{suffix}", [f"{group}-{n}" for n in range(9)], 3)
+    live_harness.publish_numbered(f"set{suffix}", [f"{group}-{n}" for n in range(9)], 3)
 
-    looks = at_work.traces.wait_for("looked", 27, topic=f"set{suffix}")
+    observed = live_harness.traces.wait_for("observed", 27, topic=f"set{suffix}")
 
-    assert [trace.found for trace in looks] == [["fr", "Europe/Paris", "all", 20]] * 27
-    # What is dear to build is kept: a client of a cache for each thread.
-    clients = {(trace.thread, trace.cache) for trace in looks}
-    assert len(clients) == len({trace.thread for trace in looks})
+    assert [trace.found for trace in observed] == [["fr", "Europe/Paris", "all", 20]] * 27
+    # Cache clients are expensive to create, so each thread reuses one.
+    clients = {(trace.thread, trace.cache) for trace in observed}
+    assert len(clients) == len({trace.thread for trace in observed})
 
 
-def test_queries_do_not_pile_up(at_work: WorkerHarness, group: str) -> None:
-    at_work.publish_numbered("query", [group], 3)
+def test_query_log_is_cleared(live_harness: WorkerHarness, group: str) -> None:
+    live_harness.publish_numbered("query", [group], 3)
 
-    ended = at_work.wait_for_ended(3, topic="query")
+    ended = live_harness.wait_for_ended(3, topic="query")
 
     assert [trace.queries for trace in ended] == [1, 1, 1]
 
 
-@BOTH
-def test_messages_of_one_lease_have_a_context_each(harness: WorkerHarness, suffix: str) -> None:
+@sync_and_async
+def test_messages_in_one_lease_have_separate_contexts(harness: WorkerHarness, suffix: str) -> None:
     harness.add_app("changing", APP)
     harness.publish_numbered(f"set{suffix}", ["g"], 5)
     harness.start_worker("--burst", "--batch", 5).wait()
 
-    looks = harness.traces.all("looked")
+    observed = harness.traces.all("observed")
 
-    assert [trace.n for trace in looks] == [0, 1, 2, 3, 4]
-    assert len({trace.token for trace in looks}) == 1
-    assert {tuple(trace.found) for trace in looks} == {("fr", "Europe/Paris", "all", 20)}
+    assert [trace.n for trace in observed] == [0, 1, 2, 3, 4]
+    assert len({trace.token for trace in observed}) == 1
+    assert {tuple(trace.found) for trace in observed} == {("fr", "Europe/Paris", "all", 20)}

@@ -39,7 +39,7 @@ def database(kind: str, tmp_path, django_db_setup, django_db_blocker) -> Iterato
 
 @pytest.fixture
 def options(kind: str, database: Database, harness: WorkerHarness) -> dict[str, Any]:
-    """Set the stage up, and return its database settings."""
+    """Configure the harness and return its database settings."""
     options = harness.config.databases["default"] = database.settings(CONN_MAX_AGE=None)
     if kind == "pool":
         options["CONN_MAX_AGE"] = 0
@@ -74,12 +74,13 @@ def test_read_only_errors_do_not_use_up_attempts(database, options, harness: Wor
     harness.start_worker()
 
     harness.wait_until(
-        lambda now: now.counters.get("retried", 0) > 6 or harness.dead_letters(), "retries"
+        lambda snapshot: snapshot.counters.get("retried", 0) > 6 or harness.dead_letters(),
+        "retries",
     )
     assert harness.dead_letters() == []
 
 
-def test_only_the_read_only_options_of_mysql_count() -> None:
+def test_only_mysql_read_only_options_are_detected() -> None:
     assert is_read_only(OperationalError(1290, "running with the --super-read-only option"))
     assert not is_read_only(OperationalError(1290, "running with the --secure-file-priv option"))
     assert not is_read_only(KeyError(1792))

@@ -1,4 +1,4 @@
-"""Does every message find a clean database connection, whatever the one before it did?"""
+"""Tests for cleaning up database connections between messages."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from tests.worker.databases import (
 )
 from tests.worker.harness import WorkerHarness
 
-BOTH = pytest.mark.parametrize("suffix", ["", ".async"])
+sync_and_async = pytest.mark.parametrize("suffix", ["", ".async"])
 PERSISTENT = {"CONN_MAX_AGE": None}
 
 
 @pytest.fixture(params=DATABASE_PARAMS)
 def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Database]:
-    """Each database that this machine has."""
+    """Each available database backend."""
     database: Database = SQLite(tmp_path) if request.param == "sqlite" else PostgreSQL()
     try:
         yield database
@@ -34,40 +34,40 @@ def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Databas
         database.drop()
 
 
-# The database first: it goes when the workers have gone.
+# Request the database first so that it is dropped after the workers exit.
 @pytest.fixture
-def its_stage(database: Database, harness: WorkerHarness) -> WorkerHarness:
-    """A stage whose workers keep their connections for ever, and use that database."""
+def database_harness(database: Database, harness: WorkerHarness) -> WorkerHarness:
+    """A harness whose workers use persistent connections to the database."""
     harness.config.databases["default"] = database.settings(**PERSISTENT)
     return harness
 
 
-def test_failure_34_a_transaction_that_a_handler_left_open_is_rolled_back(
-    its_stage: WorkerHarness, database: Database
+def test_failure_34_open_transaction_is_rolled_back(
+    database_harness: WorkerHarness, database: Database
 ) -> None:
-    its_stage.configure(MAX_ATTEMPTS=1, ON_EXHAUSTED="dead_letter")
-    for mess in ("leave_open", "autocommit_off", "break"):
+    database_harness.configure(MAX_ATTEMPTS=1, ON_EXHAUSTED="dead_letter")
+    for mistake in ("leave_open", "autocommit_off", "break"):
         for suffix in ("", ".async"):
-            its_stage.publish(f"database.{mess}{suffix}", f"g{suffix}")
-            its_stage.publish(f"database.look{suffix}", f"g{suffix}")
-    # One hand, and one event loop: what is looked at is the connection that was left.
-    worker = its_stage.start_worker()
+            database_harness.publish(f"database.{mistake}{suffix}", f"g{suffix}")
+            database_harness.publish(f"database.state{suffix}", f"g{suffix}")
+    # With a concurrency of 1, each check sees the connection that the previous handler used.
+    worker = database_harness.start_worker()
 
-    looks = its_stage.wait_for_ended(3, topic="database.look")
-    looks += its_stage.wait_for_ended(3, topic="database.look.async")
+    states = database_harness.wait_for_ended(3, topic="database.state")
+    states += database_harness.wait_for_ended(3, topic="database.state.async")
 
-    for look in looks:
-        assert (look.in_transaction, look.autocommit, look.rows) == (False, True, 0)
+    for state in states:
+        assert (state.in_transaction, state.autocommit, state.rows) == (False, True, 0)
     assert database.count_notes() == 0
-    assert worker.log.count("a handler left a transaction open; it is rolled back") == 6
+    assert worker.log.count("rolling it back") == 6
 
 
 @pytest.mark.parametrize(
     ("options", "was_connected"),
     [(PERSISTENT, [False, True, True]), ({}, [False, False, False])],
-    ids=["kept", "not kept"],
+    ids=["persistent", "per-message"],
 )
-def test_a_connection_is_kept_where_the_settings_say_so(
+def test_conn_max_age_is_respected(
     database: Database, harness: WorkerHarness, options: dict[str, None], was_connected: list[bool]
 ) -> None:
     harness.config.databases["default"] = database.settings(**options)
@@ -82,7 +82,7 @@ def test_a_connection_is_kept_where_the_settings_say_so(
 
 @pytest.fixture
 def postgresql() -> Iterator[PostgreSQL]:
-    """A schema of the test's own; it goes when the workers have gone."""
+    """A temporary schema, dropped after the workers exit."""
     postgresql = PostgreSQL()
     try:
         yield postgresql
@@ -91,28 +91,28 @@ def postgresql() -> Iterator[PostgreSQL]:
 
 
 @pytest.fixture
-def cut_stage(postgresql: PostgreSQL, harness: WorkerHarness) -> WorkerHarness:
-    """A stage whose workers keep connections that the test may cut."""
+def postgresql_harness(postgresql: PostgreSQL, harness: WorkerHarness) -> WorkerHarness:
+    """A harness whose workers use persistent PostgreSQL connections."""
     harness.config.databases["default"] = postgresql.settings(**PERSISTENT)
     return harness
 
 
 @requires_postgresql
-@BOTH
-def test_failure_34_a_connection_that_died_between_messages_is_replaced(
-    cut_stage: WorkerHarness, postgresql: PostgreSQL, suffix: str
+@sync_and_async
+def test_failure_34_dead_connection_is_replaced(
+    postgresql_harness: WorkerHarness, postgresql: PostgreSQL, suffix: str
 ) -> None:
-    cut_stage.publish(f"database.identify{suffix}", "before")
-    cut_stage.start_worker("--concurrency", 2)
-    [before] = cut_stage.wait_for_ended(group="before")
-    cut_stage.wait_until_drained()
+    postgresql_harness.publish(f"database.identify{suffix}", "before")
+    postgresql_harness.start_worker("--concurrency", 2)
+    [before] = postgresql_harness.wait_for_ended(group="before")
+    postgresql_harness.wait_until_drained()
 
     postgresql.cut(before.session)
-    # With two threads, each has a connection: reach the one that was cut as well.
+    # Each thread has its own connection. Publish twice to reach the terminated one.
     for number in range(2):
-        cut_stage.publish(f"database.identify{suffix}", f"after{number}")
+        postgresql_harness.publish(f"database.identify{suffix}", f"after{number}")
 
-    after = cut_stage.wait_for_ended(3)[1:]
+    after = postgresql_harness.wait_for_ended(3)[1:]
     assert {trace.attempt for trace in after} == {1}
     assert before.session not in {trace.session for trace in after}
 
@@ -124,7 +124,7 @@ def session_of_next_message() -> int:
 
 
 @requires_postgresql
-def test_a_busy_connection_is_checked_without_a_query_and_still_replaced_when_broken(
+def test_fast_health_check_skips_query_and_detects_broken_connection(
     postgresql: PostgreSQL, django_db_blocker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for trusted_seconds, always, queries in ((3600, False, 1), (0, False, 3), (3600, True, 3)):
@@ -133,9 +133,11 @@ def test_a_busy_connection_is_checked_without_a_query_and_still_replaced_when_br
         )
         with django_db_blocker.unblock(), as_default(postgresql):
             connection.settings_dict.update(PERSISTENT, CONN_HEALTH_CHECKS=always)
-            with mock.patch("django.db.backends.postgresql.base.DatabaseWrapper.is_usable") as ask:
+            with mock.patch(
+                "django.db.backends.postgresql.base.DatabaseWrapper.is_usable"
+            ) as is_usable:
                 [first] = {session_of_next_message() for _ in range(4)}
-            assert ask.call_count == queries
+            assert is_usable.call_count == queries
 
             postgresql.cut(first)
             [second] = {session_of_next_message() for _ in range(2)}
@@ -146,8 +148,8 @@ def test_a_busy_connection_is_checked_without_a_query_and_still_replaced_when_br
 
 
 @requires_postgresql
-@BOTH
-def test_a_pooled_connection_that_died_between_messages_costs_no_attempt(
+@sync_and_async
+def test_dead_pooled_connection_does_not_fail_attempt(
     postgresql: PostgreSQL, harness: WorkerHarness, suffix: str
 ) -> None:
     database = harness.config.databases["default"] = postgresql.settings()
@@ -166,22 +168,22 @@ def test_a_pooled_connection_that_died_between_messages_costs_no_attempt(
 
 
 @requires_postgresql
-@BOTH
-def test_a_connection_that_dies_under_a_handler_costs_its_attempt_and_nothing_else(
-    cut_stage: WorkerHarness, postgresql: PostgreSQL, suffix: str
+@sync_and_async
+def test_connection_lost_in_handler_fails_one_attempt(
+    postgresql_harness: WorkerHarness, postgresql: PostgreSQL, suffix: str
 ) -> None:
-    cut_stage.publish(f"database.write_at_gate{suffix}", "cut")
-    cut_stage.start_worker("--concurrency", 2)
-    [started] = cut_stage.wait_for_started(group="cut")
+    postgresql_harness.publish(f"database.write_at_gate{suffix}", "cut")
+    postgresql_harness.start_worker("--concurrency", 2)
+    [started] = postgresql_harness.wait_for_started(group="cut")
 
     postgresql.cut(started.session)
-    cut_stage.open_gate()
+    postgresql_harness.open_gate()
 
-    [ended] = cut_stage.wait_for_ended(group="cut")
+    [ended] = postgresql_harness.wait_for_ended(group="cut")
     assert (ended.attempt, ended.deliveries, ended.crashes) == (2, 2, 0)
     assert ended.session != started.session
-    # What the first attempt had written is rolled back with its connection.
+    # The first attempt's write was rolled back.
     assert postgresql.count_notes() == 1
-    cut_stage.publish(f"database.look{suffix}", "after")
-    [look] = cut_stage.wait_for_ended(group="after")
-    assert (look.in_transaction, look.autocommit, look.rows) == (False, True, 1)
+    postgresql_harness.publish(f"database.state{suffix}", "after")
+    [state] = postgresql_harness.wait_for_ended(group="after")
+    assert (state.in_transaction, state.autocommit, state.rows) == (False, True, 1)

@@ -1,4 +1,4 @@
-"""Test handlers that return without having earned an ack."""
+"""Tests for handlers that return normally but must not be acknowledged."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def fork(delivery):
     elif delivery.group == "terminated":
         signal.raise_signal(signal.SIGTERM)
 
-os_signals.react_to(signal.SIGTERM, lambda *_: None)
+os_signals.install_signal_handler(signal.SIGTERM, lambda *_: None)
 parent = os.getpid()
 for group in ("returns", "terminated"):
     publish("fork", None, group=group)
@@ -62,14 +62,14 @@ def test_fork_without_hooks_neither_settles_nor_ignores_sigterm() -> None:
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_returning_after_lease_lost_releases_the_message(monkeypatch, kind: str) -> None:
-    def give_up(delivery: Any) -> None:
+    def lose_lease(delivery: Any) -> None:
         mark_lost([in_flight])
 
-    async def agive_up(delivery: Any) -> None:
-        give_up(delivery)
+    async def alose_lease(delivery: Any) -> None:
+        lose_lease(delivery)
 
     monkeypatch.setattr(handlers, "_handlers", {})
-    handler("t")(give_up if kind == "sync" else agive_up)
+    handler("t")(lose_lease if kind == "sync" else alose_lease)
     publish("t", None, group="g")
     lease = get_transport("default").claim("worker", 3600)
     assert lease

@@ -1,4 +1,4 @@
-"""What becomes of a message whose handler fails, by error, by choice or by accident?"""
+"""Tests for retrying, snoozing, halting and dead-lettering failed messages."""
 
 from __future__ import annotations
 
@@ -11,19 +11,21 @@ from groupqueue.core.messages import split_element
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import Trace
 
-BOTH = pytest.mark.parametrize("suffix", ["", ".async"])
+sync_and_async = pytest.mark.parametrize("suffix", ["", ".async"])
 
 
 @pytest.fixture(scope="module")
-def at_work(lasting_stage: WorkerHarness) -> WorkerHarness:
-    """A stage whose worker halts groups, or sets messages aside in the queue of `letters`."""
-    lasting_stage.configure(MAX_ATTEMPTS=2)
-    lasting_stage.add_queue(letters(lasting_stage), MAX_ATTEMPTS=2, ON_EXHAUSTED="dead_letter")
-    lasting_stage.start_worker("--concurrency", 3, queues=lasting_stage.config.queues)
-    return lasting_stage
+def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
+    """A harness with one queue that halts groups and one that dead-letters messages."""
+    shared_harness.configure(MAX_ATTEMPTS=2)
+    shared_harness.add_queue(
+        dead_letter_queue(shared_harness), MAX_ATTEMPTS=2, ON_EXHAUSTED="dead_letter"
+    )
+    shared_harness.start_worker("--concurrency", 3, queues=shared_harness.config.queues)
+    return shared_harness
 
 
-def letters(harness: WorkerHarness) -> str:
+def dead_letter_queue(harness: WorkerHarness) -> str:
     """Return the name of the queue whose exhausted messages become dead letters."""
     return f"{harness.queue}.letters"
 
@@ -37,247 +39,245 @@ def reasons(harness: WorkerHarness, group: str) -> list[tuple[str, str]]:
     """Return id and reason of a group's dead letters, oldest first."""
     return [
         (split_element(letter["element"].encode())[0], letter["reason"])
-        for letter in harness.dead_letters(group, letters(harness))
+        for letter in harness.dead_letters(group, dead_letter_queue(harness))
     ]
 
 
 # Errors ------------------------------------------------------------------------------------
 
 
-@BOTH
-def test_failure_11_a_failed_message_keeps_its_place_and_is_tried_again(
-    at_work: WorkerHarness, group: str, suffix: str
+@sync_and_async
+def test_failure_11_failed_message_is_retried_in_order(
+    live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
-    at_work.publish(f"fail{suffix}", group, n=0, times=1)
-    at_work.publish_numbered(f"note{suffix}", [group], 3)
+    live_harness.publish(f"fail{suffix}", group, n=0, times=1)
+    live_harness.publish_numbered(f"note{suffix}", [group], 3)
 
-    ended = at_work.wait_for_ended(4, group=group)
+    ended = live_harness.wait_for_ended(4, group=group)
 
-    tries = at_work.traces.all("started", group=group, topic=f"fail{suffix}")
-    assert counts(tries) == [(1, 1, 0), (2, 2, 0)]
-    assert tries[0].token < tries[1].token
+    started = live_harness.traces.all("started", group=group, topic=f"fail{suffix}")
+    assert counts(started) == [(1, 1, 0), (2, 2, 0)]
+    assert started[0].token < started[1].token
     assert [trace.n for trace in ended] == [0, 0, 1, 2]
 
 
 @pytest.mark.parametrize("error", ["plain", "retry"])
-def test_failure_11_a_failed_message_parks_its_group_and_no_other(
-    at_work: WorkerHarness, group: str, error: str
+def test_failure_11_failure_parks_only_its_group(
+    live_harness: WorkerHarness, group: str, error: str
 ) -> None:
-    at_work.publish("steer.slowly", group, error=error)
-    at_work.publish("note", group)
-    [failed] = at_work.traces.wait_for("message_failed", group=group)
-    at_work.publish("note", f"{group}.other")
-    at_work.wait_for_ended(group=f"{group}.other")
+    live_harness.publish("steer.slowly", group, error=error)
+    live_harness.publish("note", group)
+    [failed] = live_harness.traces.wait_for("message_failed", group=group)
+    live_harness.publish("note", f"{group}.other")
+    live_harness.wait_for_ended(group=f"{group}.other")
 
     assert 1800 <= failed.retry_seconds <= 3600
-    at_work.wait_until(lambda _: at_work.group(group).state == "parked", "a parked group")
-    view = at_work.group(group)
+    live_harness.wait_until(lambda _: live_harness.group(group).state == "parked", "a parked group")
+    view = live_harness.group(group)
     assert (view.failures, view.deliveries, view.depth) == (1, 1, 2)
-    assert "out of paint" in view.last_error or error == "retry"
+    assert "simulated failure" in view.last_error or error == "retry"
 
 
-def test_exhausted_attempts_halt_the_group_until_an_operator_resumes_it(
-    at_work: WorkerHarness, group: str
+def test_exhausted_message_halts_group_until_resumed(
+    live_harness: WorkerHarness, group: str
 ) -> None:
-    message = at_work.publish("recover", group, n=0, gate=group)
-    at_work.publish_numbered("note", [group], 2)
-    [told] = at_work.traces.wait_for("group_halted", group=group)
+    message = live_harness.publish("recover", group, n=0, gate=group)
+    live_harness.publish_numbered("note", [group], 2)
+    [reported] = live_harness.traces.wait_for("group_halted", group=group)
 
-    assert (told.id, told.reason, told.error) == (
+    assert (reported.id, reported.reason, reported.error) == (
         message,
         "max_attempts",
-        "RuntimeError: out of paint",
+        "RuntimeError: simulated failure",
     )
-    view = at_work.group(group)
+    view = live_harness.group(group)
     assert (view.state, view.held_reason, view.head_id, view.depth) == (
         "halted",
         "max_attempts",
         message,
         3,
     )
-    explained = get_queue(at_work.queue).explain(group)
+    explained = get_queue(live_harness.queue).explain(group)
     assert explained.failed_at == explained.group.held_since
     assert "in recover\n" in explained.traceback
-    assert explained.traceback.endswith("RuntimeError: out of paint\n")
-    at_work.open_gate(group)
-    assert get_queue(at_work.queue).resume(group)
+    assert explained.traceback.endswith("RuntimeError: simulated failure\n")
+    live_harness.open_gate(group)
+    assert get_queue(live_harness.queue).resume(group)
 
-    ended = at_work.wait_for_ended(3, group=group)
+    ended = live_harness.wait_for_ended(3, group=group)
     assert [(trace.topic, trace.n) for trace in ended] == [("recover", 0), ("note", 0), ("note", 1)]
-    # With a new set of attempts.
-    attempts = [trace.attempt for trace in at_work.traces.all("started", id=message)]
+    # Resuming resets the attempt count.
+    attempts = [trace.attempt for trace in live_harness.traces.all("started", id=message)]
     assert attempts == [1, 2, 1]
 
 
-def test_exhausted_attempts_set_the_message_aside_where_the_queue_says_so(
-    at_work: WorkerHarness, group: str
-) -> None:
-    queue = letters(at_work)
-    message = at_work.publish("fail", group, queue=queue)
-    at_work.publish("note", group, queue=queue)
+def test_exhausted_message_is_dead_lettered(live_harness: WorkerHarness, group: str) -> None:
+    queue = dead_letter_queue(live_harness)
+    message = live_harness.publish("fail", group, queue=queue)
+    live_harness.publish("note", group, queue=queue)
 
-    at_work.wait_for_ended(group=group, topic="note")
+    live_harness.wait_for_ended(group=group, topic="note")
 
-    assert reasons(at_work, group) == [(message, "max_attempts")]
-    [letter] = at_work.dead_letters(group, queue)
-    assert letter["error"] == "RuntimeError: out of paint"
+    assert reasons(live_harness, group) == [(message, "max_attempts")]
+    [letter] = live_harness.dead_letters(group, queue)
+    assert letter["error"] == "RuntimeError: simulated failure"
     assert (letter["deliveries"], letter["failures"]) == ("2", "2")
-    assert letter["traceback"].endswith("RuntimeError: out of paint\n")
+    assert letter["traceback"].endswith("RuntimeError: simulated failure\n")
 
 
-def test_each_error_has_the_policy_of_its_class(at_work: WorkerHarness, group: str) -> None:
-    queue = letters(at_work)
+def test_on_error_selects_policy_by_exception_class(
+    live_harness: WorkerHarness, group: str
+) -> None:
+    queue = dead_letter_queue(live_harness)
     ids = {
         error: [
-            at_work.publish("sort", f"{group}.{error}", queue=queue, error=error, gate=group),
-            at_work.publish("sort", f"{group}.{error}", queue=queue),
+            live_harness.publish(
+                "fail.by_class", f"{group}.{error}", queue=queue, error=error, gate=group
+            ),
+            live_harness.publish("fail.by_class", f"{group}.{error}", queue=queue),
         ]
         for error in ("value", "os", "key")
     }
 
     def attempts(error: str) -> list[int]:
-        return [trace.attempt for trace in at_work.traces.all("started", id=ids[error][0])]
+        return [trace.attempt for trace in live_harness.traces.all("started", id=ids[error][0])]
 
-    at_work.wait_for_ended(group=f"{group}.value")
+    live_harness.wait_for_ended(group=f"{group}.value")
     assert attempts("value") == [1]
-    assert reasons(at_work, f"{group}.value") == [(ids["value"][0], "max_attempts")]
+    assert reasons(live_harness, f"{group}.value") == [(ids["value"][0], "max_attempts")]
 
-    # What waits behind it goes along, and comes back in order.
-    told = at_work.traces.wait_for("message_dead", 2, group=f"{group}.os")
+    # The rest of the group is dead-lettered too, and redriven in order.
+    reported = live_harness.traces.wait_for("message_dead", 2, group=f"{group}.os")
     assert attempts("os") == [1, 2, 3]
-    aside = [(ids["os"][0], "max_attempts"), (ids["os"][1], "group")]
-    assert reasons(at_work, f"{group}.os") == aside
-    assert [(trace.message_id, trace.reason) for trace in told] == aside
-    at_work.open_gate(group)
+    expected = [(ids["os"][0], "max_attempts"), (ids["os"][1], "group")]
+    assert reasons(live_harness, f"{group}.os") == expected
+    assert [(trace.message_id, trace.reason) for trace in reported] == expected
+    live_harness.open_gate(group)
     assert get_queue(queue).redrive(LetterFilter(group=f"{group}.os")) == 2
-    at_work.wait_for_ended(group=f"{group}.os", id=ids["os"][1])
+    live_harness.wait_for_ended(group=f"{group}.os", id=ids["os"][1])
 
-    at_work.wait_for_ended(group=f"{group}.key")
+    live_harness.wait_for_ended(group=f"{group}.key")
     assert attempts("key") == [1, 2]
-    assert reasons(at_work, f"{group}.key") == [(ids["key"][0], "max_attempts")]
+    assert reasons(live_harness, f"{group}.key") == [(ids["key"][0], "max_attempts")]
 
 
-def test_retries_hold_a_group_for_max_block_at_most(at_work: WorkerHarness, group: str) -> None:
-    at_work.publish("fail.briefly", group, queue=letters(at_work))
-    at_work.publish("note", group, queue=letters(at_work))
+def test_max_block_limits_retries(live_harness: WorkerHarness, group: str) -> None:
+    live_harness.publish("fail.briefly", group, queue=dead_letter_queue(live_harness))
+    live_harness.publish("note", group, queue=dead_letter_queue(live_harness))
 
-    at_work.wait_for_ended(group=group, topic="note")
+    live_harness.wait_for_ended(group=group, topic="note")
 
-    assert [reason for _, reason in reasons(at_work, group)] == ["max_block"]
-    assert len(at_work.traces.all("started", group=group, topic="fail.briefly")) >= 2
+    assert [reason for _, reason in reasons(live_harness, group)] == ["max_block"]
+    assert len(live_harness.traces.all("started", group=group, topic="fail.briefly")) >= 2
 
 
-@BOTH
-def test_whatever_a_handler_raises_counts_as_a_failed_attempt(
-    at_work: WorkerHarness, group: str, suffix: str
+@sync_and_async
+def test_any_exception_counts_as_failed_attempt(
+    live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
     errors = ("exit", "cancelled", "interrupt", "unprintable", "too_long", "naive")
     for error in errors:
-        at_work.publish(f"steer{suffix}", f"{group}.{error}", error=error)
+        live_harness.publish(f"steer{suffix}", f"{group}.{error}", error=error)
 
     for error in errors:
-        [halted] = at_work.traces.wait_for("group_halted", group=f"{group}.{error}")
-        tries = at_work.traces.all("started", group=f"{group}.{error}")
-        assert (halted.reason, counts(tries)) == ("max_attempts", [(1, 1, 0), (2, 2, 0)])
-    assert len(at_work.wait_for_processes()) == 1
+        [halted] = live_harness.traces.wait_for("group_halted", group=f"{group}.{error}")
+        started = live_harness.traces.all("started", group=f"{group}.{error}")
+        assert (halted.reason, counts(started)) == ("max_attempts", [(1, 1, 0), (2, 2, 0)])
+    assert len(live_harness.wait_for_processes()) == 1
 
 
-# Choices ------------------------------------------------------------------------------------
+# Retry, Reject and Snooze -----------------------------------------------------------------
 
 
-@BOTH
-def test_retry_asks_for_a_delay_of_its_own_and_counts_an_attempt(
-    at_work: WorkerHarness, group: str, suffix: str
+@sync_and_async
+def test_retry_uses_custom_delay_and_counts_attempt(
+    live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
-    at_work.publish(f"steer{suffix}", group, error="retry", delay=0.01)
+    live_harness.publish(f"steer{suffix}", group, error="retry", delay=0.01)
 
-    [halted] = at_work.traces.wait_for("group_halted", group=group)
+    [halted] = live_harness.traces.wait_for("group_halted", group=group)
 
     assert halted.reason == "max_attempts"
-    assert counts(at_work.traces.all("started", group=group)) == [(1, 1, 0), (2, 2, 0)]
-    failed = at_work.traces.all("message_failed", group=group)
+    assert counts(live_harness.traces.all("started", group=group)) == [(1, 1, 0), (2, 2, 0)]
+    failed = live_harness.traces.all("message_failed", group=group)
     assert [trace.retry_seconds for trace in failed] == [0.01, None]
 
 
 @pytest.mark.parametrize(("error", "reason"), [("reject", "no such order"), ("no_reason", "None")])
-def test_a_rejected_message_is_exhausted_at_once(
-    at_work: WorkerHarness, group: str, error: str, reason: str
+def test_reject_exhausts_message_immediately(
+    live_harness: WorkerHarness, group: str, error: str, reason: str
 ) -> None:
-    at_work.publish("steer", group, error=error)
-    at_work.publish("steer.async", group, queue=letters(at_work), error=error)
+    live_harness.publish("steer", group, error=error)
+    live_harness.publish("steer.async", group, queue=dead_letter_queue(live_harness), error=error)
 
-    [halted] = at_work.traces.wait_for("group_halted", group=group)
-    [dead] = at_work.traces.wait_for("message_dead", group=group)
+    [halted] = live_harness.traces.wait_for("group_halted", group=group)
+    [dead] = live_harness.traces.wait_for("message_dead", group=group)
 
     assert halted.reason == dead.reason == reason
-    assert len(at_work.traces.all("started", group=group)) == 2
+    assert len(live_harness.traces.all("started", group=group)) == 2
 
 
-@BOTH
-def test_a_snoozed_message_keeps_its_place_and_its_counts(
-    at_work: WorkerHarness, group: str, suffix: str
+@sync_and_async
+def test_snooze_keeps_order_and_attempt_count(
+    live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
     topic = f"snooze{suffix}"
-    at_work.publish(topic, group, n=0, failures=1, gate=group)
-    at_work.publish_numbered(f"note{suffix}", [group], 2)
+    live_harness.publish(topic, group, n=0, failures=1, gate=group)
+    live_harness.publish_numbered(f"note{suffix}", [group], 2)
 
-    tries = at_work.wait_for_started(5, group=group)
-    at_work.open_gate(group)
-    ended = at_work.wait_for_ended(3, group=group)
+    started = live_harness.wait_for_started(5, group=group)
+    live_harness.open_gate(group)
+    ended = live_harness.wait_for_ended(3, group=group)
 
-    # One failure, and then it is put off as often as it likes.
-    assert counts(tries[:5]) == [(1, 1, 0), *[(2, 2, 0)] * 4]
+    # Only the first failure counts, however often the message is snoozed.
+    assert counts(started[:5]) == [(1, 1, 0), *[(2, 2, 0)] * 4]
     assert [(trace.topic, trace.n) for trace in ended] == [
         (topic, 0),
         (f"note{suffix}", 0),
         (f"note{suffix}", 1),
     ]
-    assert len(at_work.traces.all("message_failed", group=group)) == 1
+    assert len(live_harness.traces.all("message_failed", group=group)) == 1
 
 
-def test_a_snoozed_message_parks_its_group_for_as_long_as_it_says(
-    at_work: WorkerHarness, group: str
-) -> None:
-    at_work.publish("snooze", group, seconds=3600)
+def test_snooze_parks_group_for_delay(live_harness: WorkerHarness, group: str) -> None:
+    live_harness.publish("snooze", group, seconds=3600)
 
-    at_work.wait_until(lambda _: at_work.group(group).state == "parked", "a parked group")
+    live_harness.wait_until(lambda _: live_harness.group(group).state == "parked", "a parked group")
 
-    view = at_work.group(group)
+    view = live_harness.group(group)
     assert (view.failures, view.deliveries) == (0, 0)
     assert view.due_at is not None
-    assert 3000 < (view.due_at - at_work.snapshot().taken_at).total_seconds() <= 3600
+    assert 3000 < (view.due_at - live_harness.snapshot().taken_at).total_seconds() <= 3600
 
 
-# What cannot be handled ------------------------------------------------------------------------
+# Corrupt messages and unknown topics ------------------------------------------------------
 
 
-def test_bytes_that_are_no_message_are_exhausted_at_once(
-    at_work: WorkerHarness, group: str
-) -> None:
-    for queue in (at_work.queue, letters(at_work)):
+def test_corrupt_message_is_exhausted_immediately(live_harness: WorkerHarness, group: str) -> None:
+    for queue in (live_harness.queue, dead_letter_queue(live_harness)):
         get_queue(queue).pause(group)
-        at_work.publish("note", group, queue=queue, n=0)
+        live_harness.publish("note", group, queue=queue, n=0)
         for element in (b"not one of ours", b"0" * 58 + b"\xff\xfe"):
-            at_work.client.rpush(ShardKeys(shard_prefix(queue)).fifo(group), element)
-        at_work.publish("note", group, queue=queue, n=1)
+            live_harness.client.rpush(ShardKeys(shard_prefix(queue)).fifo(group), element)
+        live_harness.publish("note", group, queue=queue, n=1)
         get_queue(queue).resume(group)
 
-    at_work.wait_for_ended(group=group, n=1)
-    set_aside = at_work.dead_letters(group, letters(at_work))
-    assert [letter["reason"] for letter in set_aside] == ["corrupt", "corrupt"]
-    assert set_aside[0]["element"] == "not one of ours"
-    dead = at_work.traces.all("message_dead", group=group)
+    live_harness.wait_for_ended(group=group, n=1)
+    dead_letters = live_harness.dead_letters(group, dead_letter_queue(live_harness))
+    assert [letter["reason"] for letter in dead_letters] == ["corrupt", "corrupt"]
+    assert dead_letters[0]["element"] == "not one of ours"
+    dead = live_harness.traces.all("message_dead", group=group)
     assert [trace.reason for trace in dead] == ["corrupt", "corrupt"]
 
-    # Where they halt their group, they can be seen and skipped, however short they are.
+    # Even a truncated element can be inspected and skipped after it halts its group.
     for halts in (1, 2):
-        halted = at_work.traces.wait_for("group_halted", halts, group=group)
+        halted = live_harness.traces.wait_for("group_halted", halts, group=group)
         assert halted[-1].reason == "corrupt"
-        assert get_queue(at_work.queue).skip(group, at_work.group(group).head_id) == "ok"
-    at_work.wait_for_ended(2, group=group, n=1)
+        assert get_queue(live_harness.queue).skip(group, live_harness.group(group).head_id) == "ok"
+    live_harness.wait_for_ended(2, group=group, n=1)
 
 
-def test_a_codec_that_breaks_exhausts_the_message_and_not_the_worker(
+def test_codec_error_does_not_crash_worker(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(CODEC="tests.worker.project.codecs.BrokenCodec")
@@ -292,15 +292,15 @@ def test_a_codec_that_breaks_exhausts_the_message_and_not_the_worker(
     assert worker.wait() == 0
 
 
-def test_failure_36_a_topic_without_a_handler_is_put_off_uncounted_until_a_worker_knows_it(
+def test_failure_36_unknown_topic_waits_for_worker_with_handler(
     harness: WorkerHarness,
 ) -> None:
-    # So long that only the start of the other worker can end it.
+    # Long enough that only the new worker's startup can unpark the group.
     harness.config.constants |= {
-        "groupqueue.worker.execution.failures.SHORTEST_PAUSE_SECONDS": 3600,
-        "groupqueue.worker.execution.failures.LONGEST_PAUSE_SECONDS": 3600,
+        "groupqueue.worker.execution.failures.MIN_PARK_SECONDS": 3600,
+        "groupqueue.worker.execution.failures.MAX_PARK_SECONDS": 3600,
     }
-    harness.publish("unheard_of", n=0)
+    harness.publish("unknown_topic", n=0)
     harness.publish("note", n=1)
     old = harness.start_worker()
     harness.wait_until(lambda snapshot: snapshot.unhandled, "the group is parked")
@@ -313,7 +313,7 @@ def test_failure_36_a_topic_without_a_handler_is_put_off_uncounted_until_a_worke
     harness.start_worker()
 
     first, second = harness.wait_for_ended(2)
-    assert (first.topic, first.n, *counts([first])) == ("unheard_of", 0, (1, 1, 0))
+    assert (first.topic, first.n, *counts([first])) == ("unknown_topic", 0, (1, 1, 0))
     assert (second.topic, second.n) == ("note", 1)
 
 
@@ -321,15 +321,15 @@ LATE_HANDLER = """
 from groupqueue import handler
 from tests.worker.project.handlers import traces
 
-@handler("unheard_of")
-def unheard_of(delivery):
-    traces.leave("ended", delivery)
+@handler("unknown_topic")
+def unknown_topic(delivery):
+    traces.record("ended", delivery)
 """
 
 
-def test_handlers_find_nothing_on_standard_input(at_work: WorkerHarness, group: str) -> None:
-    at_work.publish("read_input", group)
+def test_handler_stdin_is_empty(live_harness: WorkerHarness, group: str) -> None:
+    live_harness.publish("read_input", group)
 
-    [ended] = at_work.wait_for_ended(group=group)
+    [ended] = live_harness.wait_for_ended(group=group)
 
     assert ended.read == ""

@@ -35,9 +35,7 @@ def database() -> Iterator[tuple[dict[str, Any], Any]]:
     server.drop()
 
 
-def test_every_kind_of_handler_writes_to_the_publishers_schema(
-    database, harness: WorkerHarness
-) -> None:
+def test_all_handler_types_write_to_publisher_schema(database, harness: WorkerHarness) -> None:
     harness.config.databases["default"], session = database
     harness.publish("plain", "no header")
     harness.config.queues[harness.queue] = harness.config.queues[harness.queue] | {

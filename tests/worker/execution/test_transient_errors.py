@@ -1,4 +1,4 @@
-"""How long is a message tried again after trouble outside, and after other errors beside it?"""
+"""Tests for the retry window of transient errors."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ HOUR = 3600
 
 @pytest.fixture(autouse=True)
 def no_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No handler is declared but those of the test."""
+    """Start each test with an empty handler registry."""
     monkeypatch.setattr(handlers, "_handlers", {})
 
 
 def configure(settings: Settings, **keys: object) -> None:
-    """Have one queue with these settings, on an empty Redis in memory."""
+    """Configure a single queue on an empty in-memory Redis."""
     reset_fake_redis()
     settings.GROUPQUEUE = {
         "default": {"CONNECTION": "groupqueue.testing.fake_redis", "ON_EXHAUSTED": "dead_letter"}
@@ -35,9 +35,8 @@ def configure(settings: Settings, **keys: object) -> None:
     }
 
 
-def given_up(errors: Iterator[BaseException], **options: Any) -> tuple[str, int, float]:
-    """Fail a message with one error after the other until it is given up; return the reason, how
-    often it was tried, and for how many seconds."""
+def fail_until_exhausted(errors: Iterator[BaseException], **options: Any) -> tuple[str, int, float]:
+    """Raise each error in turn, and return the final `(reason, attempts, seconds parked)`."""
 
     @handler("charge", **options)
     def charge(delivery: Delivery) -> None:
@@ -55,24 +54,24 @@ def always(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
-def test_trouble_outside_is_waited_for_an_hour_and_other_errors_for_seconds(
+def test_transient_errors_are_retried_for_an_hour(
     settings: Settings,
 ) -> None:
     configure(settings)
     started = time.monotonic()
-    reason, tries, seconds = given_up(always(OperationalError("connection refused")))
+    reason, attempts, seconds = fail_until_exhausted(always(OperationalError("connection refused")))
     assert reason == "outage"
-    assert tries > 12  # the longest pause is five minutes
+    assert attempts > 12  # The maximum backoff is five minutes.
     # Real time counts towards the hour as well as the skipped pauses.
     assert seconds == pytest.approx(HOUR, abs=5 + time.monotonic() - started)
 
     configure(settings)
-    reason, tries, seconds = given_up(always(ValueError()))
-    assert (reason, tries) == ("max_attempts", 5)
+    reason, attempts, seconds = fail_until_exhausted(always(ValueError()))
+    assert (reason, attempts) == ("max_attempts", 5)
     assert seconds <= 15
 
 
-def test_trouble_outside_uses_up_no_attempt_of_other_errors(settings: Settings) -> None:
+def test_transient_errors_do_not_use_up_attempts(settings: Settings) -> None:
     configure(settings)
 
     def errors() -> Iterator[BaseException]:
@@ -81,12 +80,12 @@ def test_trouble_outside_uses_up_no_attempt_of_other_errors(settings: Settings) 
             yield ConnectionRefusedError()
         yield from always(ValueError())
 
-    reason, tries, _ = given_up(errors())
+    reason, attempts, _ = fail_until_exhausted(errors())
 
-    assert (reason, tries) == ("max_attempts", 15)
+    assert (reason, attempts) == ("max_attempts", 15)
 
 
-def test_what_is_set_for_all_errors_holds_for_trouble_outside_too(settings: Settings) -> None:
+def test_explicit_limits_apply_to_transient_errors(settings: Settings) -> None:
     for keys, options, expected, seconds in (
         ({"MAX_ATTEMPTS": 5}, {}, "max_attempts", 15),
         ({"MAX_BLOCK": 60}, {}, "max_block", 65),
@@ -100,13 +99,13 @@ def test_what_is_set_for_all_errors_holds_for_trouble_outside_too(settings: Sett
     ):
         with row(keys, options):
             configure(settings, **keys)
-            reason, _, lasted = given_up(always(TimeoutError()), **options)
+            reason, _, elapsed = fail_until_exhausted(always(TimeoutError()), **options)
 
             assert reason == expected
-            assert seconds / 2 <= lasted <= seconds
+            assert seconds / 2 <= elapsed <= seconds
 
 
-def test_a_project_names_errors_of_its_own(settings: Settings) -> None:
+def test_outage_errors_setting_adds_exception_classes(settings: Settings) -> None:
     configure(settings, OUTAGE_ERRORS=["zlib.error"], OUTAGE_PATIENCE=60)
 
-    assert given_up(always(zlib.error()))[0] == "outage"
+    assert fail_until_exhausted(always(zlib.error()))[0] == "outage"

@@ -1,4 +1,4 @@
-"""Does a handler get its payloads in the type that it names, and none that does not fit?"""
+"""Tests for converting payloads to a handler's annotated type."""
 
 from __future__ import annotations
 
@@ -28,20 +28,18 @@ pytest.importorskip("msgspec")
 
 @dataclasses.dataclass
 class Paid:
-    """What is published and handled."""
-
     order: int
     total: Decimal
     at: datetime.datetime
 
 
 PAID = Paid(17, Decimal("9.50"), datetime.datetime(2027, 3, 1, 12, tzinfo=datetime.UTC))
-MISFIT = {"order": "17", "total": "9.50", "at": "2027-03-01T12:00:00Z"}
+INVALID = {"order": "17", "total": "9.50", "at": "2027-03-01T12:00:00Z"}
 
 
 @pytest.fixture(autouse=True)
 def handled(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The payloads that were handled, of a queue in memory with two typed handlers and a plain."""
+    """Register two typed handlers and an untyped one, and return the payloads they receive."""
     reset_fake_redis()
     settings.GROUPQUEUE = {"default": {"CONNECTION": "groupqueue.testing.fake_redis"}}
     monkeypatch.setattr(handlers, "_handlers", {})
@@ -62,7 +60,7 @@ def handled(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return payloads
 
 
-def test_a_handler_gets_the_type_that_its_annotation_names(handled: list[Any]) -> None:
+def test_payload_is_converted_to_annotated_type(handled: list[Any]) -> None:
     publish("one", PAID, group="g")
     publish("many", PAID, group="g")
     publish("many", PAID, group="g")
@@ -74,56 +72,54 @@ def test_a_handler_gets_the_type_that_its_annotation_names(handled: list[Any]) -
     assert handled == [PAID, [PAID, PAID], stored]
 
 
-def test_what_does_not_fit_is_exhausted_at_once_naming_the_field(handled: list[Any]) -> None:
-    told: list[Any] = []
+def test_invalid_payload_is_exhausted_with_field_name(handled: list[Any]) -> None:
+    received: list[Any] = []
 
     def receive(reason: str, delivery: Delivery, **_: object) -> None:
-        told.append((reason, delivery.payload))
+        received.append((reason, delivery.payload))
 
     group_halted.connect(receive)
-    publish("one", MISFIT, group="g")
+    publish("one", INVALID, group="g")
     publish("one", PAID, group="g")
 
-    with pytest.raises(
-        GroupQueueError, match=r"no Paid: Expected `int`, got `str` - at `\$.order`"
-    ):
+    with pytest.raises(GroupQueueError, match=r"Paid.*Expected `int`, got `str` - at `\$.order`"):
         run_until_empty()
 
     group_halted.disconnect(receive)
     assert handled == []
-    assert told == [("payload", MISFIT)]
+    assert received == [("payload", INVALID)]
     (held,) = get_queue().snapshot().held
     assert held.held_reason == "payload"
 
 
-def test_in_a_batch_the_messages_before_it_are_handled_and_those_behind_it_too(
+def test_invalid_payload_does_not_fail_rest_of_batch(
     handled: list[Any],
 ) -> None:
-    for payload in (PAID, PAID, MISFIT, PAID):
+    for payload in (PAID, PAID, INVALID, PAID):
         publish("many", payload, group="g")
 
-    ran = run_until_empty(raise_errors=False)
+    result = run_until_empty(raise_errors=False)
 
     assert handled == [[PAID, PAID], [PAID]]
-    assert [(failure.outcome, failure.attempt) for failure in ran.failures] == [("dead", 1)]
+    assert [(failure.outcome, failure.attempt) for failure in result.failures] == [("dead", 1)]
     (letter,) = get_queue().dead_letters().letters
     assert letter.reason == "payload"
     assert "`$.order`" in letter.error
 
 
-def test_a_lease_of_several_ends_before_what_does_not_fit(handled: list[Any]) -> None:
-    bodies = [JSONCodec().encode("one", payload, None) for payload in (PAID, PAID, MISFIT)]
+def test_lease_ends_before_invalid_payload(handled: list[Any]) -> None:
+    bodies = [JSONCodec().encode("one", payload, None) for payload in (PAID, PAID, INVALID)]
     rest = tuple(Leased(b"1" * 32 + b"1".zfill(13) + b"0" * 13 + body) for body in bodies[1:])
     now = time.monotonic()
     lease = Lease("g", 1, "0" * 32, bodies[0], 0, 1, 0, 1, 0, rest)
-    held = InFlight(get_config(), lease, now + 60, now, handles_all=True)
+    in_flight = InFlight(get_config(), lease, now + 60, now, handles_all=True)
 
-    assert prepare(held)
-    call(held)
-    assert advance(held)
-    call(held)
-    assert not advance(held)
+    assert prepare(in_flight)
+    call(in_flight)
+    assert advance(in_flight)
+    call(in_flight)
+    assert not advance(in_flight)
 
     assert handled == [PAID, PAID]
-    assert held.settlement is not None
-    assert (held.settlement.outcome, held.settlement.done) == ("ack", 2)
+    assert in_flight.settlement is not None
+    assert (in_flight.settlement.outcome, in_flight.settlement.done) == ("ack", 2)

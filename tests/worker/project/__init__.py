@@ -1,1 +1,1 @@
-"""The app whose handlers the tests' workers run."""
+"""The app installed in every test worker."""

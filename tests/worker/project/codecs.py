@@ -1,4 +1,4 @@
-"""Which codec fails in a way of its own?"""
+"""A faulty codec for worker tests."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from groupqueue.core.codec import Content, JSONCodec
 
 
 class BrokenCodec(JSONCodec):
-    """Cannot read what it wrote, and says so with an error of its own."""
+    """Raises an unexpected exception when decoding."""
 
     def decode(self, body: bytes) -> Content:
         raise ZeroDivisionError("division by zero")

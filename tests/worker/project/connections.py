@@ -1,4 +1,4 @@
-"""Which client does a project hand in?"""
+"""A project-supplied Redis client for worker tests."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ _client = redis.Redis.from_url(suite.SERVER_URL, max_connections=1)
 
 
 def one_connection() -> redis.Redis:
-    """Return the project's client, which may have a single connection."""
+    """Return a client that is limited to one connection."""
     return _client

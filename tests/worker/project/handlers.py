@@ -1,6 +1,7 @@
-"""How do the tests' handlers behave, well and badly?
+"""Handlers for worker tests.
 
-Each leaves a trace when it starts and, unless it comes to grief, when it ends.
+They record a trace when they start and another when they succeed. A gate is a file that a test
+creates to unblock a waiting handler.
 """
 
 from __future__ import annotations
@@ -24,99 +25,95 @@ from django.db import connection, transaction
 
 from groupqueue import Delivery, Reject, Retry, handler, publish, signals
 from groupqueue.exceptions import Snooze
-from tests.worker.process_config import current_plan
+from tests.worker.process_config import load_config
 from tests.worker.project.connections import one_connection
 from tests.worker.traces import Traces, wait_until
 
-EVERY_GATE = "every"
-PLAN = current_plan()
-PLAN.apply_constants()
-traces = Traces(PLAN.directory)
+ALL_GATES = "every"
+CONFIG = load_config()
+CONFIG.apply_constants()
+traces = Traces(CONFIG.directory)
 
-# Longer than any test waits: a handler at a gate that stays shut ends with its test.
-PATIENCE_SECONDS = 100.0
+# Longer than any test timeout, so a blocked handler stays blocked until teardown.
+BLOCK_SECONDS = 100.0
 
 
-def at_gate(delivery: Delivery) -> bool:
-    """Say whether the gate that the message names is open."""
+def is_gate_open(delivery: Delivery) -> bool:
+    """Return whether the gate named in the payload is open."""
     return is_open(delivery.payload.get("gate", "gate"))
 
 
 def is_open(gate: str) -> bool:
-    """Say whether a gate is open, or all are."""
-    return any((Path(PLAN.directory) / f"gate-{name}").exists() for name in (gate, EVERY_GATE))
+    return any((Path(CONFIG.directory) / f"gate-{name}").exists() for name in (gate, ALL_GATES))
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Return once the condition holds, and let the event loop do its work meanwhile."""
-    while not condition():  # noqa: ASYNC110 - what is waited for happens in another process
+async def async_wait_until(condition: Callable[[], bool]) -> None:
+    """Wait for a condition without blocking the event loop."""
+    while not condition():  # noqa: ASYNC110 - the condition is set by another process
         await asyncio.sleep(0.01)
 
 
-# Well-behaved ------------------------------------------------------------------------------
+# Successful handlers ----------------------------------------------------------------------
 
 
 @handler("note")
 def note(delivery: Delivery) -> None:
-    """Do nothing but say so."""
-    traces.leave("started", delivery)
-    traces.leave("ended", delivery)
+    """Only record traces."""
+    traces.record("started", delivery)
+    traces.record("ended", delivery)
 
 
 @handler("note.async")
 async def note_async(delivery: Delivery) -> None:
-    """Do nothing but say so, with a pause in which the others have their turn."""
-    traces.leave("started", delivery)
+    """Record traces, yielding to the event loop in between."""
+    traces.record("started", delivery)
     await asyncio.sleep(0)
-    traces.leave("ended", delivery)
+    traces.record("ended", delivery)
 
 
 @handler("gate")
 def gate(delivery: Delivery) -> None:
     """Wait until the test opens the gate."""
-    traces.leave("started", delivery)
-    wait_until(lambda: at_gate(delivery), "the gate", seconds=PATIENCE_SECONDS)
-    traces.leave("ended", delivery, lease_lost=delivery.lease_lost)
+    traces.record("started", delivery)
+    wait_until(lambda: is_gate_open(delivery), "the gate", seconds=BLOCK_SECONDS)
+    traces.record("ended", delivery, lease_lost=delivery.lease_lost)
 
 
 @handler("late")
 def late(delivery: Delivery) -> None:
-    """Wait at the gate, and fail behind it if asked to; wait at the second one after a crash."""
-    traces.leave("started", delivery)
+    """Wait at the gate, then optionally fail. A redelivery waits at the second gate."""
+    traces.record("started", delivery)
     gate = "gate" if delivery.crashes == 0 else "second"
-    wait_until(lambda: is_open(gate), f"the gate {gate}", seconds=PATIENCE_SECONDS)
+    wait_until(lambda: is_open(gate), f"the gate {gate}", seconds=BLOCK_SECONDS)
     if delivery.crashes == 0 and delivery.payload["fails"]:
-        raise RuntimeError("out of paint")
-    traces.leave("ended", delivery)
+        raise RuntimeError("simulated failure")
+    traces.record("ended", delivery)
 
 
 @handler("gate.async")
 async def gate_async(delivery: Delivery) -> None:
     """Wait until the test opens the gate, on the event loop."""
-    traces.leave("started", delivery)
-    await until(lambda: at_gate(delivery))
-    traces.leave("ended", delivery, lease_lost=delivery.lease_lost)
+    traces.record("started", delivery)
+    await async_wait_until(lambda: is_gate_open(delivery))
+    traces.record("ended", delivery, lease_lost=delivery.lease_lost)
 
 
-@handler("meet")
-def meet(delivery: Delivery) -> None:
-    """Wait until the handlers of all the groups have started: only in parallel can it end.
-
-    Tell whether this is the main thread, which alone can catch signals.
-    """
+@handler("barrier")
+def barrier(delivery: Delivery) -> None:
+    """Wait until `parties` handlers run concurrently, and record which is in the main thread."""
     is_main = True
     try:
         signal.signal(signal.SIGUSR2, signal.SIG_IGN)
     except ValueError:
         is_main = False
-    traces.leave("started", delivery, is_main=is_main)
-    traces.wait_for("started", delivery.payload["parties"], topic="meet")
-    traces.leave("ended", delivery)
+    traces.record("started", delivery, is_main=is_main)
+    traces.wait_for("started", delivery.payload["parties"], topic="barrier")
+    traces.record("ended", delivery)
 
 
 @handler("catch")
 def catch_signals(delivery: Delivery) -> None:
-    """Catch signals and leave it at that, by an event loop of its own or by hand, or block them."""
+    """Replace or block the worker's signal handlers without restoring them."""
 
     async def listen() -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -125,92 +122,95 @@ def catch_signals(delivery: Delivery) -> None:
     match delivery.payload["by"]:
         case "loop":
             asyncio.run(listen())
-        case "hand":
+        case "signal":
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
         case "mask":
             signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-    traces.leave("ended", delivery)
+    traces.record("ended", delivery)
 
 
 @handler("collector")
-def count_what_the_collector_sees(delivery: Delivery) -> None:
-    """Tell how many objects the garbage collector has before it, and how many it leaves alone."""
-    traces.leave("ended", delivery, seen=len(gc.get_objects()), left_alone=gc.get_freeze_count())
+def record_gc_counts(delivery: Delivery) -> None:
+    """Record the numbers of tracked and frozen objects in the garbage collector."""
+    traces.record("ended", delivery, seen=len(gc.get_objects()), frozen=gc.get_freeze_count())
 
 
-@handler("meet.async")
-async def meet_async(delivery: Delivery) -> None:
-    """The same on the event loop."""
-    traces.leave("started", delivery)
+@handler("barrier.async")
+async def barrier_async(delivery: Delivery) -> None:
+    traces.record("started", delivery)
     parties = delivery.payload["parties"]
-    await until(lambda: len(traces.all("started", topic="meet.async")) >= parties)
-    traces.leave("ended", delivery)
+    await async_wait_until(lambda: len(traces.all("started", topic="barrier.async")) >= parties)
+    traces.record("ended", delivery)
 
 
 @handler("work")
 def work(delivery: Delivery) -> None:
-    """Take a while, as real work does."""
-    traces.leave("started", delivery)
+    """Sleep to simulate work."""
+    traces.record("started", delivery)
     time.sleep(delivery.payload["seconds"])
-    traces.leave("ended", delivery, lease_lost=delivery.lease_lost)
+    traces.record("ended", delivery, lease_lost=delivery.lease_lost)
 
 
-@handler("mind_lease")
-def mind_lease(delivery: Delivery) -> None:
-    """Go on until the lease is lost, as a careful handler would."""
-    traces.leave("started", delivery)
-    wait_until(lambda: delivery.lease_lost or at_gate(delivery), "a loss", seconds=PATIENCE_SECONDS)
-    traces.leave("gave way" if delivery.lease_lost else "ended", delivery)
+@handler("watch_lease")
+def watch_lease(delivery: Delivery) -> None:
+    """Run until the lease is lost or the gate opens."""
+    traces.record("started", delivery)
+    wait_until(
+        lambda: delivery.lease_lost or is_gate_open(delivery),
+        "the lease to be lost",
+        seconds=BLOCK_SECONDS,
+    )
+    traces.record("aborted" if delivery.lease_lost else "ended", delivery)
 
 
-@handler("hog")
-def hog(delivery: Delivery) -> None:
-    """Hold the only connection of the project's own client, and wait at the gate with it."""
+@handler("hold_connection")
+def hold_connection(delivery: Delivery) -> None:
+    """Hold the project client's only connection while waiting at the gate."""
     pool = one_connection().connection_pool
     held = pool.get_connection()
-    traces.leave("started", delivery)
-    wait_until(lambda: at_gate(delivery), "the gate", seconds=PATIENCE_SECONDS)
+    traces.record("started", delivery)
+    wait_until(lambda: is_gate_open(delivery), "the gate", seconds=BLOCK_SECONDS)
     pool.release(held)
-    traces.leave("ended", delivery, lease_lost=delivery.lease_lost)
+    traces.record("ended", delivery, lease_lost=delivery.lease_lost)
 
 
 @handler("relay")
 def relay(delivery: Delivery) -> None:
     """Publish a message to another queue."""
-    traces.leave("started", delivery)
+    traces.record("started", delivery)
     publish("note", {"n": delivery.payload["n"]}, group="relayed", queue=delivery.payload["to"])
-    traces.leave("ended", delivery)
+    traces.record("ended", delivery)
 
 
-@handler("again")
-def again(delivery: Delivery) -> None:
-    """Publish the same to the same group, until the gate is open: its backlog lasts."""
-    if not at_gate(delivery):
+@handler("republish")
+def republish(delivery: Delivery) -> None:
+    """Republish the message until the gate opens, to sustain a backlog."""
+    if not is_gate_open(delivery):
         to = delivery.payload["to"]
-        publish("again", {"to": to}, group=delivery.group, queue=to)
-    traces.leave("ended", delivery)
+        publish("republish", {"to": to}, group=delivery.group, queue=to)
+    traces.record("ended", delivery)
 
 
 @handler("read_input")
 def read_input(delivery: Delivery) -> None:
-    """Read standard input, which is not for handlers."""
-    traces.leave("ended", delivery, read=sys.stdin.read())
+    """Record the contents of standard input."""
+    traces.record("ended", delivery, read=sys.stdin.read())
 
 
 @handler("parent")
 def parent(delivery: Delivery) -> None:
-    """Have a process of its own, forked or of another program, and wait for its end."""
+    """Fork or spawn a subprocess and wait for it to exit."""
     starters = {"fork": fork, "program": start_program}
     wait_for_end = starters[delivery.payload["by"]](delivery)
-    traces.leave("ended", delivery, exit_code=wait_for_end())
+    traces.record("ended", delivery, exit_code=wait_for_end())
 
 
 def fork(delivery: Delivery) -> Callable[[], int | None]:
-    """Fork a process that idles; return what waits for its end."""
+    """Fork an idle process and return a function that waits for it."""
 
     def idle() -> None:
-        traces.leave("child", delivery)
-        for _ in range(int(PATIENCE_SECONDS * 10)):  # See start_program().
+        traces.record("child", delivery)
+        for _ in range(int(BLOCK_SECONDS * 10)):  # See start_program().
             time.sleep(0.1)
 
     process = multiprocessing.get_context("fork").Process(target=idle)
@@ -224,72 +224,72 @@ def fork(delivery: Delivery) -> Callable[[], int | None]:
 
 
 def start_program(delivery: Delivery) -> Callable[[], int]:
-    """Start a program that idles; return what waits for its end."""
+    """Spawn an idle program and return a function that waits for it."""
     # A signal that arrives just before a sleep starts is only handled when that sleep ends.
-    steps = int(PATIENCE_SECONDS * 10)
+    steps = int(BLOCK_SECONDS * 10)
     program = f"import time\nprint(flush=True)\nfor _ in range({steps}): time.sleep(0.1)"
     process = subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE)
     assert process.stdout is not None
     process.stdout.readline()
-    traces.leave("child", delivery, child_pid=process.pid)
+    traces.record("child", delivery, child_pid=process.pid)
     return process.wait
 
 
-# Failing -----------------------------------------------------------------------------------
+# Failing handlers -------------------------------------------------------------------------
 
 
-def fails_now(delivery: Delivery) -> bool:
-    """Say whether this attempt is one of those that fail; all are unless `times` is given."""
+def should_fail(delivery: Delivery) -> bool:
+    """Return True for the first `times` attempts, or for all by default."""
     return bool(delivery.attempt <= delivery.payload.get("times", sys.maxsize))
 
 
 @handler("fail")
 def fail(delivery: Delivery) -> None:
     """Raise an error."""
-    traces.leave("started", delivery)
-    if fails_now(delivery):
-        raise RuntimeError("out of paint")
-    traces.leave("ended", delivery)
+    traces.record("started", delivery)
+    if should_fail(delivery):
+        raise RuntimeError("simulated failure")
+    traces.record("ended", delivery)
 
 
 @handler("fail.async")
 async def fail_async(delivery: Delivery) -> None:
     """Raise an error on the event loop."""
-    traces.leave("started", delivery)
+    traces.record("started", delivery)
     await asyncio.sleep(0)
-    if fails_now(delivery):
-        raise RuntimeError("out of paint")
-    traces.leave("ended", delivery)
+    if should_fail(delivery):
+        raise RuntimeError("simulated failure")
+    traces.record("ended", delivery)
 
 
 @handler("recover")
 def recover(delivery: Delivery) -> None:
-    """Fail for as long as the gate is shut."""
-    traces.leave("started", delivery)
-    if not at_gate(delivery):
-        raise RuntimeError("out of paint")
-    traces.leave("ended", delivery)
+    """Fail until the gate opens."""
+    traces.record("started", delivery)
+    if not is_gate_open(delivery):
+        raise RuntimeError("simulated failure")
+    traces.record("ended", delivery)
 
 
 @handler("fail.briefly", max_attempts=1000, max_block=0.5)
 def fail_briefly(delivery: Delivery) -> None:
-    """Raise an error until its time is over."""
+    """Fail until `max_block` is exceeded."""
     fail.function(delivery)
 
 
 @handler("steer.slowly", backoff=(3600, 3600))
-def steer_slowly(delivery: Delivery) -> None:
-    """Raise what the message asks for, with an hour between two attempts."""
-    steer.function(delivery)
+def raise_with_long_backoff(delivery: Delivery) -> None:
+    """Raise the exception named in the payload, with a one-hour backoff."""
+    raise_requested.function(delivery)
 
 
 def raise_named(delivery: Delivery) -> None:
-    """Raise the error that the message names while the gate is shut."""
-    traces.leave("started", delivery)
+    """Raise the exception named in the payload until the gate opens."""
+    traces.record("started", delivery)
     errors = {"value": UnicodeError, "os": TimeoutError, "key": KeyError}
-    if delivery.payload.get("error") and not at_gate(delivery):
-        raise errors[delivery.payload["error"]]("out of paint")
-    traces.leave("ended", delivery)
+    if delivery.payload.get("error") and not is_gate_open(delivery):
+        raise errors[delivery.payload["error"]]("simulated failure")
+    traces.record("ended", delivery)
 
 
 BY_ERROR: Any = {
@@ -299,41 +299,40 @@ BY_ERROR: Any = {
 }
 
 
-@handler("sort", on_error=BY_ERROR)
-def sort(delivery: Delivery) -> None:
-    """Raise what the message names, under a policy for each error."""
+@handler("fail.by_class", on_error=BY_ERROR)
+def fail_by_class(delivery: Delivery) -> None:
+    """Fail under a separate policy for each exception class."""
     raise_named(delivery)
 
 
 @handler("steer")
-def steer(delivery: Delivery) -> None:
-    """Raise what the message asks for."""
-    traces.leave("started", delivery)
-    if fails_now(delivery):
-        raise steering(delivery.payload)
-    traces.leave("ended", delivery)
+def raise_requested(delivery: Delivery) -> None:
+    """Raise the exception named in the payload."""
+    traces.record("started", delivery)
+    if should_fail(delivery):
+        raise build_exception(delivery.payload)
+    traces.record("ended", delivery)
 
 
 @handler("steer.async")
-async def steer_async(delivery: Delivery) -> None:
-    """The same on the event loop."""
-    traces.leave("started", delivery)
-    if fails_now(delivery):
-        raise steering(delivery.payload)
-    traces.leave("ended", delivery)
+async def raise_requested_async(delivery: Delivery) -> None:
+    traces.record("started", delivery)
+    if should_fail(delivery):
+        raise build_exception(delivery.payload)
+    traces.record("ended", delivery)
 
 
 class Unprintable(Exception):
-    """An error that cannot even be shown."""
+    """An exception whose `__str__` raises."""
 
     def __str__(self) -> str:
-        raise ValueError("no words for it")
+        raise ValueError("cannot be formatted")
 
 
-def steering(payload: dict[str, Any]) -> BaseException:
-    """Return the exception that the message asks for."""
+def build_exception(payload: dict[str, Any]) -> BaseException:
+    """Return the exception named in the payload."""
     kinds: dict[str, Callable[[], BaseException]] = {
-        "plain": lambda: RuntimeError("out of paint"),
+        "plain": lambda: RuntimeError("simulated failure"),
         "exit": lambda: SystemExit(3),
         "reject": lambda: Reject("no such order"),
         "retry": lambda: Retry(delay=payload.get("delay")),
@@ -341,142 +340,134 @@ def steering(payload: dict[str, Any]) -> BaseException:
         "interrupt": KeyboardInterrupt,
         "unprintable": Unprintable,
         "too_long": lambda: Retry(delay=1e12),
-        "naive": lambda: Snooze(datetime.datetime(2100, 1, 1)),  # noqa: DTZ001 - that is the slip
-        "no_reason": lambda: Reject(None),  # type: ignore[arg-type] # a slip that types would catch
+        "naive": lambda: Snooze(datetime.datetime(2100, 1, 1)),  # noqa: DTZ001 - deliberately naive
+        "no_reason": lambda: Reject(None),  # type: ignore[arg-type] # deliberately invalid
     }
     return kinds[payload["error"]]()
 
 
-def put_off(delivery: Delivery) -> None:
-    """Fail as often as the message says, then ask for later while the gate is shut."""
+def fail_then_snooze(delivery: Delivery) -> None:
+    """Fail `failures` times, then snooze until the gate opens."""
     if delivery.attempt <= delivery.payload.get("failures", 0):
-        raise RuntimeError("out of paint")
-    if not at_gate(delivery):
+        raise RuntimeError("simulated failure")
+    if not is_gate_open(delivery):
         raise Snooze(delivery.payload.get("seconds", 0.05))
 
 
 @handler("snooze")
 def snooze(delivery: Delivery) -> None:
-    """Put the message off for as long as the gate is shut."""
-    traces.leave("started", delivery)
-    put_off(delivery)
-    traces.leave("ended", delivery)
+    traces.record("started", delivery)
+    fail_then_snooze(delivery)
+    traces.record("ended", delivery)
 
 
 @handler("snooze.async")
 async def snooze_async(delivery: Delivery) -> None:
-    """The same on the event loop."""
-    traces.leave("started", delivery)
+    traces.record("started", delivery)
     await asyncio.sleep(0)
-    put_off(delivery)
-    traces.leave("ended", delivery)
+    fail_then_snooze(delivery)
+    traces.record("ended", delivery)
 
 
 @handler("crash")
 def crash(delivery: Delivery) -> None:
-    """Take the process down; the first time while as many others are at their gates as it says."""
-    traces.leave("started", delivery)
+    """Kill the process. The first delivery waits for `neighbours` other handlers to start."""
+    traces.record("started", delivery)
     if delivery.crashes == 0:
-        traces.wait_for("started", delivery.payload.get("beside", 0), topic="gate")
+        traces.wait_for("started", delivery.payload.get("neighbours", 0), topic="gate")
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 @handler("crash.once")
 def crash_once(delivery: Delivery) -> None:
-    """Take the process down, but not the second one."""
-    traces.leave("started", delivery)
+    """Kill the process on the first delivery."""
+    traces.record("started", delivery)
     if delivery.crashes == 0:
         os.kill(os.getpid(), signal.SIGKILL)
-    traces.leave("ended", delivery)
+    traces.record("ended", delivery)
 
 
 @handler("exit.once")
 def exit_once(delivery: Delivery) -> None:
-    """End the process as if all were well, but not the second one."""
-    traces.leave("started", delivery)
+    """Exit the process with code 0 on the first delivery."""
+    traces.record("started", delivery)
     if delivery.crashes == 0:
         os._exit(0)
-    traces.leave("ended", delivery)
+    traces.record("ended", delivery)
 
 
 @handler("end_loop")
 async def end_loop(delivery: Delivery) -> None:
-    """End the event loop that all async handlers run on, in the way asked for, but only once."""
-    traces.leave("started", delivery)
+    """Stop the shared event loop on the first delivery."""
+    traces.record("started", delivery)
     if delivery.crashes == 0:
         if delivery.payload["by"] == "stopping":
             asyncio.get_running_loop().stop()
         else:
             _background.add(asyncio.create_task(exit_in_background()))
         await asyncio.Event().wait()
-    traces.leave("ended", delivery)
+    traces.record("ended", delivery)
 
 
 _background: set[asyncio.Task[None]] = set()
 
 
 async def exit_in_background() -> None:
-    """End the program, as if a task could."""
     raise SystemExit(0)
 
 
-def fork_and_come_back(delivery: Delivery) -> int | None:
-    """Fork; the child comes back from here, the parent returns its exit code."""
+def fork_and_wait(delivery: Delivery) -> int | None:
+    """Fork. The child returns, raises or exits, and the parent returns the child's exit code."""
     child = os.fork()
     if child:
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     if delivery.payload["by"] == "raising":
-        raise RuntimeError("the child's trouble")
+        raise RuntimeError("error in the child")
     if delivery.payload["by"] == "exiting":
         sys.exit(3)
     return None
 
 
-@handler("come_back")
-def come_back(delivery: Delivery) -> None:
-    """Fork, and let the child come back."""
-    traces.leave("started", delivery)
-    if (code := fork_and_come_back(delivery)) is not None:
-        traces.leave("ended", delivery, code=code)
+@handler("return_from_fork")
+def return_from_fork(delivery: Delivery) -> None:
+    """Fork, and let the child return from the handler."""
+    traces.record("started", delivery)
+    if (code := fork_and_wait(delivery)) is not None:
+        traces.record("ended", delivery, code=code)
 
 
-@handler("come_back.async")
-async def come_back_async(delivery: Delivery) -> None:
-    """The same on the event loop."""
-    traces.leave("started", delivery)
-    if (code := fork_and_come_back(delivery)) is not None:
-        traces.leave("ended", delivery, code=code)
+@handler("return_from_fork.async")
+async def return_from_fork_async(delivery: Delivery) -> None:
+    traces.record("started", delivery)
+    if (code := fork_and_wait(delivery)) is not None:
+        traces.record("ended", delivery, code=code)
 
 
 @handler("overrun", timeout=1)
 def overrun(delivery: Delivery) -> None:
-    """Run out of time, but not a second time."""
-    traces.leave("started", delivery)
+    """Time out on the first delivery."""
+    traces.record("started", delivery)
     if delivery.crashes == 0:
-        time.sleep(PATIENCE_SECONDS)
-    traces.leave("ended", delivery)
+        time.sleep(BLOCK_SECONDS)
+    traces.record("ended", delivery)
 
 
 @handler("overrun.async", timeout=1)
 async def overrun_async(delivery: Delivery) -> None:
-    """The same on the event loop."""
-    traces.leave("started", delivery)
+    traces.record("started", delivery)
     if delivery.crashes == 0:
-        await asyncio.sleep(PATIENCE_SECONDS)
-    traces.leave("ended", delivery)
+        await asyncio.sleep(BLOCK_SECONDS)
+    traces.record("ended", delivery)
 
 
 @handler("freeze")
 def freeze(delivery: Delivery) -> None:
-    """Sleep with the interpreter's lock in hand: no other thread of the process can run.
-
-    As often as asked to, with a breath in between.
-    """
-    traces.leave("started", delivery)
+    """Sleep `times` times while holding the GIL, releasing it briefly in between."""
+    traces.record("started", delivery)
     for _ in range(delivery.payload.get("times", 1)):
         ctypes.PyDLL(None).sleep(delivery.payload["seconds"])
         time.sleep(0.01)
-    traces.leave("ended", delivery, lease_lost=delivery.lease_lost)
+    traces.record("ended", delivery, lease_lost=delivery.lease_lost)
 
 
 # With a database -----------------------------------------------------------------------------
@@ -496,29 +487,29 @@ def write_note() -> None:
 
 
 def leave_open(delivery: Delivery) -> None:
-    """Leave a transaction open, with a row in it that must not stay."""
+    """Leave a transaction open with an uncommitted row."""
     transaction.atomic().__enter__()
     write_note()
-    traces.leave("ended", delivery)
+    traces.record("ended", delivery)
 
 
 def autocommit_off(delivery: Delivery) -> None:
     """Leave autocommit off, with a row that was never committed."""
     transaction.set_autocommit(False)
     write_note()
-    traces.leave("ended", delivery)
+    traces.record("ended", delivery)
 
 
-def break_off(delivery: Delivery) -> None:
-    """Fail inside a transaction that was entered by hand."""
+def fail_in_transaction(delivery: Delivery) -> None:
+    """Fail inside a manually entered atomic block."""
     transaction.atomic().__enter__()
     write_note()
     query("SELECT n FROM no_such_table")
 
 
-def look(delivery: Delivery) -> None:
-    """Tell in which state the connection was found, and how many rows there are."""
-    traces.leave(
+def record_state(delivery: Delivery) -> None:
+    """Record the connection's transaction state and the row count."""
+    traces.record(
         "ended",
         delivery,
         in_transaction=connection.in_atomic_block,
@@ -527,54 +518,54 @@ def look(delivery: Delivery) -> None:
     )
 
 
-def tell_connections(delivery: Delivery) -> None:
-    """Tell whether there was a connection already, and see to it that there is one."""
+def record_connection(delivery: Delivery) -> None:
+    """Record whether a connection was already open, then open one."""
     was_connected = connection.connection is not None
     query("SELECT COUNT(*) FROM notes")
-    traces.leave("ended", delivery, was_connected=was_connected)
+    traces.record("ended", delivery, was_connected=was_connected)
 
 
-def identify(delivery: Delivery) -> None:
-    """Tell which session of PostgreSQL this is."""
-    traces.leave("ended", delivery, session=query("SELECT pg_backend_pid()"))
+def record_session(delivery: Delivery) -> None:
+    """Record the PostgreSQL backend pid."""
+    traces.record("ended", delivery, session=query("SELECT pg_backend_pid()"))
 
 
 def write_at_gate(delivery: Delivery) -> None:
-    """Write a row, wait at the gate inside the transaction, and write no other one."""
+    """Insert a row, then wait at the gate inside the transaction."""
     with transaction.atomic():
         write_note()
         session = query("SELECT pg_backend_pid()")
-        traces.leave("started", delivery, session=session)
-        wait_until(lambda: at_gate(delivery), "the gate", seconds=PATIENCE_SECONDS)
+        traces.record("started", delivery, session=session)
+        wait_until(lambda: is_gate_open(delivery), "the gate", seconds=BLOCK_SECONDS)
         query("SELECT COUNT(*) FROM notes")
-    traces.leave("ended", delivery, session=session)
+    traces.record("ended", delivery, session=session)
 
 
-def declare_both(topic: str, function: Callable[[Delivery], None]) -> None:
-    """Make a function the handler of a topic, and of its twin on the event loop."""
+def register_sync_and_async(topic: str, function: Callable[[Delivery], None]) -> None:
+    """Register a function as both a sync and an async handler."""
 
-    async def on_the_loop(delivery: Delivery) -> None:
+    async def async_wrapper(delivery: Delivery) -> None:
         await sync_to_async(function)(delivery)
 
-    on_the_loop.__qualname__ = f"{function.__qualname__}_on_the_loop"
+    async_wrapper.__qualname__ = f"{function.__qualname__}_async_wrapper"
     handler(topic)(function)
-    handler(f"{topic}.async")(on_the_loop)
+    handler(f"{topic}.async")(async_wrapper)
 
 
-declare_both("database.leave_open", leave_open)
-declare_both("database.autocommit_off", autocommit_off)
-declare_both("database.break", break_off)
-declare_both("database.look", look)
-declare_both("database.connections", tell_connections)
-declare_both("database.identify", identify)
-declare_both("database.write_at_gate", write_at_gate)
+register_sync_and_async("database.leave_open", leave_open)
+register_sync_and_async("database.autocommit_off", autocommit_off)
+register_sync_and_async("database.break", fail_in_transaction)
+register_sync_and_async("database.state", record_state)
+register_sync_and_async("database.connections", record_connection)
+register_sync_and_async("database.identify", record_session)
+register_sync_and_async("database.write_at_gate", write_at_gate)
 
 
-# Everything that is told ----------------------------------------------------------------------
+# Signal receivers -------------------------------------------------------------------------
 
 
-def receive(event: str) -> Any:
-    """Return a receiver that leaves a trace with the signal's plain arguments."""
+def make_receiver(event: str) -> Any:
+    """Return a receiver that records the signal's arguments as a trace."""
 
     def receiver(sender: Any, signal: Any, delivery: Any = None, **arguments: Any) -> None:
         plain = {
@@ -583,13 +574,13 @@ def receive(event: str) -> Any:
         }
         sender_name = getattr(sender, "topic", None) or getattr(sender, "__name__", repr(sender))
         names = sorted(arguments) + ["delivery"] * (delivery is not None)
-        traces.leave(event, delivery, sender=sender_name, arguments=names, **plain)
+        traces.record(event, delivery, sender=sender_name, arguments=names, **plain)
 
     return receiver
 
 
 RECEIVERS = {
-    name: receive(name)
+    name: make_receiver(name)
     for name in (
         "message_published",
         "message_started",

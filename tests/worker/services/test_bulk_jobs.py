@@ -1,4 +1,4 @@
-"""Do workers carry out an operator's job, even if the one that does it dies?"""
+"""Tests for running bulk jobs in workers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
 
 
-def test_a_killed_workers_job_is_taken_over_and_every_group_goes_on_once(
+def test_job_is_resumed_after_worker_is_killed(
     harness: WorkerHarness,
 ) -> None:
     harness.config.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 0.1
@@ -21,17 +21,17 @@ def test_a_killed_workers_job_is_taken_over_and_every_group_goes_on_once(
     harness.wait_until(lambda snapshot: snapshot.halted == 60, "60 halted groups")
     harness.open_gate()
 
-    wanted = HaltFilter(error="out of paint")
-    job_id = queue.submit(BulkJob(kind="resume", wanted=wanted, per_second=30))
+    halt_filter = HaltFilter(error="simulated failure")
+    job_id = queue.submit(BulkJob(kind="resume", wanted=halt_filter, per_second=30))
 
     def job() -> JobView:
-        [found] = queue.jobs()
-        return found
+        [view] = queue.jobs()
+        return view
 
-    wait_until(lambda: job().done >= 10, "the job's beginning")
+    wait_until(lambda: job().done >= 10, "the job to start")
     worker = harness.client.hget(harness.keys.named(f"job:{job_id}"), "worker").decode()
     harness.kill(int(worker.split(":")[-2]))
-    wait_until(lambda: not job().is_open, "the job's end")
+    wait_until(lambda: not job().is_open, "the job to finish")
 
     ended = job()
     assert (ended.state, ended.total, ended.done, ended.failed) == ("done", 60, 60, 0)

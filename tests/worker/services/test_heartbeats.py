@@ -1,4 +1,4 @@
-"""What can be seen of the workers from outside, while they live and afterwards?"""
+"""Tests for heartbeats and the worker registry."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from groupqueue.queues import get_queue
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
 
-QUICK = {
+FAST_HEARTBEATS = {
     "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1,
     "groupqueue.worker.services.heartbeats.REGISTRY_TTL_MS": 3000,
 }
 
 
-def test_each_process_says_who_it_is_and_what_it_does(harness: WorkerHarness) -> None:
+def test_each_process_registers_itself(harness: WorkerHarness) -> None:
     started_before = int(time.time())
     harness.add_queue(f"{harness.queue}.second")
     queues = [harness.queue, f"{harness.queue}.second"]
@@ -36,40 +36,40 @@ def test_each_process_says_who_it_is_and_what_it_does(harness: WorkerHarness) ->
             assert fields["queues"] == ",".join(queues)
             assert (fields["concurrency"], fields["state"]) == ("3", "working")
             assert started_before <= int(fields["started_at"]) <= time.time()
-    named = next(one for one in harness.snapshot().workers if one.fields["pid"] == str(night))
+    named = next(view for view in harness.snapshot().workers if view.fields["pid"] == str(night))
     assert named.fields["name"] == "night shift"
     assert re.fullmatch(rf"night shift:{night}:[0-9a-f]{{8}}", named.id)
 
 
-def test_heartbeats_tell_what_was_done_and_that_a_worker_is_leaving(harness: WorkerHarness) -> None:
-    harness.config.constants |= QUICK
+def test_heartbeat_reports_counts_running_messages_and_state(harness: WorkerHarness) -> None:
+    harness.config.constants |= FAST_HEARTBEATS
     harness.configure(MAX_ATTEMPTS=1)
     harness.publish_numbered("note", ["g1"], 3)
     harness.publish("fail", "g2")
     harness.publish("gate", "g3")
     worker = harness.start_worker("--concurrency", 2)
     harness.wait_for_started(topic="gate")
-    taken = harness.wait_until(
-        lambda snapshot: figures(snapshot) == ("3", "1", "working"), "the figures"
+    current = harness.wait_until(
+        lambda snapshot: get_status(snapshot) == ("3", "1", "working"), "the counts"
     )
-    [running] = taken.workers[0].running
+    [running] = current.workers[0].running
     assert (running.topic, running.group) == ("gate", "g3")
-    assert 0 <= (taken.taken_at - running.since).total_seconds() < 60
+    assert 0 <= (current.taken_at - running.since).total_seconds() < 60
 
     queue = get_queue(harness.queue)
-    queue.release("g3")  # Its handler goes on, and another thread gets the message.
+    queue.release("g3")  # The handler keeps running, and another thread claims the message.
     wait_until(lambda: queue.explain("g3").abandoned != (), "the handler without a lease")
     [stuck] = queue.explain("g3").abandoned
-    assert [(each.topic, each.group) for each in stuck.running] == [("gate", "g3")]
+    assert [(call.topic, call.group) for call in stuck.running] == [("gate", "g3")]
 
     worker.signal()
 
     harness.wait_until(
-        lambda snapshot: figures(snapshot) == ("3", "1", "asked to"), "the new state"
+        lambda snapshot: get_status(snapshot) == ("3", "1", "asked to"), "the new state"
     )
 
 
-def test_a_trend_knows_what_workers_have_handled_however_short_they_lived(
+def test_short_lived_worker_reports_metrics(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(MAX_ATTEMPTS=1)
@@ -79,40 +79,40 @@ def test_a_trend_knows_what_workers_have_handled_however_short_they_lived(
     assert harness.start_worker("--burst", "--processes", 2).wait() == 0
 
     topics = get_queue(harness.queue).trend().topics
-    assert {(one.topic, one.handled, one.failed) for one in topics} == {
+    assert {(stats.topic, stats.handled, stats.failed) for stats in topics} == {
         ("note", 3, 0),
         ("fail", 0, 1),
     }
-    assert all(0 < one.median_seconds < 60 for one in topics)
+    assert all(0 < stats.median_seconds < 60 for stats in topics)
 
 
-def test_a_worker_warns_once_that_the_servers_clock_went_back(harness: WorkerHarness) -> None:
-    harness.config.constants |= QUICK
+def test_backwards_clock_is_logged_once(harness: WorkerHarness) -> None:
+    harness.config.constants |= FAST_HEARTBEATS
     harness.client.set(harness.keys.named("fence"), int(time.time() + 7200) * 1_000_000)
     harness.publish("note", "g1")
     worker = harness.start_worker()
-    warning = f"the clock of the server of queue {harness.queue!r} went back by "
+    warning = f"queue {harness.queue!r} moved backwards"
 
     worker.wait_for_logged(warning)
     harness.wait_until(
-        lambda snapshot: figures(snapshot) == ("1", "0", "working"), "more heartbeats"
+        lambda snapshot: get_status(snapshot) == ("1", "0", "working"), "more heartbeats"
     )
 
     assert worker.log.count(warning) == 1
 
 
-def figures(snapshot: Snapshot) -> tuple[str, str, str] | None:
-    """Return processed, failed and state of the only worker; None when it is not there."""
+def get_status(snapshot: Snapshot) -> tuple[str, str, str] | None:
+    """Return `(processed, failed, state)` for the only worker, or None if there is none."""
     if not snapshot.workers:
         return None
     fields = snapshot.workers[0].fields
     return fields["processed"], fields["failed"], fields["state"]
 
 
-def test_a_worker_killed_as_a_whole_is_forgotten_when_its_heartbeats_are_missed(
+def test_killed_worker_expires_from_registry(
     harness: WorkerHarness,
 ) -> None:
-    harness.config.constants |= QUICK
+    harness.config.constants |= FAST_HEARTBEATS
     worker = harness.start_worker()
     harness.wait_for_processes()
     [entry] = harness.snapshot().workers
@@ -121,7 +121,10 @@ def test_a_worker_killed_as_a_whole_is_forgotten_when_its_heartbeats_are_missed(
 
     worker.signal_all(signal.SIGKILL)
 
-    wait_until(lambda: entry.id not in {w.id for w in harness.snapshot().workers}, "its oblivion")
     wait_until(
-        lambda: not harness.client.exists(harness.keys.worker(entry.id)), "the end of its key"
+        lambda: entry.id not in {w.id for w in harness.snapshot().workers},
+        "the registry entry to expire",
+    )
+    wait_until(
+        lambda: not harness.client.exists(harness.keys.worker(entry.id)), "the worker key to expire"
     )

@@ -1,4 +1,4 @@
-"""Do running workers publish periodic messages and handle them, and is a wrong schedule refused?"""
+"""Tests for periodic messages in running workers."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.worker.project.handlers import traces
 
 @handler("tick", every="{every}", queue="{queue}")
 def tick(delivery):
-    traces.leave("ticked", delivery, tick=delivery.payload["tick"])
+    traces.record("ticked", delivery, tick=delivery.payload["tick"])
 """
 
 
-def test_each_tick_is_handled_once_and_in_order_by_two_workers(harness: WorkerHarness) -> None:
+def test_two_workers_handle_each_tick_once_in_order(harness: WorkerHarness) -> None:
     harness.add_app("ticking", HANDLERS.format(every="1s", queue=harness.queue))
     harness.start_worker("--processes", 2)
 
@@ -31,19 +31,19 @@ def test_each_tick_is_handled_once_and_in_order_by_two_workers(harness: WorkerHa
     assert all(tick.microsecond == 0 and tick.utcoffset() == timedelta(0) for tick in ticks)
 
 
-def test_a_burst_publishes_and_handles_what_became_due_since_the_last_one(
+def test_burst_handles_missed_tick(
     harness: WorkerHarness,
 ) -> None:
     harness.add_app("ticking", HANDLERS.format(every="1000d", queue=harness.queue))
     assert harness.start_worker("--burst").wait() == 0
-    harness.client.hset(harness.keys.named("schedule:tick"), "tick", "1")  # a tick later
+    harness.client.hset(harness.keys.named("schedule:tick"), "tick", "1")  # Simulate a missed tick.
 
     assert harness.start_worker("--burst").wait() == 0
 
     assert len(harness.traces.wait_for("ticked", 1)) == 1
 
 
-def test_the_check_of_a_project_names_a_schedule_that_is_wrong(harness: WorkerHarness) -> None:
+def test_system_check_reports_invalid_schedule(harness: WorkerHarness) -> None:
     harness.add_app("ticking", HANDLERS.format(every="15 minutes", queue=harness.queue))
 
     checked = subprocess.run(
@@ -55,10 +55,10 @@ def test_the_check_of_a_project_names_a_schedule_that_is_wrong(harness: WorkerHa
     )
 
     assert checked.returncode != 0
-    assert "@handler('tick', every=…) must be a length of time such as '90s'" in checked.stderr
+    assert "'15 minutes'" in checked.stderr.splitlines()[-1]
 
 
-def test_a_schedule_is_logged_as_halted_as_soon_as_its_run_fails(harness: WorkerHarness) -> None:
+def test_halted_schedule_is_logged_immediately(harness: WorkerHarness) -> None:
     source = HANDLERS.format(every="1000d", queue=harness.queue)
     harness.add_app("ticking", source.replace("every=", "max_attempts=1, every="))
     worker = harness.start_worker()

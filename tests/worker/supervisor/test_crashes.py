@@ -1,4 +1,4 @@
-"""What becomes of messages, groups and processes when a worker dies or falls silent?"""
+"""Tests for crashed and unresponsive worker processes."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from collections.abc import Iterable
 
 import pytest
 
-from tests.worker.harness import PATIENT, WorkerHarness
+from tests.worker.harness import NO_POLLING, WorkerHarness
 from tests.worker.traces import Trace, by_group
 
-# Processes that are killed -----------------------------------------------------------------------
+# Killed processes -------------------------------------------------------------------------
 
 
-def test_failure_01_all_groups_of_a_killed_worker_go_on_elsewhere_when_their_leases_end(
+def test_failure_01_groups_are_reclaimed_after_lease_expiry(
     harness: WorkerHarness,
 ) -> None:
-    # The other worker looks by itself in an hour: the server has told it when to look sooner.
-    harness.config.constants |= PATIENT
+    # With polling disabled, the other worker relies on the wait time that the server returns.
+    harness.config.constants |= NO_POLLING
     harness.configure(VISIBILITY_TIMEOUT=3)
     for topic in ("gate", "gate.async"):
         harness.publish(topic, topic, n=0)
@@ -33,17 +33,22 @@ def test_failure_01_all_groups_of_a_killed_worker_go_on_elsewhere_when_their_lea
     worker.signal_all(signal.SIGKILL)
 
     for group, lost in first.items():
-        again = harness.wait_for_started(2, group=group)[1]
-        assert (again.id, again.deliveries, again.crashes, again.attempt) == (lost.id, 2, 1, 1)
-        # A token is the server's clock in µs: no worker was given the group before its lease ended.
-        assert again.token >= lost.token + 3_000_000
+        redelivered = harness.wait_for_started(2, group=group)[1]
+        assert (
+            redelivered.id,
+            redelivered.deliveries,
+            redelivered.crashes,
+            redelivered.attempt,
+        ) == (lost.id, 2, 1, 1)
+        # Tokens are server times in µs, so this shows that the first lease had expired.
+        assert redelivered.token >= lost.token + 3_000_000
     harness.open_gate()
     for group in first:
         assert [trace.n for trace in harness.wait_for_ended(3, group=group)] == [0, 0, 1]
     harness.wait_until_drained()
 
 
-def test_failure_01_groups_of_a_process_go_on_at_once_if_its_supervisor_lives(
+def test_failure_01_supervisor_frees_crashed_leases_immediately(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=3600)
@@ -51,28 +56,30 @@ def test_failure_01_groups_of_a_process_go_on_at_once_if_its_supervisor_lives(
     harness.publish("parent", "forked", by="fork")
     worker = harness.start_worker("--concurrency", 2)
     [first] = harness.wait_for_started(group="killed")
-    # It survives the process that has forked it, and cannot settle in its name.
+    # The fork outlives its parent but can't settle the parent's lease.
     [orphan] = harness.traces.wait_for("child", group="forked")
 
     os.kill(first.pid, signal.SIGKILL)
 
-    again = harness.wait_for_started(2, group="killed")[1]
-    assert (again.id, again.crashes, again.attempt) == (first.id, 1, 1)
-    heir = harness.traces.wait_for("child", 2, group="forked")[1]
-    assert (heir.id, heir.crashes) == (orphan.id, 1)
+    redelivered = harness.wait_for_started(2, group="killed")[1]
+    assert (redelivered.id, redelivered.crashes, redelivered.attempt) == (first.id, 1, 1)
+    replacement = harness.traces.wait_for("child", 2, group="forked")[1]
+    assert (replacement.id, replacement.crashes) == (orphan.id, 1)
     harness.wait_until(
-        lambda snapshot: [view.fields["pid"] for view in snapshot.workers] == [str(again.pid)],
-        "a registry without the dead",
+        lambda snapshot: (
+            [view.fields["pid"] for view in snapshot.workers] == [str(redelivered.pid)]
+        ),
+        "the dead process to be deregistered",
     )
-    for forked in (orphan, heir):
+    for forked in (orphan, replacement):
         os.kill(forked.pid, signal.SIGKILL)
     harness.open_gate()
     harness.wait_until_drained()
-    worker.wait_for_logged("2 groups of queue")
+    worker.wait_for_logged("Recovered 2 groups")
 
 
 @pytest.mark.parametrize("kills", [2, pytest.param(8, marks=pytest.mark.long)])
-def test_failure_01_no_message_is_lost_or_overtaken_while_processes_are_killed(
+def test_failure_01_crashes_do_not_lose_or_reorder_messages(
     harness: WorkerHarness, kills: int
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=60, MAX_CRASHES=1000)
@@ -89,33 +96,33 @@ def test_failure_01_no_message_is_lost_or_overtaken_while_processes_are_killed(
     for traces in traces_by_group.values():
         handled = [trace.n for trace in traces]
         assert sorted(set(handled)) == list(range(count))
-        # A crash repeats what its lease had finished, from the head on, and skips nothing.
+        # A crash may repeat the messages of a lease but never skips one.
         assert all(after <= before + 1 for before, after in itertools.pairwise(handled))
 
 
-def test_processes_that_die_are_replaced_however_they_end(harness: WorkerHarness) -> None:
-    # None of them has failed to start.
-    harness.config.constants["groupqueue.worker.supervisor.main.FAILED_STARTS_TOLERATED"] = 0
+def test_process_is_restarted_after_any_exit(harness: WorkerHarness) -> None:
+    # These exits must not count as failed starts.
+    harness.config.constants["groupqueue.worker.supervisor.main.MAX_FAILED_STARTS"] = 0
     harness.publish("note")
     worker = harness.start_worker()
-    [noted] = harness.wait_for_ended()
-    harness.kill(noted.pid)
+    [first] = harness.wait_for_ended()
+    harness.kill(first.pid)
     [_, second] = harness.wait_for_processes(2)
 
     harness.publish("exit.once")
-    harness.bury(second)
+    harness.wait_until_reaped(second)
 
     [ended] = harness.wait_for_ended(topic="exit.once")
     assert (ended.pid, ended.crashes) == (harness.wait_for_processes(3)[2], 1)
     worker.signal()
     assert worker.wait() == 0
-    worker.wait_for_logged("a worker process died (signal SIGKILL); it is replaced")
-    worker.wait_for_logged("a worker process died (exit code 0); it is replaced")
+    worker.wait_for_logged("died (signal SIGKILL); restarting")
+    worker.wait_for_logged("died (exit code 0); restarting")
     assert "1 processed, 0 failed, 2 restarts" in worker.printed
-    assert "; the figures of 2 processes that died are missing" in worker.printed
+    assert "exclude 2 processes" in worker.printed
 
 
-def test_a_process_that_cannot_be_started_for_want_of_files_is_started_later(
+def test_start_is_retried_when_out_of_file_descriptors(
     harness: WorkerHarness,
 ) -> None:
     worker = harness.start_worker()
@@ -124,7 +131,7 @@ def test_a_process_that_cannot_be_started_for_want_of_files_is_started_later(
     resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
 
     os.kill(first, signal.SIGKILL)
-    worker.wait_for_logged("a worker process cannot be started; trying again")
+    worker.wait_for_logged("Could not start")
     resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, limits)
 
     harness.wait_for_processes(2)
@@ -132,7 +139,7 @@ def test_a_process_that_cannot_be_started_for_want_of_files_is_started_later(
     assert worker.wait() == 0
 
 
-def test_without_their_supervisor_processes_finish_what_they_have_and_leave(
+def test_processes_drain_when_supervisor_dies(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate")
@@ -151,29 +158,29 @@ def test_without_their_supervisor_processes_finish_what_they_have_and_leave(
     assert harness.backlog() == 1
 
 
-# Processes that handlers bring into trouble -------------------------------------------------------
+# Misbehaving handlers ---------------------------------------------------------------------
 
 
-def test_a_process_without_its_event_loop_is_replaced_and_its_message_counts_a_crash(
+def test_stopped_event_loop_restarts_process_and_counts_crash(
     harness: WorkerHarness,
 ) -> None:
     worker = harness.start_worker()
     for number, by in enumerate(("stopping", "exiting")):
         harness.publish("end_loop", by, by=by)
         [started] = harness.wait_for_started(group=by)
-        harness.bury(started.pid)
+        harness.wait_until_reaped(started.pid)
 
         [ended] = harness.wait_for_ended(group=by)
         assert (ended.deliveries, ended.crashes) == (2, 1)
         assert ended.pid != started.pid
-        assert worker.log.count("the event loop was ended from outside") == number + 1
-    worker.wait_for_logged("a worker process died (exit code 70, event loop ended); it is replaced")
+        assert worker.log.count("event loop stopped") == number + 1
+    worker.wait_for_logged("died (exit code 70, event loop ended); restarting")
 
 
-def test_a_forked_child_that_comes_back_is_no_second_worker(harness: WorkerHarness) -> None:
+def test_forked_child_exits_after_handler(harness: WorkerHarness) -> None:
     codes = {"returning": 0, "raising": 1, "exiting": 3}
     for by in codes:
-        for topic in ("come_back", "come_back.async"):
+        for topic in ("return_from_fork", "return_from_fork.async"):
             harness.publish(topic, f"{by} {topic}", by=by)
             harness.publish("note", f"{by} {topic}")
 
@@ -182,67 +189,67 @@ def test_a_forked_child_that_comes_back_is_no_second_worker(harness: WorkerHarne
     ended = harness.traces.all("ended")
     assert len({trace.pid for trace in ended}) == 1
     for group, traces in by_group(ended).items():
-        # The parent waits for its child, and only then is the message settled, once.
+        # Only the parent settles the message, after its child has exited.
         [parent, note] = traces
         assert (parent.code, note.topic) == (codes[group.split()[0]], "note")
     assert harness.snapshot().counters["acked"] == 12
 
 
-def test_failure_07_a_handler_out_of_time_costs_its_process_and_counts_a_crash(
+def test_failure_07_timeout_restarts_process_and_counts_crash(
     harness: WorkerHarness,
 ) -> None:
-    harness.publish("gate", "patient")
+    harness.publish("gate", "neighbour")
     worker = harness.start_worker("--concurrency", 3)
-    [patient] = harness.wait_for_started(group="patient")
+    [neighbour] = harness.wait_for_started(group="neighbour")
     for topic in ("overrun", "overrun.async"):
         harness.publish(topic, topic)
     first = {trace.group: trace for trace in harness.wait_for_started(3)[1:]}
     failed = {trace.group: trace for trace in harness.traces.wait_for("message_failed", 2)}
 
-    # Those beside them finish, and are acknowledged.
+    # The other handler finishes and is acknowledged.
     harness.open_gate()
-    harness.bury(patient.pid)
+    harness.wait_until_reaped(neighbour.pid)
 
-    for group, overdue in first.items():
+    for group, timed_out in first.items():
         [ended] = harness.wait_for_ended(group=group)
-        assert (ended.id, ended.crashes, ended.attempt) == (overdue.id, 1, 1)
-        assert ended.pid != patient.pid
-        assert failed[group].token == overdue.token
+        assert (ended.id, ended.crashes, ended.attempt) == (timed_out.id, 1, 1)
+        assert ended.pid != neighbour.pid
+        assert failed[group].token == timed_out.token
         assert "TimeoutError" in failed[group].error
         assert failed[group].duration_seconds >= 1
-    [ended] = harness.wait_for_ended(group="patient")
-    assert (ended.pid, ended.deliveries) == (patient.pid, 1)
-    assert len(harness.traces.all("started", group="patient")) == 1
-    worker.wait_for_logged("a handler ran out of time")
+    [ended] = harness.wait_for_ended(group="neighbour")
+    assert (ended.pid, ended.deliveries) == (neighbour.pid, 1)
+    assert len(harness.traces.all("started", group="neighbour")) == 1
+    worker.wait_for_logged("Handler timed out")
 
 
-# Processes that fall silent ----------------------------------------------------------------------
+# Unresponsive processes -------------------------------------------------------------------
 
 
-def fall_silent(harness: WorkerHarness, running: Iterable[Trace]) -> int:
-    """Stop the process of these handlers; let another worker have their groups. Return its pid."""
+def suspend_and_take_over(harness: WorkerHarness, running: Iterable[Trace]) -> int:
+    """Suspend the handlers' process, let a new worker take over, and return the suspended pid."""
     [pid] = {trace.pid for trace in running}
     os.kill(pid, signal.SIGSTOP)
     for trace in running:
-        harness.let_go(trace.group)
+        harness.expire_lease(trace.group)
     harness.start_worker("--concurrency", 2)
     return pid
 
 
-def test_failure_02_a_late_result_changes_nothing_while_another_worker_has_the_message(
+def test_failure_02_stale_result_does_not_affect_new_holder(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("late", "returns", fails=False)
     harness.publish("late", "raises", fails=True)
-    sleeper = harness.start_worker("--concurrency", 2)
+    suspended = harness.start_worker("--concurrency", 2)
     first = {trace.group: trace for trace in harness.wait_for_started(2)}
-    pid = fall_silent(harness, first.values())
+    pid = suspend_and_take_over(harness, first.values())
     second = {trace.group: trace for trace in harness.wait_for_started(4)[2:]}
 
     os.kill(pid, signal.SIGCONT)
     lost = harness.traces.wait_for("lease_lost", 2)
     harness.open_gate()
-    sleeper.wait_for_logged("the result was dropped")
+    suspended.wait_for_logged("result was discarded")
 
     assert {trace.token for trace in lost} == {trace.token for trace in first.values()}
     for group, holder in second.items():
@@ -255,34 +262,34 @@ def test_failure_02_a_late_result_changes_nothing_while_another_worker_has_the_m
     assert (counters["acked"], counters.get("retried", 0)) == (2, 0)
 
 
-def test_failure_02_a_late_result_pops_nothing_from_a_group_that_has_moved_on(
+def test_failure_02_stale_result_does_not_ack_next_message(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate", n=0)
     harness.publish("gate", n=1, gate="second")
-    sleeper = harness.start_worker()
-    pid = fall_silent(harness, harness.wait_for_started(n=0))
+    suspended = harness.start_worker()
+    pid = suspend_and_take_over(harness, harness.wait_for_started(n=0))
     harness.wait_for_started(2, n=0)
     harness.open_gate()
     [head] = harness.wait_for_started(n=1)
 
     os.kill(pid, signal.SIGCONT)
-    sleeper.wait_for_logged("the result was dropped")
+    suspended.wait_for_logged("result was discarded")
 
     view = harness.group()
     assert (view.head_id, view.token, view.failures) == (head.id, head.token, 0)
     assert harness.snapshot().counters.get("retried", 0) == 0
 
 
-# Messages that bring processes down ---------------------------------------------------------------
+# Poison messages --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("on_exhausted", ["halt", "dead_letter"])
-def test_failure_08_a_message_that_kills_every_process_is_poison_and_those_beside_it_are_not(
+def test_failure_08_only_crashing_message_is_marked_poison(
     harness: WorkerHarness, on_exhausted: str
 ) -> None:
     harness.configure(MAX_CRASHES=2, ON_EXHAUSTED=on_exhausted, VISIBILITY_TIMEOUT=3600)
-    poison = harness.publish("crash", "poisoned", beside=2)
+    poison = harness.publish("crash", "poisoned", neighbours=2)
     harness.publish("note", "poisoned")
     for group in ("innocent", "another"):
         harness.publish("gate", group)
@@ -291,45 +298,45 @@ def test_failure_08_a_message_that_kills_every_process_is_poison_and_those_besid
     harness.open_gate()
     for crashes in (1, 2):
         [*_, victim] = harness.wait_for_started(crashes, id=poison)
-        harness.bury(victim.pid)
+        harness.wait_until_reaped(victim.pid)
 
     if on_exhausted == "halt":
-        [told] = harness.traces.wait_for("group_halted")
+        [reported] = harness.traces.wait_for("group_halted")
         view = harness.group("poisoned")
         assert (view.state, view.held_reason, view.head_id) == ("halted", "poison", poison)
-        assert "2 workers died, fell silent or ran out of time" in view.last_error
+        assert "2 workers crashed" in view.last_error
     else:
-        [told] = harness.traces.wait_for("message_dead")
+        [reported] = harness.traces.wait_for("message_dead")
         harness.wait_for_ended(group="poisoned", topic="note")
         [letter] = harness.dead_letters()
         assert letter["reason"] == "poison"
-    assert (told.id, told.reason) == (poison, "poison")
+    assert (reported.id, reported.reason) == (poison, "poison")
     assert [trace.crashes for trace in harness.traces.all("started", id=poison)] == [0, 1]
     for group in ("innocent", "another"):
         harness.wait_for_ended(group=group)
-    harness.wait_until(lambda snapshot: not snapshot.leased, "the end of all")
+    harness.wait_until(lambda snapshot: not snapshot.leased, "all leases to be settled")
     assert len(harness.traces.all("group_halted")) + len(harness.traces.all("message_dead")) == 1
 
 
-# Messages that one more crash would exhaust ------------------------------------------------------
+# Quarantine -------------------------------------------------------------------------------
 
 
-def test_a_suspect_that_waits_is_not_blamed_for_the_death_of_its_process(
+def test_waiting_suspect_is_not_blamed_for_crash(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(MAX_CRASHES=2)
-    harness.config.constants["groupqueue.worker.dispatch.quarantine.PATIENCE_SECONDS"] = 3600
+    harness.config.constants["groupqueue.worker.dispatch.quarantine.MAX_WAIT_SECONDS"] = 3600
     harness.publish_suspect("note", "suspect")
     harness.publish("gate", "long")
     harness.start_worker("--concurrency", 2)
     [running] = harness.wait_for_started(group="long")
-    harness.let_go("suspect")
+    harness.expire_lease("suspect")
 
-    def waits(_: object) -> bool:
+    def is_waiting(_: object) -> bool:
         view = harness.group("suspect")
         return (view.state, view.deliveries) == ("leased", 1)
 
-    harness.wait_until(waits, "a suspect that waits, uncounted")
+    harness.wait_until(is_waiting, "the suspect to be quarantined")
 
     harness.kill(running.pid)
     harness.open_gate()
@@ -338,12 +345,12 @@ def test_a_suspect_that_waits_is_not_blamed_for_the_death_of_its_process(
     assert (started.deliveries, started.crashes) == (2, 1)
 
 
-def test_a_suspect_is_handled_with_nothing_beside_it_and_does_not_idle_its_process(
+def test_suspect_runs_alone_without_blocking_process(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(MAX_CRASHES=2)
     harness.config.constants |= {
-        "groupqueue.worker.dispatch.quarantine.PATIENCE_SECONDS": 0.1,
+        "groupqueue.worker.dispatch.quarantine.MAX_WAIT_SECONDS": 0.1,
         "groupqueue.worker.dispatch.quarantine.PARKED_SECONDS": 0.5,
     }
     harness.publish_suspect("gate", "suspect", gate="second")
@@ -351,10 +358,12 @@ def test_a_suspect_is_handled_with_nothing_beside_it_and_does_not_idle_its_proce
     harness.start_worker("--concurrency", 2)
     harness.wait_for_started(group="long")
 
-    harness.let_go("suspect")
-    parked = harness.wait_until(lambda snapshot: snapshot.parked, "the suspect handed back").parked
+    harness.expire_lease("suspect")
+    parked = harness.wait_until(
+        lambda snapshot: snapshot.parked, "the suspect to be released"
+    ).parked
     assert [(view.group, view.deliveries) for view in parked] == [("suspect", 1)]
-    # The other hand has its work meanwhile.
+    # The free thread keeps handling other messages.
     harness.publish("note", "other")
     harness.wait_for_ended(group="other")
     assert harness.traces.all("started", group="suspect") == []

@@ -1,4 +1,4 @@
-"""Does what a project's own program does before Django starts hold in worker processes, too?"""
+"""Tests for rerunning a project's entry point in worker processes."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ HANDLERS = """
 import json, os, subprocess, sys
 from groupqueue import handler
 
-@handler("tell")
-def tell(delivery):
+@handler("describe")
+def describe(delivery):
     environment = subprocess.run(["env"], capture_output=True, text=True, check=True).stdout
-    told = {
+    report = {
         "quiet": sys.flags.quiet,
         "arguments": sys.argv[1:],
         "set_up": getattr(sys, "set_up", ""),
@@ -37,9 +37,9 @@ def tell(delivery):
         "leaks": "GROUPQUEUE_WORKER" in environment,
     }
     with open(delivery.payload["to"], "w") as to:
-        json.dump(told, to)
+        json.dump(report, to)
 """
-# It has words of its own, moves, and needs no settings module.
+# Takes a custom argument, changes directory and has no settings module.
 MANAGE = """
 import os, sys
 from django.conf import settings
@@ -53,32 +53,32 @@ import the_settings
 settings.configure(**{key: value for key, value in vars(the_settings).items() if key.isupper()})
 execute_from_command_line(sys.argv)
 """
-# It cannot run beside itself.
-ALONE = """
+# Fails if it is run a second time.
+SINGLE_INSTANCE = """
 import os, sys
 from django.core.management import execute_from_command_line
 
 os.mkdir("port")
 execute_from_command_line(sys.argv)
 """
-HASHED = ["--check-hash-based-pycs", "x"]
-NAMED = {"DJANGO_SETTINGS_MODULE": "the_settings", "PYTHONPATH": "site"}
+HASH_OPTIONS = ["--check-hash-based-pycs", "x"]
+SETTINGS_ENV = {"DJANGO_SETTINGS_MODULE": "the_settings", "PYTHONPATH": "site"}
 
 
 class Project:
-    """A project in files of its own, whose programs start workers."""
+    """A temporary Django project with scripts that start workers."""
 
     def __init__(self, harness: WorkerHarness) -> None:
-        self._stage = harness
+        self._harness = harness
         self.folder = harness.directory / "project"
 
     def write(self) -> None:
-        """Write the project, with the queues that the stage has now."""
+        """Write the project files, using the harness's current queues."""
         for name, text in {
             "manage.py": MANAGE,
-            "alone.py": ALONE,
-            "site/the_settings.py": SETTINGS.format(queues=self._stage.config.queues),
-            # It moves when the relative paths of the command line have been used.
+            "alone.py": SINGLE_INSTANCE,
+            "site/the_settings.py": SETTINGS.format(queues=self._harness.config.queues),
+            # Changes directory after the relative paths on the command line have been resolved.
             "more/moving.py": "import os\nfrom the_settings import *\nos.chdir('/')\n",
             "site/shop/__init__.py": "",
             "site/shop/handlers.py": HANDLERS,
@@ -87,7 +87,7 @@ class Project:
             (self.folder / name).write_text(text)
 
     def start_worker(self, *command: str, **environment: str) -> subprocess.Popen[str]:
-        """Start a worker by one of the project's programs."""
+        """Start a burst worker with the given command."""
         paths = [environment.pop("PYTHONPATH", ""), str(REPOSITORY)]
         return subprocess.Popen(
             [*command, "--burst"],
@@ -102,76 +102,73 @@ class Project:
 
 @pytest.fixture
 def project(harness: WorkerHarness) -> Project:
-    """A project of this test alone."""
     return Project(harness)
 
 
-class Way(NamedTuple):
-    """A way to start a worker, and what its handlers tell of their process."""
+class Case(NamedTuple):
+    """A command that starts a worker, and the process state that its handler should report."""
 
     queue: str
     command: tuple[str, ...]
     environment: dict[str, str]
-    told: dict[str, Any]
+    expected: dict[str, Any]
 
 
 ADMIN = str(Path(sys.executable).with_name("django-admin"))
-MOVING = ("--settings=moving", "--pythonpath=more")
-WAYS = (
-    Way("program", (sys.executable, "-uq", "manage.py", "blue"), {}, {"set_up": "blue"}),
-    Way("module", (sys.executable, "-q", "-m", "django"), NAMED, {}),
-    Way("script", (sys.executable, "-q", ADMIN), {"PYTHONPATH": "site"}, {}),
+CHDIR_OPTIONS = ("--settings=moving", "--pythonpath=more")
+CASES = (
+    Case("program", (sys.executable, "-uq", "manage.py", "blue"), {}, {"set_up": "blue"}),
+    Case("module", (sys.executable, "-q", "-m", "django"), SETTINGS_ENV, {}),
+    Case("script", (sys.executable, "-q", ADMIN), {"PYTHONPATH": "site"}, {}),
 )
 
 
-def test_worker_processes_are_set_up_by_the_program_that_was_started(
-    harness: WorkerHarness, project: Project
-) -> None:
-    for way in WAYS:
-        harness.add_queue(f"{harness.queue}-{way.queue}")
+def test_worker_processes_rerun_entry_point(harness: WorkerHarness, project: Project) -> None:
+    for case in CASES:
+        harness.add_queue(f"{harness.queue}-{case.queue}")
     project.write()
     workers = []
-    for way in WAYS:
-        queue, to = f"{harness.queue}-{way.queue}", project.folder / way.queue
-        harness.publish("tell", queue=queue, to=str(to))
-        options = MOVING if way.queue == "script" else ()
-        command = (*way.command, "run_group_workers", queue, *options)
-        workers.append(project.start_worker(*command, **way.environment))
+    for case in CASES:
+        queue, to = f"{harness.queue}-{case.queue}", project.folder / case.queue
+        harness.publish("describe", queue=queue, to=str(to))
+        options = CHDIR_OPTIONS if case.queue == "script" else ()
+        command = (*case.command, "run_group_workers", queue, *options)
+        workers.append(project.start_worker(*command, **case.environment))
 
-    for way, worker in zip(WAYS, workers, strict=True):
-        with row(way.queue):
+    for case, worker in zip(CASES, workers, strict=True):
+        with row(case.queue):
             output, _ = worker.communicate()
             assert worker.returncode == 0, output
-            assert "replaced" not in output
-            told = json.loads((project.folder / way.queue).read_text())
-            assert "run_group_workers" in told.pop("arguments")
+            assert "restarting" not in output
+            report = json.loads((project.folder / case.queue).read_text())
+            assert "run_group_workers" in report.pop("arguments")
             expected = {"quiet": 1, "set_up": "", "input": "", "leaks": False}
-            assert told == expected | way.told
+            assert report == expected | case.expected
 
 
-def test_a_program_that_cannot_run_twice_is_done_without(
+def test_falls_back_when_entry_point_cannot_run_twice(
     harness: WorkerHarness, project: Project
 ) -> None:
     project.write()
-    harness.publish("tell", to=str(project.folder / "told"))
+    harness.publish("describe", to=str(project.folder / "report"))
 
     worker = project.start_worker(
-        sys.executable, "alone.py", "run_group_workers", harness.queue, **NAMED
+        sys.executable, "alone.py", "run_group_workers", harness.queue, **SETTINGS_ENV
     )
     output, _ = worker.communicate()
 
     assert worker.returncode == 0
     assert "FileExistsError" in output
-    assert "a worker process did not start by" in output
-    assert (project.folder / "told").exists()
+    assert "failed to start via" in output
+    assert (project.folder / "report").exists()
 
 
-def test_only_a_command_line_that_names_the_command_is_run_again(
+def test_find_entry_point_parses_command_line(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(entry_point, "_starting_directory", lambda _: "/")
     script = __file__
-    for words, expected in (
+    for argv, expected in (
         ((script, "work", "--burst"), ([], "", script, ["work", "--burst"])),
         (
             ("-u", "-Wi", "-X", "dev", script, "work"),
@@ -180,13 +177,16 @@ def test_only_a_command_line_that_names_the_command_is_run_again(
         (("-uW", "error", "-m", "a.b", "work"), (["-u", "-Werror"], "m", "a.b", ["work"])),
         (("-iBm", "a", "work"), (["-B"], "m", "a", ["work"])),
         (("-ic1", "work"), None),
-        (("--check-hash-based-pycs", "x", "--", script, "work"), (HASHED, "", script, ["work"])),
+        (
+            ("--check-hash-based-pycs", "x", "--", script, "work"),
+            (HASH_OPTIONS, "", script, ["work"]),
+        ),
         ((script, "other"), None),
         (("missing.py", "work"), None),
         (("-", "work"), None),
         ((), None),
     ):
-        with row(words):
-            monkeypatch.setattr(sys, "orig_argv", ["python", *words])
-            found = find_entry_point("work")
-            assert (found and astuple(found)[:-1]) == expected
+        with row(argv):
+            monkeypatch.setattr(sys, "orig_argv", ["python", *argv])
+            result = find_entry_point("work")
+            assert (result and astuple(result)[:-1]) == expected

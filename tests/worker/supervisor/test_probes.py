@@ -1,4 +1,4 @@
-"""Do probes learn whether a worker is alive and ready, and Prometheus what it does?"""
+"""Tests for the liveness, readiness and metrics endpoints."""
 
 from __future__ import annotations
 
@@ -15,21 +15,19 @@ from tests.worker.traces import wait_until
 
 
 class HttpResponse(NamedTuple):
-    """What came back."""
-
     status: int
     text: str
 
 
-class Probed:
-    """A worker that answers on a port."""
+class HttpWorker:
+    """A worker started with --http."""
 
     def __init__(self, harness: WorkerHarness, *options: object) -> None:
         self.port = free_port()
         self.worker = harness.start_worker("--http", f"127.0.0.1:{self.port}", *options)
 
     def get(self, path: str) -> HttpResponse:
-        """Ask for a path; status 0 while nothing listens there."""
+        """Request a path. The status is 0 if the connection fails."""
         try:
             url = f"http://127.0.0.1:{self.port}{path}"
             with urllib.request.urlopen(url, timeout=30) as response:
@@ -40,57 +38,57 @@ class Probed:
             return HttpResponse(0, "")
 
     def wait_for(self, path: str, status: int, text: str = "") -> None:
-        """Return once a path answers so."""
+        """Wait until a path responds with the given status and text."""
 
-        def answers() -> bool:
-            answer = self.get(path)
-            return answer.status == status and text in answer.text
+        def matches() -> bool:
+            response = self.get(path)
+            return response.status == status and text in response.text
 
-        wait_until(answers, f"{status} {text!r} at {path}")
+        wait_until(matches, f"{status} {text!r} at {path}")
 
 
-def test_a_worker_is_alive_without_redis_but_ready_only_while_it_can_claim(
-    valkey_stage: WorkerHarness, valkey: Server
+def test_redis_outage_fails_readiness_but_not_liveness(
+    valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
-    probed = Probed(valkey_stage, "--processes", 2)
-    probed.wait_for("/readyz", 200)
+    worker = HttpWorker(valkey_harness, "--processes", 2)
+    worker.wait_for("/readyz", 200)
 
     valkey.stop()
-    probed.wait_for("/readyz", 503, f"no answer from the server of {valkey_stage.queue}")
-    assert probed.get("/healthz") == (200, "ok\n")
+    worker.wait_for("/readyz", 503, f"server for {valkey_harness.queue}")
+    assert worker.get("/healthz") == (200, "ok\n")
 
     valkey.start()
-    probed.wait_for("/readyz", 200)
+    worker.wait_for("/readyz", 200)
 
 
-def test_a_process_that_stands_still_makes_the_worker_dead(harness: WorkerHarness) -> None:
+def test_suspended_process_fails_liveness(harness: WorkerHarness) -> None:
     harness.config.constants |= {
-        "groupqueue.worker.supervisor.health.LONGEST_SILENCE_SECONDS": 1,
-        "groupqueue.worker.services.liveness.PULSE_SECONDS": 0.05,
+        "groupqueue.worker.supervisor.health.MAX_SILENCE_SECONDS": 1,
+        "groupqueue.worker.services.liveness.REPORT_SECONDS": 0.05,
     }
-    probed = Probed(harness)
-    probed.wait_for("/readyz", 200)
+    worker = HttpWorker(harness)
+    worker.wait_for("/readyz", 200)
     [pid] = harness.wait_for_processes()
 
     os.kill(pid, signal.SIGSTOP)
     try:
-        probed.wait_for("/healthz", 503, "process 1: silent for ")
-        assert probed.get("/readyz").status == 503
+        worker.wait_for("/healthz", 503, "process 1: unresponsive")
+        assert worker.get("/readyz").status == 503
     finally:
         os.kill(pid, signal.SIGCONT)
-    probed.wait_for("/healthz", 200)
+    worker.wait_for("/healthz", 200)
 
 
-def test_metrics_add_up_over_processes_that_come_and_go(harness: WorkerHarness) -> None:
+def test_metrics_survive_process_restarts(harness: WorkerHarness) -> None:
     harness.config.constants |= {
         "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1,
-        "groupqueue.worker.services.liveness.PULSE_SECONDS": 0.05,
+        "groupqueue.worker.services.liveness.REPORT_SECONDS": 0.05,
     }
-    probed = Probed(harness)
+    worker = HttpWorker(harness)
     labels = f'{{queue="{harness.queue}",topic="%s"}}'
     handled = f"groupqueue_worker_handled_messages_total{labels}"
     harness.publish_numbered("note", ["g1"], 3)
-    probed.wait_for("/metrics", 200, handled % "note" + " 3.0")
+    worker.wait_for("/metrics", 200, handled % "note" + " 3.0")
     [pid] = harness.wait_for_processes()
     harness.kill(pid)
     harness.wait_for_processes(2)
@@ -98,15 +96,15 @@ def test_metrics_add_up_over_processes_that_come_and_go(harness: WorkerHarness) 
     harness.publish("note", "g2")
     harness.publish("gate", "g3")
 
-    probed.wait_for("/metrics", 200, handled % "note" + " 4.0")
+    worker.wait_for("/metrics", 200, handled % "note" + " 4.0")
     longest = f"groupqueue_worker_longest_running_seconds{labels}"
-    probed.wait_for("/metrics", 200, longest % "gate")
-    assert "g3" not in probed.get("/metrics").text
+    worker.wait_for("/metrics", 200, longest % "gate")
+    assert "g3" not in worker.get("/metrics").text
 
 
-def test_a_port_that_is_taken_is_refused(harness: WorkerHarness) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+def test_port_in_use_is_an_error(harness: WorkerHarness) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
         worker = harness.start_worker("--http", f"127.0.0.1:{port}")
 
         assert worker.wait() == 1

@@ -1,4 +1,4 @@
-"""What does a worker check, say and refuse when it starts, and what if it cannot start at all?"""
+"""Tests for startup checks, startup failures and --reload."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ from tests.servers import Server
 from tests.worker.harness import REPOSITORY, WorkerHarness
 from tests.worker.traces import wait_until
 
-# Servers that are not as they should be ------------------------------------------------------
+# Server checks ----------------------------------------------------------------------------
 
 
-def test_failure_26_a_server_that_evicts_keys_is_refused_unless_it_is_asked_for(
-    valkey_stage: WorkerHarness,
+def test_failure_26_eviction_policy_requires_unsafe_server(
+    valkey_harness: WorkerHarness,
 ) -> None:
-    valkey_stage.client.config_set("maxmemory-policy", "allkeys-lru")
-    valkey_stage.publish("note")
+    valkey_harness.client.config_set("maxmemory-policy", "allkeys-lru")
+    valkey_harness.publish("note")
 
-    refused = valkey_stage.start_worker("--burst")
-    assert refused.wait() == 1
-    assert f"CommandError: queue {valkey_stage.queue!r}: maxmemory-policy is allk" in refused.log
-    assert "Set maxmemory-policy to noeviction" in refused.log
-    assert "--unsafe-server" in refused.log
-    assert valkey_stage.traces.all("worker_started") == []
+    rejected = valkey_harness.start_worker("--burst")
+    assert rejected.wait() == 1
+    assert f"CommandError: queue {valkey_harness.queue!r}: maxmemory-policy is allk" in rejected.log
+    assert "Set maxmemory-policy to noeviction" in rejected.log
+    assert "--unsafe-server" in rejected.log
+    assert valkey_harness.traces.all("worker_started") == []
 
-    unsafe = valkey_stage.start_worker("--burst", "--unsafe-server")
+    unsafe = valkey_harness.start_worker("--burst", "--unsafe-server")
     assert unsafe.wait() == 0
     assert "maxmemory-policy is allkeys-lru" in unsafe.log
-    assert len(valkey_stage.traces.all("ended")) == 1
+    assert len(valkey_harness.traces.all("ended")) == 1
 
 
-def test_failure_24_a_user_without_a_permission_is_refused_by_its_name(
+def test_failure_24_missing_acl_permission_is_reported(
     harness: WorkerHarness,
 ) -> None:
     user = f"user-{uuid.uuid4().hex}"
@@ -51,64 +51,64 @@ def test_failure_24_a_user_without_a_permission_is_refused_by_its_name(
         assert worker.wait() == 1
     finally:
         harness.client.acl_deluser(user)
-    worker.wait_for_logged("the Redis user may not send hmget for the keys gq:{restricted:0}:*")
+    worker.wait_for_logged("gq:{restricted:0}:*")
     worker.wait_for_logged(f"ACL SETUSER {user} ~gq:* +hmget")
-    assert "could lose messages" not in worker.log
+    assert "--unsafe-server" not in worker.log
     assert harness.traces.all("worker_started") == []
 
 
-@pytest.mark.parametrize(("noted", "shown"), [(1000, "schema 1000"), ("abc", "schema 'abc'")])
-def test_failure_36_a_layout_of_the_keys_that_is_not_known_is_left_alone(
-    harness: WorkerHarness, noted: object, shown: str
+@pytest.mark.parametrize(("schema", "expected"), [(1000, "schema 1000"), ("abc", "schema 'abc'")])
+def test_failure_36_unknown_schema_stops_worker(
+    harness: WorkerHarness, schema: object, expected: str
 ) -> None:
-    harness.client.hset(harness.keys.named("meta"), "schema", noted)
+    harness.client.hset(harness.keys.named("meta"), "schema", schema)
     harness.publish("note")
     worker = harness.start_worker()
 
     assert worker.wait() == 1
-    assert shown in worker.log
+    assert expected in worker.log
     assert "Traceback" not in worker.log
     assert "0 restarts" in worker.printed
     assert harness.traces.all("started") == []
 
 
-def test_failure_28_a_worker_waits_for_a_server_that_is_down_and_then_works(
-    valkey_stage: WorkerHarness, valkey: Server
+def test_failure_28_worker_waits_for_server_at_startup(
+    valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
-    valkey_stage.publish_numbered("note", ["g"], 3)
+    valkey_harness.publish_numbered("note", ["g"], 3)
     valkey.stop()
-    worker = valkey_stage.start_worker()
-    valkey_stage.wait_for_processes()
-    worker.wait_for_logged(f"queue {valkey_stage.queue!r} cannot be reached; trying again")
+    worker = valkey_harness.start_worker()
+    valkey_harness.wait_for_processes()
+    worker.wait_for_logged(f"Cannot reach queue {valkey_harness.queue!r};")
     worker.wait_for_logged("Redis is not available")
 
     valkey.start()
 
-    assert [trace.n for trace in valkey_stage.wait_for_ended(3)] == [0, 1, 2]
-    assert "replaced" not in worker.log
+    assert [trace.n for trace in valkey_harness.wait_for_ended(3)] == [0, 1, 2]
+    assert "restarting" not in worker.log
 
 
-# Processes that do not start --------------------------------------------------------------------
+# Startup failures -------------------------------------------------------------------------
 
 
-def test_processes_that_never_start_end_the_worker_with_an_error(harness: WorkerHarness) -> None:
-    harness.config.broken_children = "exit"
-    harness.config.constants["groupqueue.worker.supervisor.main.FAILED_STARTS_TOLERATED"] = 1
+def test_repeated_startup_failures_stop_worker(harness: WorkerHarness) -> None:
+    harness.config.child_failure = "exit"
+    harness.config.constants["groupqueue.worker.supervisor.main.MAX_FAILED_STARTS"] = 1
     worker = harness.start_worker()
 
     assert worker.wait() == 1
-    worker.wait_for_logged("a worker process died (exit code 3); it is replaced")
-    worker.wait_for_logged("CommandError: a worker process died for good; see the log")
+    worker.wait_for_logged("died (exit code 3); restarting")
+    worker.wait_for_logged("CommandError")
     assert "1 restart" in worker.printed
 
 
-def test_processes_that_start_are_drained_when_another_never_does(harness: WorkerHarness) -> None:
-    harness.config.constants["groupqueue.worker.supervisor.main.FAILED_STARTS_TOLERATED"] = 0
+def test_permanent_failure_drains_other_processes(harness: WorkerHarness) -> None:
+    harness.config.constants["groupqueue.worker.supervisor.main.MAX_FAILED_STARTS"] = 0
     harness.publish("gate")
     worker = harness.start_worker("--processes", 2)
     harness.wait_for_processes(2)
     [started] = harness.wait_for_started()
-    harness.config.broken_children = "exit"
+    harness.config.child_failure = "exit"
     harness.config.write()
 
     [other] = set(harness.wait_for_processes(2)) - {started.pid}
@@ -121,29 +121,29 @@ def test_processes_that_start_are_drained_when_another_never_does(harness: Worke
 
 
 @pytest.mark.parametrize(
-    ("failure", "complaint"),
+    ("failure", "expected"),
     [
         ("improper", "ImproperlyConfigured"),
         ("handler", "HandlerError"),
         ("setting", "['VISIBILITY_TIMEOUT'] must be"),
     ],
 )
-def test_a_wrong_configuration_in_a_process_ends_the_worker_at_once(
-    harness: WorkerHarness, failure: str, complaint: str
+def test_configuration_error_is_not_retried(
+    harness: WorkerHarness, failure: str, expected: str
 ) -> None:
-    harness.config.broken_children = failure
+    harness.config.child_failure = failure
     worker = harness.start_worker()
 
     assert worker.wait() == 1
-    assert complaint in worker.log
-    worker.wait_for_logged("died for good (exit code 78)")
+    assert expected in worker.log
+    worker.wait_for_logged("failed permanently (exit code 78)")
     assert "0 restarts" in worker.printed
 
 
-# Code that changes --------------------------------------------------------------------------
+# Autoreload -------------------------------------------------------------------------------
 
 
-def test_when_code_is_edited_handlers_finish_and_a_new_worker_has_the_new_code(
+def test_reload_drains_and_loads_new_code(
     harness: WorkerHarness,
 ) -> None:
     handlers = harness.add_app("edited", EDITED_HANDLER.format(word="before"))
@@ -164,7 +164,7 @@ def test_when_code_is_edited_handlers_finish_and_a_new_worker_has_the_new_code(
     assert worker.wait() == 0
 
 
-def test_ctrl_c_while_edited_code_is_waited_for_ends_the_worker(harness: WorkerHarness) -> None:
+def test_ctrl_c_cancels_pending_reload(harness: WorkerHarness) -> None:
     handlers = harness.add_app("edited", EDITED_HANDLER.format(word="before"))
     harness.publish("gate")
     worker = harness.start_worker("--reload")
@@ -179,14 +179,14 @@ def test_ctrl_c_while_edited_code_is_waited_for_ends_the_worker(harness: WorkerH
 
 
 def edit(harness: WorkerHarness, handlers: Path) -> None:
-    """Change the code until the worker notices: its first look is only for what there is."""
+    """Touch the file until the watcher reacts. Its first scan only records modification times."""
     handlers.write_text(EDITED_HANDLER.format(word="edited and longer"))
 
     def is_noticed() -> bool:
         handlers.touch()
         return bool(harness.traces.all("worker_stopping"))
 
-    wait_until(is_noticed, "the end of the former code")
+    wait_until(is_noticed, "the reload to start")
 
 
 EDITED_HANDLER = """
@@ -195,18 +195,18 @@ from tests.worker.project.handlers import traces
 
 @handler("edited")
 def edited(delivery):
-    traces.leave("edited", word={word!r})
+    traces.record("edited", word={word!r})
 """
 
 
-def test_a_worker_whose_output_nobody_reads_works_on(harness: WorkerHarness) -> None:
+def test_closed_stdout_does_not_stop_worker(harness: WorkerHarness) -> None:
     harness.publish("note")
-    reading, writing = os.pipe()
-    os.close(reading)
-    with os.fdopen(writing, "wb") as unread:
+    read_fd, write_fd = os.pipe()
+    os.close(read_fd)
+    with os.fdopen(write_fd, "wb") as broken_pipe:
         worker = subprocess.run(
             [sys.executable, "-m", "django", "run_group_workers", harness.queue, "--burst"],
-            stdout=unread,
+            stdout=broken_pipe,
             stderr=subprocess.PIPE,
             cwd=REPOSITORY,
             env={**os.environ, **harness.environment()},

@@ -7,9 +7,9 @@ from django.conf import settings
 from django.db import connection
 
 from groupqueue import Delivery, apublish, handler, publish
-from tests.worker.process_config import current_plan
+from tests.worker.process_config import load_config
 
-[QUEUE] = current_plan().queues
+[QUEUE] = load_config().queues
 
 
 def write(text: str) -> None:

@@ -14,10 +14,10 @@ from django.db.backends.signals import connection_created
 from django.dispatch import receiver
 
 from groupqueue import Delivery, Retry, handler, publish
-from tests.worker.project.handlers import PLAN, traces
+from tests.worker.project.handlers import CONFIG, traces
 
 thread = threading.local()
-[QUEUE] = PLAN.queues
+[QUEUE] = CONFIG.queues
 INSERT = "INSERT INTO notes VALUES (1)"
 READ_ONLY = {
     "postgresql": "SET default_transaction_read_only = on",
@@ -28,7 +28,7 @@ READ_ONLY = {
 @receiver(connection_created)
 def record_connection(**_: object) -> None:
     if getattr(thread, "has_handled", False):
-        traces.leave("reconnected")
+        traces.record("reconnected")
 
 
 def execute(sql: str) -> None:

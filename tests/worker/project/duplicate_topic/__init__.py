@@ -1,0 +1,1 @@
+"""An app that registers a duplicate handler for a topic."""

@@ -1,1 +1,0 @@
-"""An app with a handler for a topic that is taken."""
