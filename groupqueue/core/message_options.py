@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import datetime
 import hashlib
-from typing import Any, get_args
+from typing import get_args
 
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, DedupBy, EnvelopeOptions, Outgoing
+from groupqueue.core.validators import (
+    validate_choice,
+    validate_integer,
+    validate_number,
+    validate_utf8,
+)
 from groupqueue.exceptions import InvalidMessage
 
 MAX_DEDUP_KEY_BYTES = 512
@@ -39,7 +45,9 @@ def build_envelope_options(
         raise InvalidMessage("dedup_by requires a dedup_key")
     expires_in = message.expires_in
     options = EnvelopeOptions(
-        expires_ms=None if expires_in is None else _duration_ms("expires_in", expires_in, least=1),
+        expires_ms=None
+        if expires_in is None
+        else _duration_ms("expires_in", expires_in, minimum=0.001),
         due=due,
         hold=message.hold,
         width=_validate_width(message.width, message.group),
@@ -47,11 +55,14 @@ def build_envelope_options(
     if message.dedup_key is None:
         return options
     window = default_dedup_window if message.dedup_window is None else message.dedup_window
-    dedup_by = default_dedup_by if message.dedup_by is None else _checked_by(message.dedup_by)
+    dedup_by = default_dedup_by if message.dedup_by is None else message.dedup_by
+    validate_choice("dedup_by", dedup_by, DEDUP_BY, error=InvalidMessage)
     digest = _content_digest(message.group, content)
     return options._replace(
-        dedup_key=_checked_key(message.dedup_key),
-        dedup_ms=_duration_ms("dedup_window", window, least=1),
+        dedup_key=validate_utf8(
+            "dedup_key", message.dedup_key, MAX_DEDUP_KEY_BYTES, error=InvalidMessage
+        ),
+        dedup_ms=_duration_ms("dedup_window", window, minimum=0.001),
         digest=f"*{digest}" if dedup_by == "key" else digest,
     )
 
@@ -72,7 +83,7 @@ def _encode_due(
     if delay is not None and eta is not None:
         raise InvalidMessage("delay and eta are mutually exclusive")
     if delay is not None:
-        return f"+{_duration_ms('delay', delay, least=0)}"
+        return f"+{_duration_ms('delay', delay, minimum=0)}"
     if eta is None:
         return ""
     if not isinstance(eta, datetime.datetime):
@@ -86,44 +97,24 @@ def _encode_due(
         raise InvalidMessage(f"eta {eta!r} is out of range") from error
 
 
-def _duration_ms(name: str, value: Any, *, least: int) -> int:
+def _duration_ms(name: str, value: object, *, minimum: float) -> int:
     seconds = value.total_seconds() if isinstance(value, datetime.timedelta) else value
-    if type(seconds) not in (int, float) or not least <= seconds * 1000 <= MAX_DELAY_MS:
-        demand = "0" if least == 0 else "0.001"
-        raise InvalidMessage(
-            f"{name} must be from {demand} seconds to 100 years, or such a timedelta, not {value!r}"
-        )
+    expected = f"a number or timedelta from {minimum} seconds to 100 years"
+    seconds = validate_number(
+        name, seconds, minimum, MAX_DELAY_MS / 1000, expected=expected, error=InvalidMessage
+    )
     return round(seconds * 1000)
 
 
 def _validate_width(width: object, group: str | None) -> int | None:
     if width is None:
         return None
-    if type(width) is not int or not 1 <= width <= MAX_WIDTH:
-        raise InvalidMessage(f"width must be an integer from 1 to {MAX_WIDTH}, not {width!r}")
+    width = validate_integer("width", width, 1, MAX_WIDTH, error=InvalidMessage)
     if group is None:
         raise InvalidMessage(
             "width requires a group, because group=None puts each message in its own group"
         )
     return width
-
-
-def _checked_key(key: object) -> str:
-    if not isinstance(key, str):
-        raise InvalidMessage(f"dedup_key must be a str, not {key!r}")
-    try:
-        size = len(key.encode())
-    except UnicodeEncodeError as error:
-        raise InvalidMessage(f"dedup_key {key!r} cannot be written as UTF-8") from error
-    if not 0 < size <= MAX_DEDUP_KEY_BYTES:
-        raise InvalidMessage(f"a dedup_key has 1 to {MAX_DEDUP_KEY_BYTES} bytes, not {size}")
-    return key
-
-
-def _checked_by(dedup_by: object) -> object:
-    if dedup_by not in DEDUP_BY:
-        raise InvalidMessage(f"dedup_by must be 'content' or 'key', not {dedup_by!r}")
-    return dedup_by
 
 
 def _content_digest(group: str | None, body: bytes) -> str:

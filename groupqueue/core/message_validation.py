@@ -3,33 +3,26 @@
 from __future__ import annotations
 
 from groupqueue.core.messages import HIGHEST_TIER, LOWEST_TIER, MAX_GROUP_BYTES, MAX_TOPIC_LENGTH
+from groupqueue.core.text import truncate
+from groupqueue.core.validators import invalid_value, validate_utf8
 from groupqueue.exceptions import InvalidMessage
 
 
 def validate_group(group: object) -> str:
     """Return the group name. Raise InvalidMessage unless it is 1 to 512 bytes of UTF-8."""
-    if not isinstance(group, str):
-        raise InvalidMessage(f"group must be a str, not {group!r}")
-    try:
-        size = len(group) if group.isascii() else len(group.encode())
-    except UnicodeEncodeError as error:
-        raise InvalidMessage(f"group {group!r} cannot be written as UTF-8") from error
-    if not 0 < size <= MAX_GROUP_BYTES:
-        shown = group if size <= MAX_GROUP_BYTES else f"{group[:40]}…"
-        raise InvalidMessage(
-            f"group {shown!r} has {size} bytes; a group id has 1 to {MAX_GROUP_BYTES}"
-        )
-    return group
+    if type(group) is str and group.isascii() and 0 < len(group) <= MAX_GROUP_BYTES:
+        return group  # Fast path: this runs for every published message.
+    return validate_utf8("group", group, MAX_GROUP_BYTES, error=InvalidMessage)
 
 
 def validate_topic(topic: object) -> str:
     """Return the topic. Raise InvalidMessage unless it is a string of 1 to 200 characters."""
     if not isinstance(topic, str):
-        raise InvalidMessage(f"topic must be a str, not {topic!r}")
+        raise invalid_value("topic", "a string", topic, InvalidMessage)
     if not 0 < len(topic) <= MAX_TOPIC_LENGTH:
-        shown = topic if len(topic) <= MAX_TOPIC_LENGTH else f"{topic[:40]}…"
         raise InvalidMessage(
-            f"topic {shown!r} has {len(topic)} characters; a topic has 1 to {MAX_TOPIC_LENGTH}"
+            f"topic must be 1 to {MAX_TOPIC_LENGTH} characters long, got {len(topic)}:"
+            f" {truncate(topic, 40)!r}"
         )
     return topic
 

@@ -1,19 +1,22 @@
-"""Which values may a setting or a handler's option have?
+"""Validate arguments, message options and settings.
 
-A check takes the value's path, such as GROUPQUEUE['default']['ARRIVAL'], and the
-value. It returns the value to use, or raises ConfigurationError naming both.
+Every validator takes a name and a value, and returns the value to use. The `validate_*` functions
+raise the exception class passed as `error`. The others are for settings and handler options: their
+name is a path such as GROUPQUEUE['default']['ARRIVAL'], and they raise ConfigurationError.
 """
 
 from __future__ import annotations
 
 import datetime
 import difflib
+import math
 import re
 import reprlib
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Any, TypeGuard
 
-from groupqueue.exceptions import ConfigurationError
+from groupqueue.exceptions import ConfigurationError, InvalidArgument
 
 Validator = Callable[[str, object], Any]
 
@@ -21,26 +24,88 @@ MAX_SECONDS = 7 * 24 * 3600
 """One week. A longer lease or retry delay is probably a typo."""
 
 
+def validate_integer(
+    name: str,
+    value: object,
+    low: int,
+    high: float = math.inf,
+    *,
+    expected: str = "",
+    error: type[Exception] = InvalidArgument,
+) -> int:
+    """Accept an integer from `low` to `high`. `expected` overrides the description in the error."""
+    if type(value) is int and low <= value <= high:
+        return value
+    raise invalid_value(name, expected or f"an integer {_format_range(low, high)}", value, error)
+
+
+def validate_number(
+    name: str,
+    value: object,
+    low: float,
+    high: float,
+    *,
+    expected: str = "",
+    error: type[Exception] = InvalidArgument,
+) -> float:
+    """Accept an integer or float from `low` to `high`, and return it as a float."""
+    if _is_number(value) and low <= value <= high:  # NaN fails both comparisons.
+        return float(value)
+    raise invalid_value(name, expected or f"a number {_format_range(low, high)}", value, error)
+
+
+def validate_choice(
+    name: str, value: object, choices: Collection[str], *, error: type[Exception] = InvalidArgument
+) -> str:
+    """Accept one of a fixed set of strings."""
+    if isinstance(value, str) and value in choices:
+        return value
+    raise invalid_value(name, " or ".join(map(repr, choices)), value, error)
+
+
+def validate_string(name: str, value: object, *, error: type[Exception] = InvalidArgument) -> str:
+    """Accept any string."""
+    if isinstance(value, str):
+        return value
+    raise invalid_value(name, "a string", value, error)
+
+
+def validate_utf8(
+    name: str, value: object, max_bytes: int, *, error: type[Exception] = InvalidArgument
+) -> str:
+    """Accept a non-empty string that encodes to at most `max_bytes` of UTF-8."""
+    text = validate_string(name, value, error=error)
+    try:
+        size = len(text.encode())
+    except UnicodeEncodeError as cause:
+        raise invalid_value(name, "encodable as UTF-8", text, error) from cause
+    if not 0 < size <= max_bytes:
+        raise error(
+            f"{name} must be 1 to {max_bytes} bytes long, got {size} bytes: {_short_repr.repr(text)}"
+        )
+    return text
+
+
+def invalid_value(
+    name: str, expected: str, value: object, error: type[Exception] = ConfigurationError
+) -> Exception:
+    """Return an exception that states the rule and the offending value, shortened if necessary."""
+    return error(f"{name} must be {expected}, got {_short_repr.repr(value)}")
+
+
+# Settings and handler options ---------------------------------------------------------------
+
+
 def number(expected: str, *, low: float, high: float) -> Validator:
     """Return a validator for a number in a range."""
-
-    def validate(path: str, value: object) -> float:
-        if _is_number(value) and low <= value <= high:  # NaN fails both
-            return float(value)
-        raise invalid_value(path, expected, value)
-
-    return validate
+    return partial(validate_number, low=low, high=high, expected=expected, error=ConfigurationError)
 
 
-def integer(expected: str, *, low: int, high: float = float("inf")) -> Validator:
+def integer(expected: str, *, low: int, high: float = math.inf) -> Validator:
     """Return a validator for an integer in a range."""
-
-    def validate(path: str, value: object) -> int:
-        if type(value) is int and low <= value <= high:
-            return value
-        raise invalid_value(path, expected, value)
-
-    return validate
+    return partial(
+        validate_integer, low=low, high=high, expected=expected, error=ConfigurationError
+    )
 
 
 def boolean(path: str, value: object) -> bool:
@@ -66,9 +131,8 @@ def _positive_seconds(path: str, value: object, maximum: int) -> float:
     if not _is_number(value) or not value > 0:
         raise invalid_value(path, "a positive number of seconds", value)
     # The server counts in whole milliseconds.
-    if not 0.001 <= value <= maximum:
-        raise invalid_value(path, f"from 0.001 to {maximum} seconds", value)
-    return float(value)
+    expected = f"from 0.001 to {maximum} seconds"
+    return validate_number(path, value, 0.001, maximum, expected=expected, error=ConfigurationError)
 
 
 def parse_duration(text: str) -> float | None:
@@ -94,14 +158,7 @@ def optional(validate: Validator) -> Validator:
 
 def one_of(choices: Collection[str]) -> Validator:
     """Return a validator for a fixed set of strings."""
-    expected = " or ".join(repr(choice) for choice in choices)
-
-    def validate(path: str, value: object) -> str:
-        if isinstance(value, str) and value in choices:
-            return value
-        raise invalid_value(path, expected, value)
-
-    return validate
+    return partial(validate_choice, choices=choices, error=ConfigurationError)
 
 
 def backoff(path: str, value: object) -> dict[str, float]:
@@ -130,14 +187,12 @@ def reject_unknown_keys(path: str, keys: Iterable[object], known: Collection[str
             raise ConfigurationError(f"{path}[{key!r}] is unknown{_suggest_key(key, known)}")
 
 
-def invalid_value(path: str, expected: str, value: object) -> ConfigurationError:
-    """Return the error for a wrong value; `demand` says what it must be."""
-    return ConfigurationError(f"{path} must be {expected}, not {_short_repr.repr(value)}")
-
-
 def _is_number(value: object) -> TypeGuard[int | float]:
-    # isinstance would accept True as an int.
-    return type(value) in (int, float)
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+def _format_range(low: float, high: float) -> str:
+    return f"of at least {low}" if high == math.inf else f"from {low} to {high}"
 
 
 def _suggest_key(key: object, known: Collection[str]) -> str:

@@ -77,7 +77,7 @@ def test_batch_size_limits():
             calls.turn("p", "w", [Settlement.ack(LEASE)] * settled, want, visibility_ms=1)
 
     for batch in [0, -1, MAX_BATCH + 1]:
-        with row(batch), pytest.raises(InvalidArgument, match="batch .*1 to 1000"):
+        with row(batch), pytest.raises(InvalidArgument, match=r"batch .*1 to 1000"):
             calls.turn("p", "w", [], 1, visibility_ms=1, batch=batch)
 
     for maximum, build in [

@@ -150,7 +150,7 @@ def test_dedup_by_overrides_queue_default():
 TOO_LONG = MAX_DELAY_MS / 1000 + 1
 INVALID_OPTIONS = [
     ({"delay": -1}, "^delay .*0 seconds to 100 years.*-1"),
-    ({"delay": -MINUTE}, "^delay .*timedelta.days=-1"),
+    ({"delay": -MINUTE}, "^delay .*-60"),
     ({"delay": "5"}, "^delay .*'5'"),
     ({"delay": True}, "^delay .*True"),
     ({"delay": float("nan")}, "^delay .*nan"),

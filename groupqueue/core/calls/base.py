@@ -7,7 +7,9 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
 
-from groupqueue.exceptions import GroupQueueError, InvalidArgument
+from groupqueue.core import validators
+from groupqueue.core.validators import validate_integer, validate_number
+from groupqueue.exceptions import GroupQueueError
 
 T = TypeVar("T")
 Argument = str | bytes | int
@@ -92,50 +94,38 @@ async def arun_flow(
         return cast(T, stop.value)
 
 
-def validate_batch_size(items: Sequence[object], most: int, what: str) -> None:
-    """Raise InvalidArgument for an empty list, and for more items than one call takes."""
-    if not 0 < len(items) <= most:
-        raise InvalidArgument(f"{len(items)} {what}: one call takes 1 to {most}")
+def validate_batch_size(items: Sequence[object], maximum: int, noun: str) -> None:
+    """Raise InvalidArgument if a batch is empty or too large for one call."""
+    validate_integer(f"the number of {noun} per call", len(items), 1, maximum)
 
 
-def validate_limit(limit: object, most: int = MAX_LISTED_PER_CALL) -> int:
-    """Return the limit of a list; raise InvalidArgument unless it is from 1 to `most`."""
-    if type(limit) is not int or not 0 < limit <= most:
-        raise InvalidArgument(f"limit={limit!r}: it is an integer from 1 to {most}")
-    return limit
+def validate_limit(limit: object, maximum: int = MAX_LISTED_PER_CALL) -> int:
+    """Validate a page size."""
+    return validate_integer("limit", limit, 1, maximum)
 
 
 def validate_start(start: object) -> int:
-    """Return the number of the first item to list; 0 is the first of all."""
-    if type(start) is not int or not 0 <= start <= 10**9:
-        raise InvalidArgument(f"start={start!r}: it is an integer from 0 up")
-    return start
+    """Validate a zero-based page offset."""
+    return validate_integer("start", start, 0, 10**9)
 
 
 def validate_per_second(per_second: float | None) -> float | None:
-    """Return how many a second there may be, None for any number; else raise InvalidArgument."""
-    is_number = type(per_second) in (int, float)
-    if per_second is not None and not (is_number and 0.001 <= per_second <= 10**6):
-        raise InvalidArgument(f"per_second must be a number from 0.001 up, not {per_second!r}")
-    return per_second
+    """Validate the rate limit of a bulk operation. None means no limit."""
+    return None if per_second is None else validate_number("per_second", per_second, 0.001, 10**6)
 
 
 def to_milliseconds(seconds: float, name: str, *, positive: bool = False) -> int:
-    """Return seconds as whole ms; raise InvalidArgument for anything but a length of time."""
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        raise InvalidArgument(f"{name} must be a number of seconds, not {seconds!r}")
-    if not 0 <= seconds <= MAX_DURATION_SECONDS or (positive and seconds < 0.001):
-        least = "0.001" if positive else "0"
-        raise InvalidArgument(
-            f"{name} must be {least} to {MAX_DURATION_SECONDS:,} seconds, not {seconds!r}"
-        )
-    return round(seconds * 1000)
+    """Validate a duration in seconds and convert it to whole milliseconds."""
+    low = 0.001 if positive else 0
+    expected = f"a number of seconds from {low} to {MAX_DURATION_SECONDS:,}"
+    return round(
+        validate_number(name, seconds, low, MAX_DURATION_SECONDS, expected=expected) * 1000
+    )
 
 
 def validate_string(text: object, name: str) -> None:
-    """Raise InvalidArgument for anything but text."""
-    if not isinstance(text, str):
-        raise InvalidArgument(f"{name} must be a text, not {text!r}")
+    """Raise InvalidArgument if the value is not a string."""
+    validators.validate_string(name, text)
 
 
 def truncate_for_storage(text: str) -> str:

@@ -26,6 +26,7 @@ from groupqueue.core.messages import (
     split_slot,
 )
 from groupqueue.core.rates import MAX_DIGITS, NO_RATES, Rates
+from groupqueue.core.validators import validate_integer
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
 LeaseRow = list[Any]
@@ -348,10 +349,8 @@ def depart(prefix: str, worker_id: str) -> ScriptCall[None]:
 
 
 def validate_min_priority(min_priority: object) -> int:
-    """Return min_priority as a tier; raise InvalidArgument unless it is an int from 0 to 4."""
-    if type(min_priority) is not int or not 0 <= min_priority <= HIGHEST_TIER:
-        raise InvalidArgument(f"min_priority must be an integer from 0 to 4, not {min_priority!r}")
-    return min_priority
+    """Validate `min_priority` and return it as a tier."""
+    return validate_integer("min_priority", min_priority, 0, HIGHEST_TIER)
 
 
 def _lease_key(lease: Lease) -> str | bytes:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, get_args
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_existing_groups
 from groupqueue.core.router import Shards
+from groupqueue.core.validators import validate_choice
 from groupqueue.exceptions import InvalidArgument
 
 Order = Literal["messages", "waiting", "held"]
@@ -92,8 +93,7 @@ def _rank_shard(prefix: str, order: Order, limit: int, shards: int) -> Flow[_Sha
 
 
 def _parse_offset(order: object, cursor: str) -> int:
-    if order not in ("messages", "waiting", "held"):
-        raise InvalidArgument(f"order must be 'messages', 'waiting' or 'held', got {order!r}")
+    validate_choice("order", order, get_args(Order))
     if cursor and not (cursor.isascii() and cursor.isdecimal() and int(cursor) < MAX_RANKED):
         raise InvalidArgument(f"cursor must come from a previous page, got {cursor!r}")
     return int(cursor or 0)

@@ -15,7 +15,7 @@ from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.router import Shards
-from groupqueue.exceptions import InvalidArgument
+from groupqueue.core.validators import validate_integer
 
 RETENTION_MINUTES = 48 * 60
 MINUTE_SECONDS = 60
@@ -88,10 +88,7 @@ class _TrendPage(NamedTuple):
 
 def read_trend(shards: Shards, minutes: int, skipped: SkippedShards | None = None) -> Flow[Trend]:
     """Read recent activity, using one call per shard for every two hours of data."""
-    if type(minutes) is not int or not 0 < minutes <= RETENTION_MINUTES:
-        raise InvalidArgument(
-            f"minutes={minutes!r}: it is an integer from 1 to {RETENTION_MINUTES}"
-        )
+    validate_integer("minutes", minutes, 1, RETENTION_MINUTES)
     last = 0  # Clocks may differ, so the first shard determines the current minute.
 
     def read(prefix: str) -> Flow[_TrendPage]:

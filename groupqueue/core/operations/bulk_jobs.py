@@ -15,6 +15,7 @@ from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.validators import validate_choice
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 
 JobKind = Literal["resume", "redrive", "drop"]
@@ -47,8 +48,7 @@ class BulkJob:
     why: str = ""
 
     def __post_init__(self) -> None:
-        if self.kind not in get_args(JobKind):
-            raise InvalidArgument(f"kind={self.kind!r}: it is {', '.join(get_args(JobKind))}")
+        validate_choice("kind", self.kind, get_args(JobKind))
         if type(self.wanted) is not _get_filter_class(self.kind):
             raise InvalidArgument(
                 f"a {self.kind} job requires a {_get_filter_class(self.kind).__name__}, got"

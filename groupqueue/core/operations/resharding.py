@@ -26,6 +26,7 @@ from groupqueue.core.calls import Argument, Flow, ScriptCall
 from groupqueue.core.operations.bulk_jobs import read_jobs
 from groupqueue.core.router import Shards
 from groupqueue.core.topology import MAX_SHARDS, Layout
+from groupqueue.core.validators import validate_integer
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerUnavailable
 
 T = TypeVar("T")
@@ -55,8 +56,7 @@ class Resharding:
         has_replicas: Callable[[str], bool] = lambda _: False,
     ) -> None:
         """`report` receives progress messages; `has_replicas` is called with each shard prefix."""
-        if type(to) is not int or not 1 <= to <= MAX_SHARDS:
-            raise InvalidArgument(f"a queue has 1 to {MAX_SHARDS} shards, not {to!r}")
+        validate_integer("the number of shards", to, 1, MAX_SHARDS)
         # Resharding must work regardless of this process's SHARDS setting.
         self._shards = copy.copy(shards)
         self._shards.setting = self._target = to
@@ -157,7 +157,7 @@ class Resharding:
         if descriptions:
             raise InvalidArgument(
                 f"retired shards still hold data: {', '.join(descriptions)}. These are usually"
-                " stale copies from a failover during an earlier change. Add `--leftovers discard` to"
+                " stale copies from a failover while resharding. Add `--leftovers discard` to"
                 " delete them, or `--leftovers keep` to deliver them"
             )
 
