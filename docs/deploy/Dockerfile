@@ -1,4 +1,4 @@
-# An image of a Django project. It runs the workers; with another command it runs the site.
+# Runs a Django project's workers. Override the command to run the web server.
 #
 #   docker build --tag mysite .
 #   docker run --stop-timeout 45 --env REDIS_URL=redis://redis:6379/0 mysite
@@ -7,8 +7,8 @@ FROM python:3.13-slim
 ENV PYTHONUNBUFFERED=1
 WORKDIR /srv/mysite
 
-# groupqueue is not on PyPI yet. `make build` in its clone writes a wheel to dist/: copy that into
-# wheels/, and name it in requirements.txt: ./wheels/groupqueue-0.1.0-py3-none-any.whl[speed]
+# groupqueue isn't on PyPI yet. Run `make build` in its clone, copy the wheel from dist/ to
+# wheels/, and add it to requirements.txt: ./wheels/groupqueue-0.1.0-py3-none-any.whl[speed]
 COPY wheels/ wheels/
 COPY requirements.txt .
 RUN pip install --no-cache-dir --requirement requirements.txt
@@ -16,5 +16,5 @@ RUN pip install --no-cache-dir --requirement requirements.txt
 COPY . .
 USER 10001:10001
 
-# A list, not a line: a line would run in a shell, which keeps SIGTERM from the worker.
+# Use the exec form: a shell wouldn't forward SIGTERM to the worker.
 CMD ["python", "manage.py", "run_group_workers", "--processes", "2", "--shutdown-timeout", "30"]

@@ -1,4 +1,4 @@
-# Alarms for Prometheus. Change the numbers to what your messages can bear.
+# Prometheus alert rules. Adjust the thresholds to your workload.
 groups:
   - name: groupqueue
     rules:
@@ -7,7 +7,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Queue {{ $labels.queue }} cannot be read, or only in part
+          summary: Queue {{ $labels.queue }} is fully or partly unavailable
           description: Redis or one of its nodes is unavailable. groupqueue_shard_up shows which shards are affected.
 
       - alert: GroupQueueWithoutWorkers
@@ -15,29 +15,29 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: No worker serves queue {{ $labels.queue }}
+          summary: Queue {{ $labels.queue }} has no workers
 
       - alert: GroupQueueLate
         expr: max by(queue) (groupqueue_tier_longest_wait_seconds) > 300
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A group of queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}
+          summary: A group in queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}
 
       - alert: GroupQueueGrowing
         expr: groupqueue_drained_in_seconds > 3600 and on(queue) sum by(queue) (groupqueue_tier_messages) > 1000
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Queue {{ $labels.queue }} grows, or takes more than an hour to drain
+          summary: Queue {{ $labels.queue }} is growing or will take more than an hour to drain
 
       - alert: GroupsHalted
         expr: groupqueue_halted_groups > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} groups of queue {{ $labels.queue }} wait for an operator"
-          description: Their next message was given up. The page Errors of the admin has the reasons.
+          summary: "{{ $value }} groups in queue {{ $labels.queue }} are halted"
+          description: Their first message is exhausted. See the Errors page in the admin.
 
       - alert: MessagesDeadLettered
         expr: increase(groupqueue_dead_total[15m]) > 0 or sum without(shard) (increase(groupqueue_shard_dead_total[15m])) > 0
@@ -50,27 +50,27 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: No worker has a handler for what {{ $value }} groups of queue {{ $labels.queue }} wait for
+          summary: Queue {{ $labels.queue }} has {{ $value }} groups whose topic has no handler
 
       - alert: HandlerFailing
         expr: groupqueue_topic_failed_per_minute > groupqueue_topic_handled_per_minute
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Most attempts at {{ $labels.topic }} in queue {{ $labels.queue }} fail
+          summary: Most attempts to handle {{ $labels.topic }} in queue {{ $labels.queue }} are failing
 
       - alert: HandlerStuck
         expr: groupqueue_worker_longest_running_seconds > 900
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has been at one message of {{ $labels.topic }} for {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.instance }} has been handling one {{ $labels.topic }} message for {{ $value | humanizeDuration }}"
 
       - alert: WorkerNotReady
         expr: groupqueue_worker_ready == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Worker {{ $labels.instance }} does not claim messages
+          summary: Worker {{ $labels.instance }} is not claiming messages
 
       - alert: OutboxDelayed
         expr: groupqueue_outbox_oldest_age_seconds > 120

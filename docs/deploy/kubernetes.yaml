@@ -14,7 +14,7 @@ spec:
       labels:
         app: group-workers
     spec:
-      # Longer than --shutdown-timeout and the 10 seconds that the worker may need after it.
+      # Must exceed --shutdown-timeout plus 10 seconds for cleanup.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
       securityContext:
@@ -33,15 +33,15 @@ spec:
           ports:
             - name: http
               containerPort: 8080
-          # Django may take a minute to start.
+          # Allow up to a minute for Django to start.
           startupProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2
             failureThreshold: 30
-          # Alive while its threads move: without Redis the worker waits, and is not started anew.
+          # Fails if the worker stalls, but not during a Redis outage.
           livenessProbe:
             httpGet: {path: /healthz, port: http}
-          # Ready while it claims messages: a rollout goes on only then.
+          # A rollout continues only once the new worker can claim messages.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
           env:

@@ -1,4 +1,4 @@
-# What Prometheus asks, and when it raises an alarm. Put alerts.yaml beside this file.
+# Example Prometheus configuration. Put alerts.yaml in the same directory.
 #
 #   promtool check config prometheus.yaml
 global:
@@ -9,7 +9,7 @@ rule_files:
   - alerts.yaml
 
 scrape_configs:
-  # The queues, from one instance of the site. The token is GROUPQUEUE_MONITORING_TOKEN.
+  # Queue metrics, from one web instance. The token is GROUPQUEUE_MONITORING_TOKEN.
   - job_name: groupqueue
     scheme: https
     metrics_path: /queues/metrics
@@ -18,7 +18,7 @@ scrape_configs:
     static_configs:
       - targets: [mysite.example.com]
 
-  # Each worker, started with --http 8080. In Kubernetes, kubernetes_sd_configs finds them.
+  # Worker metrics (requires --http 8080). On Kubernetes, use kubernetes_sd_configs.
   - job_name: groupqueue-workers
     static_configs:
       - targets: [worker-1.example.com:8080]

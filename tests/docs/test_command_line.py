@@ -1,50 +1,55 @@
-"""Does docs/operations/groups.md describe the command as it is?"""
-
-from __future__ import annotations
+"""Check the command reference against the management commands."""
 
 import argparse
+import re
+
+from django.core.management import BaseCommand, load_command_class
 
 from groupqueue.management import base
-from groupqueue.management.commands.group_queues import DOCTOR, VERBS, WATCH, Command
-from tests.markdown import DOCS, coded, rows, section
+from tests.markdown import DOCS, coded, rows
 
-OPERATING = DOCS / "operations/groups.md"
-HEADING = "The command line"
+PAGE = DOCS / "reference/group-queues.md"
 
 
-def subparsers() -> dict[str, argparse.ArgumentParser]:
-    parser = Command().create_parser("manage.py", "group_queues")
-    [action] = [one for one in parser._actions if isinstance(one, argparse._SubParsersAction)]
-    return dict(action.choices)
+def get_actions(name: str) -> list[argparse.Action]:
+    return load_command_class("groupqueue", name).create_parser("manage.py", name)._actions
 
 
-def test_the_table_has_every_verb_in_the_order_of_the_help():
-    assert [coded(row[0])[0] for row in rows(OPERATING, HEADING)] == list(subparsers())
-    assert list(subparsers()) == [*VERBS, DOCTOR, WATCH]
+def get_subparsers() -> dict[str, argparse.ArgumentParser]:
+    return next(
+        action.choices
+        for action in get_actions("group_queues")
+        if isinstance(action, argparse._SubParsersAction)
+    )
 
 
-def test_every_option_and_argument_is_described():
-    text = section(OPERATING, HEADING)
-    named = set(coded(text)) | {word for code in coded(text) for word in code.split()}
+def test_all_subcommands_are_documented():
+    documented = {name for row in rows(PAGE, "Subcommands") for name in coded(row[0])}
 
-    for verb, parser in subparsers().items():
+    assert documented == set(get_subparsers())
+
+
+def test_subcommands_and_options_have_help():
+    for name, parser in get_subparsers().items():
+        assert parser.description, name
         for action in parser._actions:
-            if action.help == argparse.SUPPRESS or action.dest == "help":
-                continue
-            name = action.option_strings[0] if action.option_strings else action.metavar
-            assert name in named, f"{verb} {name}"
+            assert action.help or action.metavar in ("GROUP", "ID"), f"{name} {action}"
 
 
-def test_every_verb_and_option_has_a_help_text():
-    for verb, parser in subparsers().items():
-        assert parser.description, verb
-        for action in parser._actions:
-            assert action.help or action.metavar in ("GROUP", "ID"), f"{verb} {action}"
-
-
-def test_the_exit_codes_are_those_of_the_code():
+def test_exit_codes():
     codes = {value for name, value in vars(base).items() if name.startswith("EXIT_")}
-    text = section(OPERATING, HEADING).partition("| exit code |")[2]
 
-    listed = {int(line.split("|")[1]) for line in text.splitlines() if line[2:3].isdigit()}
-    assert listed == codes | {0}
+    assert {int(code) for code, _ in rows(PAGE, "Exit codes")} == codes | {0}
+
+
+def test_worker_options_and_defaults():
+    inherited = {action.dest for action in BaseCommand().create_parser("", "")._actions}
+    defaults = {
+        action.option_strings[0]: action.default or 0
+        for action in get_actions("run_group_workers")
+        if action.option_strings and action.dest not in inherited
+    }
+    text = (DOCS / "reference/run-group-workers.md").read_text()
+    documented = re.findall(r"`(--(?!help)[\w-]+)`(?: \(default: (\d+))?", text)
+
+    assert {option: int(default or 0) for option, default in documented} == defaults

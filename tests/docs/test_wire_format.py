@@ -1,4 +1,4 @@
-"""Can a program without groupqueue publish as docs/how-to/other-languages.md says, here by redis-cli?"""
+"""Publish with the exported script, as a program in another language would."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.servers import Server
 from tests.table_rows import row
 
 
-@pytest.mark.skipif(shutil.which("redis-cli") is None, reason="there is no redis-cli here")
-def test_a_shell_publishes_with_redis_cli_alone(
+@pytest.mark.skipif(shutil.which("redis-cli") is None, reason="requires redis-cli")
+def test_publish_with_redis_cli(
     default_server: Server, default_client: redis.Redis, tmp_path: Path
 ) -> None:
     [block] = blocks((DOCS / "how-to/other-languages.md").read_text(), "sh")
@@ -32,7 +32,7 @@ def test_a_shell_publishes_with_redis_cli_alone(
     }
 
     for number in (1, 2):
-        ran = subprocess.run(
+        result = subprocess.run(
             ["sh", "-euc", block.text],
             cwd=tmp_path,
             env=environment,
@@ -40,7 +40,7 @@ def test_a_shell_publishes_with_redis_cli_alone(
             text=True,
             check=True,
         )
-        assert ran.stdout.split() == ["ok", "1" if number == 1 else "0"]
+        assert result.stdout.split() == ["ok", "1" if number == 1 else "0"]
 
     first, second = get_queue().peek("order-17").messages
     assert first.topic == second.topic == "orders.paid"
@@ -49,10 +49,10 @@ def test_a_shell_publishes_with_redis_cli_alone(
     assert get_queue().audit().faults == ()
 
 
-def test_a_wrong_call_is_an_error_and_stores_nothing(default_client: redis.Redis) -> None:
+def test_invalid_arguments_store_nothing(default_client: redis.Redis) -> None:
     body = '["t",1]'
-    right = ["me", "1", "fair", "04", "g", "a" * 32, body, "", "b" * 32, body, "h", "c" * 32, body]
-    wrong = {
+    valid = ["me", "1", "fair", "04", "g", "a" * 32, body, "", "b" * 32, body, "h", "c" * 32, body]
+    invalid = {
         0: [""],
         1: ["", "one", "1.5", "9" * 19],
         2: ["back"],
@@ -60,10 +60,14 @@ def test_a_wrong_call_is_an_error_and_stores_nothing(default_client: redis.Redis
         4: ["", "h", "g" * 513],
         8: ["019b5a3c-0000-7000-8000-000000000000", "z" * 32, "a" * 32],
     }
-    changed = [[*right[:at], each, *right[at + 1 :]] for at in wrong for each in wrong[at]]
-    for arguments in [[], right[:4], right[:-1], *changed]:
+    invalid_calls = [
+        [*valid[:index], value, *valid[index + 1 :]]
+        for index in invalid
+        for value in invalid[index]
+    ]
+    for arguments in [[], valid[:4], valid[:-1], *invalid_calls]:
         with row(str(arguments)), pytest.raises(redis.ResponseError, match=r"^ARGUMENTS "):
             default_client.eval(exported(), 1, "gq:{default:0}", *arguments)
 
     assert default_client.keys("*") == []
-    assert default_client.eval(exported(), 1, "gq:{default:0}", *right) == [b"ok", 2]
+    assert default_client.eval(exported(), 1, "gq:{default:0}", *valid) == [b"ok", 2]

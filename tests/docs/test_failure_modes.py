@@ -1,4 +1,4 @@
-"""Has each failure that the page on reliability lists a test that carries its number?"""
+"""Check that every documented failure mode has a numbered test."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.markdown import DOCS, ROOT, rows
 PAGE = DOCS / "reference/failure-modes.md"
 
 
-def names_of_tests() -> list[tuple[str, str]]:
+def find_tests() -> list[tuple[str, str]]:
     """Return the file and the name of every test, without importing it."""
     return [
         (str(path.relative_to(ROOT)), name)
@@ -19,19 +19,19 @@ def names_of_tests() -> list[tuple[str, str]]:
     ]
 
 
-def test_each_failure_has_a_test_with_its_number_and_no_test_has_another():
+def test_every_failure_mode_is_tested():
     listed = [int(number) for number, *_ in rows(PAGE, "Failures")]
     numbers = {
         name: re.match(r"test_failure_(\d\d)_", name)
-        for _, name in names_of_tests()
-        if name.startswith("test_failure")
+        for _, name in find_tests()
+        if re.match(r"test_failure_\d", name)
     }
 
     assert listed == list(range(1, len(listed) + 1))
-    assert all(numbers.values()), "a test's name has no number of two digits"
+    assert all(numbers.values()), "failure tests must be named test_failure_NN_*"
     assert {int(number[1]) for number in numbers.values() if number} == set(listed)
 
 
-def test_no_name_is_used_twice_in_a_file():
-    # The later test would hide the earlier one, which then never runs.
-    assert [test for test, times in Counter(names_of_tests()).items() if times > 1] == []
+def test_names_are_unique_per_module():
+    # A duplicate name would silently shadow the earlier test.
+    assert [test for test, count in Counter(find_tests()).items() if count > 1] == []

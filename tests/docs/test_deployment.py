@@ -1,4 +1,4 @@
-"""Do the files that people copy start a worker as it is now, and leave it time to stop?"""
+"""Validate the example deployment files and settings."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from groupqueue import conf
 from groupqueue.management.commands.run_group_workers import Command
 from groupqueue.worker.supervisor.main import EXIT_GRACE_SECONDS
 from tests.markdown import DOCS, blocks
+from tests.servers import Server
 
 if TYPE_CHECKING:
     from pytest_django import Settings
@@ -47,48 +48,48 @@ def kubernetes() -> tuple[list[str], float]:
 
 
 @pytest.mark.parametrize("read", [docker, systemd, kubernetes])
-def test_the_worker_is_started_without_a_shell_and_has_time_to_stop(
+def test_worker_command_and_grace_period(
     read: Callable[[], tuple[list[str], float]],
 ) -> None:
-    (python, *program), patience = read()
+    (python, *program), grace_seconds = read()
     options = Command().create_parser("manage.py", "run_group_workers").parse_args(program[2:])
 
     assert Path(python).name == "python"
     assert program[:2] == ["manage.py", "run_group_workers"]
     assert not options.queues
-    assert patience > options.shutdown_timeout + EXIT_GRACE_SECONDS
+    assert grace_seconds > options.shutdown_timeout + EXIT_GRACE_SECONDS
 
 
-def test_probes_ask_at_the_port_where_the_worker_answers() -> None:
+def test_probes_use_worker_port() -> None:
     for pattern in ("*.yaml", "*.service"):
         text = "".join(path.read_text() for path in FILES.glob(pattern))
-        [answers] = re.findall(r"--http[= ](?:127\.0\.0\.1:)?(\d+)\n", text)
-        [asks] = re.findall(r"containerPort: (\d+)|http://127\.0\.0\.1:(\d+)/healthz", text)
+        [worker_port] = re.findall(r"--http[= ](?:127\.0\.0\.1:)?(\d+)\n", text)
+        [probe_ports] = re.findall(r"containerPort: (\d+)|http://127\.0\.0\.1:(\d+)/healthz", text)
 
-        assert answers in asks
+        assert worker_port in probe_ports
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
-def test_systemd_has_nothing_to_say_about_the_units(tmp_path: Path) -> None:
+def test_systemd_units_are_valid(tmp_path: Path) -> None:
     units = []
     for unit in [*FILES.glob("*.service"), *FILES.glob("*.timer")]:
         text = unit.read_text().replace("/srv/mysite/.venv/bin/python", "/usr/bin/env python")
         units.append(tmp_path / unit.name)
         units[-1].write_text(text)
 
-    said = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, check=True)
+    result = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, check=True)
 
-    assert (said.stdout, said.stderr) == (b"", b"")
+    assert (result.stdout, result.stderr) == (b"", b"")
 
 
-def test_the_first_settings_for_production_leave_room_below_normal_work(
-    settings: Settings, monkeypatch: pytest.MonkeyPatch
+def test_production_settings(
+    settings: Settings, default_server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("REDIS_URL", "redis://127.0.0.1:6379/0")
+    monkeypatch.setenv("REDIS_URL", default_server.url)
     [example] = blocks((DOCS / "operations/deployment.md").read_text(), "python")
-    namespace: dict[str, Any] = {}
-    exec(example.text, namespace)
+    namespace = example.run(INSTALLED_APPS=[])
     settings.GROUPQUEUE = namespace["GROUPQUEUE"]
 
+    assert "groupqueue.outbox" in namespace["INSTALLED_APPS"]
     assert run_checks(tags=["groupqueue"]) == []
     assert 0 < conf.get_config("default").default_priority < 4

@@ -1,0 +1,84 @@
+"""A temporary Django project for running the documentation's examples."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+from groupqueue import key_isolation
+from tests.markdown import ROOT, Block
+
+PROGRAMS = {"python": [sys.executable], "django-admin": [sys.executable, "-m", "django"]}
+
+SETTINGS = """
+SECRET_KEY = "test"
+USE_TZ = True
+INSTALLED_APPS = ["groupqueue", "shop"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+"""
+
+
+class Project:
+    """A directory in which to write example files and run commands."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"}
+        self.environment.pop("DJANGO_SETTINGS_MODULE", None)
+
+    def create(self, **queue_settings: object) -> None:
+        """Create minimal settings and an empty `shop` app. Redis defaults to `fake_redis`."""
+        for package in ("mysite", "shop"):
+            (self.directory / package).mkdir()
+            (self.directory / package / "__init__.py").touch()
+        queues = {"default": {"CONNECTION": "groupqueue.testing.fake_redis", **queue_settings}}
+        (self.directory / "mysite/settings.py").write_text(f"{SETTINGS}GROUPQUEUE = {queues!r}\n")
+        self.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+
+    def write(self, *blocks: Block) -> None:
+        """Write each block to the file named in its first line."""
+        for block in blocks:
+            assert block.path, f"This example must start with a path comment:\n{block.text}"
+            path = self.directory / block.path
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with path.open("a" if block.is_appended else "w") as file:
+                file.write(block.text)
+
+    def run(self, command: str, *extra_arguments: str) -> str:
+        """Run a `python` or `django-admin` command and return its output."""
+        program, *arguments = shlex.split(command)
+        result = subprocess.run(
+            [*PROGRAMS[program], *arguments, *extra_arguments],
+            cwd=self.directory,
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+        )
+        assert result.returncode == 0, f"{command}\n{result.stdout}{result.stderr}"
+        return result.stdout
+
+    def shell(self, code: str) -> str:
+        """Run code in the Django shell and return its output."""
+        return self.run("django-admin shell --settings mysite.settings --verbosity 0 -c", code)
+
+    def run_tests(self) -> int:
+        """Run pytest, with `settings_for_tests.py` if it exists, and return the number of tests."""
+        if (self.directory / "mysite/settings_for_tests.py").exists():
+            self.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings_for_tests"
+        self.environment.pop(key_isolation.VARIABLE, None)
+        # Load plugins by name, so that it doesn't matter whether groupqueue is installed.
+        self.environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+        output = self.run(
+            "python -m pytest -W error --rootdir . -p no:cacheprovider"
+            " -p pytest_django.plugin -p groupqueue.pytest_plugin"
+        )
+        passed = re.search(r"=+ (\d+) passed in ", output)
+        assert passed, output
+        return int(passed[1])

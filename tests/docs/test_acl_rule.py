@@ -1,0 +1,135 @@
+"""Run the scripts as a Redis user with the documented ACL rule."""
+
+from __future__ import annotations
+
+import uuid
+
+import redis
+
+from groupqueue import RedisTransport
+from groupqueue.core import calls
+from groupqueue.core.calls import Settlement
+from groupqueue.core.messages import Envelope, EnvelopeOptions
+from groupqueue.transport.diagnostics import doctor, preflight
+from tests.markdown import DOCS, blocks
+from tests.servers import Server
+
+
+def test_acl_rule_permits_all_scripts(redis_client: redis.Redis, server: Server):
+    [rule] = blocks((DOCS / "operations/security.md").read_text(), "text")
+    user = f"user-{uuid.uuid4().hex}"
+    arguments = rule.text.replace("SETUSER groupqueue", f"SETUSER {user}").split()
+    redis_client.execute_command(*arguments)
+    redis_client.acl_log_reset()
+    url = server.url.replace("redis://", f"redis://{user}:password@")
+    transport = RedisTransport(redis.Redis.from_url(url), "gq:{default:0}")
+    try:
+        _run_all_scripts(transport)
+        assert not preflight.check_transport(transport)
+
+        assert not redis_client.acl_log()
+    finally:
+        transport.close()
+        redis_client.acl_deluser(user)
+
+
+def _run_all_scripts(transport: RedisTransport) -> None:
+    prefix = transport.prefix
+    for group in ("a", "b", "c"):
+        transport.publish(group, b"payload")
+    lease = transport.claim("worker", 30)
+    assert lease is not None
+    transport.renew([lease], 30)
+    transport.perform(calls.record(prefix, lease, "RUNNING", kept_ms=1000))
+    assert transport.perform(calls.result(prefix, lease.id))
+    transport.nack(lease)
+    for _ in range(2):
+        result = transport.turn("worker", [], 1, visibility=30)
+        transport.settle(Settlement.halt(result.leases[0], "reason"))
+    transport.recover("worker", 0)
+    transport.ack(transport.turn("worker", [], 1, visibility=30).leases[0])
+    transport.publish("d", b"payload")
+    lease = transport.claim("worker", 30)
+    assert lease is not None
+    transport.settle(Settlement.dead(lease, "reason"))
+    message_id = transport.publish("e", b"payload")
+    transport.perform(calls.pause(prefix, "e", "reason"))
+    transport.perform(calls.skip(prefix, "e", message_id))
+    transport.perform(calls.resume(prefix, "e"))
+    _run_integrity_scripts(transport)
+    _run_operator_scripts(transport)
+    _run_flow_control_scripts(transport)
+    later = EnvelopeOptions(due="+60000", hold=True, dedup_key="key", dedup_ms=1000)
+    scheduled = Envelope("0" * 32, "f", 0, b"payload", later)
+    transport.publish_envelopes([scheduled, scheduled._replace(options=None)])
+    transport.perform(calls.agenda(prefix, 0, 10, lambda reply: reply))
+    transport.perform(calls.reschedule(prefix, scheduled.id, "+70000"))
+    transport.perform(calls.cancel(prefix, scheduled.id))
+    transport.perform(calls.heartbeat(prefix, "worker", {"pid": 1}, kept_ms=1000))
+    transport.perform(calls.inspect(prefix, 10, lambda reply: reply))
+    transport.perform(calls.errors(prefix, "0", 10, lambda reply: reply))
+    transport.perform(calls.find(prefix, "prio", "0", 10, pattern=b"*", text="a", limit=10))
+    transport.perform(calls.rank(prefix, "messages", "0", 10, 10))
+    transport.perform(calls.describe(prefix, ["a"]))
+    for source in ("moment", "prio"):
+        transport.perform(calls.locate(prefix, source, "0", 10, message_id="0", since_ms=0))
+    transport.perform(calls.depart(prefix, "worker"))
+    transport.wait_for_hint(0.01)
+
+
+def _run_flow_control_scripts(transport: RedisTransport) -> None:
+    prefix = transport.prefix
+    for group in ("", "slow"):
+        transport.perform(calls.rate(prefix, group, "1000 2"))
+    for _ in range(3):
+        transport.publish("slow", b"payload")
+    result = transport.turn("worker", [], 9, visibility=30)
+    [slow] = [lease for lease in result.leases if lease.group == "slow"]
+    transport.settle(Settlement.dead_group(slow, "reason"))
+    while transport.client.exists(f"{prefix}:doomed"):
+        transport.turn("worker", [], 1, visibility=30)
+    transport.perform(calls.rate(prefix, "slow", ""))
+    transport.perform(calls.rate(prefix, "", ""))
+    transport.perform(calls.stop(prefix, "reason"))
+    transport.perform(calls.start(prefix))
+    transport.perform(calls.trim(prefix, max_age_ms=1, max_count=1))
+    transport.perform(calls.trim(prefix, max_age_ms=1, max_count=None))
+
+
+def _run_integrity_scripts(transport: RedisTransport) -> None:
+    """Run the integrity scripts on deliberately corrupted data."""
+    prefix = transport.prefix
+    transport.client.hset(f"{prefix}:prio", "d", "high")
+    for source in ("own", "keys", "prio", "ready:0", "scheduled", "dead"):
+        transport.perform(calls.survey(prefix, source))
+    for kind in ("group", "list", "message", "letter", "queue"):
+        transport.perform(calls.audit(prefix, kind, ["0-1"]))
+    for kind in ("group", "message", "key", "queue"):
+        transport.perform(calls.repair(prefix, kind, ["d"]))
+    assert not doctor.check_transport(transport)
+
+
+def _run_operator_scripts(transport: RedisTransport) -> None:
+    """Run the operator scripts. The queue must have two dead letters."""
+    prefix = transport.prefix
+    for newest_first in (True, False):
+        first, last = ("+", "-") if newest_first else ("-", "+")
+        call = calls.letters(prefix, first, last, 9, newest_first=newest_first, decode=list)
+        entries = [entry.decode() for entry, _ in transport.perform(call)[1]]
+    assert len(entries) == 2
+    assert transport.perform(calls.redrive(prefix, entries[:1])) == 1
+    assert transport.perform(calls.drop(prefix, entries[1:])) == 1
+    assert transport.perform(calls.set_tier(prefix, "d", 3)).is_known
+    transport.perform(calls.peek(prefix, "d", 0, 9, list))
+    assert transport.claim("worker", 30, 3) is not None
+    transport.perform(calls.explain(prefix, "d", list))
+    transport.perform(calls.scan_ids(prefix, "groups", [("d", "")]))
+    transport.perform(calls.follow(prefix, [("d", "0" * 32)], list))
+    assert transport.perform(calls.release(prefix, "d"))
+    assert transport.perform(calls.purge(prefix, ["d"])).messages == 1
+    transport.perform(calls.note(prefix, {"verb": "purge", "target": "d"}))
+    transport.perform(calls.submit(prefix, "id", "to do"))
+    transport.perform(calls.advance(prefix, "id", "w", messages=[("d", "1")]))
+    transport.perform(calls.jobs(prefix, "id", "0", list))
+    transport.perform(calls.stop_job(prefix, "id"))
+    transport.perform(calls.actions(prefix, "d", "+", 9, list))

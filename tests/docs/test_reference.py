@@ -1,0 +1,88 @@
+"""Check links, and compare the reference tables with the code."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import itertools
+import re
+
+from django.dispatch import Signal
+
+from groupqueue import checks, conf, signals
+from tests.markdown import DOCS, PAGES, ROOT, anchors, blocks, coded, links, rows
+
+SETTINGS = DOCS / "reference/settings.md"
+PACKAGE = ROOT / "groupqueue"
+
+
+def test_links_resolve():
+    for page in PAGES:
+        for link in links(page):
+            if re.match(r"https?://", link):
+                continue
+            name, _, anchor = link.partition("#")
+            target = (page.parent / name).resolve() if name else page
+            assert target.exists(), f"{page.name}: {link} does not exist"
+            assert not anchor or anchor in anchors(target), f"{page.name}: {link} has a bad anchor"
+
+
+def test_python_examples_compile():
+    for page in PAGES:
+        for number, block in enumerate(blocks(page.read_text(), "python"), 1):
+            compile(block.text, f"{page.name}, example {number}", "exec")
+
+
+def test_settings_and_defaults():
+    table = {coded(key)[0]: default for key, default, _ in rows(SETTINGS, "Queue settings")}
+
+    assert list(table) == list(conf.KEYS)
+    for key, default in table.items():
+        if conf.KEYS[key].default is conf.KEYS["CONNECTION"].default:
+            assert default == "required"
+        else:
+            assert ast.literal_eval(coded(default)[0]) == conf.KEYS[key].default, key
+
+
+def test_signals_and_arguments():
+    table = {
+        coded(name)[0]: set(coded(arguments))
+        for name, arguments, _ in rows(DOCS / "reference/signals.md", "Available signals")
+    }
+
+    assert table == _declared_signals()
+
+
+def test_system_check_ids():
+    declared = set(re.findall(r"\b[EW]\d{3}\b", inspect.getsource(checks)))
+    table = [coded(identifier)[0] for identifier, _ in rows(DOCS / "reference/checks.md", "Checks")]
+
+    assert len(table) == len(set(table))
+    assert set(table) == {f"{checks.TAG}.{identifier}" for identifier in declared}
+
+
+def test_acl_rule_matches_commands():
+    [recipe] = [
+        block.text for block in blocks((DOCS / "operations/security.md").read_text(), "text")
+    ]
+    allowed = set(re.findall(r"\+([a-z]\w*)", recipe))
+    lua = "\n".join(path.read_text() for path in (PACKAGE / "lua").rglob("*.lua"))
+    # Command names appear as call arguments, table values and lookup defaults.
+    called = set(re.findall(r'(?:call\(|read\(|= |\] or )"([A-Z]{3,})"', lua))
+
+    assert allowed == {command.lower() for command in called} | {"eval", "evalsha", "blpop", "info"}
+
+
+def _declared_signals() -> dict[str, set[str]]:
+    """Return the arguments of each signal, parsed from its docstring."""
+    docstrings: dict[str, str] = {}
+    body = ast.parse(inspect.getsource(signals)).body
+    for declaration, docstring in itertools.pairwise(body):
+        if isinstance(declaration, ast.Assign) and isinstance(docstring, ast.Expr):
+            [name] = [target.id for target in declaration.targets if isinstance(target, ast.Name)]
+            if isinstance(getattr(signals, name), Signal):
+                docstrings[name] = str(ast.literal_eval(docstring.value))
+    return {
+        name: set(re.findall(r"^    (\w+) \(", text, re.MULTILINE))
+        for name, text in docstrings.items()
+    }
