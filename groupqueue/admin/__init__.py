@@ -1,3 +1,3 @@
-"""What does groupqueue add to Django's admin? A page with the present state of the queues."""
+"""Django admin pages for monitoring and managing queues."""
 
 from groupqueue.admin.model_admin import GroupQueueAdmin as GroupQueueAdmin

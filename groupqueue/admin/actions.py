@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
-from groupqueue.admin.filters import job_name, letter_filter
+from groupqueue.admin.filters import describe_job, parse_dead_letter_filter
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.operations.audit_log import Action as Noted
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
@@ -131,7 +131,7 @@ def release(target: Target) -> Outcome:
 def purge(target: Target) -> Outcome:
     """Throw all messages of the group away."""
     count = target.source.purge(target.group)
-    names = {**target.names, "count": formatting.grouped(count)}
+    names = {**target.names, "count": formatting.format_number(count)}
     if count:
         return Outcome(True, _("Threw %(count)s messages of group %(group)s away.") % names)
     return Outcome(False, _("Group %(group)s has no messages.") % names)
@@ -174,12 +174,12 @@ def resume_many(target: Target) -> Outcome:
 
 def redrive(target: Target) -> Outcome:
     """Have workers put the dead letters back that the page has selected."""
-    return _submit(target, "redrive", letter_filter(_selection(target)))
+    return _submit(target, "redrive", parse_dead_letter_filter(_selection(target)))
 
 
 def drop(target: Target) -> Outcome:
     """Have workers throw the dead letters away that the page has selected."""
-    return _submit(target, "drop", letter_filter(_selection(target)))
+    return _submit(target, "drop", parse_dead_letter_filter(_selection(target)))
 
 
 def _selection(target: Target) -> dict[str, str]:
@@ -199,7 +199,7 @@ def _submit(target: Target, kind: JobKind, wanted: HaltFilter | LetterFilter) ->
     job = BulkJob(kind=kind, wanted=wanted, per_second=speed, who=target.operator, why=why)
     target.source.submit(job)
     text = _("%(job)s. Workers begin within seconds.")
-    return Outcome(True, text % {"job": printable(job_name(job))})
+    return Outcome(True, text % {"job": printable(describe_job(job))})
 
 
 def note(target: Target, verb: str, text: str) -> None:

@@ -1,4 +1,4 @@
-"""What is a page made of? Blocks, each with a template of its own, and what is in them."""
+"""Components that admin pages are built from. Each type of block has its own template."""
 
 from __future__ import annotations
 
@@ -13,45 +13,44 @@ GRAPH_WIDTH, GRAPH_HEIGHT = 720, 120
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Field:
-    """What a form asks for."""
+    """A form field."""
 
     name: str
     label: str
     kind: str = "text"
-    """The type of the input element; with `choices` it is a list to choose from."""
+    """The type of the input element. Ignored with `choices`, which renders a select."""
     value: str = ""
     choices: Sequence[tuple[str, str]] = ()
-    hint: str = ""
+    help_text: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Button:
-    """A button for a group, a queue or many groups; each is a form of its own."""
+    """An action button, rendered as its own form."""
 
     action: str
     label: str
     description: str
     group: str = ""
-    """The group id, or empty for more than one group. It is percent-encoded, as a browser changes
-    line ends and control characters in a form."""
+    """The group name, or empty for queue-wide actions. Percent-encoded, because browsers alter
+    line endings and control characters in form values."""
     message_id: str = ""
-    question: str = ""
-    """The question before the action; empty if it needs no confirmation."""
+    confirmation: str = ""
+    """The confirmation prompt, or empty if the action doesn't need one."""
     fields: Sequence[Field] = ()
-    """What is to be said with it."""
     hidden: Mapping[str, str] = field(default_factory=dict)
-    """What is sent with it beside the queue, the group and the message."""
-    is_harmless: bool = False
-    """Whether it needs no colour of warning, though it asks."""
+    """Hidden fields to submit in addition to the queue, group and message."""
+    is_safe: bool = False
+    """Whether to omit the danger styling from a button that asks for confirmation."""
 
     @property
-    def view(self) -> str:
-        """The name of the URL that the form is sent to."""
+    def url_name(self) -> str:
+        """The name of the URL that the form posts to."""
         return "admin:groupqueue_groupqueue_" + ("act" if self.group else "control")
 
 
 class Column(NamedTuple):
-    """One column's heading."""
+    """A column heading."""
 
     text: str
     style: str = ""
@@ -59,7 +58,7 @@ class Column(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One row: its header, and a cell for every other column."""
+    """A table row: a header cell followed by data cells."""
 
     header: Cell
     cells: Sequence[Cell]
@@ -68,7 +67,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Table:
-    """Rows under a heading."""
+    """A table with a caption."""
 
     template: ClassVar = "groupqueue/admin/table.html"
     id: str
@@ -77,8 +76,8 @@ class Table:
     rows: Sequence[Row]
     total: Row | None = None
     note: str = ""
-    more: Cell | None = None
-    """The link to what follows."""
+    next_link: Cell | None = None
+    """The link to the next page."""
     empty: str = ""
     """Shown in place of the table when it has no rows."""
 
@@ -89,10 +88,10 @@ class Table:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Facts:
-    """Labels and what they stand for."""
+class DefinitionList:
+    """A list of labelled values."""
 
-    template: ClassVar = "groupqueue/admin/facts.html"
+    template: ClassVar = "groupqueue/admin/definition_list.html"
     id: str
     caption: str
     rows: Sequence[tuple[str, Cell]]
@@ -101,19 +100,19 @@ class Facts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Notice:
-    """What comes first, as it matters most."""
+    """A highlighted status message."""
 
     template: ClassVar = "groupqueue/admin/notice.html"
     text: str
-    more: Sequence[str] = ()
+    details: Sequence[str] = ()
     title: str = ""
-    style: str = "stopped"
-    """`trouble`, `stopped` or `good`."""
+    style: str = "warning"
+    """One of `error`, `warning`, `success` or `quiet`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Text:
-    """A text of many lines, such as a payload or a traceback."""
+    """Preformatted text, such as a payload or a traceback."""
 
     template: ClassVar = "groupqueue/admin/text.html"
     id: str
@@ -123,7 +122,7 @@ class Text:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Controls:
-    """Buttons that stand by themselves."""
+    """A row of buttons outside a table."""
 
     template: ClassVar = "groupqueue/admin/controls.html"
     buttons: Sequence[Button]
@@ -131,17 +130,17 @@ class Controls:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Filter:
-    """A form that asks for the same page with other contents."""
+    """A form that filters the current page."""
 
     template: ClassVar = "groupqueue/admin/filter.html"
     fields: Sequence[Field]
     label: str
-    cleared: str
-    """The address of the page without any choice."""
+    clear_url: str
+    """The URL of the unfiltered page."""
 
 
 class Line(NamedTuple):
-    """One line of a graph."""
+    """A data series in a graph."""
 
     label: str
     style: str
@@ -150,25 +149,25 @@ class Line(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Graph:
-    """Lines over time, and the table behind them."""
+    """A time series graph with a table of its data."""
 
     template: ClassVar = "groupqueue/admin/graph.html"
     id: str
     caption: str
     lines: Sequence[Line]
-    span: str
-    """What the axes are."""
+    range_label: str
+    """A description of the range of both axes."""
     table: Table
 
     @property
-    def box(self) -> str:
-        """The part of the plane that is shown; a line has some width."""
+    def view_box(self) -> str:
+        """The SVG viewBox, padded so that strokes at the edges aren't clipped."""
         return f"0 -2 {GRAPH_WIDTH} {GRAPH_HEIGHT + 4}"
 
 
-Block = Table | Facts | Notice | Text | Controls | Filter | Graph
+Block = Table | DefinitionList | Notice | Text | Controls | Filter | Graph
 
 
 def numeric(text: str) -> Column:
-    """Return a column of numbers."""
+    """Return a right-aligned column for numbers."""
     return Column(text, "number")

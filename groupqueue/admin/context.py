@@ -1,4 +1,4 @@
-"""Who looks at a page: at which queue, asking for what, and with which rights?"""
+"""Per-request state passed to admin pages."""
 
 from __future__ import annotations
 
@@ -9,33 +9,32 @@ from groupqueue.queues import PartialQueue
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rights:
-    """What a user may do beside looking."""
+class Permissions:
+    """The user's permissions beyond viewing queues."""
 
     see_payloads: bool = False
     act: bool = False
-    """On one group at a time."""
+    """Whether the user can act on individual groups."""
     act_in_bulk: bool = False
-    """On many groups, on a whole queue, and throw messages away."""
+    """Whether the user can run bulk actions, stop queues and delete messages."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Visit:
-    """One look at one queue."""
+class PageContext:
+    """The queue, query parameters and permissions that a page is rendered with."""
 
-    queue: str
-    asked: Mapping[str, str]
-    """What the address asks for beside the queue."""
-    rights: Rights
-    address: Callable[..., str]
-    """`address(page, **asked)` leads to a page of the same queue."""
+    queue_name: str
+    params: Mapping[str, str]
+    """The query parameters, except `queue` and `part`."""
+    permissions: Permissions
+    url: Callable[..., str]
+    """`url(page, **params)` returns the URL of another page of this queue."""
+    for_queue: Callable[[str], PageContext]
+    """Returns the context for another queue in the same request."""
+    queue: PartialQueue
+    """The queue, configured to time out quickly and skip unavailable shards."""
 
-    at: Callable[[str], Visit]
-    """The same visit at another queue."""
-    source: PartialQueue
-    """The queue itself. It has short timeouts and skips unavailable shards."""
-
-    def number(self, name: str, default: int, *, most: int) -> int:
-        """Return a number that the address asks for; the default for anything else."""
-        digits = self.asked.get(name, "").strip()
-        return min(int(digits), most) if digits.isdecimal() and len(digits) < 10 else default
+    def get_int(self, name: str, default: int, *, maximum: int) -> int:
+        """Return an integer query parameter, or `default` if it is missing or invalid."""
+        digits = self.params.get(name, "").strip()
+        return min(int(digits), maximum) if digits.isdecimal() and len(digits) < 10 else default

@@ -1,4 +1,4 @@
-"""Which dead letters does a form select, and what does a job say of its selection?"""
+"""Parse dead letter filters from forms, and describe the filters of bulk jobs."""
 
 from __future__ import annotations
 
@@ -16,66 +16,67 @@ from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 
 
-def letter_filter(asked: Mapping[str, str]) -> LetterFilter:
-    """Return the filter that a form asks for; raise InvalidArgument for a day that is none."""
-    if "entry" in asked:
-        return LetterFilter(entries=[asked["entry"]])
-    texts = choices(asked)
-    days = {name: _day(texts.pop(name)) for name in ("since", "until") if name in texts}
+def parse_dead_letter_filter(params: Mapping[str, str]) -> LetterFilter:
+    """Build a filter from form data. Raise InvalidArgument if a date is invalid."""
+    if "entry" in params:
+        return LetterFilter(entries=[params["entry"]])
+    values = get_filter_params(params)
+    days = {name: _parse_day(values.pop(name)) for name in ("since", "until") if name in values}
     until = days.get("until")
-    wanted = LetterFilter(
-        **texts,
+    selection = LetterFilter(
+        **values,
         since=days.get("since"),
         until=until and until + datetime.timedelta(days=1),
-        upto=asked.get("upto"),
+        upto=params.get("upto"),
     )
-    seen_until = asked.get("before", "")
-    return wanted.before(datetime.datetime.fromisoformat(seen_until)) if seen_until else wanted
+    cutoff = params.get("before", "")
+    return selection.before(datetime.datetime.fromisoformat(cutoff)) if cutoff else selection
 
 
-def choices(asked: Mapping[str, str]) -> dict[str, str]:
-    """Return the fields of the form that say anything."""
+def get_filter_params(params: Mapping[str, str]) -> dict[str, str]:
+    """Return the filter parameters that aren't blank."""
     names = ("topic", "error", "reason", "group", "since", "until")
-    return {name: asked[name].strip() for name in names if asked.get(name, "").strip()}
+    return {name: params[name].strip() for name in names if params.get(name, "").strip()}
 
 
-def job_name(job: BulkJob) -> str:
-    """Return what a job does, and with which groups or dead letters."""
+def describe_job(job: BulkJob) -> str:
+    """Describe a bulk job's operation and filter."""
     kinds = {
         "resume": _("Resume halted groups"),
-        "redrive": _("Put dead letters back"),
-        "drop": _("Throw dead letters away"),
+        "redrive": _("Redrive dead letters"),
+        "drop": _("Delete dead letters"),
     }
-    return f"{kinds[job.kind]}: {_said(job.wanted) or _('all')}"
+    return f"{kinds[job.kind]}: {_describe_filter(job.wanted) or _('all')}"
 
 
-def _said(wanted: HaltFilter | LetterFilter) -> str:
+def _describe_filter(selection: HaltFilter | LetterFilter) -> str:
     labels = {
         "topic": _("topic"),
         "error_kind": _("error"),
-        "error": _("part of the error"),
+        "error": _("error contains"),
         "reason": _("reason"),
         "group": _("group"),
         "since": _("from"),
         "until": _("before"),
         "entries": _("entry"),
     }
-    said = {label: getattr(wanted, name, None) for name, label in labels.items()}
-    return ", ".join(f"{label} {_text(value)}" for label, value in said.items() if value)
+    values = {label: getattr(selection, name, None) for name, label in labels.items()}
+    return ", ".join(f"{label} {_format_value(value)}" for label, value in values.items() if value)
 
 
-def _text(value: str | datetime.datetime | Collection[str]) -> str:
+def _format_value(value: str | datetime.datetime | Collection[str]) -> str:
     if isinstance(value, datetime.datetime):
-        return formatting.clock_time(value).text
+        return formatting.timestamp(value).text
     return value if isinstance(value, str) else ", ".join(value)
 
 
-def _day(text: str) -> datetime.datetime:
-    """Return the first moment of a day, in the current time zone."""
+def _parse_day(text: str) -> datetime.datetime:
+    """Return the start of the given day in the current time zone."""
     try:
         day = parse_date(text)
     except ValueError:
         day = None
     if day is None:
-        raise InvalidArgument(_("%(text)s is no day such as 2026-01-31.") % {"text": text})
+        message = _("The date must be in YYYY-MM-DD format, got %(text)s.")
+        raise InvalidArgument(message % {"text": text})
     return timezone.make_aware(datetime.datetime.combine(day, datetime.time.min))

@@ -1,7 +1,7 @@
-"""How do numbers, times and text from outside become readable table cells?
+"""Format numbers, times and untrusted text as table cells.
 
-Group ids and errors come from outside. Django's templates escape their HTML. Here characters that
-cannot be seen are escaped, such as control characters and marks that turn the reading direction.
+Group names and errors are untrusted. Templates escape their HTML; this module escapes invisible
+characters, such as control characters and bidirectional overrides.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from django.utils.translation import gettext as _
 
 from groupqueue.core.text import printable, truncate
 
-MOST_ID_CHARACTERS = 48
-MOST_ERROR_CHARACTERS = 120
+MAX_ID_LENGTH = 48
+MAX_TEXT_LENGTH = 120
 
-NOTHING = "—"
+EMPTY_VALUE = "—"
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One cell of a table."""
+    """A table cell."""
 
     text: str
     title: str = ""
@@ -33,80 +33,82 @@ class Cell:
     style: str = ""
     """CSS classes of the cell."""
     badge: str = ""
-    """CSS classes of a badge around the text; empty for none."""
+    """CSS classes of a badge around the text, if any."""
     link: str = ""
 
 
-def count(number: int, *, link: str = "", alarming: bool = False) -> Cell:
-    """Return a number: a zero in a quiet colour, any other with a warning if it is alarming."""
+def count(number: int, *, link: str = "", warn: bool = False) -> Cell:
+    """Return a cell for a count. Zero is muted; `warn` highlights any other value."""
     if not number:
         return Cell("0", style="number quiet")
-    badge = "badge warning" if alarming else ""
-    return Cell(grouped(number), style="number", badge=badge, link=link)
+    badge = "badge warning" if warn else ""
+    return Cell(format_number(number), style="number", badge=badge, link=link)
 
 
-def length(seconds: float, *, alarming: bool = False) -> Cell:
-    """Return a length of time in two units at most, with the exact seconds as its title."""
+def duration(seconds: float, *, warn: bool = False) -> Cell:
+    """Return a cell for a duration, with the exact number of seconds as its tooltip."""
     exact = _("%(seconds)s s") % {"seconds": number_format(seconds, 3, force_grouping=True)}
-    return Cell(humanised(seconds), exact, "number", "badge warning" if alarming else "")
+    return Cell(format_duration(seconds), exact, "number", "badge warning" if warn else "")
 
 
-def since(then: datetime.datetime | None, now: datetime.datetime, *, more: str = "") -> Cell:
-    """Return how long ago a moment was, with the moment itself as its title."""
+def since(then: datetime.datetime | None, now: datetime.datetime, *, suffix: str = "") -> Cell:
+    """Return a cell for the time elapsed since `then`, with the timestamp as its tooltip."""
     if then is None:
-        return Cell(NOTHING, more, "number quiet")
-    title = f"{exact_time(then)} {more}".rstrip()
-    return Cell(humanised((now - then).total_seconds()), title, "number")
+        return Cell(EMPTY_VALUE, suffix, "number quiet")
+    title = f"{format_exact_time(then)} {suffix}".rstrip()
+    return Cell(format_duration((now - then).total_seconds()), title, "number")
 
 
-def clock_time(moment: datetime.datetime) -> Cell:
-    """Return a moment to the second, with the milliseconds in its title."""
-    return Cell(timezone.localtime(moment).strftime("%Y-%m-%d %H:%M:%S"), exact_time(moment))
+def timestamp(value: datetime.datetime) -> Cell:
+    """Return a cell for a timestamp, with milliseconds in its tooltip."""
+    return Cell(timezone.localtime(value).strftime("%Y-%m-%d %H:%M:%S"), format_exact_time(value))
 
 
-def moment(then: datetime.datetime | None) -> Cell:
-    """Return a moment that may be unknown."""
-    return clock_time(then) if then else Cell(NOTHING, style="quiet")
+def optional_timestamp(then: datetime.datetime | None) -> Cell:
+    """Return a cell for a timestamp, or a dash for None."""
+    return timestamp(then) if then else Cell(EMPTY_VALUE, style="quiet")
 
 
 def ago(then: datetime.datetime | None) -> Cell:
-    """Return how long ago a moment was, which may be unknown, by this machine's clock."""
+    """Return a cell such as "5 s ago", measured by the local clock, or a dash for None."""
     cell = since(then, timezone.now())
     return replace(cell, text=_("%(time)s ago") % {"time": cell.text}) if then else cell
 
 
 def identifier(text: str, *, link: str = "") -> Cell:
-    """Return an id, shortened, with the whole id as its title."""
-    visible = repr(text) if text.isspace() else printable(text)
-    return Cell(truncate(visible, MOST_ID_CHARACTERS), visible, "identifier", link=link)
+    """Return a cell for a truncated identifier, with the full value as its tooltip."""
+    escaped = repr(text) if text.isspace() else printable(text)
+    return Cell(truncate(escaped, MAX_ID_LENGTH), escaped, "identifier", link=link)
 
 
-def prose(text: str) -> Cell:
-    """Return a reason or an error in one line, shortened, with all of it as its title."""
-    full = lines(text)
-    return Cell(truncate(" ".join(full.split()), MOST_ERROR_CHARACTERS), full, "long-text")
+def long_text(text: str) -> Cell:
+    """Return a cell for text truncated to one line, with the full text as its tooltip."""
+    full = escape_lines(text)
+    return Cell(truncate(" ".join(full.split()), MAX_TEXT_LENGTH), full, "long-text")
 
 
-def lines(text: str) -> str:
-    """Return a text of many lines with nothing in it that cannot be seen."""
+def escape_lines(text: str) -> str:
+    """Escape unprintable characters, preserving line breaks."""
     return "\n".join(printable(line) for line in text.splitlines())
 
 
 def plain(text: str) -> Cell:
-    """Return a short text; a dash if it is empty."""
-    visible = printable(text)
-    short = truncate(visible, MOST_ID_CHARACTERS)
+    """Return a cell for short text, or a dash if it is empty."""
+    escaped = printable(text)
+    short = truncate(escaped, MAX_ID_LENGTH)
     return (
-        Cell(short, "" if short == visible else visible) if text else Cell(NOTHING, style="quiet")
+        Cell(short, "" if short == escaped else escaped)
+        if text
+        else Cell(EMPTY_VALUE, style="quiet")
     )
 
 
-def grouped(number: int) -> str:
-    """Return a number with the language's thousands separators."""
+def format_number(number: int) -> str:
+    """Format a number with localised thousands separators."""
     return number_format(number, force_grouping=True)
 
 
-def humanised(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Return a length of time in two units at most: "0.4 s", "3 min 20 s", "4 d 3 h"."""
     seconds = max(0.0, seconds)
     if 0 < seconds < 0.1:
@@ -126,6 +128,6 @@ def humanised(seconds: float) -> str:
     return _("%(days)d d %(hours)d h") % {"days": days, "hours": rest // HOUR}
 
 
-def exact_time(moment: datetime.datetime) -> str:
+def format_exact_time(value: datetime.datetime) -> str:
     """Return a moment to the millisecond, in the current time zone."""
-    return timezone.localtime(moment).isoformat(sep=" ", timespec="milliseconds")
+    return timezone.localtime(value).isoformat(sep=" ", timespec="milliseconds")

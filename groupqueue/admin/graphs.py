@@ -1,4 +1,4 @@
-"""How is the last hour drawn? As lines in SVG, with the same numbers in a table."""
+"""Draw the last hour's throughput as an SVG graph with a data table."""
 
 from __future__ import annotations
 
@@ -22,44 +22,44 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.core.inspection.trends import Minute, Trend
 
 
-def graph_of(trend: Trend, queue: str, *, number: int = 0) -> Graph:
-    """Return what was published, handled and failed, minute by minute."""
-    minutes = trend.minutes[:-1]  # the last one is not over
-    rows = {
+def trend_graph(trend: Trend, queue: str, *, index: int = 0) -> Graph:
+    """Return a graph of messages published, handled and failed per minute."""
+    minutes = trend.minutes[:-1]  # The current minute is incomplete.
+    series = {
         "published": (_("published"), [minute.published for minute in minutes]),
         "finished": (_("handled"), [minute.finished for minute in minutes]),
         "failed": (_("failed"), [minute.failed for minute in minutes]),
     }
-    highest = max((max(values, default=0) for _label, values in rows.values()), default=0)
-    name = f"trend-{number}"
+    peak = max((max(values, default=0) for _label, values in series.values()), default=0)
+    name = f"trend-{index}"
     return Graph(
         id=name,
         caption=_("%(queue)s: messages per minute in the last hour") % {"queue": queue},
         lines=[
-            Line(label, style, _points(values, highest)) for style, (label, values) in rows.items()
+            Line(label, style, _points(values, peak)) for style, (label, values) in series.items()
         ],
-        span=_("%(from)s to %(to)s, up to %(most)s a minute")
+        range_label=_("%(from)s to %(to)s, peak %(peak)s per minute")
         % {
-            "from": _clock(minutes[0]).text,
-            "to": _clock(minutes[-1]).text,
-            "most": formatting.grouped(highest),
+            "from": _time_cell(minutes[0]).text,
+            "to": _time_cell(minutes[-1]).text,
+            "peak": formatting.format_number(peak),
         },
         table=_table(name, minutes),
     )
 
 
-def _points(values: Sequence[int], highest: int) -> str:
+def _points(values: Sequence[int], peak: int) -> str:
     step = GRAPH_WIDTH / max(len(values) - 1, 1)
     return " ".join(
-        f"{number * step:.0f},{GRAPH_HEIGHT - GRAPH_HEIGHT * value / max(highest, 1):.0f}"
-        for number, value in enumerate(values)
+        f"{index * step:.0f},{GRAPH_HEIGHT - GRAPH_HEIGHT * value / max(peak, 1):.0f}"
+        for index, value in enumerate(values)
     )
 
 
 def _table(name: str, minutes: Sequence[Minute]) -> Table:
     return Table(
         id=f"{name}-table",
-        caption=_("The same as numbers, newest first"),
+        caption=_("Data table, newest first"),
         columns=(
             Column(_("Minute")),
             numeric(_("Published")),
@@ -68,7 +68,7 @@ def _table(name: str, minutes: Sequence[Minute]) -> Table:
         ),
         rows=[
             Row(
-                _clock(minute),
+                _time_cell(minute),
                 tuple(map(formatting.count, (minute.published, minute.finished, minute.failed))),
             )
             for minute in reversed(minutes)
@@ -76,5 +76,7 @@ def _table(name: str, minutes: Sequence[Minute]) -> Table:
     )
 
 
-def _clock(minute: Minute) -> Cell:
-    return Cell(timezone.localtime(minute.at).strftime("%H:%M"), formatting.exact_time(minute.at))
+def _time_cell(minute: Minute) -> Cell:
+    return Cell(
+        timezone.localtime(minute.at).strftime("%H:%M"), formatting.format_exact_time(minute.at)
+    )

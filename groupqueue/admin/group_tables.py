@@ -1,4 +1,4 @@
-"""Which lists of groups do pages show, and which buttons does a group have?"""
+"""Tables of groups and their action buttons."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django.utils.translation import pgettext
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Button, Column, Field, Row, Table, numeric
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text import printable
@@ -20,7 +20,7 @@ from groupqueue.core.text import printable
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listing:
-    """One list of groups, with its own columns beside those that all lists have."""
+    """The definition of a group table: its caption and extra columns."""
 
     id: str
     caption: Callable[[], str]
@@ -32,32 +32,32 @@ class Listing:
 def groups_table(
     listing: Listing,
     groups: Sequence[GroupView],
-    visit: Visit,
+    context: PageContext,
     *,
     now: datetime.datetime,
     total: int = 0,
-    more: Cell | None = None,
+    next_link: Cell | None = None,
 ) -> Table:
-    """Return the table of one list; `total` counts the groups that are not shown as well."""
+    """Return a table of groups. `total` includes groups that aren't shown."""
     rows = [
         Row(
-            _name(group, visit),
+            _name_cell(group, context),
             (
                 Cell(str(group.tier), style="number"),
                 state_cell(group),
                 formatting.count(group.depth),
                 *listing.cells(group, now),
-                formatting.prose(group.last_error),
+                formatting.long_text(group.last_error),
             ),
-            buttons_of(group) if visit.rights.act else (),
+            group_buttons(group) if context.permissions.act else (),
         )
         for group in groups
     ]
     note = empty = ""
     if total > len(groups):
-        note = _("%(shown)s of %(total)s groups are shown.") % {
-            "shown": formatting.grouped(len(groups)),
-            "total": formatting.grouped(total),
+        note = _("Showing %(shown)s of %(total)s groups.") % {
+            "shown": formatting.format_number(len(groups)),
+            "total": formatting.format_number(total),
         }
     elif not groups:
         empty = listing.empty()
@@ -74,33 +74,34 @@ def groups_table(
         ),
         rows=rows,
         note=note,
-        more=more,
+        next_link=next_link,
         empty=empty,
     )
 
 
-def _name(group: GroupView, visit: Visit) -> Cell:
-    """Return a group's cell, with a started message's id or a wide group's width."""
-    name = formatting.identifier(group.group, link=visit.address("group", group=group.group))
+def _name_cell(group: GroupView, context: PageContext) -> Cell:
+    """Return the name cell. For a concurrent group, add the message id or the slots in use."""
+    name = formatting.identifier(group.group, link=context.url("group", group=group.group))
     if group.is_started:
         return replace(name, text=f"{name.text} {formatting.identifier(group.head_id).text}")
     if group.width:
-        flying = _("%(in_flight)s of %(width)s in flight") % {
-            "in_flight": formatting.grouped(group.in_flight),
-            "width": formatting.grouped(group.width),
+        usage = _("%(in_flight)s of %(width)s in flight") % {
+            "in_flight": formatting.format_number(group.in_flight),
+            "width": formatting.format_number(group.width),
         }
-        return replace(name, text=f"{name.text} ({flying})")
+        return replace(name, text=f"{name.text} ({usage})")
     return name
 
 
 def state_cell(group: GroupView) -> Cell:
+    """Return a badge with the group's state and rate limit."""
     if group.state == "leased" and group.held_since is not None:
         return Cell(
             _("leased, then paused"),
-            _("The running delivery may finish; after it the group is paused."),
+            _("The group will be paused when the current delivery finishes."),
             badge="badge paused",
         )
-    words = {
+    labels = {
         "due": pgettext("state of a group", "due"),
         "leased": pgettext("state of a group", "leased"),
         "parked": pgettext("state of a group", "parked"),
@@ -110,7 +111,7 @@ def state_cell(group: GroupView) -> Cell:
         "paused": pgettext("state of a group", "paused"),
         "halted": pgettext("state of a group", "halted"),
     }
-    text = words[group.state]
+    text = labels[group.state]
     if group.rate:
         text = _("%(state)s, rate %(rate)s") % {
             "state": text,
@@ -119,92 +120,96 @@ def state_cell(group: GroupView) -> Cell:
     return Cell(text, badge=f"badge {group.state}")
 
 
-def _lease(group: GroupView, _now: datetime.datetime) -> Sequence[Cell]:
+def _lease_cells(group: GroupView, _now: datetime.datetime) -> Sequence[Cell]:
     return (
         formatting.identifier(group.holder),
         Cell("" if group.token is None else str(group.token), style="number"),
-        formatting.length(group.lease_left_seconds),
+        formatting.duration(group.lease_left_seconds),
     )
 
 
-def _hold(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
-    return (formatting.since(group.held_since, now), formatting.prose(group.held_reason))
+def _held_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
+    return (formatting.since(group.held_since, now), formatting.long_text(group.held_reason))
 
 
-def _due_in(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
+def _parked_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
     due_at = group.due_at or now
-    left = (due_at - now).total_seconds()
-    return (Cell(formatting.humanised(left), formatting.exact_time(due_at), "number"),)
+    remaining = (due_at - now).total_seconds()
+    return (
+        Cell(formatting.format_duration(remaining), formatting.format_exact_time(due_at), "number"),
+    )
 
 
 WAITING = Listing(
     id="waiting",
     caption=lambda: _("Longest waiting"),
-    empty=lambda: _("No group is waiting."),
+    empty=lambda: _("No groups are waiting."),
     columns=lambda: (numeric(_("Waiting for")),),
-    cells=lambda group, _now: (formatting.length(group.wait_seconds),),
+    cells=lambda group, _now: (formatting.duration(group.wait_seconds),),
 )
 LARGEST = Listing(
     id="largest",
     caption=lambda: _("Most messages"),
-    empty=lambda: _("There is no group."),
+    empty=lambda: _("No groups."),
     columns=lambda: (),
     cells=lambda _group, _now: (),
 )
 LEASED = Listing(
     id="leased",
     caption=lambda: _("Leased, oldest lease first"),
-    empty=lambda: _("No group is leased: nothing is being handled."),
+    empty=lambda: _("No groups are leased."),
     columns=lambda: (
-        Column(_("Holder")),
+        Column(_("Worker")),
         numeric(_("Token")),
-        numeric(_("Lease left")),
+        numeric(_("Lease expires in")),
     ),
-    cells=_lease,
+    cells=_lease_cells,
 )
 HELD = Listing(
     id="held",
     caption=lambda: _("Halted and paused"),
-    empty=lambda: _("No group is halted or paused."),
+    empty=lambda: _("No groups are halted or paused."),
     columns=lambda: (numeric(_("Held for")), Column(_("Reason"))),
-    cells=_hold,
+    cells=_held_cells,
 )
 PARKED = Listing(
     id="parked",
-    caption=lambda: _("Parked until their time comes, soonest first"),
-    empty=lambda: _("No group is parked."),
+    caption=lambda: _("Parked, next due first"),
+    empty=lambda: _("No groups are parked."),
     columns=lambda: (numeric(_("Due in")),),
-    cells=_due_in,
+    cells=_parked_cells,
 )
 
 
-def why_field() -> Field:
-    """Return the question for a reason, which others see."""
-    return Field(name="why", label=_("Reason"), hint=_("Others see it."))
+def reason_field() -> Field:
+    """Return the field for the reason behind an action."""
+    return Field(name="why", label=_("Reason"), help_text=_("Recorded in the audit log."))
 
 
-def speed_field() -> Field:
-    """Return the question how fast many groups or messages are to go on."""
-    hint = _("Empty for as fast as it goes.")
-    return Field(name="per_second", label=_("How many a second"), kind="number", hint=hint)
+def rate_field() -> Field:
+    """Return the field that limits the rate of a bulk job."""
+    help_text = _("Leave blank for no limit.")
+    return Field(
+        name="per_second", label=_("Maximum per second"), kind="number", help_text=help_text
+    )
 
 
-def buttons_of(group: GroupView) -> Sequence[Button]:
-    """Return what can be done at once with a group in a list."""
+def group_buttons(group: GroupView) -> Sequence[Button]:
+    """Return the action buttons for a group's table row."""
     encoded = quote(group.group, safe="")
-    shown = formatting.identifier(group.group).text
+    name = formatting.identifier(group.group).text
     if group.held_since is None and group.state not in ("paused", "halted"):
         pause = Button(
             action="pause",
             label=_("Pause"),
-            description=_("Pause group %(group)s") % {"group": shown},
+            description=_("Pause group %(group)s") % {"group": name},
             group=encoded,
         )
         return (pause,)
     resume = Button(
         action="resume",
         label=_("Resume"),
-        description=_("Resume group %(group)s, beginning with its head") % {"group": shown},
+        description=_("Resume group %(group)s") % {"group": name},
         group=encoded,
     )
     if group.state == "leased" or not group.head_id:
@@ -212,13 +217,13 @@ def buttons_of(group: GroupView) -> Sequence[Button]:
     skip = Button(
         action="skip",
         label=_("Skip head"),
-        description=_("Skip head of group %(group)s") % {"group": shown},
+        description=_("Skip head of group %(group)s") % {"group": name},
         group=encoded,
         # The id of a corrupt message may contain bytes that are not UTF-8.
         message_id=quote(group.head_id, safe="", errors="surrogateescape"),
-        question=_(
-            "Message %(id)s is set aside as a dead letter. The messages behind it go on, unless the"
-            " group is paused."
+        confirmation=_(
+            "Message %(id)s will be moved to the dead letters. The group will continue with its"
+            " next message unless it is paused."
         )
         % {"id": printable(group.head_id)},
     )

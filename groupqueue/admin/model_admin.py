@@ -1,4 +1,4 @@
-"""Which URLs does the admin have for queues, and which permissions do they need?"""
+"""The ModelAdmin for queues: URLs, views and permission checks."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.admin.actions import ACTIONS, QUEUE_ACTIONS, Actions, AdminAction, Target, note
-from groupqueue.admin.context import Rights, Visit
-from groupqueue.admin.pages import NOW, OVERVIEW, PAGES
-from groupqueue.admin.rendering import look_at, surroundings
+from groupqueue.admin.context import PageContext, Permissions
+from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
+from groupqueue.admin.rendering import get_layout_context, get_page_blocks
 from groupqueue.core.text import printable
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.models import GroupQueue
@@ -44,10 +44,10 @@ else:
 
 @admin.register(GroupQueue)
 class GroupQueueAdmin(_ModelAdmin):
-    """The page of the queues. They have no rows in the database to add, change or delete."""
+    """The admin for queues, which have no database rows to add, change or delete."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:  # noqa: ARG002
-        """Queues come from the settings."""
+        """Return False: queues are defined in the settings."""
         return False
 
     def has_change_permission(
@@ -55,7 +55,7 @@ class GroupQueueAdmin(_ModelAdmin):
         request: HttpRequest,  # noqa: ARG002
         obj: GroupQueue | None = None,  # noqa: ARG002
     ) -> bool:
-        """There is no form to change a queue; has_manage_permission allows the page's buttons."""
+        """Return False: there is no change form, and actions have their own permissions."""
         return False
 
     def has_delete_permission(
@@ -63,104 +63,119 @@ class GroupQueueAdmin(_ModelAdmin):
         request: HttpRequest,  # noqa: ARG002
         obj: GroupQueue | None = None,  # noqa: ARG002
     ) -> bool:
-        """Queues come from the settings."""
+        """Return False: queues are defined in the settings."""
         return False
 
     def has_view_permission(self, request: HttpRequest, obj: GroupQueue | None = None) -> bool:
-        """Users who may act may look as well."""
-        rights = self.rights_of(request)
-        return super().has_view_permission(request, obj) or rights.act or rights.act_in_bulk
+        """Return whether the user can view queues. Any action permission implies this one."""
+        permissions = self.get_user_permissions(request)
+        return (
+            super().has_view_permission(request, obj) or permissions.act or permissions.act_in_bulk
+        )
 
     def has_manage_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may do everything but see payloads."""
+        """Return whether the user can perform every action. This doesn't cover payloads."""
         return request.user.has_perm("groupqueue.manage_groupqueue")
 
-    def rights_of(self, request: HttpRequest) -> Rights:
-        """Return what the user may do beside looking."""
-        is_manager, may = self.has_manage_permission(request), request.user.has_perm
-        return Rights(
-            see_payloads=may("groupqueue.see_payloads"),
-            act=is_manager or may("groupqueue.act_on_groups"),
-            act_in_bulk=is_manager or may("groupqueue.act_in_bulk"),
+    def get_user_permissions(self, request: HttpRequest) -> Permissions:
+        """Return the user's permissions beyond viewing queues."""
+        is_manager, has_perm = self.has_manage_permission(request), request.user.has_perm
+        return Permissions(
+            see_payloads=has_perm("groupqueue.see_payloads"),
+            act=is_manager or has_perm("groupqueue.act_on_groups"),
+            act_in_bulk=is_manager or has_perm("groupqueue.act_in_bulk"),
         )
 
     def get_urls(self) -> list[URLPattern]:
-        """Replace the views of a normal model; the admin's sidebar and index use these names."""
+        """Replace the default views, keeping the URL names that the sidebar and index use."""
         return [
-            path("", self._view(self.changelist_view), name=_url_name("changelist")),
-            # The list of recent actions on the admin's index links to this.
-            path("<path:object_id>/change/", self._view(self.entry_view), name=_url_name("change")),
-            path("groups/<str:action>/", self._view(self.act_view), name=_url_name("act")),
-            path("queue/<str:action>/", self._view(self.control_view), name=_url_name("control")),
-            path("<str:page>/", self._view(self.page_view), name=_url_name("page")),
+            path("", self._wrap_view(self.changelist_view), name=_url_name("changelist")),
+            # "Recent actions" on the admin index links here.
+            path(
+                "<path:object_id>/change/",
+                self._wrap_view(self.entry_view),
+                name=_url_name("change"),
+            ),
+            path("groups/<str:action>/", self._wrap_view(self.act_view), name=_url_name("act")),
+            path(
+                "queue/<str:action>/", self._wrap_view(self.control_view), name=_url_name("control")
+            ),
+            path("<str:page>/", self._wrap_view(self.page_view), name=_url_name("page")),
         ]
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show the queue that the address names; without a name all of several queues."""
-        return self.page_view(request, NOW if "queue" in request.GET else "", extra_context)
+        """Show a queue's dashboard, or the overview if none of several queues is selected."""
+        return self.page_view(request, DASHBOARD if "queue" in request.GET else "", extra_context)
 
     def page_view(
         self, request: HttpRequest, page: str, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show a page. With `part=live` only what changes: that has status 503 when Redis does not
-        answer."""
-        is_part = request.GET.get("part") == "live"
+        """Render a page.
+
+        With `part=live`, render only the auto-refreshed fragment, with status 503 if Redis is
+        unavailable.
+        """
+        is_fragment = request.GET.get("part") == "live"
         try:
             queues = conf.configured_queues()
         except ConfigurationError as error:
-            if is_part:
+            if is_fragment:
                 raise Http404(str(error)) from error
-            return self._framed(request, {"misconfigured": str(error)}, extra_context)
-        page = page or (OVERVIEW if len(queues) > 1 else NOW)
+            return self._render_page(request, {"misconfigured": str(error)}, extra_context)
+        page = page or (OVERVIEW if len(queues) > 1 else DASHBOARD)
         if page not in PAGES:
-            raise Http404(f"there is no page {page!r}")
-        visit = self._visit(request, _asked_queue(request, queues))
-        if (name := PAGES[page].needs) and not visit.asked.get(name):
-            raise Http404(f"the address names no {name}")
-        if (read := PAGES[page].document) and request.GET.get("format") == "json":
-            return _as_json(partial(read, visit))
-        blocks, is_there = look_at(PAGES[page], visit)
-        context = {"queue": visit.queue, "blocks": blocks}
-        if is_part:
-            status = HTTPStatus.OK if is_there else HTTPStatus.SERVICE_UNAVAILABLE
-            return TemplateResponse(request, "groupqueue/admin/live.html", context, status=status)
-        return self._framed(request, context | surroundings(page, visit, queues), extra_context)
+            raise Http404(f"Unknown page {page!r}.")
+        context = self._get_page_context(request, _get_queue_name(request, queues))
+        if (name := PAGES[page].required_param) and not context.params.get(name):
+            raise Http404(f"The {name!r} parameter is required.")
+        if (read := PAGES[page].get_json) and request.GET.get("format") == "json":
+            return _json_response(partial(read, context))
+        blocks, is_available = get_page_blocks(PAGES[page], context)
+        template_context = {"queue": context.queue_name, "blocks": blocks}
+        if is_fragment:
+            status = HTTPStatus.OK if is_available else HTTPStatus.SERVICE_UNAVAILABLE
+            return TemplateResponse(
+                request, "groupqueue/admin/live.html", template_context, status=status
+            )
+        return self._render_page(
+            request, template_context | get_layout_context(page, context, queues), extra_context
+        )
 
-    def _framed(
+    def _render_page(
         self, request: HttpRequest, context: dict[str, Any], extra: dict[str, Any] | None
     ) -> TemplateResponse:
-        """Return a whole page of this admin site."""
+        """Render a full page in the admin site's layout."""
         title = capfirst(self.opts.verbose_name_plural)
         site = self.admin_site.each_context(request)
         context = {**site, "title": title, "opts": self.opts, **context, **(extra or {})}
         return TemplateResponse(request, "groupqueue/admin/page.html", context)
 
     def entry_view(self, _request: HttpRequest, object_id: str) -> HttpResponse:
-        """Lead from a log entry, "queue/group", to the page of its group, or of its queue."""
+        """Redirect from an admin log entry ("queue/group") to the group's or queue's page."""
         queue, _slash, group = unquote_object_id(object_id).partition("/")
         if group:
-            return HttpResponseRedirect(self._address(queue, "group", group=group))
-        return HttpResponseRedirect(self._address(queue, NOW))
+            return HttpResponseRedirect(self._page_url(queue, "group", group=group))
+        return HttpResponseRedirect(self._page_url(queue, DASHBOARD))
 
     def act_view(self, request: HttpRequest, action: str) -> HttpResponse:
-        """Do something with one group; then show the page that the form was on."""
-        return self._answer(request, ACTIONS, action)
+        """Perform an action on a group and redirect back."""
+        return self._handle_action(request, ACTIONS, action)
 
     def control_view(self, request: HttpRequest, action: str) -> HttpResponse:
-        """Stop or start the whole queue, then show it again."""
-        return self._answer(request, QUEUE_ACTIONS, action)
+        """Perform a queue-wide action and redirect back."""
+        return self._handle_action(request, QUEUE_ACTIONS, action)
 
-    def _answer(self, request: HttpRequest, actions: Actions, action: str) -> HttpResponse:
-        rights = self.rights_of(request)
-        if not rights.act and not rights.act_in_bulk:
+    def _handle_action(self, request: HttpRequest, actions: Actions, action: str) -> HttpResponse:
+        permissions = self.get_user_permissions(request)
+        if not permissions.act and not permissions.act_in_bulk:
             raise PermissionDenied
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
         if action not in actions:
-            raise Http404(f"there is no action {action!r}")
-        if not getattr(rights, actions[action].right):
+            raise Http404(f"Unknown action {action!r}.")
+        if not getattr(permissions, actions[action].right):
             raise PermissionDenied
         target = Target(
             queue=request.POST.get("queue", ""),
@@ -170,29 +185,29 @@ class GroupQueueAdmin(_ModelAdmin):
             said=request.POST.dict(),
         )
         if actions is ACTIONS and not target.group:
-            return HttpResponseBadRequest("the form names no group", content_type="text/plain")
+            return HttpResponseBadRequest("A group is required.", content_type="text/plain")
         if target.queue not in conf.configured_queues():
-            raise Http404(f"there is no queue {target.queue!r}")
+            raise Http404(f"Unknown queue {target.queue!r}.")
         followed = self._act(request, action, actions[action], target)
         match target.said.get("back"):
             case "group":
-                asked = {"follow": followed} if followed else {}
-                address = self._address(target.queue, "group", group=target.group, **asked)
-                return HttpResponseRedirect(address)
+                params = {"follow": followed} if followed else {}
+                url = self._page_url(target.queue, "group", group=target.group, **params)
+                return HttpResponseRedirect(url)
             case "jobs" | "periodic" as page:
-                return HttpResponseRedirect(self._address(target.queue, page))
-        return HttpResponseRedirect(self._address(target.queue, NOW))
+                return HttpResponseRedirect(self._page_url(target.queue, page))
+        return HttpResponseRedirect(self._page_url(target.queue, DASHBOARD))
 
     def _act(self, request: HttpRequest, verb: str, action: AdminAction, target: Target) -> str:
         """Do it and say so; return the message to follow, if one was sent on its way."""
         try:
             outcome = action.act(target)
         except ServerUnavailable as error:
-            text = _("It is not known whether anything has changed. Look before you try again.")
+            text = _("The action may or may not have been applied. Check before trying again.")
             self.message_user(request, f"{text} {error}", messages.ERROR)
             return ""
         except GroupQueueError as error:
-            # A server's error may quote group ids, which may contain control characters.
+            # Server errors can quote group names, which can contain control characters.
             self.message_user(request, printable(str(error)), messages.ERROR)
             return ""
         level = messages.SUCCESS if outcome.done else messages.WARNING
@@ -203,45 +218,47 @@ class GroupQueueAdmin(_ModelAdmin):
         self.message_user(request, outcome.text, level)
         return outcome.message_id
 
-    def _visit(self, request: HttpRequest, queue: str) -> Visit:
-        asked = {name: value for name, value in request.GET.dict().items() if name != "part"}
-        asked.pop("queue", None)
-        rights = self.rights_of(request)
+    def _get_page_context(self, request: HttpRequest, queue: str) -> PageContext:
+        params = {name: value for name, value in request.GET.dict().items() if name != "part"}
+        params.pop("queue", None)
+        permissions = self.get_user_permissions(request)
 
         @cache
-        def at(queue: str) -> Visit:
-            address = partial(self._address, queue)
-            source = PartialQueue(queue, patient=False)
-            return Visit(
-                queue=queue, asked=asked, rights=rights, address=address, at=at, source=source
+        def for_queue(name: str) -> PageContext:
+            return PageContext(
+                queue_name=name,
+                params=params,
+                permissions=permissions,
+                url=partial(self._page_url, name),
+                for_queue=for_queue,
+                queue=PartialQueue(name, patient=False),
             )
 
-        return at(queue)
+        return for_queue(queue)
 
-    def _address(self, queue: str, page: str, /, **asked: str) -> str:
-        """Return where a page of a queue is."""
-        names = ("changelist", ()) if page == NOW else ("page", (page,))
+    def _page_url(self, queue: str, page: str, /, **params: str) -> str:
+        names = ("changelist", ()) if page == DASHBOARD else ("page", (page,))
         url = reverse(
             f"admin:{_url_name(names[0])}", args=names[1], current_app=self.admin_site.name
         )
-        return f"{url}?{urlencode({'queue': queue, **asked}, errors='surrogateescape')}"
+        return f"{url}?{urlencode({'queue': queue, **params}, errors='surrogateescape')}"
 
-    def _view(self, view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-        """Let only signed-in members of staff use a view, and only if they may see the queues."""
+    def _wrap_view(self, view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
+        """Restrict a view to staff users who have permission to view queues."""
 
         @wraps(view)
-        def permitted(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
             if not self.has_view_permission(request):
                 raise PermissionDenied
-            # With this the links in the templates lead to the same admin site.
+            # Make {% url %} resolve to this admin site.
             request.current_app = self.admin_site.name
             return view(request, *args, **kwargs)
 
-        return self.admin_site.admin_view(permitted)
+        return self.admin_site.admin_view(wrapper)
 
 
-def _as_json(read: Callable[[], dict[str, Any]]) -> JsonResponse:
-    """Return what is read, or why it cannot be read."""
+def _json_response(read: Callable[[], dict[str, Any]]) -> JsonResponse:
+    """Return the result of `read()` as JSON, or its error with status 503."""
     try:
         return JsonResponse(read())
     except GroupQueueError as error:
@@ -252,8 +269,8 @@ def _url_name(name: str) -> str:
     return f"groupqueue_groupqueue_{name}"
 
 
-def _asked_queue(request: HttpRequest, queues: Sequence[str]) -> str:
+def _get_queue_name(request: HttpRequest, queues: Sequence[str]) -> str:
     queue = request.GET.get("queue", queues[0])
     if queue not in queues:
-        raise Http404(f"there is no queue {queue!r}")
+        raise Http404(f"Unknown queue {queue!r}.")
     return queue

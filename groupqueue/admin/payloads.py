@@ -1,4 +1,4 @@
-"""What do pages show of the data in a message? As much as permissions and settings allow."""
+"""Display message payloads and headers, subject to permissions and `SHOW_PAYLOADS`."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Text
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.core.inspection.details import StoredMessage
 from groupqueue.core.serializers import json_or_repr
 from groupqueue.core.text import truncate
 
-MOST_CHARACTERS = 20_000
+MAX_DISPLAY_LENGTH = 20_000
 
 
 log = logging.getLogger("groupqueue")
 
 
-def shown(message: StoredMessage, visit: Visit) -> dict[str, Any]:
-    """Return payload and headers, as far as the user may see them."""
-    show = conf.get_config(visit.queue).show_payloads
-    if not visit.rights.see_payloads or not show:
+def get_visible_data(message: StoredMessage, context: PageContext) -> dict[str, Any]:
+    """Return the payload and headers that the user is allowed to see."""
+    show = conf.get_config(context.queue_name).show_payloads
+    if not context.permissions.see_payloads or not show:
         return {}
     if not callable(show):
         return {
@@ -35,21 +35,21 @@ def shown(message: StoredMessage, visit: Visit) -> dict[str, Any]:
     try:
         return {"payload": json_or_repr(show(message.topic, message.payload))}
     except Exception:
-        log.exception("SHOW_PAYLOADS raised an error: the payload stays hidden")
+        log.exception("SHOW_PAYLOADS raised an exception; hiding the payload")
         return {}
 
 
-def text_of(message: StoredMessage, visit: Visit) -> list[Text]:
-    """Return the blocks that show a message's data."""
-    data = shown(message, visit)
+def payload_blocks(message: StoredMessage, context: PageContext) -> list[Text]:
+    """Return the blocks that display a message's payload and headers."""
+    data = get_visible_data(message, context)
     if "payload" not in data:
-        return [Text(id="payload", caption=_("Payload"), text=_("It is hidden from you."))]
-    blocks = [Text(id="payload", caption=_("Payload"), text=_written(data["payload"]))]
+        return [Text(id="payload", caption=_("Payload"), text=_("The payload is hidden."))]
+    blocks = [Text(id="payload", caption=_("Payload"), text=_format_json(data["payload"]))]
     if data.get("headers"):
-        blocks.append(Text(id="headers", caption=_("Headers"), text=_written(data["headers"])))
+        blocks.append(Text(id="headers", caption=_("Headers"), text=_format_json(data["headers"])))
     return blocks
 
 
-def _written(value: object) -> str:
+def _format_json(value: object) -> str:
     text = json.dumps(value, indent=2, ensure_ascii=False, sort_keys=True)
-    return truncate(formatting.lines(text), MOST_CHARACTERS)
+    return truncate(formatting.escape_lines(text), MAX_DISPLAY_LENGTH)

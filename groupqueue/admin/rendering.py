@@ -1,4 +1,4 @@
-"""What does a page show? Its blocks, or why the queue cannot be read."""
+"""Build the template context for a page, turning server errors into notices."""
 
 from __future__ import annotations
 
@@ -10,74 +10,80 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Notice
-from groupqueue.admin.context import Visit
-from groupqueue.admin.pages import NOW, OVERVIEW, PAGES, SEARCH, Page
+from groupqueue.admin.context import PageContext
+from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page
 from groupqueue.core.text import printable
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, InvalidMessage, WrongShards
 from groupqueue.transport import connections
 
 
-def look_at(page: Page, visit: Visit) -> tuple[Sequence[Block], bool]:
+def get_page_blocks(page: Page, context: PageContext) -> tuple[Sequence[Block], bool]:
     """Return a page's blocks, and whether the queue could be read.
 
-    It waits at most two seconds for each unavailable node, and raises no server error.
+    Waits up to two seconds for each unavailable node. Server errors are returned as notices.
     """
     try:
-        blocks = page.blocks(visit)
-    except (InvalidArgument, InvalidMessage) as error:  # the address asks for what cannot be
-        return [Notice(text=printable(str(error)), style="trouble")], True
+        blocks = page.get_blocks(context)
+    except (InvalidArgument, InvalidMessage) as error:  # Invalid query parameters.
+        return [Notice(text=printable(str(error)), style="error")], True
     except WrongShards as error:
-        return [Notice(text=printable(str(error)), style="trouble")], False
+        return [Notice(text=printable(str(error)), style="error")], False
     except GroupQueueError as error:
-        place = {"queue": visit.queue, "location": _location(visit.queue)}
-        trouble = Notice(
-            text=_("Queue “%(queue)s” cannot be read from %(location)s.") % place,
-            more=[
+        params = {"queue": context.queue_name, "location": _location(context.queue_name)}
+        notice = Notice(
+            text=_("Queue “%(queue)s” cannot be read from %(location)s.") % params,
+            details=[
                 printable(str(error)),
-                _("Workers wait for the server and go on by themselves when it is back."),
+                _("Workers reconnect automatically when the server is available again."),
             ],
-            style="trouble",
+            style="error",
         )
-        return [trouble], False
-    return [*_partial_notices(visit), *blocks], True
+        return [notice], False
+    return [*_partial_notices(context), *blocks], True
 
 
-def surroundings(page: str, visit: Visit, queues: Sequence[str]) -> dict[str, Any]:
-    """Return what is around a page's blocks: its title, tabs, and how it is kept fresh."""
-    shown = PAGES[page]
-    names = {"subtitle": f"{visit.queue}: {shown.label}"}
-    if shown.needs:
-        names["title"] = f"{shown.label} {formatting.identifier(visit.asked[shown.needs]).text}"
+def get_layout_context(page: str, context: PageContext, queues: Sequence[str]) -> dict[str, Any]:
+    """Return the template context for a page's title, navigation and auto-refresh."""
+    current = PAGES[page]
+    titles = {"subtitle": f"{context.queue_name}: {current.label}"}
+    if current.required_param:
+        titles["title"] = (
+            f"{current.label} {formatting.identifier(context.params[current.required_param]).text}"
+        )
     tabs = [
-        (name, visit.at(name).address(NOW), name == visit.queue and page != OVERVIEW)
+        (
+            name,
+            context.for_queue(name).url(DASHBOARD),
+            name == context.queue_name and page != OVERVIEW,
+        )
         for name in queues
     ]
     if len(queues) > 1:
-        tabs.insert(0, (str(PAGES[OVERVIEW].label), visit.address(OVERVIEW), page == OVERVIEW))
+        tabs.insert(0, (str(PAGES[OVERVIEW].label), context.url(OVERVIEW), page == OVERVIEW))
     return {
-        **names,
+        **titles,
         "tabs": tabs,
-        # On the page of all queues these would lead to one of them, without saying so.
+        # The overview has no page tabs, because they would link to an arbitrary queue.
         "pages": [
-            (each.label, visit.address(name), name == page)
-            for name, each in PAGES.items()
-            if not each.needs and OVERVIEW not in (name, page)
+            (definition.label, context.url(name), name == page)
+            for name, definition in PAGES.items()
+            if not definition.required_param and OVERVIEW not in (name, page)
         ],
-        "search_url": visit.address(SEARCH),
-        "searched": visit.asked.get(PAGES[SEARCH].needs, ""),
-        "json_url": shown.document and visit.address(page, **visit.asked, format="json"),
-        "page_url": visit.address(page, **visit.asked),
-        "live_url": visit.address(page, **visit.asked, part="live"),
-        # An operator who has done something wants to see what comes of it.
-        "refresh_seconds": 1 if visit.asked.get("follow") else shown.refresh_seconds,
+        "search_url": context.url(SEARCH),
+        "search_text": context.params.get(PAGES[SEARCH].required_param, ""),
+        "json_url": current.get_json and context.url(page, **context.params, format="json"),
+        "page_url": context.url(page, **context.params),
+        "live_url": context.url(page, **context.params, part="live"),
+        # Refresh faster while the user is waiting for the result of an action.
+        "refresh_seconds": 1 if context.params.get("follow") else current.refresh_seconds,
     }
 
 
-def _partial_notices(visit: Visit) -> Iterator[Notice]:
+def _partial_notices(context: PageContext) -> Iterator[Notice]:
     for name in conf.configured_queues():
-        source = visit.at(name).source
-        skipped = sorted(source.skipped)
-        if not 0 < len(skipped) < source.shards.layout.in_use:
+        queue = context.for_queue(name).queue
+        skipped = sorted(queue.skipped)
+        if not 0 < len(skipped) < queue.shards.layout.in_use:
             continue
         text = _("Partial data for queue “%(queue)s”. Unavailable shards: %(shards)s.")
         details = [_("Totals and lists cover only the other shards.")]
@@ -87,15 +93,15 @@ def _partial_notices(visit: Visit) -> Iterator[Notice]:
             )
         yield Notice(
             text=text % {"queue": name, "shards": ", ".join(map(str, skipped))},
-            more=[*details, printable(str(source.skipped[skipped[0]]))],
-            style="trouble",
+            details=[*details, printable(str(queue.skipped[skipped[0]]))],
+            style="error",
         )
 
 
 def _location(queue: str) -> str:
     connection = conf.get_config(queue).connection
     if isinstance(connection, str) and conf.connection_kind(connection) == "embedded":
-        # Such a URL has no password, and is easier to understand than the path of a socket.
+        # An embedded URL has no password and is more recognisable than the socket path.
         return connection
     try:
         return connections.location(queue)

@@ -1,4 +1,4 @@
-"""Which pages does the admin have for a queue?"""
+"""The registry of admin pages."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from groupqueue.admin.components import Block
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.admin.pages import (
     audit_log,
     dashboard,
@@ -27,31 +27,31 @@ from groupqueue.admin.pages import (
 
 
 class Page(NamedTuple):
-    """One page of a queue."""
+    """The definition of an admin page."""
 
     label: str | Promise
-    blocks: Callable[[Visit], Sequence[Block]]
-    """Reads what there is to show; raises GroupQueueError when the queue cannot be read."""
-    needs: str = ""
-    """What its address must name; such a page has no tab, and is called after it."""
-    document: Callable[[Visit], dict[str, Any]] | None = None
-    """Returns the same facts for `format=json`."""
+    get_blocks: Callable[[PageContext], Sequence[Block]]
+    """Builds the page's content. Raises GroupQueueError if the queue can't be read."""
+    required_param: str = ""
+    """A required query parameter, shown in the title. Pages that have one get no tab."""
+    get_json: Callable[[PageContext], dict[str, Any]] | None = None
+    """Returns the page's data for `format=json`."""
     refresh_seconds: int = 5
 
 
-OVERVIEW, NOW, SEARCH = "overview", "now", "find"
+OVERVIEW, DASHBOARD, SEARCH = "overview", "now", "find"
 PAGES: Mapping[str, Page] = {
-    OVERVIEW: Page(_("All queues"), overview.blocks),
-    NOW: Page(_("Now"), dashboard.blocks),
-    "errors": Page(_("Errors"), errors.blocks),
-    "groups": Page(_("Groups"), group_list.blocks),
-    "dead": Page(_("Dead letters"), dead_letters.blocks),
-    "scheduled": Page(_("Scheduled"), scheduled.blocks),
-    "periodic": Page(_("Periodic"), periodic.blocks),
-    "workers": Page(_("Workers"), workers.blocks),
-    "jobs": Page(_("Jobs"), jobs.blocks, refresh_seconds=2),
-    "log": Page(_("Log"), audit_log.blocks),
-    SEARCH: Page(_("Search for"), search.blocks, "text"),
-    "group": Page(_("Group"), group_detail.blocks, "group", group_detail.document),
-    "letter": Page(_("Dead letter"), dead_letters.letter_blocks, "entry"),
+    OVERVIEW: Page(_("All queues"), overview.get_blocks),
+    DASHBOARD: Page(_("Dashboard"), dashboard.get_blocks),
+    "errors": Page(_("Errors"), errors.get_blocks),
+    "groups": Page(_("Groups"), group_list.get_blocks),
+    "dead": Page(_("Dead letters"), dead_letters.get_blocks),
+    "scheduled": Page(_("Scheduled"), scheduled.get_blocks),
+    "periodic": Page(_("Periodic"), periodic.get_blocks),
+    "workers": Page(_("Workers"), workers.get_blocks),
+    "jobs": Page(_("Jobs"), jobs.get_blocks, refresh_seconds=2),
+    "log": Page(_("Audit log"), audit_log.get_blocks),
+    SEARCH: Page(_("Search for"), search.get_blocks, "text"),
+    "group": Page(_("Group"), group_detail.get_blocks, "group", group_detail.get_json),
+    "letter": Page(_("Dead letter"), dead_letters.get_detail_blocks, "entry"),
 }

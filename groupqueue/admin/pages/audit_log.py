@@ -1,4 +1,4 @@
-"""What have operators done, who, and why?"""
+"""The audit log page."""
 
 from __future__ import annotations
 
@@ -8,44 +8,44 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Row, Table
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.core.operations.audit_log import Action
 
 ACTIONS_PER_PAGE = 100
 
 
-def blocks(visit: Visit) -> list[Block]:
-    """Return the log of the queue."""
-    return [actions_table(visit.source.actions(limit=ACTIONS_PER_PAGE), visit)]
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return the queue's most recent audit log entries."""
+    return [actions_table(context.queue.actions(limit=ACTIONS_PER_PAGE), context)]
 
 
-def actions_table(actions: Sequence[Action], visit: Visit) -> Table:
-    """Return what was done, newest first."""
+def actions_table(actions: Sequence[Action], context: PageContext) -> Table:
+    """Return a table of audit log entries."""
     return Table(
         id="log",
-        caption=_("What operators did, newest first"),
+        caption=_("Audit log, newest first"),
         columns=(
-            Column(_("When")),
-            Column(_("Who")),
-            Column(_("What")),
+            Column(_("Time")),
+            Column(_("User")),
+            Column(_("Action")),
             Column(_("Group or message")),
             Column(_("Details")),
             Column(_("Reason")),
-            Column(_("Where")),
+            Column(_("Source")),
         ),
-        rows=[_row(action, visit) for action in actions],
-        empty=_("Nothing was done yet."),
+        rows=[_row(action, context) for action in actions],
+        empty=_("No actions have been recorded."),
     )
 
 
-def _row(action: Action, visit: Visit) -> Row:
-    link = visit.address("find", text=action.target) if action.target else ""
+def _row(action: Action, context: PageContext) -> Row:
+    link = context.url("find", text=action.target) if action.target else ""
     cells = (
         formatting.plain(action.who),
         formatting.plain(action.verb),
         formatting.identifier(action.target, link=link),
-        formatting.prose(action.detail),
-        formatting.prose(action.why),
+        formatting.long_text(action.detail),
+        formatting.long_text(action.why),
         formatting.plain(action.via),
     )
-    return Row(formatting.moment(action.at), cells)
+    return Row(formatting.optional_timestamp(action.at), cells)

@@ -1,4 +1,4 @@
-"""What is going on in a queue at the moment?"""
+"""The dashboard page, which shows the current state of a queue."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from groupqueue.admin.components import (
     Button,
     Column,
     Controls,
-    Facts,
+    DefinitionList,
     Notice,
     Row,
     Table,
     numeric,
 )
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.graphs import graph_of
-from groupqueue.admin.group_tables import HELD, LEASED, PARKED, WAITING, groups_table, why_field
+from groupqueue.admin.graphs import trend_graph
+from groupqueue.admin.group_tables import HELD, LEASED, PARKED, WAITING, groups_table, reason_field
 from groupqueue.core.inspection.aggregation import sum_tiers
 from groupqueue.core.inspection.snapshot import RunningDelivery, Snapshot, TierView
 from groupqueue.core.inspection.trends import TopicSummary, Trend
@@ -31,32 +31,32 @@ from groupqueue.core.text import printable
 from groupqueue.outbox.backlog import Backlog, get_backlog
 
 ROWS_PER_LIST = 20
-LONG_WAIT_SECONDS = 60
-"""Workers send what waits in databases within seconds."""
+OUTBOX_WARNING_SECONDS = 60
+"""Warn about outbox rows older than this. Workers normally relay them within seconds."""
 
-MINUTES = 10
+TOPIC_WINDOW_MINUTES = 10
 
 
-def blocks(visit: Visit) -> list[Block]:
-    """Return what matters most first: what stands still, then what waits and what runs."""
-    source = visit.source
-    snapshot = source.snapshot(limit=ROWS_PER_LIST)
-    hour, minutes = source.trend(), source.trend(minutes=MINUTES)
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return the dashboard: warnings first, then totals and lists of groups."""
+    queue = context.queue
+    snapshot = queue.snapshot(limit=ROWS_PER_LIST)
+    last_hour, recent = queue.trend(), queue.trend(minutes=TOPIC_WINDOW_MINUTES)
     tiers = snapshot.tiers
-    backlog = get_backlog(visit.queue)
-    found: list[Block] = [*_notices(snapshot, visit), *_outbox_notices(backlog)]
-    if visit.rights.act_in_bulk:
-        found.append(Controls(buttons=list(_buttons(visit.queue, snapshot))))
-    found += [
-        Facts(
+    backlog = get_backlog(context.queue_name)
+    blocks: list[Block] = [*_notices(snapshot, context), *_outbox_notices(backlog)]
+    if context.permissions.act_in_bulk:
+        blocks.append(Controls(buttons=list(_buttons(context.queue_name, snapshot))))
+    blocks += [
+        DefinitionList(
             id="summary",
-            caption=_("Now (partial)") if source.skipped else _("Now"),
-            rows=[*summary(snapshot, hour, visit), *_outbox_row(backlog)],
+            caption=_("Summary (partial)") if queue.skipped else _("Summary"),
+            rows=[*summary_rows(snapshot, last_hour, context), *_outbox_row(backlog)],
         ),
         tiers_table(snapshot),
         *([_shards_table(snapshot)] if snapshot.shards else []),
-        topics_table(snapshot, minutes, visit),
-        graph_of(hour, visit.queue),
+        topics_table(snapshot, recent, context),
+        trend_graph(last_hour, context.queue_name),
     ]
     for listing, groups, state in (
         (HELD, snapshot.held, "held"),
@@ -65,110 +65,118 @@ def blocks(visit: Visit) -> list[Block]:
         (PARKED, snapshot.parked, "parked"),
     ):
         total = _sum(tiers, state)
-        found.append(groups_table(listing, groups, visit, now=snapshot.taken_at, total=total))
-    caption = _("Counted since the queue was new")
+        blocks.append(groups_table(listing, groups, context, now=snapshot.taken_at, total=total))
+    caption = _("Lifetime counters")
     empty = _("Nothing has been published yet.")
-    return [*found, Facts(id="counters", caption=caption, rows=counters_of(snapshot), empty=empty)]
+    return [
+        *blocks,
+        DefinitionList(id="counters", caption=caption, rows=counter_rows(snapshot), empty=empty),
+    ]
 
 
-def summary(snapshot: Snapshot, trend: Trend, visit: Visit) -> list[tuple[str, Cell]]:
-    """Return the numbers that tell how a queue is."""
-    tiers, minute = snapshot.tiers, trend.minutes[-2]  # the last one is not over
-    never = _("it grows") if minute.published > minute.finished else _("never")
-    drained = trend.drained_in_seconds
-    configured = conf.get_config(visit.queue).rates.queue
+def summary_rows(snapshot: Snapshot, trend: Trend, context: PageContext) -> list[tuple[str, Cell]]:
+    """Return the queue's key metrics as (label, cell) pairs."""
+    tiers, minute = snapshot.tiers, trend.minutes[-2]  # The current minute is incomplete.
+    never = _("growing") if minute.published > minute.finished else _("never")
+    drain_seconds = trend.drained_in_seconds
+    configured = conf.get_config(context.queue_name).rates.queue
     rate = snapshot.rate or (configured.text if configured else "")
-    stopped = formatting.clock_time(snapshot.stopped_since) if snapshot.stopped_since else None
-    workers = formatting.count(snapshot.worker_count, link=visit.address("workers"))
+    stopped = formatting.timestamp(snapshot.stopped_since) if snapshot.stopped_since else None
+    workers = formatting.count(snapshot.worker_count, link=context.url("workers"))
     return [
         (pgettext("in a queue", "Messages"), formatting.count(_sum(tiers, "messages"))),
         (
             _("Halted"),
-            formatting.count(snapshot.halted, link=visit.address("errors"), alarming=True),
+            formatting.count(snapshot.halted, link=context.url("errors"), warn=True),
         ),
-        (_("Dead letters"), formatting.count(snapshot.dead_letters, link=visit.address("dead"))),
-        (_("Longest wait"), _wait(max(tier.longest_wait_seconds for tier in tiers))),
-        (_("Published a minute"), formatting.count(minute.published)),
-        (_("Handled a minute"), formatting.count(minute.finished)),
-        (_("Empty in"), Cell(never, style="number") if drained is None else _wait(drained)),
+        (_("Dead letters"), formatting.count(snapshot.dead_letters, link=context.url("dead"))),
+        (_("Longest wait"), _wait_cell(max(tier.longest_wait_seconds for tier in tiers))),
+        (_("Published/min"), formatting.count(minute.published)),
+        (_("Handled/min"), formatting.count(minute.finished)),
+        (
+            _("Time to drain"),
+            Cell(never, style="number") if drain_seconds is None else _wait_cell(drain_seconds),
+        ),
         (
             _("Workers"),
             workers if snapshot.has_worker_registry else Cell(_("unknown"), style="quiet"),
         ),
         (_("Rate"), formatting.plain(rate)),
-        (_("Stopped since"), stopped or Cell(formatting.NOTHING, style="quiet")),
+        (_("Stopped since"), stopped or Cell(formatting.EMPTY_VALUE, style="quiet")),
     ]
 
 
 def stopped_notice(snapshot: Snapshot, queue: str) -> Iterator[Notice]:
-    """Say that a queue is stopped, if it is."""
+    """Yield a notice if the queue is fully or partly stopped."""
     if snapshot.stopped_only_in:
-        text = _("Queue “%(queue)s” is stopped only in shards %(shards)s: stop or start all of it.")
+        text = _("Queue “%(queue)s” is stopped only in shards %(shards)s. Stop or start it again.")
         yield Notice(
             text=text % {"queue": queue, "shards": ", ".join(map(str, snapshot.stopped_only_in))},
-            more=[*filter(None, [formatting.prose(snapshot.stopped_reason).title])],
-            style="trouble",
+            details=[*filter(None, [formatting.long_text(snapshot.stopped_reason).title])],
+            style="error",
         )
     elif snapshot.stopped_since:
-        since = formatting.clock_time(snapshot.stopped_since)
+        since = formatting.timestamp(snapshot.stopped_since)
         yield Notice(
             text=_("Queue “%(queue)s” has been stopped since %(time)s.")
             % {"queue": queue, "time": since.text},
             title=since.title,
-            more=[
-                *filter(None, [formatting.prose(snapshot.stopped_reason).title]),
+            details=[
+                *filter(None, [formatting.long_text(snapshot.stopped_reason).title]),
                 _(
-                    "Nothing is handled until it is started again. What is running may finish, and"
-                    " publishing goes on."
+                    "No messages are delivered until it is started again. Running handlers can"
+                    " finish, and publishing still works."
                 ),
             ],
         )
 
 
-def resharding_notice(visit: Visit) -> Iterator[Notice]:
-    """Say that groups move to other shards, if they did when the queue was read."""
-    shards = visit.source.shards
+def resharding_notice(context: PageContext) -> Iterator[Notice]:
+    """Yield a notice if the queue was being resharded when it was last read."""
+    shards = context.queue.shards
     if shards.layout.is_changing:
-        text = _("Queue “%(queue)s” is being changed from %(former)s to %(shards)s shards.")
+        text = _("Queue “%(queue)s” is being resharded from %(former)s to %(shards)s shards.")
         yield Notice(
-            text=text % {"queue": visit.queue, **shards.layout._asdict()},
-            more=[_("This finishes the change: %s") % shards.reshard_command],
+            text=text % {"queue": context.queue_name, **shards.layout._asdict()},
+            details=[_("To finish resharding, run: %s") % shards.reshard_command],
         )
 
 
-def _notices(snapshot: Snapshot, visit: Visit) -> Iterator[Notice]:
-    yield from stopped_notice(snapshot, visit.queue)
-    yield from resharding_notice(visit)
+def _notices(snapshot: Snapshot, context: PageContext) -> Iterator[Notice]:
+    yield from stopped_notice(snapshot, context.queue_name)
+    yield from resharding_notice(context)
     if snapshot.rate:
         rate = {"rate": printable(snapshot.rate)}
-        yield Notice(text=_("Rate of the whole queue: %(rate)s") % rate)
+        yield Notice(text=_("Queue rate limit: %(rate)s") % rate)
     for topic in snapshot.unhandled:
-        text = _("No worker has a handler for topic “%(topic)s”: %(groups)s groups wait for one.")
-        groups = formatting.grouped(topic.groups)
+        text = _("No worker has a handler for topic “%(topic)s”. Groups waiting: %(groups)s.")
+        groups = formatting.format_number(topic.groups)
         yield Notice(text=text % {"topic": printable(topic.topic), "groups": groups})
     if snapshot.clock_back_seconds:
-        length = formatting.humanised(snapshot.clock_back_seconds)
-        yield Notice(text=_("The clock of Redis went back by %(time)s.") % {"time": length})
+        duration = formatting.format_duration(snapshot.clock_back_seconds)
+        yield Notice(text=_("The Redis clock went back by %(time)s.") % {"time": duration})
     if snapshot.has_worker_registry and not snapshot.workers and _sum(snapshot.tiers, "due"):
-        yield Notice(text=_("No worker serves this queue."), style="trouble")
+        yield Notice(text=_("No workers are running for this queue."), style="error")
 
 
 def _outbox_row(backlog: Backlog | None) -> list[tuple[str, Cell]]:
-    return [] if backlog is None else [(_("In the database"), formatting.count(backlog.waiting))]
+    return [] if backlog is None else [(_("In the outbox"), formatting.count(backlog.waiting))]
 
 
 def _outbox_notices(backlog: Backlog | None) -> Iterator[Notice]:
     if backlog is None:
         return
     if backlog.trouble:
-        yield Notice(text=printable(backlog.trouble), style="trouble")
-    if backlog.longest_wait_seconds > LONG_WAIT_SECONDS:
-        text = _("Messages waiting in the database for up to %(time)s: %(count)s")
-        length = formatting.humanised(backlog.longest_wait_seconds)
-        yield Notice(text=text % {"count": formatting.grouped(backlog.waiting), "time": length})
+        yield Notice(text=printable(backlog.trouble), style="error")
+    if backlog.longest_wait_seconds > OUTBOX_WARNING_SECONDS:
+        text = _("Messages waiting in the outbox for up to %(time)s: %(count)s")
+        duration = formatting.format_duration(backlog.longest_wait_seconds)
+        yield Notice(
+            text=text % {"count": formatting.format_number(backlog.waiting), "time": duration}
+        )
     if backlog.refused:
-        text = _("Messages in the database refused for their dedup keys: %(count)s")
-        yield Notice(text=text % {"count": formatting.grouped(backlog.refused)})
+        text = _("Outbox messages rejected because of their dedup keys: %(count)s")
+        yield Notice(text=text % {"count": formatting.format_number(backlog.refused)})
 
 
 def _buttons(queue: str, snapshot: Snapshot) -> Iterator[Button]:
@@ -183,24 +191,24 @@ def _buttons(queue: str, snapshot: Snapshot) -> Iterator[Button]:
             action="stop",
             label=_("Stop queue"),
             description=_("Stop queue %(queue)s") % {"queue": queue},
-            question=_("Nothing of this queue is handled until it is started again."),
-            fields=[why_field()],
+            confirmation=_("No messages will be delivered until the queue is started again."),
+            fields=[reason_field()],
         )
 
 
-def counters_of(snapshot: Snapshot) -> list[tuple[str, Cell]]:
+def counter_rows(snapshot: Snapshot) -> list[tuple[str, Cell]]:
     """Return the queue's counters with their labels."""
     return [
-        (str(_COUNTERS.get(name, printable(name))), formatting.count(value))
+        (str(_COUNTER_LABELS.get(name, printable(name))), formatting.count(value))
         for name, value in sorted(
             snapshot.counters.items(), key=lambda item: _COUNTER_ORDER.get(item[0], 99)
         )
     ]
 
 
-_COUNTERS = {
+_COUNTER_LABELS = {
     "published": gettext_lazy("Published"),
-    "duplicates": gettext_lazy("Duplicates left out"),
+    "duplicates": gettext_lazy("Duplicates skipped"),
     "delivered": gettext_lazy("Delivered"),
     "acked": gettext_lazy("Acknowledged"),
     "retried": gettext_lazy("Retried"),
@@ -211,14 +219,14 @@ _COUNTERS = {
     "cancelled": gettext_lazy("Cancelled"),
     "purged": gettext_lazy("Purged"),
     "redriven": gettext_lazy("Redriven"),
-    "dropped": gettext_lazy("Dropped dead letters"),
-    "trimmed": gettext_lazy("Dead letters too old or too many"),
+    "dropped": gettext_lazy("Dead letters deleted"),
+    "trimmed": gettext_lazy("Dead letters trimmed"),
 }
-_COUNTER_ORDER = {name: number for number, name in enumerate(_COUNTERS)}
+_COUNTER_ORDER = {name: number for number, name in enumerate(_COUNTER_LABELS)}
 
 
 def tiers_table(snapshot: Snapshot) -> Table:
-    """Return how many groups and messages each tier has."""
+    """Return a table of group and message counts per tier."""
     tiers = snapshot.tiers
     longest = max((tier.longest_wait_seconds for tier in tiers), default=0.0)
     total = (
@@ -226,21 +234,21 @@ def tiers_table(snapshot: Snapshot) -> Table:
         formatting.count(_sum(tiers, "due"), link=f"#{WAITING.id}"),
         formatting.count(_sum(tiers, "leased"), link=f"#{LEASED.id}"),
         formatting.count(_sum(tiers, "parked"), link=f"#{PARKED.id}"),
-        formatting.count(_sum(tiers, "held"), link=f"#{HELD.id}", alarming=True),
+        formatting.count(_sum(tiers, "held"), link=f"#{HELD.id}", warn=True),
         formatting.count(_sum(tiers, "messages")),
-        _wait(longest),
+        _wait_cell(longest),
     )
     note = ""
     if not snapshot.leases_counted_fully:
         note = _(
-            "There are more leases than one look takes in: “leased” is at least, and “parked”"
-            " at most, the number shown."
+            "There are too many leases to count exactly: “Leased” is a lower bound and “Parked”"
+            " is an upper bound."
         )
     return Table(
         id="tiers",
         caption=_("Groups by tier, most urgent first"),
         columns=_columns(_("Tier")),
-        rows=[_sums(tier.tier, [tier]) for tier in tiers],
+        rows=[_totals_row(tier.tier, [tier]) for tier in tiers],
         total=Row(Cell(_("Partial total") if snapshot.unavailable_shards else _("All")), total),
         note=note,
     )
@@ -251,7 +259,7 @@ def _shards_table(snapshot: Snapshot) -> Table:
         id="shards",
         caption=_("Groups by shard"),
         columns=_columns(_("Shard")),
-        rows=[_sums(part.shard, part.tiers) for part in snapshot.shards],
+        rows=[_totals_row(shard.shard, shard.tiers) for shard in snapshot.shards],
     )
 
 
@@ -268,15 +276,19 @@ def _columns(first: str) -> Sequence[Column]:
     )
 
 
-def _sums(number: int, tiers: Sequence[TierView]) -> Row:
-    sums = sum_tiers(tiers)
+def _totals_row(number: int, tiers: Sequence[TierView]) -> Row:
+    totals = sum_tiers(tiers)
     names = ("groups", "due", "leased", "parked", "held", "messages")
-    counts = (formatting.count(sums[name], alarming=name == "held") for name in names)
-    return Row(Cell(str(number)), (*counts, _wait(sums["longest_wait_seconds"])))
+    counts = (formatting.count(totals[name], warn=name == "held") for name in names)
+    return Row(Cell(str(number)), (*counts, _wait_cell(totals["longest_wait_seconds"])))
 
 
-def _wait(seconds: float) -> Cell:
-    return formatting.length(seconds) if seconds else Cell(formatting.NOTHING, style="number quiet")
+def _wait_cell(seconds: float) -> Cell:
+    return (
+        formatting.duration(seconds)
+        if seconds
+        else Cell(formatting.EMPTY_VALUE, style="number quiet")
+    )
 
 
 def _sum(tiers: Iterable[TierView], name: str) -> int:
@@ -286,57 +298,57 @@ def _sum(tiers: Iterable[TierView], name: str) -> int:
 # Topics -----------------------------------------------------------------------------------
 
 
-def topics_table(snapshot: Snapshot, trend: Trend, visit: Visit) -> Table:
-    """Return what was handled of each topic in the last minutes, and what takes longest now."""
+def topics_table(snapshot: Snapshot, trend: Trend, context: PageContext) -> Table:
+    """Return a table of recent throughput, latency and the longest running handler per topic."""
     longest: dict[str, RunningDelivery] = {}
     for worker in snapshot.workers:
         for running in worker.running:
-            known = longest.get(running.topic)
-            if known is None or running.since < known.since:
+            previous = longest.get(running.topic)
+            if previous is None or running.since < previous.since:
                 longest[running.topic] = running
-    works = {work.topic: work for work in trend.topics}
+    summaries = {stats.topic: stats for stats in trend.topics}
     rows = [
-        _row(topic, works.get(topic), longest.get(topic), snapshot, visit)
-        for topic in works | longest
+        _topic_row(topic, summaries.get(topic), longest.get(topic), snapshot, context)
+        for topic in summaries | longest
     ]
     return Table(
         id="topics",
-        caption=_("Topics in the last %(minutes)s minutes") % {"minutes": MINUTES},
+        caption=_("Topics in the last %(minutes)s minutes") % {"minutes": TOPIC_WINDOW_MINUTES},
         columns=(
             Column(_("Topic")),
             numeric(_("Handled")),
             numeric(_("Failed")),
             numeric(_("Median")),
-            numeric(_("95 in 100 within")),
-            numeric(_("Longest running now")),
+            numeric(_("p95")),
+            numeric(_("Longest running")),
         ),
         rows=rows,
-        empty=_("Nothing was handled."),
+        empty=_("No messages were handled."),
     )
 
 
-def _row(
+def _topic_row(
     topic: str,
-    work: TopicSummary | None,
+    stats: TopicSummary | None,
     running: RunningDelivery | None,
     snapshot: Snapshot,
-    visit: Visit,
+    context: PageContext,
 ) -> Row:
-    nothing = Cell(formatting.NOTHING, style="number quiet")
-    at_it = nothing
+    blank = Cell(formatting.EMPTY_VALUE, style="number quiet")
+    running_cell = blank
     if running:
         seconds = (snapshot.taken_at - running.since).total_seconds()
-        at_it = Cell(
-            formatting.humanised(seconds),
+        running_cell = Cell(
+            formatting.format_duration(seconds),
             formatting.identifier(running.group).title,
             "number",
-            link=visit.address("group", group=running.group),
+            link=context.url("group", group=running.group),
         )
     cells = (
-        formatting.count(work.handled) if work else nothing,
-        formatting.count(work.failed, alarming=True) if work else nothing,
-        formatting.length(work.median_seconds) if work else nothing,
-        formatting.length(work.p95_seconds) if work else nothing,
-        at_it,
+        formatting.count(stats.handled) if stats else blank,
+        formatting.count(stats.failed, warn=True) if stats else blank,
+        formatting.duration(stats.median_seconds) if stats else blank,
+        formatting.duration(stats.p95_seconds) if stats else blank,
+        running_cell,
     )
     return Row(formatting.plain(topic) if topic else Cell(_("others")), cells)

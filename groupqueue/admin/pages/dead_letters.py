@@ -1,4 +1,4 @@
-"""Which messages were given up, and what is in each?"""
+"""The dead letter list and detail pages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from groupqueue.admin.components import (
     Button,
     Column,
     Controls,
-    Facts,
+    DefinitionList,
     Field,
     Filter,
     Notice,
@@ -24,172 +24,193 @@ from groupqueue.admin.components import (
     Text,
     numeric,
 )
-from groupqueue.admin.context import Visit
-from groupqueue.admin.filters import choices, letter_filter
+from groupqueue.admin.context import PageContext
+from groupqueue.admin.filters import get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.group_tables import speed_field, why_field
+from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.core.inspection.dead_letter_ids import split_entry
 from groupqueue.core.inspection.details import DeadLetter, LetterFilter
 from groupqueue.core.text import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 
-LETTERS_PER_PAGE = 50
-MOST_SEEN = 800
+PAGE_SIZE = 50
+MAX_SCANNED = 800
 
 
-def blocks(visit: Visit) -> list[Block]:
-    """Return the newest dead letters that the filter selects, and what can be done with all."""
-    found: list[Block] = [_filter(visit)]
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return the newest dead letters that match the filter, with bulk action buttons."""
+    blocks: list[Block] = [_filter_form(context)]
     try:
-        wanted = letter_filter(visit.asked)
+        selection = parse_dead_letter_filter(context.params)
     except InvalidArgument as error:
-        return [*found, Notice(text=printable(str(error)), style="trouble")]
-    source = visit.source
+        return [*blocks, Notice(text=printable(str(error)), style="error")]
+    queue = context.queue
     upto = None  # Bulk actions need every shard.
     with contextlib.suppress(ServerUnavailable):
-        upto = source.newest_entries() if source.shards.layout.in_use > 1 else ""
-    seen = source.dead_letters(wanted, limit=MOST_SEEN, among=MOST_SEEN)
-    total, letters = seen
-    note = _("Dead letters that match: %(count)s.") % {"count": formatting.grouped(len(letters))}
-    if total > MOST_SEEN:
-        note = _("%(count)s of the newest %(seen)s dead letters match; there are %(total)s.") % {
-            "count": formatting.grouped(len(letters)),
-            "seen": formatting.grouped(MOST_SEEN),
-            "total": formatting.grouped(total),
+        upto = queue.newest_entries() if queue.shards.layout.in_use > 1 else ""
+    page = queue.dead_letters(selection, limit=MAX_SCANNED, among=MAX_SCANNED)
+    total, dead_letters = page
+    note = _("Matching dead letters: %(count)s.") % {
+        "count": formatting.format_number(len(dead_letters))
+    }
+    if total > MAX_SCANNED:
+        note = _("%(count)s of the newest %(scanned)s dead letters match (%(total)s in total).") % {
+            "count": formatting.format_number(len(dead_letters)),
+            "scanned": formatting.format_number(MAX_SCANNED),
+            "total": formatting.format_number(total),
         }
-    start = visit.number("start", 0, most=MOST_SEEN)
-    following, more = start + LETTERS_PER_PAGE, None
-    if following < len(letters):
-        address = visit.address("dead", **{**choices(visit.asked), "start": str(following)})
-        more = Cell(_("Older ones"), link=address)
-    if seen.until and visit.rights.act_in_bulk and upto is not None and not source.skipped:
-        count = formatting.grouped(len(letters)) if total <= MOST_SEEN else _("all that match")
-        # What dies after this look is not meant.
-        end = {"upto": upto} if upto else {"before": seen.until.isoformat()}
-        selected = choices(visit.asked) | end
-        found.append(Controls(buttons=_buttons(selected, count)))
-    return [*found, letters_table(letters[start:following], visit, note=note, more=more)]
+    start = context.get_int("start", 0, maximum=MAX_SCANNED)
+    next_start, next_link = start + PAGE_SIZE, None
+    if next_start < len(dead_letters):
+        url = context.url("dead", **{**get_filter_params(context.params), "start": str(next_start)})
+        next_link = Cell(_("Next page"), link=url)
+    if page.until and context.permissions.act_in_bulk and upto is not None and not queue.skipped:
+        count = (
+            formatting.format_number(len(dead_letters))
+            if total <= MAX_SCANNED
+            else _("all matching")
+        )
+        # Exclude messages that are dead-lettered after the page is rendered.
+        cutoff = {"upto": upto} if upto else {"before": page.until.isoformat()}
+        params = get_filter_params(context.params) | cutoff
+        blocks.append(Controls(buttons=_buttons(params, count)))
+    return [
+        *blocks,
+        dead_letters_table(dead_letters[start:next_start], context, note=note, next_link=next_link),
+    ]
 
 
-def _buttons(wanted: Mapping[str, str], count: str) -> list[Button]:
-    """Return the buttons that begin a job with all that these choices select."""
-    hidden = {"wanted": urlencode(wanted), "back": "jobs"}
+def _buttons(selection: Mapping[str, str], count: str) -> list[Button]:
+    """Return buttons that start a bulk job for the selected dead letters."""
+    hidden = {"wanted": urlencode(selection), "back": "jobs"}
     return [
         Button(
             action="redrive",
-            label=_("Put back: %(count)s") % {"count": count},
-            description=_("Put all matching dead letters back into their groups"),
-            question=_(
-                "Workers put them back in front of their groups, in their old order, with all their"
-                " attempts again. You may close this page."
+            label=_("Redrive %(count)s") % {"count": count},
+            description=_("Redrive all matching dead letters"),
+            confirmation=_(
+                "Workers will move the messages to the front of their groups, in their original"
+                " order and with their attempts reset. You can close this page while the job runs."
             ),
-            fields=[speed_field(), why_field()],
+            fields=[rate_field(), reason_field()],
             hidden=hidden,
-            is_harmless=True,
+            is_safe=True,
         ),
         Button(
             action="drop",
-            label=_("Throw away: %(count)s") % {"count": count},
-            description=_("Throw all matching dead letters away"),
-            question=_("Workers throw them away for good. What is set aside later stays."),
-            fields=[speed_field(), why_field()],
+            label=_("Delete %(count)s") % {"count": count},
+            description=_("Delete all matching dead letters"),
+            confirmation=_("These dead letters will be permanently deleted. Newer ones are kept."),
+            fields=[rate_field(), reason_field()],
             hidden=hidden,
         ),
     ]
 
 
-def letter_blocks(visit: Visit) -> list[Block]:
-    """Return all that is known of one dead letter."""
+def get_detail_blocks(context: PageContext) -> list[Block]:
+    """Return the detail page for a dead letter."""
     try:
-        letters = visit.source.dead_letters(LetterFilter(entries=[visit.asked["entry"]])).letters
+        dead_letters = context.queue.dead_letters(
+            LetterFilter(entries=[context.params["entry"]])
+        ).letters
     except InvalidArgument as error:
         raise Http404(str(error)) from error
-    if outage := visit.source.skipped.get(split_entry(visit.asked["entry"])[0]):
+    if outage := context.queue.skipped.get(split_entry(context.params["entry"])[0]):
         raise outage
-    if not letters:
-        return [Notice(text=_("It is no dead letter any more: it was put back, or thrown away."))]
-    [letter] = letters
-    message = letter.message
+    if not dead_letters:
+        return [Notice(text=_("This dead letter no longer exists. It was redriven or deleted."))]
+    [dead_letter] = dead_letters
+    message = dead_letter.message
     rows = [
-        (_("Group"), _group(letter, visit)),
+        (_("Group"), _group_cell(dead_letter, context)),
         (_("Topic"), formatting.plain(message.topic)),
         (_("Message"), formatting.identifier(message.id)),
-        (_("Published"), formatting.clock_time(message.published_at)),
-        (_("Set aside"), formatting.clock_time(letter.died_at)),
-        (_("Reason"), formatting.plain(letter.reason)),
-        (_("Deliveries"), formatting.count(letter.deliveries)),
-        (_("Failures"), formatting.count(letter.failures)),
+        (_("Published"), formatting.timestamp(message.published_at)),
+        (_("Dead-lettered"), formatting.timestamp(dead_letter.died_at)),
+        (_("Reason"), formatting.plain(dead_letter.reason)),
+        (_("Deliveries"), formatting.count(dead_letter.deliveries)),
+        (_("Failures"), formatting.count(dead_letter.failures)),
     ]
-    if letter.first_died_at:
+    if dead_letter.first_died_at:
         rows += [
-            (_("Redriven"), formatting.count(letter.redriven)),
-            (_("First set aside"), formatting.clock_time(letter.first_died_at)),
+            (_("Redriven"), formatting.count(dead_letter.redriven)),
+            (_("First dead-lettered"), formatting.timestamp(dead_letter.first_died_at)),
         ]
-    buttons = _buttons({"entry": letter.entry}, "1")
-    found: list[Block] = [
-        Notice(text=printable(letter.error) or _("It has no error."), style="trouble"),
+    buttons = _buttons({"entry": dead_letter.entry}, "1")
+    blocks: list[Block] = [
+        Notice(text=printable(dead_letter.error) or _("No error was recorded."), style="error"),
         *(
             [Controls(buttons=buttons)]
-            if visit.rights.act_in_bulk and not visit.source.skipped
+            if context.permissions.act_in_bulk and not context.queue.skipped
             else []
         ),
-        Facts(id="facts", caption=_("The dead letter"), rows=rows),
-        *payloads.text_of(message, visit),
+        DefinitionList(id="details", caption=_("Details"), rows=rows),
+        *payloads.payload_blocks(message, context),
     ]
-    if letter.traceback:
-        found.append(
-            Text(id="traceback", caption=_("Traceback"), text=formatting.lines(letter.traceback))
+    if dead_letter.traceback:
+        blocks.append(
+            Text(
+                id="traceback",
+                caption=_("Traceback"),
+                text=formatting.escape_lines(dead_letter.traceback),
+            )
         )
-    return found
+    return blocks
 
 
-def letters_table(
-    letters: Sequence[DeadLetter], visit: Visit, *, note: str = "", more: Cell | None = None
+def dead_letters_table(
+    dead_letters: Sequence[DeadLetter],
+    context: PageContext,
+    *,
+    note: str = "",
+    next_link: Cell | None = None,
 ) -> Table:
-    """Return a table of dead letters, each with a link to all that is known of it."""
+    """Return a table of dead letters that link to their detail pages."""
     return Table(
         id="dead",
         caption=_("Dead letters, newest first"),
         columns=(
-            Column(_("Set aside")),
+            Column(_("Dead-lettered")),
             Column(_("Topic")),
             Column(_("Group")),
             Column(_("Reason")),
             Column(_("Error")),
             numeric(_("Redriven")),
         ),
-        rows=[_row(letter, visit) for letter in letters],
+        rows=[_row(dead_letter, context) for dead_letter in dead_letters],
         note=note,
-        more=more,
-        empty=_("No dead letter matches."),
+        next_link=next_link,
+        empty=_("No matching dead letters."),
     )
 
 
-def _row(letter: DeadLetter, visit: Visit) -> Row:
-    moment = formatting.clock_time(letter.died_at)
-    link = visit.address("letter", entry=letter.entry)
+def _row(dead_letter: DeadLetter, context: PageContext) -> Row:
+    timestamp = formatting.timestamp(dead_letter.died_at)
+    link = context.url("letter", entry=dead_letter.entry)
     cells = (
-        formatting.plain(letter.message.topic),
-        _group(letter, visit),
-        formatting.plain(letter.reason),
-        formatting.prose(letter.error),
-        formatting.count(letter.redriven),
+        formatting.plain(dead_letter.message.topic),
+        _group_cell(dead_letter, context),
+        formatting.plain(dead_letter.reason),
+        formatting.long_text(dead_letter.error),
+        formatting.count(dead_letter.redriven),
     )
-    return Row(Cell(moment.text, moment.title, link=link), cells)
+    return Row(Cell(timestamp.text, timestamp.title, link=link), cells)
 
 
-def _group(letter: DeadLetter, visit: Visit) -> Cell:
-    return formatting.identifier(letter.group, link=visit.address("group", group=letter.group))
+def _group_cell(dead_letter: DeadLetter, context: PageContext) -> Cell:
+    return formatting.identifier(
+        dead_letter.group, link=context.url("group", group=dead_letter.group)
+    )
 
 
-def _filter(visit: Visit) -> Filter:
+def _filter_form(context: PageContext) -> Filter:
     labels = {
         "topic": _("Topic"),
-        "error": _("Part of the error"),
+        "error": _("Error contains"),
         "reason": _("Reason"),
         "group": _("Group"),
-        "since": _("From day"),
-        "until": _("To day"),
+        "since": _("From date"),
+        "until": _("To date"),
     }
     return Filter(
         fields=[
@@ -197,10 +218,10 @@ def _filter(visit: Visit) -> Filter:
                 name=name,
                 label=label,
                 kind="date" if name in ("since", "until") else "text",
-                value=visit.asked.get(name, ""),
+                value=context.params.get(name, ""),
             )
             for name, label in labels.items()
         ],
         label=_("Filter"),
-        cleared=visit.address("dead"),
+        clear_url=context.url("dead"),
     )

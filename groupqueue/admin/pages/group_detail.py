@@ -1,4 +1,4 @@
-"""Why does a group stand still, what is in it, and what can be done?"""
+"""The group detail page: state, messages and actions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from groupqueue.admin.components import (
     Button,
     Column,
     Controls,
-    Facts,
+    DefinitionList,
     Field,
     Notice,
     Row,
@@ -25,132 +25,146 @@ from groupqueue.admin.components import (
     Text,
     numeric,
 )
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.group_tables import buttons_of, state_cell, why_field
+from groupqueue.admin.group_tables import group_buttons, reason_field, state_cell
 from groupqueue.admin.pages.audit_log import actions_table
-from groupqueue.admin.pages.dead_letters import letters_table
+from groupqueue.admin.pages.dead_letters import dead_letters_table
 from groupqueue.core import serializers
 from groupqueue.core.inspection.details import Explanation, LetterFilter, Peeked
 from groupqueue.core.inspection.message_status import MessageStatus
 from groupqueue.core.text import printable
 
 MESSAGES_PER_PAGE = 20
-MOST_LETTERS_SEEN = 300
+MAX_DEAD_LETTERS_SCANNED = 300
 
 
-def blocks(visit: Visit) -> list[Block]:
-    """Return why the group stands where it does, first of all; then the rest that is known."""
-    name, source = visit.asked["group"], visit.source
-    start = visit.number("start", 0, most=10**9)
-    found = source.explain(name)
-    peeked = source.peek(name, start=start, limit=MESSAGES_PER_PAGE)
-    letters = source.dead_letters(LetterFilter(group=name), limit=10, among=MOST_LETTERS_SEEN)
-    view = found.group
-    shown: list[Block] = [Notice(text=_sentence(found), style=_STYLES.get(found.state, "quiet"))]
-    if followed := visit.asked.get("follow"):
-        shown.insert(0, _fate(source.follow(name, followed)))
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return an explanation of the group's state, followed by its details and messages."""
+    name, queue = context.params["group"], context.queue
+    start = context.get_int("start", 0, maximum=10**9)
+    explanation = queue.explain(name)
+    page = queue.peek(name, start=start, limit=MESSAGES_PER_PAGE)
+    dead_letters = queue.dead_letters(
+        LetterFilter(group=name), limit=10, among=MAX_DEAD_LETTERS_SCANNED
+    )
+    view = explanation.group
+    blocks: list[Block] = [
+        Notice(text=_describe_state(explanation), style=_STYLES.get(explanation.state, "quiet"))
+    ]
+    if message_id := context.params.get("follow"):
+        blocks.insert(0, _status_notice(queue.follow(name, message_id)))
     if view.last_error:
-        error = formatting.prose(view.last_error)
-        shown.append(Notice(text=_("Last error: %s") % error.text, title=error.title))
-    shown.append(Controls(buttons=list(_buttons(found, visit))))
-    shown.append(Facts(id="facts", caption=_("The group"), rows=list(_facts(found, visit.queue))))
-    if peeked.messages and not start:
-        shown += payloads.text_of(peeked.messages[0], visit)
-    if found.traceback:
-        shown.append(
-            Text(id="traceback", caption=_("Traceback"), text=formatting.lines(found.traceback))
+        error = formatting.long_text(view.last_error)
+        blocks.append(Notice(text=_("Last error: %s") % error.text, title=error.title))
+    blocks.append(Controls(buttons=list(_buttons(explanation, context))))
+    blocks.append(
+        DefinitionList(
+            id="details",
+            caption=_("Details"),
+            rows=list(_detail_rows(explanation, context.queue_name)),
         )
-    shown.append(_messages(peeked, start, visit))
-    if letters.letters:
-        shown.append(letters_table(letters.letters, visit))
-    if 0 not in source.skipped:  # The log is in shard 0.
-        shown.append(actions_table(source.actions(group=name, limit=10), visit))
-    return shown
+    )
+    if page.messages and not start:
+        blocks += payloads.payload_blocks(page.messages[0], context)
+    if explanation.traceback:
+        blocks.append(
+            Text(
+                id="traceback",
+                caption=_("Traceback"),
+                text=formatting.escape_lines(explanation.traceback),
+            )
+        )
+    blocks.append(_messages_table(page, start, context))
+    if dead_letters.letters:
+        blocks.append(dead_letters_table(dead_letters.letters, context))
+    if 0 not in queue.skipped:  # The audit log is stored in shard 0.
+        blocks.append(actions_table(queue.actions(group=name, limit=10), context))
+    return blocks
 
 
-def _fate(fate: MessageStatus) -> Notice:
-    """Say what has become of the message that the operator has sent on its way."""
-    error = {"error": formatting.prose(fate.error).text}
+def _status_notice(status: MessageStatus) -> Notice:
+    """Return a notice with the status of a message that was just retried or resumed."""
+    error = {"error": formatting.long_text(status.error).text}
     texts = {
-        "waiting": _("The message waits for a worker …"),
-        "trying": _("A worker is trying the message …"),
-        "retried": _("It failed again, and is tried again later: %(error)s") % error,
-        "halted": _("It failed again, and its group is halted: %(error)s") % error,
-        "dead": _("It was set aside as a dead letter: %(error)s") % error,
+        "waiting": _("The message is waiting for a worker…"),
+        "trying": _("A worker is handling the message…"),
+        "retried": _("The message failed again and will be retried: %(error)s") % error,
+        "halted": _("The message failed again and its group is halted: %(error)s") % error,
+        "dead": _("The message was dead-lettered: %(error)s") % error,
         "handled": _("The message was handled."),
     }
-    styles = {"handled": "good", "waiting": "quiet", "trying": "quiet"}
-    return Notice(text=texts[fate.state], style=styles.get(fate.state, "trouble"))
+    styles = {"handled": "success", "waiting": "quiet", "trying": "quiet"}
+    return Notice(text=texts[status.state], style=styles.get(status.state, "error"))
 
 
-def document(visit: Visit) -> dict[str, Any]:
-    """Return what is known of the group, to hand on."""
-    name, source = visit.asked["group"], visit.source
-    found, peeked = source.explain(name), source.peek(name, limit=MESSAGES_PER_PAGE)
+def get_json(context: PageContext) -> dict[str, Any]:
+    """Return the group's details and first messages for the JSON view."""
+    name, queue = context.params["group"], context.queue
+    explanation, page = queue.explain(name), queue.peek(name, limit=MESSAGES_PER_PAGE)
     return {
-        "queue": visit.queue,
-        **serializers.explanation_to_dict(found),
-        "traceback": found.traceback,
+        "queue": context.queue_name,
+        **serializers.explanation_to_dict(explanation),
+        "traceback": explanation.traceback,
         "messages": [
-            serializers.message_to_dict(message) | payloads.shown(message, visit)
-            for message in peeked.messages
+            serializers.message_to_dict(message) | payloads.get_visible_data(message, context)
+            for message in page.messages
         ],
     }
 
 
-_STYLES = {"halted": "trouble", "paused": "stopped", "unhandled": "stopped"}
+_STYLES = {"halted": "error", "paused": "warning", "unhandled": "warning"}
 
 
-def _sentence(found: Explanation) -> str:
-    names = {
-        "group": formatting.identifier(found.group.group).text,
-        "state": state_cell(found.group).text,
-        "reason": printable(found.reason),
+def _describe_state(explanation: Explanation) -> str:
+    params = {
+        "group": formatting.identifier(explanation.group.group).text,
+        "state": state_cell(explanation.group).text,
+        "reason": printable(explanation.reason),
     }
-    if found.state == "empty":
-        return _("Group %(group)s: %(reason)s") % names
-    return _("Group %(group)s is %(state)s: %(reason)s") % names
+    if explanation.state == "empty":
+        return _("Group %(group)s: %(reason)s") % params
+    return _("Group %(group)s is %(state)s: %(reason)s") % params
 
 
-def _facts(found: Explanation, queue: str) -> Iterator[tuple[str, Cell]]:
-    view, holder = found.group, found.holder
+def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Cell]]:
+    view, holder = explanation.group, explanation.holder
     yield pgettext("in a queue", "Messages"), formatting.count(view.depth)
-    if found.shard is not None:
-        yield _("Shard"), Cell(str(found.shard))
-    if found.state != "empty":
+    if explanation.shard is not None:
+        yield _("Shard"), Cell(str(explanation.shard))
+    if explanation.state != "empty":
         yield _("Tier"), Cell(str(view.tier))
-        yield _("Deliveries of the head"), formatting.count(view.deliveries)
-        yield _("Failures of the head"), formatting.count(view.failures)
-    if found.failed_at:
-        yield _("Failed last"), formatting.clock_time(found.failed_at)
-    if view.due_at and not found.leased_since:  # else it is the end of the lease
-        yield _("Due"), formatting.clock_time(view.due_at)
-    if found.leased_since:
-        yield _("Held by a worker since"), formatting.clock_time(found.leased_since)
-        told = " ".join(filter(None, (holder.get("host", ""), holder.get("pid", ""))))
-        yield _("Worker"), formatting.plain(told or view.holder)
+        yield _("Head deliveries"), formatting.count(view.deliveries)
+        yield _("Head failures"), formatting.count(view.failures)
+    if explanation.failed_at:
+        yield _("Last failure"), formatting.timestamp(explanation.failed_at)
+    if view.due_at and not explanation.leased_since:  # While leased, due_at is the lease expiry.
+        yield _("Due"), formatting.timestamp(view.due_at)
+    if explanation.leased_since:
+        yield _("Leased since"), formatting.timestamp(explanation.leased_since)
+        process = " ".join(filter(None, (holder.get("host", ""), holder.get("pid", ""))))
+        yield _("Worker"), formatting.plain(process or view.holder)
     if view.held_since:
-        yield _("Held since"), formatting.clock_time(view.held_since)
-        yield _("Reason"), formatting.prose(view.held_reason)
+        yield _("Held since"), formatting.timestamp(view.held_since)
+        yield _("Reason"), formatting.long_text(view.held_reason)
     configured = conf.get_config(queue).rates.group
     if rate := view.rate or (configured and configured.text):
         yield _("Rate"), formatting.plain(rate)
     if view.width:
-        yield _("At once"), Cell(f"{view.in_flight} / {view.width}")
+        yield _("In flight"), Cell(f"{view.in_flight} / {view.width}")
 
 
-def _messages(peeked: Peeked, start: int, visit: Visit) -> Table:
-    following = start + len(peeked.messages)
-    more = None
-    if following < peeked.depth:
-        address = visit.address("group", group=visit.asked["group"], start=str(following))
-        more = Cell(_("Next messages"), link=address)
+def _messages_table(page: Peeked, start: int, context: PageContext) -> Table:
+    next_start = start + len(page.messages)
+    next_link = None
+    if next_start < page.depth:
+        url = context.url("group", group=context.params["group"], start=str(next_start))
+        next_link = Cell(_("Next page"), link=url)
     return Table(
         id="messages",
-        caption=_("Messages in their order"),
+        caption=_("Messages in delivery order"),
         columns=(
-            numeric(_("Place")),
+            numeric(_("Position")),
             Column(_("Id")),
             Column(_("Topic")),
             Column(_("Published")),
@@ -158,30 +172,34 @@ def _messages(peeked: Peeked, start: int, visit: Visit) -> Table:
         ),
         rows=[
             Row(
-                Cell(formatting.grouped(number), style="number"),
+                Cell(formatting.format_number(position), style="number"),
                 (
                     formatting.identifier(message.id),
                     formatting.plain(message.topic),
-                    formatting.clock_time(message.published_at),
+                    formatting.timestamp(message.published_at),
                     formatting.count(message.size_bytes),
                 ),
             )
-            for number, message in enumerate(peeked.messages, start + 1)
+            for position, message in enumerate(page.messages, start + 1)
         ],
-        note=_("Messages in all: %(count)s.") % {"count": formatting.grouped(peeked.depth)},
-        more=more,
+        note=_("Total messages: %(count)s.") % {"count": formatting.format_number(page.depth)},
+        next_link=next_link,
         empty=_("The group has no messages."),
     )
 
 
-def _buttons(found: Explanation, visit: Visit) -> Iterator[Button]:
-    view = found.group
+def _buttons(explanation: Explanation, context: PageContext) -> Iterator[Button]:
+    view = explanation.group
     group, hidden = quote(view.group, safe=""), {"back": "group"}
     head = quote(view.head_id, safe="", errors="surrogateescape")
-    named = {"group": formatting.identifier(view.group).text}
+    params = {"group": formatting.identifier(view.group).text}
 
     def button(
-        action: str, label: str, description: str, question: str = "", fields: Sequence[Field] = ()
+        action: str,
+        label: str,
+        description: str,
+        confirmation: str = "",
+        fields: Sequence[Field] = (),
     ) -> Button:
         return Button(
             action=action,
@@ -189,32 +207,42 @@ def _buttons(found: Explanation, visit: Visit) -> Iterator[Button]:
             description=description,
             group=group,
             message_id=head,
-            question=question,
+            confirmation=confirmation,
             fields=fields,
             hidden=hidden,
-            is_harmless=action not in ("release", "purge"),
+            is_safe=action not in ("release", "purge"),
         )
 
-    if visit.rights.act:
+    if context.permissions.act:
         if view.state in ("parked", "halted", "unhandled"):
-            yield button("retry", _("Try now"), _("Try the head of group %(group)s now") % named)
-        for each in buttons_of(view) if found.state != "empty" else ():
-            if each.action == "pause":
-                question = _("It stands still until it is resumed; what is running may finish.")
-                yield button("pause", each.label, each.description, question, [why_field()])
-            elif each.action == "skip" or view.state != "halted":
-                yield replace(each, hidden=hidden, message_id=head)
+            yield button("retry", _("Retry now"), _("Retry group %(group)s now") % params)
+        for row_button in group_buttons(view) if explanation.state != "empty" else ():
+            if row_button.action == "pause":
+                confirmation = _(
+                    "The group stays paused until resumed. Running handlers can finish."
+                )
+                yield button(
+                    "pause",
+                    row_button.label,
+                    row_button.description,
+                    confirmation,
+                    [reason_field()],
+                )
+            elif row_button.action == "skip" or view.state != "halted":
+                yield replace(row_button, hidden=hidden, message_id=head)
         yield button(
             "rate",
             _("Set rate"),
-            _("Set how often messages of group %(group)s are delivered") % named,
-            _("At most so many messages are delivered in a time, such as 10/m."),
+            _("Set the rate limit of group %(group)s") % params,
+            _("Limit how often this group's messages are delivered."),
             [
                 Field(
                     name="rate",
                     label=_("Rate"),
                     value=view.rate,
-                    hint=_("10/m, none for no limit, or empty for what the settings say"),
+                    help_text=_(
+                        "For example, 10/m. Use “none” for no limit, or blank for the default."
+                    ),
                 )
             ],
         )
@@ -223,25 +251,25 @@ def _buttons(found: Explanation, visit: Visit) -> Iterator[Button]:
             yield button(
                 "set-tier",
                 _("Set tier"),
-                _("Move group %(group)s into another tier") % named,
-                _("4 is the most urgent. The group keeps the tier until it has no messages."),
+                _("Move group %(group)s to another tier") % params,
+                _("Tier 4 is the most urgent. The group keeps its tier until it is empty."),
                 [Field(name="tier", label=_("Tier"), value=str(view.tier), choices=tiers)],
             )
         if view.token:
             yield button(
                 "release",
-                _("Take it from the worker"),
-                _("End the lease of group %(group)s") % named,
+                _("Release lease"),
+                _("Release the lease on group %(group)s") % params,
                 _(
-                    "Another worker gets the message. The handler that has it goes on in its"
-                    " process, and what it comes to is refused."
+                    "The message will be delivered again. The current handler keeps running, but"
+                    " its result will be rejected."
                 ),
             )
-    if visit.rights.act_in_bulk and view.depth:
+    if context.permissions.act_in_bulk and view.depth:
         yield button(
             "purge",
-            _("Throw away"),
-            _("Throw the messages of group %(group)s away") % named,
-            _("All %(count)s messages are thrown away for good.")
-            % {"count": formatting.grouped(view.depth)},
+            _("Delete messages"),
+            _("Delete all messages in group %(group)s") % params,
+            _("All messages in this group (%(count)s) will be permanently deleted.")
+            % {"count": formatting.format_number(view.depth)},
         )

@@ -1,4 +1,4 @@
-"""Which groups have the most messages, or wait or are held the longest?"""
+"""The group list page, ordered by backlog, wait time or time paused or halted."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Field, Filter, Notice
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import HELD, LARGEST, WAITING, groups_table
 from groupqueue.core.inspection.ranking import Order
@@ -18,17 +18,17 @@ GROUPS_PER_PAGE = 50
 LISTINGS = {"waiting": WAITING, "messages": LARGEST, "held": HELD}
 
 
-def blocks(visit: Visit) -> list[Block]:
-    """Return a page of groups in the order that the address asks for."""
-    order = visit.asked.get("order", "waiting")
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return a page of groups in the requested order."""
+    order = context.params.get("order", "waiting")
     listing = LISTINGS.get(order, WAITING)
-    order = next(name for name, each in LISTINGS.items() if each is listing)
-    cursor = visit.asked.get("cursor", "")
-    found = visit.source.groups(order=cast(Order, order), cursor=cursor, limit=GROUPS_PER_PAGE)
-    more = None
-    if found.cursor:
-        address = visit.address("groups", order=order, cursor=found.cursor)
-        more = Cell(_("Next groups"), link=address)
+    order = next(name for name, candidate in LISTINGS.items() if candidate is listing)
+    cursor = context.params.get("cursor", "")
+    page = context.queue.groups(order=cast(Order, order), cursor=cursor, limit=GROUPS_PER_PAGE)
+    next_link = None
+    if page.cursor:
+        url = context.url("groups", order=order, cursor=page.cursor)
+        next_link = Cell(_("Next page"), link=url)
     choices = [("waiting", _("longest waiting")), ("messages", _("most messages"))]
     field = Field(
         name="order",
@@ -36,13 +36,15 @@ def blocks(visit: Visit) -> list[Block]:
         value=order,
         choices=[*choices, ("held", _("longest paused or halted"))],
     )
-    shown: list[Block] = [
-        Filter(fields=[field], label=_("Show"), cleared=visit.address("groups")),
+    blocks: list[Block] = [
+        Filter(fields=[field], label=_("Show"), clear_url=context.url("groups")),
         groups_table(
-            listing, found.groups, visit, now=timezone.now(), total=found.total, more=more
+            listing, page.groups, context, now=timezone.now(), total=page.total, next_link=next_link
         ),
     ]
-    if not found.is_complete:
-        text = _("There are more groups than one look compares: some of %(count)s may be missing.")
-        shown.append(Notice(text=text % {"count": formatting.grouped(found.total)}, style="quiet"))
-    return shown
+    if not page.is_complete:
+        text = _("There are too many groups (%(count)s) to rank them all. Some may be missing.")
+        blocks.append(
+            Notice(text=text % {"count": formatting.format_number(page.total)}, style="quiet")
+        )
+    return blocks

@@ -1,4 +1,4 @@
-"""What do workers carry out for operators, and how far are they?"""
+"""The jobs page, which shows the progress of bulk jobs."""
 
 from __future__ import annotations
 
@@ -6,61 +6,66 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Button, Column, Row, Table, numeric
-from groupqueue.admin.context import Visit
-from groupqueue.admin.filters import job_name
+from groupqueue.admin.context import PageContext
+from groupqueue.admin.filters import describe_job
 from groupqueue.admin.formatting import Cell
 from groupqueue.core.operations.bulk_jobs import JobView
 
 
-def blocks(visit: Visit) -> list[Block]:
-    """Return the last jobs, newest first."""
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return a table of recent bulk jobs."""
     table = Table(
         id="jobs",
-        caption=_("Jobs that workers carry out, newest first"),
+        caption=_("Bulk jobs, newest first"),
         columns=(
             Column(_("Job")),
             Column(_("State")),
-            numeric(_("Done")),
-            numeric(_("Handled since")),
+            numeric(_("Progress")),
+            numeric(_("Handled")),
             numeric(_("Failed again")),
-            numeric(_("Not tried yet")),
+            numeric(_("Pending")),
             Column(_("Error")),
-            Column(_("Who")),
-            numeric(_("Asked for")),
+            Column(_("User")),
+            numeric(_("Submitted")),
         ),
-        rows=[_row(job, visit) for job in reversed(visit.source.jobs())],
-        empty=_("There are no jobs. Errors and dead letters have buttons that begin one."),
+        rows=[_row(job, context) for job in reversed(context.queue.jobs())],
+        empty=_("No jobs. You can start one from the Errors or Dead letters page."),
     )
     return [table]
 
 
-def _row(job: JobView, visit: Visit) -> Row:
+def _row(job: JobView, context: PageContext) -> Row:
     states = {
-        "waiting": _("waits for a worker"),
+        "waiting": _("waiting for a worker"),
         "running": _("running"),
         "stopped": _("stopped"),
         "done": _("done"),
         "failed": _("failed"),
     }
-    asked = job.asked
+    request = job.asked
     cells = (
         Cell(states.get(job.state, job.state), badge=f"badge {job.state}"),
-        Cell(f"{formatting.grouped(job.done)} / {formatting.grouped(job.total)}", style="number"),
+        Cell(
+            f"{formatting.format_number(job.done)} / {formatting.format_number(job.total)}",
+            style="number",
+        ),
         formatting.count(job.handled),
-        formatting.count(job.failed_again, alarming=True),
+        formatting.count(job.failed_again, warn=True),
         formatting.count(job.waiting),
-        formatting.prose(job.error),
-        formatting.plain(asked.who if asked else ""),
+        formatting.long_text(job.error),
+        formatting.plain(request.who if request else ""),
         formatting.ago(job.since),
     )
     buttons: tuple[Button, ...] = ()
-    if job.ended is None and visit.rights.act_in_bulk:
+    if job.ended is None and context.permissions.act_in_bulk:
         buttons = (
             Button(
                 action="stop-job",
                 label=_("Stop"),
-                description=_("Stop this job; what it has done stays done"),
+                description=_("Stop this job without undoing its changes"),
                 hidden={"job": job.id, "back": "jobs"},
             ),
         )
-    return Row(formatting.prose(job_name(asked) if asked else _("unknown")), cells, buttons)
+    return Row(
+        formatting.long_text(describe_job(request) if request else _("unknown")), cells, buttons
+    )

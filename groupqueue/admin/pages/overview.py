@@ -1,4 +1,4 @@
-"""How are all queues?"""
+"""The overview page, which summarises all queues."""
 
 from __future__ import annotations
 
@@ -7,50 +7,50 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Row, Table
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.graphs import graph_of
-from groupqueue.admin.pages.dashboard import resharding_notice, stopped_notice, summary
+from groupqueue.admin.graphs import trend_graph
+from groupqueue.admin.pages.dashboard import resharding_notice, stopped_notice, summary_rows
 from groupqueue.core.text import printable
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.transport.shard_placement import is_on_known_node
 
-MOST_GRAPHS = 4
+MAX_GRAPHS = 4
 
 
-def blocks(visit: Visit) -> list[Block]:
-    """Return a row for each queue, and how the first ones went in the last hour."""
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return a summary row for each queue and throughput graphs for the first few."""
     rows: list[Row] = []
     notices: list[Block] = []
     graphs: list[Block] = []
     columns: list[Column] = []
     unreachable: dict[object, Cell] = {}
     for name in conf.configured_queues():
-        there, connection = visit.at(name), conf.get_config(name).connection
-        header = Cell(name, link=there.address("now"))
-        if connection in unreachable:  # its server need not be waited for twice
+        queue_context, connection = context.for_queue(name), conf.get_config(name).connection
+        header = Cell(name, link=queue_context.url("now"))
+        if connection in unreachable:  # Don't wait for the same server to time out twice.
             rows.append(Row(header, [unreachable[connection]]))
             continue
         try:
-            snapshot, trend = there.source.snapshot(limit=1), there.source.trend()
-        except WrongShards as error:  # other queues of its server can be read
-            rows.append(Row(header, [formatting.prose(str(error))]))
+            snapshot, trend = queue_context.queue.snapshot(limit=1), queue_context.queue.trend()
+        except WrongShards as error:  # Other queues on this server may still be readable.
+            rows.append(Row(header, [formatting.long_text(str(error))]))
             continue
         except GroupQueueError as error:
-            reason = formatting.prose(printable(str(error)))
+            reason = formatting.long_text(printable(str(error)))
             rows.append(Row(header, [reason]))
             if not is_on_known_node(name):  # Other queues of a cluster may be on healthy nodes.
                 unreachable[connection] = reason
             continue
-        if there.source.skipped:
+        if queue_context.queue.skipped:
             header = Cell(_("%(queue)s (partial)") % {"queue": name}, link=header.link)
         notices += stopped_notice(snapshot, name)
-        notices += resharding_notice(there)
-        told = summary(snapshot, trend, there)
-        columns = columns or [Column(label, "number") for label, _cell in told]
-        rows.append(Row(header, [cell for _label, cell in told]))
-        if len(graphs) < MOST_GRAPHS:
-            graphs.append(graph_of(trend, name, number=len(graphs)))
+        notices += resharding_notice(queue_context)
+        metrics = summary_rows(snapshot, trend, queue_context)
+        columns = columns or [Column(label, "number") for label, _cell in metrics]
+        rows.append(Row(header, [cell for _label, cell in metrics]))
+        if len(graphs) < MAX_GRAPHS:
+            graphs.append(trend_graph(trend, name, index=len(graphs)))
     table = Table(
         id="queues", caption=_("Queues"), columns=(Column(_("Queue")), *columns), rows=rows
     )

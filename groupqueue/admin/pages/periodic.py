@@ -1,4 +1,4 @@
-"""Which messages come by themselves, and when?"""
+"""The page that lists periodic schedules."""
 
 from __future__ import annotations
 
@@ -6,30 +6,30 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Button, Column, Notice, Row, Table, numeric
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.core.schedules import Upcoming
 from groupqueue.periodic import upcoming
 
 
-def blocks(visit: Visit) -> list[Block]:
-    """Return the schedules of this project's handlers, the next one to tick first."""
-    statuses = upcoming(visit.source)
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return a table of the project's schedules, ordered by next run."""
+    statuses = upcoming(context.queue)
     table = Table(
         id="periodic",
-        caption=_("Periodic messages, the next one first"),
+        caption=_("Periodic messages, next run first"),
         columns=(
             Column(_("Topic")),
-            Column(_("Next")),
+            Column(_("Next run")),
             Column(_("Schedule")),
             Column(_("Group")),
-            Column(_("Last")),
-            Column(_("Which was")),
+            Column(_("Last run")),
+            Column(_("Last outcome")),
             Column(_("State")),
             numeric(_("Backlog")),
         ),
-        rows=[_row(each, visit) for each in statuses],
-        empty=_("No handler of this project has a schedule."),
+        rows=[_row(status, context) for status in statuses],
+        empty=_("No handlers have a schedule."),
     )
     return [*(_halted_notice(status) for status in statuses if status.state == "halted"), table]
 
@@ -41,16 +41,16 @@ def _halted_notice(status: Upcoming) -> Notice:
         ' declare its handler with on_exhausted="dead_letter".'
     )
     text = _("Schedule “%(topic)s” is halted.") % {"topic": topic}
-    return Notice(text=text, more=[hint], style="trouble")
+    return Notice(text=text, details=[hint], style="error")
 
 
-def _row(each: Upcoming, visit: Visit) -> Row:
-    became = {
+def _row(status: Upcoming, context: PageContext) -> Row:
+    outcomes = {
         "published": _("published"),
-        "new": _("before the schedule"),
+        "new": _("not run yet"),
         "late": _("missed"),
-        "running": _("left out: the message before was not done"),
-        "full": _("left out: the group was full"),
+        "running": _("skipped: previous run not finished"),
+        "full": _("skipped: group full"),
     }
     states = {
         "active": Cell(_("active")),
@@ -59,22 +59,22 @@ def _row(each: Upcoming, visit: Visit) -> Row:
         "unavailable": Cell(_("unavailable"), badge="badge warning"),
     }
     buttons: tuple[Button, ...] = ()
-    if visit.rights.act and each.state != "unavailable":
+    if context.permissions.act and status.state != "unavailable":
         buttons = (
             Button(
                 action="run-now",
                 label=_("Run now"),
-                description=_("Publish a message of this topic now; the schedule stays as it is"),
-                hidden={"topic": each.topic, "back": "periodic"},
+                description=_("Publish this message now without changing its schedule"),
+                hidden={"topic": status.topic, "back": "periodic"},
             ),
         )
     cells = (
-        formatting.moment(each.next_at),
-        formatting.plain(each.times),
-        formatting.identifier(each.group, link=visit.address("group", group=each.group)),
-        formatting.moment(each.last_at),
-        formatting.plain(became.get(each.became, each.became)),
-        states[each.state],
-        formatting.plain("") if each.backlog is None else formatting.count(each.backlog),
+        formatting.optional_timestamp(status.next_at),
+        formatting.plain(status.times),
+        formatting.identifier(status.group, link=context.url("group", group=status.group)),
+        formatting.optional_timestamp(status.last_at),
+        formatting.plain(outcomes.get(status.became, status.became)),
+        states[status.state],
+        formatting.plain("") if status.backlog is None else formatting.count(status.backlog),
     )
-    return Row(formatting.identifier(each.topic), cells, buttons)
+    return Row(formatting.identifier(status.topic), cells, buttons)

@@ -1,4 +1,4 @@
-"""Which messages are to be handled later?"""
+"""The page that lists messages scheduled for later delivery."""
 
 from __future__ import annotations
 
@@ -6,37 +6,35 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Row, Table
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.core.inspection.details import Scheduled
 
 MESSAGES_PER_PAGE = 50
 
 
-def blocks(visit: Visit) -> list[Block]:
+def get_blocks(context: PageContext) -> list[Block]:
     """Return the scheduled messages, soonest first."""
-    start = visit.number("start", 0, most=10**9)
-    total, messages = visit.source.scheduled(start=start, limit=MESSAGES_PER_PAGE)
-    following, more = start + len(messages), None
-    if following < total:
-        more = Cell(_("Later ones"), link=visit.address("scheduled", start=str(following)))
+    start = context.get_int("start", 0, maximum=10**9)
+    total, messages = context.queue.scheduled(start=start, limit=MESSAGES_PER_PAGE)
+    next_start, next_link = start + len(messages), None
+    if next_start < total:
+        next_link = Cell(_("Next page"), link=context.url("scheduled", start=str(next_start)))
     table = Table(
         id="scheduled",
         caption=_("Scheduled messages, soonest first"),
         columns=(Column(_("Due")), Column(_("Message")), Column(_("Topic")), Column(_("Group"))),
-        rows=[_row(message, visit) for message in messages],
-        note=_("Messages in all: %(count)s.") % {"count": formatting.grouped(total)},
-        more=more,
-        empty=_("No message is scheduled."),
+        rows=[_row(message, context) for message in messages],
+        note=_("Total messages: %(count)s.") % {"count": formatting.format_number(total)},
+        next_link=next_link,
+        empty=_("No scheduled messages."),
     )
     return [table]
 
 
-def _row(scheduled: Scheduled, visit: Visit) -> Row:
-    group = formatting.identifier(
-        scheduled.group, link=visit.address("group", group=scheduled.group)
-    )
+def _row(scheduled: Scheduled, context: PageContext) -> Row:
+    group = formatting.identifier(scheduled.group, link=context.url("group", group=scheduled.group))
     topic = formatting.plain(scheduled.message.topic if scheduled.message else "")
     return Row(
-        formatting.clock_time(scheduled.due_at), (formatting.identifier(scheduled.id), topic, group)
+        formatting.timestamp(scheduled.due_at), (formatting.identifier(scheduled.id), topic, group)
     )

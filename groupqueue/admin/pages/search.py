@@ -1,4 +1,4 @@
-"""Where is a group or a message, in whichever queue?"""
+"""The search page, which finds groups and messages in all queues."""
 
 from __future__ import annotations
 
@@ -8,78 +8,82 @@ from django.utils.translation import pgettext
 from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Notice, Row, Table, numeric
-from groupqueue.admin.context import Visit
+from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import state_cell
 from groupqueue.core.inspection.search import MessageLocation, SearchResult
 from groupqueue.core.text import printable
 from groupqueue.exceptions import GroupQueueError
 
-MOST_OF_EACH = 20
-# In all queues together: the user is waiting. The visited queue gets what the others leave.
-MOST_CALLS = 10
-CALLS_ELSEWHERE = 2
+MAX_RESULTS = 20
+# Limits Redis calls across all queues to keep the page fast. The current queue gets the remainder.
+MAX_CALLS = 10
+CALLS_PER_OTHER_QUEUE = 2
 
 
-def blocks(visit: Visit) -> list[Block]:
-    """Return what each queue has, the visited one first."""
-    text = visit.asked["text"].strip()
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return the search results for each queue, starting with the current one."""
+    text = context.params["text"].strip()
     if not text:
-        return [Notice(text=_("Search for a part of a group's name, or for a message's id."))]
-    names = sorted(conf.configured_queues(), key=lambda name: name != visit.queue)
-    calls_here = max(CALLS_ELSEWHERE, MOST_CALLS - CALLS_ELSEWHERE * (len(names) - 1))
-    shown: list[Block] = []
+        return [Notice(text=_("Enter part of a group name or a message id."))]
+    names = sorted(conf.configured_queues(), key=lambda name: name != context.queue_name)
+    current_queue_calls = max(
+        CALLS_PER_OTHER_QUEUE, MAX_CALLS - CALLS_PER_OTHER_QUEUE * (len(names) - 1)
+    )
+    blocks: list[Block] = []
     is_complete = True
     for name in names:
-        there = visit.at(name)
+        queue_context = context.for_queue(name)
         try:
-            found = there.source.find(
+            result = queue_context.queue.find(
                 text,
-                limit=MOST_OF_EACH,
-                most_calls=calls_here if name == visit.queue else CALLS_ELSEWHERE,
+                limit=MAX_RESULTS,
+                most_calls=current_queue_calls
+                if name == context.queue_name
+                else CALLS_PER_OTHER_QUEUE,
             )
         except GroupQueueError as error:
             is_complete = False
-            shown.append(Notice(text=f"{name}: {printable(str(error))}", style="trouble"))
+            blocks.append(Notice(text=f"{name}: {printable(str(error))}", style="error"))
             continue
-        is_complete = is_complete and found.is_complete
-        shown += _tables(found, there)
-        if any(place.id == text for place in found.messages):
-            break  # there is no second one
-    if not any(isinstance(block, Table) for block in shown):
-        said = _("There is no group and no message of that name: never published, or all handled.")
+        is_complete = is_complete and result.is_complete
+        blocks += _tables(result, queue_context)
+        if any(location.id == text for location in result.messages):
+            break  # Message ids are unique.
+    if not any(isinstance(block, Table) for block in blocks):
+        notice = _("No matching groups or messages. Handled messages are not kept.")
         if not is_complete:
-            said = _(
-                "Nothing was found, but not all was looked at. The queue that you are at is looked"
-                " through the furthest."
+            notice = _(
+                "No matches were found, but the search was incomplete. The selected queue is"
+                " searched most thoroughly."
             )
-        shown.insert(0, Notice(text=said))
-    return shown
+        blocks.insert(0, Notice(text=notice))
+    return blocks
 
 
-def _tables(found: SearchResult, visit: Visit) -> list[Block]:
-    queue = {"queue": visit.queue}
-    shown: list[Block] = []
-    if found.messages:
+def _tables(result: SearchResult, context: PageContext) -> list[Block]:
+    queue = {"queue": context.queue_name}
+    blocks: list[Block] = []
+    if result.messages:
         caption = _("Messages in queue %(queue)s") % queue
-        shown.append(
+        blocks.append(
             Table(
-                id=f"messages-{visit.queue}",
+                id=f"messages-{context.queue_name}",
                 caption=caption,
                 columns=(
                     Column(_("Message")),
                     Column(_("Group")),
-                    Column(_("Where")),
-                    numeric(_("Before it")),
+                    Column(_("Status")),
+                    numeric(_("Messages ahead")),
                 ),
-                rows=[_place(place, visit) for place in found.messages],
+                rows=[_message_row(location, context) for location in result.messages],
             )
         )
-    if found.groups:
+    if result.groups:
         caption = _("Groups in queue %(queue)s") % queue
-        shown.append(
+        blocks.append(
             Table(
-                id=f"groups-{visit.queue}",
+                id=f"groups-{context.queue_name}",
                 caption=caption,
                 columns=(
                     Column(_("Group")),
@@ -89,40 +93,40 @@ def _tables(found: SearchResult, visit: Visit) -> list[Block]:
                 ),
                 rows=[
                     Row(
-                        _group(group.group, visit),
+                        _group_cell(group.group, context),
                         (
                             state_cell(group),
                             formatting.count(group.depth),
-                            formatting.prose(group.last_error),
+                            formatting.long_text(group.last_error),
                         ),
                     )
-                    for group in found.groups
+                    for group in result.groups
                 ],
             )
         )
-    if not found.is_complete:
-        names = {**queue, "count": formatting.grouped(found.looked_at)}
-        text = _("Queue %(queue)s may have more: %(count)s groups were looked at.") % names
-        shown.append(Notice(text=text, style="quiet"))
-    return shown
+    if not result.is_complete:
+        params = {**queue, "count": formatting.format_number(result.looked_at)}
+        text = _("Queue %(queue)s may have more matches. Groups scanned: %(count)s.") % params
+        blocks.append(Notice(text=text, style="quiet"))
+    return blocks
 
 
-def _place(place: MessageLocation, visit: Visit) -> Row:
-    words = {
-        "head": _("the next one of its group"),
+def _message_row(location: MessageLocation, context: PageContext) -> Row:
+    labels = {
+        "head": _("first in its group"),
         "waiting": _("waiting in its group"),
         "started": _("being handled"),
         "scheduled": _("scheduled"),
-        "dead": _("a dead letter"),
+        "dead": _("dead-lettered"),
     }
-    link = visit.address("letter", entry=place.entry) if place.entry else ""
+    link = context.url("letter", entry=location.entry) if location.entry else ""
     cells = (
-        _group(place.group, visit),
-        Cell(words[place.kind]),
-        formatting.count(place.ahead),
+        _group_cell(location.group, context),
+        Cell(labels[location.kind]),
+        formatting.count(location.ahead),
     )
-    return Row(formatting.identifier(place.id, link=link), cells)
+    return Row(formatting.identifier(location.id, link=link), cells)
 
 
-def _group(name: str, visit: Visit) -> Cell:
-    return formatting.identifier(name, link=visit.address("group", group=name))
+def _group_cell(name: str, context: PageContext) -> Cell:
+    return formatting.identifier(name, link=context.url("group", group=name))

@@ -1,23 +1,23 @@
-// Keeps the page of a queue fresh: fetches the part that changes, and replaces it.
+// Auto-refreshes a queue page by fetching and replacing its live region.
 //
-// It waits while the tab is hidden, while the reader is about to press a button and while text is
-// selected. An error is shown, and it goes on trying, unless the reader is no longer signed in.
+// Refreshing is suspended while the tab is hidden, a form is in use or text is selected. Errors are
+// displayed and the request is retried, unless the user has been logged out.
 
-const PATIENCE_MILLISECONDS = 10_000;
+const REQUEST_TIMEOUT_MS = 10_000;
 
 const region = document.getElementById("groupqueue-live");
-const note = document.getElementById("groupqueue-note");
+const statusLabel = document.getElementById("groupqueue-status");
 const toggle = document.getElementById("groupqueue-toggle");
 
-if (region && note && toggle) {
+if (region && statusLabel && toggle) {
   let timer = 0;
   let running = false;
   let fetching = false;
 
-  const say = (name, isOld) => {
-    note.textContent = region.dataset[name];
-    note.classList.toggle("alarm", isOld);
-    region.classList.toggle("old", isOld);
+  const showStatus = (name, isStale) => {
+    statusLabel.textContent = region.dataset[name];
+    statusLabel.classList.toggle("error", isStale);
+    region.classList.toggle("stale", isStale);
   };
 
   const schedule = () => {
@@ -30,14 +30,14 @@ if (region && note && toggle) {
   const start = () => {
     running = true;
     toggle.textContent = region.dataset.pause;
-    say("running", false);
+    showStatus("running", false);
   };
 
   const stop = (reason) => {
     running = false;
     window.clearTimeout(timer);
     toggle.textContent = region.dataset.continue;
-    say(reason, reason !== "paused");
+    showStatus(reason, reason !== "paused");
   };
 
   const refresh = async () => {
@@ -45,25 +45,25 @@ if (region && note && toggle) {
       return;
     }
     if (isInUse()) {
-      say("waiting", false);
+      showStatus("waiting", false);
       schedule();
       return;
     }
     fetching = true;
-    const answer = await ask(region.dataset.url);
+    const result = await fetchFragment(region.dataset.url);
     fetching = false;
     if (!running) {
       return;
     }
-    if (answer.trouble === "forbidden") {
-      stop(answer.trouble);
+    if (result.error === "forbidden") {
+      stop(result.error);
       return;
     }
-    if (answer.trouble) {
-      say(answer.trouble, true);
+    if (result.error) {
+      showStatus(result.error, true);
     } else if (!isInUse()) {
-      replace(answer.html);
-      say("running", false);
+      replaceContent(result.html);
+      showStatus("running", false);
     }
     schedule();
   };
@@ -89,46 +89,46 @@ if (region && note && toggle) {
   schedule();
 }
 
-// Says whether the reader is using the region, so that it must not be replaced now.
+// Returns whether the user is interacting with the region, in which case it must not be replaced.
 function isInUse() {
   const selection = document.getSelection();
   const selecting = selection && !selection.isCollapsed && region.contains(selection.anchorNode);
   return Boolean(selecting || region.querySelector("form:hover, form:focus-within, details[open]"));
 }
 
-async function ask(url) {
+async function fetchFragment(url) {
   try {
     const response = await fetch(url, {
       credentials: "same-origin",
       headers: { "X-Requested-With": "XMLHttpRequest" },
-      // A redirect leads to the sign-in page, which must not be shown in the region.
+      // Don't follow redirects, or the login page would be rendered inside the region.
       redirect: "manual",
-      signal: AbortSignal.timeout(PATIENCE_MILLISECONDS),
+      signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
     });
     if (response.ok) {
       return { html: await response.text() };
     }
     if (response.type === "opaqueredirect" || response.status === 403) {
-      return { trouble: "forbidden" };
+      return { error: "forbidden" };
     }
-    return { trouble: response.status === 503 ? "unavailable" : "failed" };
+    return { error: response.status === 503 ? "unavailable" : "failed" };
   } catch {
-    return { trouble: "failed" };
+    return { error: "failed" };
   }
 }
 
-// Replaces the content; scroll positions and focus stay as they were.
-function replace(html) {
-  const scrolled = new Map();
+// Replaces the content, preserving scroll positions and focus.
+function replaceContent(html) {
+  const scrollPositions = new Map();
   for (const element of region.querySelectorAll(".scroll")) {
-    scrolled.set(element.id, element.scrollLeft);
+    scrollPositions.set(element.id, element.scrollLeft);
   }
   const focused = region.contains(document.activeElement) ? document.activeElement.id : "";
   const { scrollX, scrollY } = window;
 
   region.innerHTML = html;
 
-  for (const [id, left] of scrolled) {
+  for (const [id, left] of scrollPositions) {
     const element = document.getElementById(id);
     if (element) {
       element.scrollLeft = left;
