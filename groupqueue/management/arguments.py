@@ -1,4 +1,4 @@
-"""How do the words of a command line become numbers, moments and selections of dead letters?"""
+"""Argument types, shared options and their validation."""
 
 from __future__ import annotations
 
@@ -23,32 +23,32 @@ N = TypeVar("N", int, float)
 
 
 def number(
-    convert: Callable[[str], N], demand: str, low: float, high: float = 1e9
+    convert: Callable[[str], N], expected: str, low: float, high: float = 1e9
 ) -> Callable[[str], N]:
-    """Return the parser of an option; its error names the value given and what is demanded."""
+    """Return an argparse type for a number in a range. `expected` describes it in errors."""
 
     def parse(text: str) -> N:
         try:
             value = convert(text)
         except ValueError:
             value = None
-        if value is not None and low <= value <= high:  # NaN fails both
+        if value is not None and low <= value <= high:  # Also rejects NaN.
             return value
-        raise argparse.ArgumentTypeError(f"{text!r} is not {demand}")
+        raise argparse.ArgumentTypeError(f"must be {expected}, got {text!r}")
 
     return parse
 
 
-count = number(int, "a whole number of 1 or more", 1)
-whole = number(int, "a whole number of 0 or more", 0)
-seconds = number(float, "a number of seconds", 0)
-interval = number(float, "a number of seconds from 0.01 up", 0.01)
-speed = number(float, "a number from 0.001 to 1000000", 0.001, 10**6)
+positive_int = number(int, "a positive integer", 1)
+non_negative_int = number(int, "a non-negative integer", 0)
+seconds = number(float, "a non-negative number of seconds", 0)
+interval = number(float, "at least 0.01 seconds", 0.01)
+per_second = number(float, "a number from 0.001 to 1000000", 0.001, 10**6)
 tier = number(int, "a tier from 0 to 4", 0, 4)
 
 
 def rate(text: str) -> str:
-    """Return the text if it is a rate, "none" or "default"; else raise ArgumentTypeError."""
+    """Validate a rate limit, which may also be "none" or "default"."""
     if text not in ("none", "default"):
         try:
             parse_rate(text)
@@ -57,65 +57,67 @@ def rate(text: str) -> str:
     return text
 
 
-def moment(text: str) -> datetime.datetime:
-    """Return an aware moment from ISO 8601, or from how long ago it was: 90s, 15m, 2h or 7d.
+def time_or_age(text: str) -> datetime.datetime:
+    """Parse an ISO 8601 time, or an age such as 90s, 15m, 2h or 7d.
 
-    A moment without a time zone is in the current one.
+    Naive times are interpreted in the current time zone.
     """
-    if (ago := parse_duration(text)) is not None:
+    if (age := parse_duration(text)) is not None:
         try:
-            return timezone.now() - datetime.timedelta(seconds=ago)
+            return timezone.now() - datetime.timedelta(seconds=age)
         except OverflowError:
-            raise argparse.ArgumentTypeError(f"{text!r} is too long ago") from None
-    if found := _iso_moment(text):
-        return found
-    raise argparse.ArgumentTypeError(f"{text!r} is neither a time such as 2026-01-31T09:30 nor 2h")
+            raise argparse.ArgumentTypeError(f"{text!r} is too far in the past") from None
+    if value := _parse_iso_time(text):
+        return value
+    raise argparse.ArgumentTypeError(
+        f"must be a time such as 2026-01-31T09:30 or an age such as 2h, got {text!r}"
+    )
 
 
-def moment_to_come(text: str) -> datetime.datetime:
-    """Return an aware moment from ISO 8601; without a time zone it is in the current one."""
-    if found := _iso_moment(text):
-        return found
-    raise argparse.ArgumentTypeError(f"{text!r} is no time such as 2026-01-31T09:30")
+def iso_time(text: str) -> datetime.datetime:
+    """Parse an ISO 8601 time. Naive times are interpreted in the current time zone."""
+    if value := _parse_iso_time(text):
+        return value
+    raise argparse.ArgumentTypeError(f"must be a time such as 2026-01-31T09:30, got {text!r}")
 
 
-def length(text: str) -> float:
-    """Return a length of time in seconds, from a number of seconds or from 90s, 15m, 2h or 7d."""
-    found = parse_duration(text)
-    return _plain_length(text) if found is None else found
+def duration(text: str) -> float:
+    """Parse a number of seconds or a duration such as 90s, 15m, 2h or 7d into seconds."""
+    value = parse_duration(text)
+    return _parse_seconds(text) if value is None else value
 
 
-_plain_length = number(float, "a number of seconds, nor a length of time such as 90s or 2h", 0)
+_parse_seconds = number(float, "a number of seconds or a duration such as 90s or 2h", 0)
 
 
-def _iso_moment(text: str) -> datetime.datetime | None:
+def _parse_iso_time(text: str) -> datetime.datetime | None:
     try:
-        found = parse_datetime(text)
-        if found is None and (day := parse_date(text)):
-            found = datetime.datetime.combine(day, datetime.time())
+        value = parse_datetime(text)
+        if value is None and (day := parse_date(text)):
+            value = datetime.datetime.combine(day, datetime.time())
     except ValueError:
-        found = None
-    return timezone.make_aware(found) if found and found.tzinfo is None else found
+        value = None
+    return timezone.make_aware(value) if value and value.tzinfo is None else value
 
 
-def refuse_lost_values(options: Options) -> None:
+def reject_double_dash_values(options: Options) -> None:
     """Raise CommandError for an option whose value was `--`.
 
-    Before Python 3.13, argparse takes `--` for the end of the options even in `--why=--`. The
-    option's value is then an empty list.
+    Before Python 3.13, argparse treats `--` as the end of the options even in `--why=--`, and
+    sets the option to an empty list.
     """
     for name, value in options.items():
-        if value == [] and name not in _TAKING_LISTS:
+        if value == [] and name not in _LIST_OPTIONS:
             raise CommandError(
-                f"argument {name.replace('_', '-')}: expected one argument, which may not be --",
+                f"argument {name.replace('_', '-')}: expected one argument other than --",
                 returncode=EXIT_USAGE,
             )
 
 
-def refuse_wrong_values(parser: CommandParser, options: Options) -> None:
-    """Raise CommandError for what no command line could say.
+def validate_option_types(parser: CommandParser, options: Options) -> None:
+    """Raise CommandError for values that the parser would have rejected.
 
-    `call_command` takes options as Python values, and shows them to no parser.
+    Keyword arguments to `call_command()` bypass the parser.
     """
     for action in parser._actions:
         value = options.get(action.dest)
@@ -123,99 +125,118 @@ def refuse_wrong_values(parser: CommandParser, options: Options) -> None:
             if callable(action.type) and value is not None:
                 action.type(str(value))
             elif action.const is True and not isinstance(value, bool):
-                raise argparse.ArgumentTypeError(f"{value!r} is not True or False")
+                raise argparse.ArgumentTypeError(f"must be True or False, got {value!r}")
         except (argparse.ArgumentTypeError, ValueError) as error:
             name = action.option_strings[-1]
             raise CommandError(f"argument {name}: {error}", returncode=EXIT_USAGE) from error
 
 
-_TAKING_LISTS = ("queues", "entries")
+_LIST_OPTIONS = ("queues", "entries")
 
 
-def refuse_empty_values(options: Options) -> None:
-    """Raise CommandError for an option that was given without a text.
+def reject_empty_values(options: Options) -> None:
+    """Raise CommandError for an option whose value is an empty string.
 
-    It comes from a script's variable that is not set: `drop --error "$ERROR" --yes` would throw all
-    dead letters away, and `--queue "$QUEUE"` mean the default queue.
+    This usually means an unset shell variable. Otherwise `drop --error "$ERROR" --yes` would delete
+    all dead letters, and `--queue "$QUEUE"` would select the default queue.
     """
     for name, value in options.items():
         if value == "" and name != "why":
             raise CommandError(
-                f"argument {name.replace('_', '-')}: it is empty", returncode=EXIT_USAGE
+                f"argument {name.replace('_', '-')}: must not be empty", returncode=EXIT_USAGE
             )
 
 
 def add_group(parser: CommandParser) -> None:
-    """Add the argument for a verb's group."""
-    parser.add_argument("group", metavar="GROUP")
+    """Add the GROUP argument."""
+    parser.add_argument("group", metavar="GROUP", help="Name of the group.")
 
 
-def add_limit(parser: CommandParser, what: str) -> None:
-    """Add the option for how much of a list is shown."""
-    most = MAX_GROUPS_LISTED_PER_CALL
-    limit = number(int, f"a number from 1 to {most}", 1, most)
-    parser.add_argument("--limit", type=limit, default=20, help=what)
+def add_limit(parser: CommandParser, items: str) -> None:
+    """Add the --limit option. `items` names what is listed, for the help text."""
+    maximum = MAX_GROUPS_LISTED_PER_CALL
+    parser.add_argument(
+        "--limit",
+        type=number(int, f"an integer from 1 to {maximum}", 1, maximum),
+        default=20,
+        help=f"Number of {items} to show, up to {maximum} (default: 20).",
+    )
 
 
 def add_dead_letter_filters(parser: CommandParser) -> None:
     """Add the options that select dead letters."""
-    parser.add_argument("--group", help="dead letters of this group")
-    parser.add_argument("--topic", help="dead letters of this topic")
-    parser.add_argument("--reason", help="dead letters set aside for this reason")
-    parser.add_argument("--error", metavar="TEXT", help="dead letters with this in their error")
+    parser.add_argument("--group", help="Select dead letters from this group.")
+    parser.add_argument("--topic", help="Select dead letters with this topic.")
+    parser.add_argument("--reason", help="Select dead letters by reason, such as max_attempts.")
     parser.add_argument(
-        "--since", type=moment, metavar="TIME", help="set aside at or after: ISO 8601, or 2h (ago)"
+        "--error", metavar="TEXT", help="Select dead letters whose error contains TEXT."
     )
-    parser.add_argument("--until", type=moment, metavar="TIME", help="set aside before")
+    parser.add_argument(
+        "--since",
+        type=time_or_age,
+        metavar="TIME",
+        help="Select messages dead-lettered at or after TIME (ISO 8601, or an age such as 2h).",
+    )
+    parser.add_argument(
+        "--until",
+        type=time_or_age,
+        metavar="TIME",
+        help="Select messages dead-lettered before TIME.",
+    )
 
 
 def add_dead_letter_selection(parser: CommandParser) -> None:
-    """Add the arguments for the dead letters to change; for all of them there is --all."""
-    parser.add_argument("entries", nargs="*", metavar="ENTRY", help="dead letters by entry id")
-    parser.add_argument("--all", action="store_true", help="every dead letter of the queue")
+    """Add the arguments that select dead letters to redrive or delete."""
+    parser.add_argument("entries", nargs="*", metavar="ENTRY", help="Entry ids of dead letters.")
+    parser.add_argument("--all", action="store_true", help="Select all dead letters in the queue.")
     parser.add_argument(
         "--upto",
         metavar="ENTRIES",
-        help="no later than an entry id of each shard, as redrive prints",
+        help="Select dead letters up to these entry ids, one per shard, as printed by redrive.",
     )
     add_dead_letter_filters(parser)
 
 
 def add_halted_selection(parser: CommandParser) -> None:
-    """Add the arguments for one group to resume, or for all halted ones that are selected."""
-    parser.add_argument("group", metavar="GROUP", nargs="?", help="this group, paused or halted")
-    parser.add_argument("--all", action="store_true", help="every halted group of the queue")
-    parser.add_argument("--error", metavar="TEXT", help="halted groups with this in their error")
-    parser.add_argument("--reason", help="halted for this reason, such as max_attempts")
-    parser.add_argument("--topic", help="halted by a message of this topic")
+    """Add the arguments that select one group, or many halted groups, to resume."""
+    parser.add_argument("group", metavar="GROUP", nargs="?", help="A paused or halted group.")
+    parser.add_argument("--all", action="store_true", help="Select all halted groups in the queue.")
     parser.add_argument(
-        "--since", type=moment, metavar="TIME", help="halted at or after: ISO 8601, or 2h (ago)"
+        "--error", metavar="TEXT", help="Select halted groups whose error contains TEXT."
     )
-    add_speed(parser, "let so many groups go on a second, at most")
+    parser.add_argument("--reason", help="Select halted groups by reason, such as max_attempts.")
+    parser.add_argument("--topic", help="Select groups halted by a message with this topic.")
+    parser.add_argument(
+        "--since",
+        type=time_or_age,
+        metavar="TIME",
+        help="Select groups halted at or after TIME (ISO 8601, or an age such as 2h).",
+    )
+    add_per_second(parser, "Resume at most N groups per second.")
 
 
-def add_speed(parser: CommandParser, help_text: str) -> None:
-    """Add the option for how many a second there may be."""
-    parser.add_argument("--per-second", type=speed, metavar="N", help=help_text)
+def add_per_second(parser: CommandParser, help_text: str) -> None:
+    """Add the --per-second option."""
+    parser.add_argument("--per-second", type=per_second, metavar="N", help=help_text)
 
 
-def halted_selection(options: Options) -> HaltFilter:
-    """Return the halted groups to resume; raise CommandError if neither options nor --all say."""
-    wanted = HaltFilter(**{name: options[name] for name in _HALT_FILTERS})
-    if (wanted == HaltFilter()) != options["all"]:
-        text = "say which groups: GROUP, --error, --reason, --topic, --since or --all"
+def get_halted_selection(options: Options) -> HaltFilter:
+    """Build a filter for halted groups. Either --all or a filter option is required."""
+    selection = HaltFilter(**{name: options[name] for name in _HALT_FILTERS})
+    if (selection == HaltFilter()) != options["all"]:
+        text = "Select groups with GROUP, --error, --reason, --topic, --since or --all."
         if options["all"]:
-            text = "--all means every halted group: leave it out to select some"
+            text = "--all cannot be combined with filters."
         raise CommandError(text, returncode=EXIT_USAGE)
-    return wanted
+    return selection
 
 
-def refuse_halted_selection(options: Options) -> None:
-    """Raise CommandError for options that select halted groups beside the one that is named."""
+def reject_bulk_options(options: Options) -> None:
+    """Raise CommandError if bulk options are combined with GROUP."""
     for name in ("all", *_HALT_FILTERS, "per_second", "background"):
         if options[name]:
             raise CommandError(
-                f"--{name.replace('_', '-')} is for many groups: leave it or GROUP out",
+                f"--{name.replace('_', '-')} cannot be combined with GROUP.",
                 returncode=EXIT_USAGE,
             )
 
@@ -223,20 +244,20 @@ def refuse_halted_selection(options: Options) -> None:
 _HALT_FILTERS = ("error", "reason", "topic", "since")
 
 
-def halts_in_words(wanted: HaltFilter) -> str:
-    """Describe the selected halted groups, for a question."""
+def describe_halted_selection(selection: HaltFilter) -> str:
+    """Describe a halted group filter for a confirmation prompt."""
     parts = [
         f"{name} {value!r}"
         for name in ("error", "reason", "topic")
-        if (value := getattr(wanted, name)) is not None
+        if (value := getattr(selection, name)) is not None
     ]
-    if wanted.since:
-        parts.append(f"since {wanted.since.isoformat()}")
+    if selection.since:
+        parts.append(f"since {selection.since.isoformat()}")
     return ", ".join(parts) or "all"
 
 
-def dead_letter_filter(options: Options) -> LetterFilter:
-    """Return the dead letters that the options select."""
+def get_dead_letter_filter(options: Options) -> LetterFilter:
+    """Build a dead letter filter from the options."""
     return LetterFilter(
         entries=tuple(options.get("entries", ())),
         group=options["group"],
@@ -249,33 +270,33 @@ def dead_letter_filter(options: Options) -> LetterFilter:
     )
 
 
-def dead_letter_selection(options: Options) -> LetterFilter:
-    """Return the dead letters to change; raise CommandError if neither options nor --all say."""
-    wanted = dead_letter_filter(options)
-    is_everything = wanted == LetterFilter()
-    if is_everything and not options["all"]:
+def get_dead_letter_selection(options: Options) -> LetterFilter:
+    """Build a dead letter filter. Either --all or a filter option is required."""
+    selection = get_dead_letter_filter(options)
+    is_unfiltered = selection == LetterFilter()
+    if is_unfiltered and not options["all"]:
         raise CommandError(
-            "say which dead letters: entry ids, --group, --topic, --reason, --error, --since,"
-            " --until or --all",
+            "Select dead letters with entry ids, --group, --topic, --reason, --error, --since,"
+            " --until or --all.",
             returncode=EXIT_USAGE,
         )
-    if options["all"] and not is_everything:
+    if options["all"] and not is_unfiltered:
         raise CommandError(
-            "--all means every dead letter: leave it out to select some", returncode=EXIT_USAGE
+            "--all cannot be combined with filters or entry ids.", returncode=EXIT_USAGE
         )
-    return wanted
+    return selection
 
 
-def selection_in_words(wanted: LetterFilter) -> str:
-    """Describe the selected dead letters, for a question."""
-    parts = [f"{len(set(wanted.entries))} by entry id"] if wanted.entries else []
+def describe_dead_letter_selection(selection: LetterFilter) -> str:
+    """Describe a dead letter filter for a confirmation prompt."""
+    parts = [f"{len(set(selection.entries))} by entry id"] if selection.entries else []
     for name in ("group", "topic", "reason", "error"):
-        if value := getattr(wanted, name):
+        if value := getattr(selection, name):
             parts.append(f"{name} {value!r}")
-    if wanted.since:
-        parts.append(f"since {wanted.since.isoformat()}")
-    if wanted.until:
-        parts.append(f"until {wanted.until.isoformat()}")
-    if wanted.upto:
-        parts.append(f"up to {wanted.upto}")
+    if selection.since:
+        parts.append(f"since {selection.since.isoformat()}")
+    if selection.until:
+        parts.append(f"until {selection.until.isoformat()}")
+    if selection.upto:
+        parts.append(f"up to {selection.upto}")
     return ", ".join(parts) or "all"

@@ -1,4 +1,4 @@
-"""What is a verb of `group_queues`, and what does it return?"""
+"""Base types and exit codes for the subcommands of `group_queues`."""
 
 from __future__ import annotations
 
@@ -16,61 +16,61 @@ from groupqueue.queues import Queue
 
 Options = dict[str, Any]
 
-# The exit codes, for scripts; 0: all is well.
+# Exit codes are part of the public interface.
 EXIT_NOT_DONE = 1
 EXIT_USAGE = 2
 EXIT_UNAVAILABLE = 3
 EXIT_EXCEEDED = 4
-EXIT_FAULT = 5
+EXIT_INTERNAL_ERROR = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Output:
-    """The output of a verb, for people and for scripts."""
+    """The output of a subcommand, as text and as JSON."""
 
     document: dict[str, Any]
-    """For `--json`; the queue's name is added to it."""
+    """Printed with `--json`, together with the queue name."""
     text: str
     error: str = ""
-    """Why the exit code is not 0."""
+    """The error message for a non-zero exit code."""
     exit_code: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subcommand:
-    """One verb: its arguments, what it does, and the question that it asks first."""
+    """The definition of a subcommand: its arguments, handler and confirmation prompt."""
 
     name: str
     help: str
-    perform: Callable[[Queue, Options], Output]
+    handle: Callable[[Queue, Options], Output]
     add_arguments: Callable[[CommandParser], None] = field(default=lambda _: None)
-    question: Callable[[Queue, Options], str] | None = None
-    """Asks for confirmation before messages are lost, a queue stops or many groups go on; None if
-    none of it happens. An empty question is not asked: there is nothing to change."""
-    is_asking: Callable[[Options], bool] = field(default=lambda _: True)
-    """Whether the options make that question necessary."""
+    get_prompt: Callable[[Queue, Options], str] | None = None
+    """Returns the confirmation prompt of a destructive or bulk action. An empty prompt means that
+    there is nothing to change, and isn't shown."""
+    needs_confirmation: Callable[[Options], bool] = field(default=lambda _: True)
+    """Returns whether confirmation is required with the given options."""
 
 
 def allow_partial(read: Callable[[Queue, Options], Output]) -> Callable[[Queue, Options], Output]:
     """Make a read-only subcommand skip unavailable shards and mark its output as partial."""
 
     @functools.wraps(read)
-    def perform(queue: Queue, options: Options) -> Output:
+    def wrapper(queue: Queue, options: Options) -> Output:
         view = queue.partial()
-        answer = read(view, options)
+        result = read(view, options)
         if not view.skipped:
-            return answer
+            return result
         warning = describe_skipped(view.skipped)
         return replace(
-            answer,
-            document=answer.document
+            result,
+            document=result.document
             | {"partial": True, "unavailable_shards": sorted(view.skipped)},
-            text=f"{warning}\n\n{answer.text}",
-            error="; ".join(filter(None, (warning, answer.error))),
+            text=f"{warning}\n\n{result.text}",
+            error="; ".join(filter(None, (warning, result.error))),
             exit_code=EXIT_UNAVAILABLE,
         )
 
-    return perform
+    return wrapper
 
 
 def describe_skipped(skipped: SkippedShards) -> str:

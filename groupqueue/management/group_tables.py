@@ -1,4 +1,4 @@
-"""How are groups listed in a terminal?"""
+"""Format lists of groups as terminal tables."""
 
 from __future__ import annotations
 
@@ -8,23 +8,29 @@ from collections.abc import Iterable
 from groupqueue.core.inspection.group_status import STALE_HEARTBEAT_SECONDS
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.management import output
-from groupqueue.management.output import NOTHING, ago, humanised, identifier, note
+from groupqueue.management.output import (
+    EMPTY_VALUE,
+    excerpt,
+    format_duration,
+    identifier,
+    relative_time,
+)
 
-_COLUMNS = ("group", "tier", "state", "messages", "since", "tries", "holder", "why")
+_COLUMNS = ("group", "tier", "state", "messages", "time", "deliveries", "worker", "reason")
 
 
 def group_table(views: Iterable[GroupView], now: datetime.datetime, *, empty: str) -> str:
-    """Return a row for each group, or `empty` without any."""
+    """Return a table of groups, or `empty` if there are none."""
     return output.table(_COLUMNS, [_group_row(view, now) for view in views], empty=empty)
 
 
 def _group_row(view: GroupView, now: datetime.datetime) -> tuple[str | int, ...]:
     since = {
-        "due": f"waits {humanised(view.wait_seconds)}",
-        "leased": f"{humanised(view.lease_left_seconds)} left" if view.token else NOTHING,
-        "paused": ago(view.held_since, now),
-        "halted": ago(view.held_since, now),
-    }.get(view.state, ago(view.due_at, now))
+        "due": f"waiting {format_duration(view.wait_seconds)}",
+        "leased": f"{format_duration(view.lease_left_seconds)} left" if view.token else EMPTY_VALUE,
+        "paused": relative_time(view.held_since, now),
+        "halted": relative_time(view.held_since, now),
+    }.get(view.state, relative_time(view.due_at, now))
     rate = f"rate {view.rate}" if view.rate else ""
     return (
         _group_name(view),
@@ -33,19 +39,19 @@ def _group_row(view: GroupView, now: datetime.datetime) -> tuple[str | int, ...]
         view.depth,
         since,
         view.deliveries,
-        _holder(view) or NOTHING,
-        note("; ".join(filter(None, (view.held_reason, rate, view.last_error)))) or NOTHING,
+        _holder(view) or EMPTY_VALUE,
+        excerpt("; ".join(filter(None, (view.held_reason, rate, view.last_error)))) or EMPTY_VALUE,
     )
 
 
 def _holder(view: GroupView) -> str:
-    silent = view.holder_silent_seconds or 0.0
-    told = f" (silent {humanised(silent)})" if silent > STALE_HEARTBEAT_SECONDS else ""
-    return identifier(view.holder) + told
+    age = view.holder_silent_seconds or 0.0
+    suffix = f" (last seen {format_duration(age)} ago)" if age > STALE_HEARTBEAT_SECONDS else ""
+    return identifier(view.holder) + suffix
 
 
 def _group_name(view: GroupView) -> str:
-    """Return a group's cell, with a started message's id or a wide group's width."""
+    """Return the group name. For a concurrent group, add the message id or the slots in use."""
     name = identifier(view.group)
     if view.is_started:
         return f"{name} {identifier(view.head_id)}"

@@ -1,1 +1,1 @@
-"""Management commands: arguments only."""
+"""Entry points of the management commands."""

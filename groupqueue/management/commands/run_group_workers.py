@@ -1,4 +1,4 @@
-"""`run_group_workers`: handle the messages of one or more queues."""
+"""The `run_group_workers` command, which starts worker processes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from groupqueue.core.calls import MAX_BATCH
 from groupqueue.core.validators import MAX_SECONDS
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments
-from groupqueue.management.output import write_into_nothing
+from groupqueue.management.output import redirect_to_devnull
 from groupqueue.worker import child
 from groupqueue.worker.logs import configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
@@ -30,119 +30,129 @@ from groupqueue.worker.supervisor.startup import (
     format_summary,
 )
 
-UNSAFE_HELP = "--unsafe-server runs although the server could lose messages"
+UNSAFE_SERVER_HINT = "use --unsafe-server to start anyway and risk losing messages"
 
 
 class Command(BaseCommand):
-    """Run the worker until it is stopped (SIGTERM or Ctrl-C; twice to leave at once)."""
+    """Run workers until SIGTERM or Ctrl-C. A second signal exits immediately."""
 
-    help = "Handle the messages of one or more queues, each group strictly in order."
+    help = "Run workers for one or more queues. Messages in a group are handled in order."
 
     _entry_point: EntryPoint | None = None
-    """How this program was started, if the command stands on its command line."""
+    """How the program was started, or None under `call_command()`."""
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Declare the options; they win over the settings."""
+        """Add the options, which override the corresponding settings."""
         # Without a default, `call_command(…, queues=[…])` would fail.
-        parser.add_argument("queues", nargs="*", default=[], help="queues to work on; default all")
-        parser.add_argument("--processes", type=_count, default=1, help="worker processes (1)")
         parser.add_argument(
-            "--concurrency", type=_count, default=1, help="messages at once per process (1)"
+            "queues", nargs="*", default=[], help="Queues to process (default: all)."
+        )
+        parser.add_argument(
+            "--processes", type=_count, default=1, help="Number of worker processes (default: 1)."
+        )
+        parser.add_argument(
+            "--concurrency",
+            type=_count,
+            default=1,
+            help="Number of messages that each process handles concurrently (default: 1).",
         )
         parser.add_argument(
             "--batch",
             type=_batch,
-            help="messages of one group taken at once; else as many as handlers declare",
+            help="Maximum messages to claim from a group at once (default: set by the handlers).",
         )
         parser.add_argument(
             "--visibility",
             type=_lease_seconds,
-            help="seconds a lease lasts; else VISIBILITY_TIMEOUT",
+            help="Lease duration in seconds (default: the VISIBILITY_TIMEOUT setting).",
         )
         parser.add_argument(
             "--min-priority",
             type=arguments.tier,
             default=0,
-            help="claim no groups of lower tiers (0-4)",
+            help="Only claim groups in this tier or higher, from 0 to 4 (default: 0).",
         )
         parser.add_argument(
             "--priority-share",
             type=_share,
-            help="share of claims that go to the most urgent tier; else PRIORITY_SHARE",
+            help="Fraction of claims for the most urgent tier (default: the PRIORITY_SHARE setting).",
         )
         parser.add_argument(
             "--high-ratio",
             type=_share,
-            help="instead: share of claims for the tiers from --priority-threshold up",
+            help="Fraction of claims for tiers at or above --priority-threshold. An alternative"
+            " to --priority-share.",
         )
         parser.add_argument(
             "--priority-threshold",
             type=arguments.tier,
-            help="the lowest tier that --high-ratio favours",
+            help="The lowest tier that --high-ratio applies to.",
         )
+        parser.add_argument("--burst", action="store_true", help="Exit when no groups are due.")
         parser.add_argument(
-            "--burst", action="store_true", help="end when no group is due, instead of waiting"
+            "--max-messages",
+            type=_count,
+            help="Exit after claiming this many messages across all processes.",
         )
-        parser.add_argument(
-            "--max-messages", type=_count, help="end after claiming this many, over all processes"
-        )
-        parser.add_argument("--max-seconds", type=_seconds, help="end after this time")
+        parser.add_argument("--max-seconds", type=_seconds, help="Exit after this many seconds.")
         parser.add_argument(
             "--shutdown-timeout",
             type=_seconds,
             default=30.0,
-            help="seconds for running handlers to finish when stopping; then their messages are "
-            "handed back (default 30)",
+            help="Seconds to wait for running handlers at shutdown before releasing their "
+            "messages (default: 30).",
         )
         parser.add_argument(
             "--http",
             type=_address,
             metavar="[HOST:]PORT",
-            help="answer /healthz, /readyz and /metrics there",
+            help="Serve /healthz, /readyz and /metrics on this address.",
         )
         parser.add_argument(
-            "--reload", action="store_true", help="restart when code changes; for development"
+            "--reload", action="store_true", help="Restart when code changes. For development only."
         )
         parser.add_argument(
-            "--name", type=_name, default="", help="the worker's name in the registry"
+            "--name", type=_name, default="", help="Worker name to show in stats and the admin."
         )
         parser.add_argument(
             "--unsafe-server",
             action="store_true",
-            help=UNSAFE_HELP,
+            help="Start even if the Redis configuration could lose messages.",
         )
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Exit with 0 on a signal, even if it comes after the work is done.
+        """Run from the command line, exiting with status 0 on a signal even during teardown.
 
-        In a worker process, which runs the same program, work.
+        Worker processes run the same program, so this is their entry point too.
         """
         if child.is_worker_process():
             sys.exit(child.work())
-        handle_signals_until_exit(_leave)
+        handle_signals_until_exit(_exit_on_signal)
         self._entry_point = find_entry_point(argv[1])
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Exit on a signal that comes before `handle`, which stops the workers in order.
+        """Exit on signals that arrive before `handle()` sets up graceful shutdown.
 
-        The system checks before `handle` take some time. Without this, process 1 of a container
-        would ignore a SIGTERM meanwhile.
+        System checks run first and take a while. Without a handler, PID 1 in a container would
+        ignore SIGTERM during that time.
         """
-        with handle_signals(_leave):
+        with handle_signals(_exit_on_signal):
             return super().execute(*args, **options)
 
     def handle(self, **values: Any) -> None:
-        """Run the supervisor; with --reload, again and again."""
-        arguments.refuse_lost_values(values)
-        arguments.refuse_wrong_values(self.create_parser("manage.py", "run_group_workers"), values)
+        """Validate the options and run the supervisor."""
+        arguments.reject_double_dash_values(values)
+        arguments.validate_option_types(
+            self.create_parser("manage.py", "run_group_workers"), values
+        )
         try:
-            options = _options(values)
+            options = _build_options(values)
         except GroupQueueError as error:
             raise CommandError(str(error)) from error
-        self._run(options, is_reloading=values["reload"])
+        self._run(options, use_reloader=values["reload"])
 
-    def _run(self, options: WorkerOptions, *, is_reloading: bool) -> None:
+    def _run(self, options: WorkerOptions, *, use_reloader: bool) -> None:
         configure_logging(options.verbosity)
         supervisor = Supervisor(options, self._entry_point)
         if options.http:
@@ -150,58 +160,60 @@ class Command(BaseCommand):
                 probes.serve(str(options.http), supervisor.health)
             except OSError as error:
                 raise CommandError(f"argument --http: {options.http}: {error.strerror}") from error
-        if is_reloading:
+        if use_reloader:
             autoreload.watch(supervisor.request_reload)
         try:
             for warning in check_servers(options):
-                self._say(options, self.style.WARNING(warning), self.stderr)
+                self._write(options, self.style.WARNING(warning), self.stderr)
             summary = supervisor.run(
-                lambda: self._say(options, format_banner(options), self.stdout)
+                lambda: self._write(options, format_banner(options), self.stdout)
             )
         except UnsafeServer as error:
-            raise CommandError(f"{error} ({UNSAFE_HELP})") from error
+            raise CommandError(f"{error} ({UNSAFE_SERVER_HINT})") from error
         except GroupQueueError as error:
             raise CommandError(str(error)) from error
-        self._say(options, format_summary(summary), self.stdout)
+        self._write(options, format_summary(summary), self.stdout)
         if summary.gave_up:
-            raise CommandError("a worker process died for good; see the log")
+            raise CommandError("A worker process crashed and was not restarted. See the log.")
         if summary.should_reload:
             autoreload.restart(self._entry_point)
 
-    def _say(self, options: WorkerOptions, text: str, to: OutputWrapper) -> None:
+    def _write(self, options: WorkerOptions, text: str, stream: OutputWrapper) -> None:
         if not options.verbosity:
             return
         try:
-            to.write(text)
-            to.flush()
+            stream.write(text)
+            stream.flush()
         except BrokenPipeError:
-            write_into_nothing(to)  # The workers go on.
+            redirect_to_devnull(stream)  # Keep the workers running.
 
 
-def _leave(*_: object) -> NoReturn:
+def _exit_on_signal(*_: object) -> NoReturn:
     sys.exit(0)
 
 
-def _options(values: dict[str, Any]) -> WorkerOptions:
+def _build_options(values: dict[str, Any]) -> WorkerOptions:
     queues = tuple(dict.fromkeys(values["queues"])) or conf.configured_queues()
-    known = WorkerOptions.__dataclass_fields__
-    given = {name: value for name, value in values.items() if name in known}
-    options = WorkerOptions(**given | {"queues": queues})
+    fields = WorkerOptions.__dataclass_fields__
+    kwargs = {name: value for name, value in values.items() if name in fields}
+    options = WorkerOptions(**kwargs | {"queues": queues})
     for queue in queues:
         ClaimShares(options, conf.get_config(queue))
     return options
 
 
 def _address(text: str) -> str:
-    """Return the text if it is a port, perhaps behind a host and a colon."""
+    """Validate an address in the form [HOST:]PORT."""
     port = text.rpartition(":")[2]
     if re.fullmatch("[0-9]{1,5}", port) and 0 < int(port) < 2**16:
         return text
-    raise argparse.ArgumentTypeError(f"{text!r} is not a port from 1 to 65535, nor host:port")
+    raise argparse.ArgumentTypeError(
+        f"must be [HOST:]PORT with a port from 1 to 65535, got {text!r}"
+    )
 
 
 def _name(text: str) -> str:
-    """Return the name if it is valid UTF-8, and so can be stored."""
+    """Validate that a worker name can be stored as UTF-8."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -209,10 +221,10 @@ def _name(text: str) -> str:
     return text
 
 
-_count = arguments.number(int, "a whole number of 1 or more", 1, math.inf)
-_batch = arguments.number(int, f"a whole number from 1 to {MAX_BATCH}", 1, MAX_BATCH)
-_seconds = arguments.number(float, "a number of seconds from 0.001 up", 0.001, 10**9)
+_count = arguments.number(int, "a positive integer", 1, math.inf)
+_batch = arguments.number(int, f"an integer from 1 to {MAX_BATCH}", 1, MAX_BATCH)
+_seconds = arguments.number(float, "a number of seconds from 0.001 to 1000000000", 0.001, 10**9)
 _lease_seconds = arguments.number(
     float, f"a number of seconds from 0.001 to {MAX_SECONDS}", 0.001, MAX_SECONDS
 )
-_share = arguments.number(float, "a share from 0 to 1", 0, 1)
+_share = arguments.number(float, "a number from 0 to 1", 0, 1)

@@ -1,4 +1,4 @@
-"""The verb `log`, which shows what operators have done; and how the other verbs write into it."""
+"""The `log` subcommand, which lists audit log entries."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from groupqueue.core import serializers
 from groupqueue.core.operations.audit_log import Action
 from groupqueue.management import arguments, output
 from groupqueue.management.base import Options, Output, Subcommand
-from groupqueue.management.output import NOTHING, identifier, note
+from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.queues import Queue
 
 VIA = "command line"
 CHANGING = ("ok", "interrupted")
 """With these outcomes a verb has changed something."""
 _SELECTING = ("topic", "error", "reason", "since", "until", "upto")
-_COLUMNS = ("when", "who", "verb", "target", "what was done", "why", "via")
+_COLUMNS = ("time", "user", "action", "target", "details", "reason", "source")
 
 
 def log(queue: Queue, options: Options) -> Output:
-    """List what operators have done, newest first."""
-    found = queue.actions(group=options["group"] or "", limit=options["limit"])
+    """List audit log entries, newest first."""
+    entries = queue.actions(group=options["group"] or "", limit=options["limit"])
     return Output(
-        document={"actions": [serializers.action_document(action) for action in found]},
-        text=output.table(_COLUMNS, [_row(action) for action in found], empty="nothing was done"),
+        document={"actions": [serializers.action_document(action) for action in entries]},
+        text=output.table(_COLUMNS, [_row(action) for action in entries], empty="no log entries"),
     )
 
 
@@ -55,26 +55,29 @@ def user() -> str:
 
 def _row(action: Action) -> tuple[str, ...]:
     return (
-        output.clock_time(action.at),
+        output.format_time(action.at),
         identifier(action.who),
         identifier(action.verb),
-        identifier(action.target) or NOTHING,
-        note(action.detail) or NOTHING,
-        note(action.why) or NOTHING,
-        identifier(action.via) or NOTHING,
+        identifier(action.target) or EMPTY_VALUE,
+        excerpt(action.detail) or EMPTY_VALUE,
+        excerpt(action.why) or EMPTY_VALUE,
+        identifier(action.via) or EMPTY_VALUE,
     )
 
 
 def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("--group", help="only what was done to this group")
+    parser.add_argument("--group", help="Only show entries for this group.")
     parser.add_argument(
-        "--limit", type=arguments.count, default=20, help="entries shown, newest first (20)"
+        "--limit",
+        type=arguments.positive_int,
+        default=20,
+        help="Number of entries to show (default: 20).",
     )
 
 
 LOG = Subcommand(
     name="log",
-    help="list what operators have done, and why",
-    perform=log,
+    help="Show the audit log of operator actions, newest first.",
+    handle=log,
     add_arguments=_add_arguments,
 )

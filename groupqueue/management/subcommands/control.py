@@ -9,7 +9,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.management import arguments
 from groupqueue.management.base import EXIT_USAGE, Options, Output, Subcommand, answered
-from groupqueue.management.output import identifier, note
+from groupqueue.management.output import excerpt, identifier
 from groupqueue.management.subcommands.jobs import STOP_JOB, add_background, in_background
 from groupqueue.management.subcommands.publish.command import PUBLISH
 from groupqueue.management.subcommands.relay import RELAY
@@ -33,7 +33,7 @@ def resume(queue: Queue, options: Options) -> Output:
     """Let a paused or halted group go on, or all halted groups that are selected."""
     if options["group"] is None:
         return _resume_halted(queue, options)
-    arguments.refuse_halted_selection(options)
+    arguments.reject_bulk_options(options)
     return _of_group(
         options,
         "ok" if queue.resume(options["group"]) else "not held",
@@ -45,7 +45,7 @@ def resume(queue: Queue, options: Options) -> Output:
 def _resume_halted(queue: Queue, options: Options) -> Output:
     # Those that were counted for the question: what is halted later has not been asked about.
     counted = options.get("counted")
-    wanted = arguments.halted_selection(options)
+    wanted = arguments.get_halted_selection(options)
     if options["background"]:
         return in_background(queue, options, "resume", wanted)
     groups = queue.halted(wanted) if counted is None else counted
@@ -178,7 +178,7 @@ def reschedule(queue: Queue, options: Options) -> Output:
 
 def redrive(queue: Queue, options: Options) -> Output:
     """Put dead letters back into their groups."""
-    wanted = arguments.dead_letter_selection(options)
+    wanted = arguments.get_dead_letter_selection(options)
     if options["background"] and not options["to_tail"]:
         return in_background(queue, options, "redrive", wanted)
     if options["background"] or options["per_second"]:
@@ -201,7 +201,7 @@ def redrive(queue: Queue, options: Options) -> Output:
 def drop(queue: Queue, options: Options) -> Output:
     """Throw dead letters away."""
     # What dies after the question was not asked about.
-    wanted = arguments.dead_letter_selection(options).before(options.get("asked_at"))
+    wanted = arguments.get_dead_letter_selection(options).before(options.get("asked_at"))
     wanted = replace(wanted, upto=wanted.upto or options.get("asked_upto"))
     if options["background"]:
         return in_background(queue, options, "drop", wanted)
@@ -221,13 +221,13 @@ def _ask_stop(queue: Queue, _: Options) -> str:
 
 
 def _ask_resume(queue: Queue, options: Options) -> str:
-    wanted = arguments.halted_selection(options)
+    wanted = arguments.get_halted_selection(options)
     options["counted"] = queue.halted(wanted)
     if not options["counted"]:
         return ""
     speed = options["per_second"]
     return (
-        f"Resume {len(options['counted']):,} halted groups ({arguments.halts_in_words(wanted)})"
+        f"Resume {len(options['counted']):,} halted groups ({arguments.describe_halted_selection(wanted)})"
         f"{f', {speed:g} a second' if speed else ''}?"
     )
 
@@ -239,7 +239,7 @@ def _ask_skip(_: Queue, options: Options) -> str:
 def _ask_release(queue: Queue, options: Options) -> str:
     found = queue.explain(options["group"])
     return (
-        f"End the lease of group {_group(options)} ({note(found.reason)})? "
+        f"End the lease of group {_group(options)} ({excerpt(found.reason)})? "
         "Its handler may go on while another worker handles the same message."
     )
 
@@ -256,14 +256,14 @@ def _ask_cancel(_: Queue, options: Options) -> str:
 
 
 def _ask_drop(queue: Queue, options: Options) -> str:
-    wanted = arguments.dead_letter_selection(options)
+    wanted = arguments.get_dead_letter_selection(options)
     newest = queue.dead_letters(limit=1)
     if not newest.total:
         return ""
     options["asked_at"] = newest.until
     options["asked_upto"] = _newest_of_shards(queue)
     return (
-        f"Throw dead letters away for good ({arguments.selection_in_words(wanted)}; "
+        f"Throw dead letters away for good ({arguments.describe_dead_letter_selection(wanted)}; "
         f"{newest.total:,} in the queue)?"
     )
 
@@ -309,10 +309,13 @@ def _add_reschedule_arguments(parser: CommandParser) -> None:
     parser.add_argument("id", metavar="ID")
     due = parser.add_mutually_exclusive_group(required=True)
     due.add_argument(
-        "--delay", type=arguments.length, metavar="LENGTH", help="due so long from now: 90s, 2h, 7d"
+        "--delay",
+        type=arguments.duration,
+        metavar="LENGTH",
+        help="due so long from now: 90s, 2h, 7d",
     )
     due.add_argument(
-        "--eta", type=arguments.moment_to_come, metavar="TIME", help="due at a time: ISO 8601"
+        "--eta", type=arguments.iso_time, metavar="TIME", help="due at a time: ISO 8601"
     )
 
 
@@ -328,7 +331,7 @@ def _add_drop_arguments(parser: CommandParser) -> None:
 
 def _add_redrive_arguments(parser: CommandParser) -> None:
     _add_drop_arguments(parser)
-    arguments.add_speed(parser, "with --background: put so many back a second, at most")
+    arguments.add_per_second(parser, "with --background: put so many back a second, at most")
     parser.add_argument(
         "--to-tail", action="store_true", help="put them behind the waiting messages, not in front"
     )
@@ -339,81 +342,81 @@ ACTING = (
     Subcommand(
         name="pause",
         help="pause a group until it is resumed",
-        perform=pause,
+        handle=pause,
         add_arguments=arguments.add_group,
     ),
     Subcommand(
         name="resume",
         help="let a paused or halted group go on, or many halted ones",
-        perform=resume,
+        handle=resume,
         add_arguments=_add_resume_arguments,
-        question=_ask_resume,
-        is_asking=lambda options: options["group"] is None,
+        get_prompt=_ask_resume,
+        needs_confirmation=lambda options: options["group"] is None,
     ),
     Subcommand(
         name="stop",
         help="pause the whole queue until it is started again",
-        perform=stop,
-        question=_ask_stop,
+        handle=stop,
+        get_prompt=_ask_stop,
     ),
-    Subcommand(name="start", help="let a stopped queue go on", perform=start),
+    Subcommand(name="start", help="let a stopped queue go on", handle=start),
     Subcommand(
         name="rate",
         help="set how often messages of a group, or of the whole queue, may be delivered",
-        perform=rate,
+        handle=rate,
         add_arguments=_add_rate_arguments,
     ),
     Subcommand(
         name="set-tier",
         help="move a group into another tier, until it has drained",
-        perform=set_tier,
+        handle=set_tier,
         add_arguments=_add_set_tier_arguments,
     ),
     Subcommand(
         name="skip",
         help="set the head of a group aside as a dead letter",
-        perform=skip,
+        handle=skip,
         add_arguments=_add_skip_arguments,
-        question=_ask_skip,
+        get_prompt=_ask_skip,
     ),
     Subcommand(
         name="release",
         help="end the lease of a group, uncounted",
-        perform=release,
+        handle=release,
         add_arguments=_add_release_arguments,
-        question=_ask_release,
+        get_prompt=_ask_release,
     ),
     Subcommand(
         name="redrive",
         help="put dead letters back in front of their groups",
-        perform=redrive,
+        handle=redrive,
         add_arguments=_add_redrive_arguments,
     ),
     Subcommand(
         name="purge",
         help="throw the messages of a group away",
-        perform=purge,
+        handle=purge,
         add_arguments=arguments.add_group,
-        question=_ask_purge,
+        get_prompt=_ask_purge,
     ),
     Subcommand(
         name="drop",
         help="throw dead letters away",
-        perform=drop,
+        handle=drop,
         add_arguments=_add_drop_arguments,
-        question=_ask_drop,
+        get_prompt=_ask_drop,
     ),
     Subcommand(
         name="cancel",
         help="take a scheduled message back",
-        perform=cancel,
+        handle=cancel,
         add_arguments=_add_cancel_arguments,
-        question=_ask_cancel,
+        get_prompt=_ask_cancel,
     ),
     Subcommand(
         name="reschedule",
         help="change when a scheduled message is due",
-        perform=reschedule,
+        handle=reschedule,
         add_arguments=_add_reschedule_arguments,
     ),
     SCHEDULE,

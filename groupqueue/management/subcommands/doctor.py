@@ -1,4 +1,4 @@
-"""The verb `doctor`: are a queue's server and its data in order, and what was mended?"""
+"""The `doctor` subcommand, which checks a queue's server and data and can repair the data."""
 
 from __future__ import annotations
 
@@ -31,52 +31,52 @@ from groupqueue.transport.diagnostics import doctor
 from groupqueue.transport.diagnostics.preflight import Finding
 from groupqueue.transport.shard_placement import Placement, get_placement
 
-MOST_SHOWN = 50
-PATIENCE_SECONDS = 60.0
-"""So long messages may wait while all workers are replaced."""
+MAX_FAULTS_SHOWN = 50
+WAIT_WARNING_SECONDS = 60.0
+"""Warn about messages that wait longer than this. Allows time for all workers to restart."""
 
-_FAULT_COLUMNS = ("level", "fault", "where", "what is wrong")
+_FAULT_COLUMNS = ("level", "fault", "location", "description")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Examination:
-    """What was found in one queue."""
+class Report:
+    """The results of checking one queue."""
 
     queue: str
     findings: Sequence[Finding] = ()
-    """What is wrong with its server."""
+    """Problems with the server or the queue's operation."""
     audit: Audit | None = None
-    """The audit of its data."""
-    mended: Audit | None = None
-    """What was mended before that audit."""
+    """The result of the data integrity check."""
+    repaired: Audit | None = None
+    """The faults that were repaired before that check."""
     error: str = ""
-    """Why it could not be examined to the end."""
+    """The error that prevented the checks from completing."""
     placement: Placement | None = None
-    """Where its shards are, if it is on a cluster."""
+    """The distribution of shards over nodes, for a queue on a cluster."""
 
     @property
     def faults(self) -> tuple[Fault, ...]:
-        """What is wrong with the queue's data."""
+        """The faults found in the queue's data."""
         return self.audit.faults if self.audit else ()
 
     @property
-    def mendable(self) -> int:
-        """How many of the faults repair would mend."""
+    def repairable(self) -> int:
+        """The number of faults that can be repaired."""
         return sum(fault.is_mendable for fault in self.faults)
 
     @property
-    def is_cut_short(self) -> bool:
-        """Whether the audit ended before it had checked everything, so that there may be more."""
+    def is_incomplete(self) -> bool:
+        """Whether the integrity check ended early and may have missed faults."""
         return self.audit is not None and not self.audit.is_complete
 
     def count(self, level: Level) -> int:
-        """Return how many findings and faults have this level, in the server and the data."""
-        of_server = sum(finding.level == level for finding in self.findings)
-        return of_server + sum(fault.level == level for fault in self.faults)
+        """Return the number of findings and faults with the given level."""
+        finding_count = sum(finding.level == level for finding in self.findings)
+        return finding_count + sum(fault.level == level for fault in self.faults)
 
 
-def examine(queue: Queue) -> Examination:
-    """Check the queue's server and its data; changes nothing."""
+def check(queue: Queue) -> Report:
+    """Check the queue's server and data without changing anything."""
     view = queue.partial()
     findings: list[Finding] = []
     audit, placement = None, None
@@ -85,21 +85,21 @@ def examine(queue: Queue) -> Examination:
         audit = _audit(view)
         faults = audit.faults if audit else ()
         placement = get_placement(queue.name)
-        findings += [*_of_shards(queue.shards, faults), *_unused_primaries(queue, placement)]
+        findings += [*_check_shards(queue.shards, faults), *_check_placement(queue, placement)]
         if not any(fault.word == "wrong-type" for fault in faults):  # Groups can be read.
-            findings += _standing_still(view.snapshot(limit=1))
-            findings += _halted_schedules(view)
+            findings += _check_progress(view.snapshot(limit=1))
+            findings += _check_schedules(view)
         problem = describe_skipped(view.skipped) if view.skipped else ""
     except GroupQueueError as error:
         problem = str(error)
-    findings += _of_outbox(queue)
-    return Examination(
+    findings += _check_outbox(queue)
+    return Report(
         queue=queue.name, findings=findings, audit=audit, error=problem, placement=placement
     )
 
 
 def _audit(queue: Queue) -> Audit | None:
-    """Check the data, unless groups move: one that is between two shards looks broken."""
+    """Check data integrity, except during resharding, when migrating groups look corrupt."""
     try:
         return queue.audit()
     except ServerUnavailable:
@@ -108,26 +108,26 @@ def _audit(queue: Queue) -> Audit | None:
         raise
 
 
-def _of_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:
+def _check_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:
     layout, command = shards.layout, f"`{shards.reshard_command}`"
-    change = f"change from {layout.former} to {layout.shards} shards"
+    change = f"resharding from {layout.former} to {layout.shards} shards"
     if layout.is_changing:
-        text = f"a {change} is under way, so the data was not checked"
-        yield Finding("resharding", "warning", text, f"{command} finishes it.")
+        text = f"{change} is in progress, so the data was not checked"
+        yield Finding("resharding", "warning", text, f"Run {command} to finish it.")
     elif layout.phase:
-        text = f"after the {change}, processes with the former number are still accepted"
-        hint = f"When all have the new one, {command} ends that."
+        text = f"after {change}, processes with the old shard count are still accepted"
+        hint = f"Once all processes use the new count, run {command}."
         yield Finding("resharded", "warning", text, hint)
     if any(fault.word == "wrong-shard" for fault in faults):
-        text = "groups are in other shards than theirs, so their messages may overtake each other"
+        text = "some groups are in the wrong shard, so their messages may be delivered out of order"
         hint = (
-            "Earlier releases and other programs publish so."
-            f" Once every process has SHARDS {layout.shards}, {command} moves them home."
+            "They may have been published by an earlier release or another program."
+            f" Once every process has SHARDS {layout.shards}, run {command} to move them."
         )
         yield Finding("wrong-shard", "warning", text, hint)
 
 
-def _unused_primaries(queue: Queue, placement: Placement | None) -> Iterator[Finding]:
+def _check_placement(queue: Queue, placement: Placement | None) -> Iterator[Finding]:
     if placement is None or queue.shards.layout.in_use == 1:  # One shard isn't meant to spread.
         return
     if unused := [node for node, shards in placement.shards_by_primary.items() if not shards]:
@@ -138,7 +138,7 @@ def _unused_primaries(queue: Queue, placement: Placement | None) -> Iterator[Fin
         yield Finding("unused-primaries", "warning", text, hint)
 
 
-def _halted_schedules(queue: Queue) -> Iterator[Finding]:
+def _check_schedules(queue: Queue) -> Iterator[Finding]:
     try:
         statuses = upcoming(queue)
     except ServerUnavailable:
@@ -154,180 +154,184 @@ def _halted_schedules(queue: Queue) -> Iterator[Finding]:
             yield Finding("schedule-halted", "warning", text, HALTED_HINT)
 
 
-def _standing_still(snapshot: Snapshot) -> Iterator[Finding]:
-    """Say what waits for an operator, although server and data are in order."""
+def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
+    """Yield warnings for conditions that block messages even though the data is intact."""
     for topic in snapshot.unhandled:
         yield Finding(
             "unhandled",
             "warning",
-            output.without_handler(topic),
-            "Start a worker whose project has the handler: the groups go on at once. For a topic"
-            " that was mistyped, skip the messages.",
+            output.describe_unhandled(topic),
+            "Start a worker that has the handler, and the groups will resume automatically. If the"
+            " topic is misspelled, skip the messages.",
         )
     if snapshot.halted:
         yield Finding(
             "halted",
             "warning",
-            f"{snapshot.halted:,} halted groups wait for an operator",
-            "`errors` says why. Resume them, or skip their heads.",
+            f"halted groups: {snapshot.halted:,}",
+            "Run `errors` to see why, then resume the groups or skip their failed messages.",
         )
     if snapshot.stopped_since:
-        text = f"the queue is {output.stopped_since(snapshot)}"
-        yield Finding("stopped", "warning", text, "`start` it.")
-    if len({part.rate for part in snapshot.shards}) > 1:
+        text = f"the queue is {output.describe_stopped(snapshot)}"
+        yield Finding("stopped", "warning", text, "Run `start` to resume delivery.")
+    if len({shard.rate for shard in snapshot.shards}) > 1:
         text = "the queue's rate was set in only some of its shards"
         yield Finding("rates-differ", "warning", text, "Set it again with `rate`.")
     waited = max(tier.longest_wait_seconds for tier in snapshot.tiers)
     if (
-        waited > PATIENCE_SECONDS
+        waited > WAIT_WARNING_SECONDS
         and snapshot.has_worker_registry
-        and not _has_living_worker(snapshot)
+        and not _has_live_worker(snapshot)
     ):
-        text = f"groups wait for {output.humanised(waited)}, and no worker is alive"
+        text = f"groups have been waiting for {output.format_duration(waited)} and no workers are running"
         yield Finding("no-worker", "warning", text, "Start one with run_group_workers.")
 
 
-def _has_living_worker(snapshot: Snapshot) -> bool:
+def _has_live_worker(snapshot: Snapshot) -> bool:
     if snapshot.worker_count > len(snapshot.workers):
         return snapshot.workers_alive > 0
     return any(worker.silent_seconds < STALE_HEARTBEAT_SECONDS for worker in snapshot.workers)
 
 
-def _of_outbox(queue: Queue) -> list[Finding]:
+def _check_outbox(queue: Queue) -> list[Finding]:
     backlog = get_backlog(queue.name)
     if backlog is None:
         return []
     if backlog.trouble:
-        return [Finding("outbox", "error", backlog.trouble, "Was migrate run?")]
-    found = []
-    if backlog.longest_wait_seconds > PATIENCE_SECONDS:
-        since = output.humanised(backlog.longest_wait_seconds)
-        hint = "A worker sends them, or group_queues relay. For a full group they wait."
-        text = f"messages waiting in the database for up to {since}: {backlog.waiting:,}"
-        found.append(Finding("outbox-waits", "warning", text, hint))
+        return [Finding("outbox", "error", backlog.trouble, "Have you run migrate?")]
+    findings = []
+    if backlog.longest_wait_seconds > WAIT_WARNING_SECONDS:
+        since = output.format_duration(backlog.longest_wait_seconds)
+        hint = "Start a worker or run `group_queues relay`. Messages for full groups keep waiting."
+        text = f"messages waiting in the outbox for up to {since}: {backlog.waiting:,}"
+        findings.append(Finding("outbox-waits", "warning", text, hint))
     if backlog.refused:
-        text = f"messages in the database refused for their dedup keys: {backlog.refused:,}"
-        hint = "group_queues relay --refused again sends them once more, and --refused drop none."
-        found.append(Finding("outbox-refused", "warning", text, hint))
-    return found
+        text = f"outbox messages rejected because of their dedup keys: {backlog.refused:,}"
+        hint = "Retry them with `relay --refused again` or delete them with `relay --refused drop`."
+        findings.append(Finding("outbox-refused", "warning", text, hint))
+    return findings
 
 
-def mend(queue: Queue, found: Examination) -> Examination:
-    """Mend what can be mended, and check the data again."""
-    if not found.mendable:
-        return found
+def repair(queue: Queue, report: Report) -> Report:
+    """Repair the faults that can be repaired, then check the data again."""
+    if not report.repairable:
+        return report
     try:
-        mended = queue.repair()
-        found = replace(found, mended=mended)
-        if mended.total:
-            queue.note(audit_log.action("doctor", f"mended {mended.total:,} faults"))
-        return replace(found, audit=queue.audit())
+        repaired = queue.repair()
+        report = replace(report, repaired=repaired)
+        if repaired.total:
+            queue.note(audit_log.action("doctor", f"mended {repaired.total:,} faults"))
+        return replace(report, audit=queue.audit())
     except GroupQueueError as error:
-        return replace(found, error=str(error))
+        return replace(report, error=str(error))
 
 
-def question(examinations: Sequence[Examination]) -> str:
-    """Return the question to ask before mending; empty when there is nothing to mend."""
+def get_prompt(reports: Sequence[Report]) -> str:
+    """Return the confirmation prompt, or an empty string if there is nothing to repair."""
     parts = [
-        f"{found.mendable:,}{' or more' if found.is_cut_short else ''} in queue {found.queue}"
-        for found in examinations
-        if found.mendable
+        f"{report.repairable:,}{' or more' if report.is_incomplete else ''} in queue {report.queue}"
+        for report in reports
+        if report.repairable
     ]
-    return f"Mend what is wrong ({', '.join(parts)})?" if parts else ""
+    return f"Repair the faults ({', '.join(parts)})?" if parts else ""
 
 
-def answer(examinations: Sequence[Examination], options: Options) -> Output:
-    """Return what to print, and the exit code."""
+def get_output(reports: Sequence[Report], options: Options) -> Output:
+    """Return the output and exit code for the reports."""
     levels: tuple[Level, ...] = ("error", "warning")
-    counted: tuple[Level, ...] = levels[: levels.index(options["fail_level"]) + 1]
+    fail_levels: tuple[Level, ...] = levels[: levels.index(options["fail_level"]) + 1]
     failing = [
-        found.queue
-        for found in examinations
-        if any(map(found.count, counted)) or (found.is_cut_short and not found.error)
+        report.queue
+        for report in reports
+        if any(map(report.count, fail_levels)) or (report.is_incomplete and not report.error)
     ]
-    unexamined = [found.queue for found in examinations if found.error]
+    unchecked = [report.queue for report in reports if report.error]
     problem = "; ".join(
-        f"{what} {', '.join(names)}"
-        for what, names in (
-            ("could not be examined:", unexamined),
-            ("something is wrong with", failing),
+        f"{label} {', '.join(names)}"
+        for label, names in (
+            ("could not check queues:", unchecked),
+            ("problems found in queues:", failing),
         )
         if names
     )
     return Output(
-        document={"queues": [_document(found) for found in examinations]},
-        text=text(examinations),
+        document={"queues": [_report_to_dict(report) for report in reports]},
+        text=format_reports(reports),
         error=problem,
-        exit_code=EXIT_UNAVAILABLE if unexamined else EXIT_EXCEEDED if failing else 0,
+        exit_code=EXIT_UNAVAILABLE if unchecked else EXIT_EXCEEDED if failing else 0,
     )
 
 
-def text(examinations: Sequence[Examination]) -> str:
-    """Return what was found, for people."""
-    return "\n\n".join(_text(found) for found in examinations)
+def format_reports(reports: Sequence[Report]) -> str:
+    """Format the reports as text."""
+    return "\n\n".join(_format_report(report) for report in reports)
 
 
 def add_arguments(parser: CommandParser) -> None:
-    """Declare the arguments of the verb."""
-    parser.add_argument("queues", nargs="*", metavar="QUEUE", help="the queues; else all of them")
-    parser.add_argument("--repair", action="store_true", help="mend what can be mended")
-    parser.add_argument("--yes", action="store_true", help="do not ask before mending")
+    """Add the arguments of the subcommand."""
+    parser.add_argument(
+        "queues", nargs="*", metavar="QUEUE", help="Queues to check (default: all)."
+    )
+    parser.add_argument("--repair", action="store_true", help="Repair faults where possible.")
+    parser.add_argument("--yes", action="store_true", help="Do not prompt for confirmation.")
     parser.add_argument(
         "--fail-level",
         choices=("error", "warning"),
         default="error",
-        help="exit with 4 when there is something of this level, or worse (error)",
+        help="Exit with status 4 for problems of this level or higher (default: error).",
     )
 
 
-def _document(found: Examination) -> dict[str, Any]:
-    audit = found.audit or Audit((), 0, 0, is_complete=False)
+def _report_to_dict(report: Report) -> dict[str, Any]:
+    audit = report.audit or Audit((), 0, 0, is_complete=False)
     return {
-        "queue": found.queue,
-        "server": [finding._asdict() for finding in found.findings],
+        "queue": report.queue,
+        "server": [finding._asdict() for finding in report.findings],
         "faults": [serializers.fault_to_dict(fault) for fault in audit.faults],
         "groups": audit.groups,
         "complete": audit.is_complete,
-        "mended": [serializers.fault_to_dict(f) for f in found.mended.faults]
-        if found.mended
+        "mended": [serializers.fault_to_dict(fault) for fault in report.repaired.faults]
+        if report.repaired
         else [],
-        "mended_total": found.mended.total if found.mended else 0,
-        "trouble": found.error,
-        **({"placement": found.placement.shards_by_primary} if found.placement else {}),
+        "mended_total": report.repaired.total if report.repaired else 0,
+        "trouble": report.error,
+        **({"placement": report.placement.shards_by_primary} if report.placement else {}),
     }
 
 
-def _text(found: Examination) -> str:
-    parts = [f"queue {found.queue}"]
-    if found.placement:
+def _format_report(report: Report) -> str:
+    parts = [f"queue {report.queue}"]
+    if report.placement:
         rows = [
-            (printable(node), len(shards), ", ".join(map(str, shards)) or output.NOTHING)
-            for node, shards in found.placement.shards_by_primary.items()
+            (printable(node), len(shards), ", ".join(map(str, shards)) or output.EMPTY_VALUE)
+            for node, shards in report.placement.shards_by_primary.items()
         ]
         parts.append(output.table(("primary", "count", "shards"), rows))
     parts += [
         f"{finding.level}: {printable(f'{finding.text}. {finding.hint}')}"
-        for finding in found.findings
+        for finding in report.findings
     ]
-    if found.mended and found.mended.total:
-        parts.append(f"mended, {found.mended.total:,} in all:\n{_fault_table(found.mended.faults)}")
-    if found.audit:
-        parts.append(_audit_text(found.audit))
-    if found.error:
-        parts.append(f"could not be examined: {printable(found.error)}")
-    elif not (found.findings or found.faults):
-        parts.append("all is well")
+    if report.repaired and report.repaired.total:
+        parts.append(
+            f"faults repaired: {report.repaired.total:,}\n{_fault_table(report.repaired.faults)}"
+        )
+    if report.audit:
+        parts.append(_format_audit(report.audit))
+    if report.error:
+        parts.append(f"check failed: {printable(report.error)}")
+    elif not (report.findings or report.faults):
+        parts.append("no problems found")
     return "\n".join(parts)
 
 
-def _audit_text(audit: Audit) -> str:
-    text = f"groups with messages looked at: {audit.groups:,}"
+def _format_audit(audit: Audit) -> str:
+    text = f"non-empty groups checked: {audit.groups:,}"
     if audit.faults:
         text += f"\n{_fault_table(audit.faults)}"
     if audit.total > len(audit.faults):
-        text += f"\n{audit.total:,} in all"
+        text += f"\n{audit.total:,} faults in total"
     if not audit.is_complete:
-        text += "\nand there may be more: not all could be looked at"
+        text += "\nthe check was incomplete, so there may be more faults"
     return text
 
 
@@ -338,10 +342,10 @@ def _fault_table(faults: Sequence[Fault]) -> str:
             fault.word,
             f"{fault.subject} {output.identifier(fault.name)}".strip()
             + ("" if fault.shard is None else f" in shard {fault.shard}"),
-            output.note(fault.text, 120),
+            output.excerpt(fault.text, 120),
         )
-        for fault in faults[:MOST_SHOWN]
+        for fault in faults[:MAX_FAULTS_SHOWN]
     ]
-    shown = output.table(_FAULT_COLUMNS, rows)
-    left = len(faults) - MOST_SHOWN
-    return shown if left <= 0 else f"{shown}\nand {left:,} more, which --json lists"
+    table = output.table(_FAULT_COLUMNS, rows)
+    omitted = len(faults) - MAX_FAULTS_SHOWN
+    return table if omitted <= 0 else f"{table}\nand {omitted:,} more (use --json to list them)"

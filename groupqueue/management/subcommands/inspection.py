@@ -1,4 +1,4 @@
-"""The verbs of `group_queues` that change nothing."""
+"""Read-only subcommands for groups, messages and dead letters."""
 
 from __future__ import annotations
 
@@ -23,88 +23,88 @@ from groupqueue.management.base import (
     allow_partial,
 )
 from groupqueue.management.group_tables import group_table
-from groupqueue.management.output import NOTHING, humanised, identifier, note
+from groupqueue.management.output import EMPTY_VALUE, excerpt, format_duration, identifier
 from groupqueue.management.subcommands.audit_log import LOG
 from groupqueue.management.subcommands.jobs import JOBS
 from groupqueue.management.subcommands.search import ERRORS, FIND
-from groupqueue.management.subcommands.stats import STATS, rates_in_force, stop_and_rates
+from groupqueue.management.subcommands.stats import STATS, get_effective_rates, status_lines
 from groupqueue.queues import MAX_PAGE_SIZE, Queue
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
-MOST_PAYLOAD_CHARACTERS = 200
+MAX_PAYLOAD_LENGTH = 200
 
-_DEAD_LETTER_COLUMNS = ("entry", "group", "topic", "reason", "set aside", "tries", "error")
-_MESSAGE_COLUMNS = ("number", "id", "topic", "published", "bytes")
+_DEAD_LETTER_COLUMNS = ("entry", "group", "topic", "reason", "time", "deliveries", "error")
+_MESSAGE_COLUMNS = ("index", "id", "topic", "published", "bytes")
 
 
 @allow_partial
 def groups(queue: Queue, options: Options) -> Output:
     """List groups by state."""
     if options["all"] and options["state"] != "held":
-        raise CommandError("--all goes with --state held alone", returncode=EXIT_USAGE)
+        raise CommandError("--all requires --state held.", returncode=EXIT_USAGE)
     snapshot = queue.snapshot(limit=options["limit"])
     states = [options["state"]] if options["state"] else list(STATES)
     views = [view for state in states for view in getattr(snapshot, STATES[state])]
     if options["all"]:
-        views = _every_held(queue)
+        views = _get_all_held(queue)
     if options["order"]:
         views = list(queue.groups(order=options["order"], limit=options["limit"]).groups)
     table = group_table(views, snapshot.taken_at, empty="no groups")
-    rates = rates_in_force(queue, snapshot)
+    rates = get_effective_rates(queue, snapshot)
     return Output(
         document={
             **serializers.snapshot_header_to_dict(snapshot),
             **rates,
             "groups": [serializers.group_document(view) for view in views],
         },
-        text="\n".join((*stop_and_rates(snapshot, rates), table)),
+        text="\n".join((*status_lines(snapshot, rates), table)),
     )
 
 
 def explain(queue: Queue, options: Options) -> Output:
-    """Say in which state a group is, and why."""
+    """Explain a group's current state."""
     queue = queue.partial()  # Other shards only add details, so don't wait for them.
-    found = queue.explain(options["group"])
-    answer = Output(
-        document=serializers.explanation_to_dict(found),
-        text=output.pairs(_explanation_rows(found)),
+    explanation = queue.explain(options["group"])
+    result = Output(
+        document=serializers.explanation_to_dict(explanation),
+        text=output.pairs(_explanation_rows(explanation)),
     )
-    return _of_no_group(queue, options, answer) if found.state == "empty" else answer
+    return _group_not_found(queue, options, result) if explanation.state == "empty" else result
 
 
 def peek(queue: Queue, options: Options) -> Output:
-    """Show messages of a group, from the head on."""
+    """List a group's messages in delivery order."""
     start, with_payloads = options["start"], options["payloads"]
-    found = queue.peek(options["group"], start=start, limit=options["limit"])
+    page = queue.peek(options["group"], start=start, limit=options["limit"])
     columns = (*_MESSAGE_COLUMNS, "payload") if with_payloads else _MESSAGE_COLUMNS
     rows = [
-        (number, *_message_cells(message), *([_payload(message)] if with_payloads else []))
-        for number, message in enumerate(found.messages, start)
+        (index, *_message_cells(message), *([_format_payload(message)] if with_payloads else []))
+        for index, message in enumerate(page.messages, start)
     ]
-    answer = Output(
+    result = Output(
         document={
             "group": options["group"],
-            "depth": found.depth,
+            "depth": page.depth,
             "start": start,
             "messages": [
                 serializers.message_to_dict(message, with_payload=with_payloads)
-                for message in found.messages
+                for message in page.messages
             ],
         },
-        text=output.table(columns, rows, empty="no messages there")
-        + f"\n{len(rows):,} of {found.depth:,} messages",
+        text=output.table(columns, rows, empty="no messages")
+        + f"\n{len(rows):,} of {page.depth:,} messages",
     )
-    return answer if found.depth else _of_no_group(queue, options, answer)
+    return result if page.depth else _group_not_found(queue, options, result)
 
 
-def _of_no_group(queue: Queue, options: Options, answer: Output) -> Output:
-    """Add to an answer which groups may have been meant: the name may be mistyped."""
-    alike = queue.partial().find_alike(options["group"])
-    named = f"; alike: {', '.join(map(identifier, alike))}" if alike else ""
+def _group_not_found(queue: Queue, options: Options, result: Output) -> Output:
+    """Mark the output as failed, and suggest similar group names in case of a typo."""
+    similar = queue.partial().find_alike(options["group"])
+    suggestion = f" Similar groups: {', '.join(map(identifier, similar))}" if similar else ""
     return replace(
-        answer,
-        document=answer.document | {"alike": alike},
-        error=f"group {identifier(options['group'])} has no messages{named}",
+        result,
+        document=result.document | {"alike": similar},
+        error=f"Group {identifier(options['group'])} has no messages.{suggestion}",
         exit_code=EXIT_NOT_DONE,
     )
 
@@ -112,71 +112,81 @@ def _of_no_group(queue: Queue, options: Options, answer: Output) -> Output:
 @allow_partial
 def dead(queue: Queue, options: Options) -> Output:
     """List dead letters, newest first."""
-    found = queue.dead_letters(arguments.dead_letter_filter(options), limit=options["limit"])
+    page = queue.dead_letters(arguments.get_dead_letter_filter(options), limit=options["limit"])
     return Output(
         document={
-            "total": found.total,
-            "letters": [serializers.dead_letter_to_dict(each) for each in found.letters],
+            "total": page.total,
+            "letters": [
+                serializers.dead_letter_to_dict(dead_letter) for dead_letter in page.letters
+            ],
         },
         text=output.table(
             _DEAD_LETTER_COLUMNS,
-            [_dead_letter_row(dead_letter) for dead_letter in found.letters],
-            empty="no such dead letter",
+            [_dead_letter_row(dead_letter) for dead_letter in page.letters],
+            empty="no matching dead letters",
         )
-        + f"\n{len(found.letters):,} shown, {found.total:,} in all",
+        + f"\n{len(page.letters):,} shown, {page.total:,} in total",
     )
 
 
 @allow_partial
 def scheduled(queue: Queue, options: Options) -> Output:
     """List messages that are not due yet, soonest first."""
-    found = queue.scheduled(start=options["start"], limit=options["limit"])
+    page = queue.scheduled(start=options["start"], limit=options["limit"])
     return Output(
         document={
-            "total": found.total,
+            "total": page.total,
             "start": options["start"],
-            "messages": [serializers.scheduled_to_dict(message) for message in found.messages],
+            "messages": [serializers.scheduled_to_dict(message) for message in page.messages],
         },
         text=output.table(
             ("id", "group", "topic", "due at"),
-            [_scheduled_row(message) for message in found.messages],
-            empty="no scheduled messages there",
+            [_scheduled_row(message) for message in page.messages],
+            empty="no scheduled messages",
         )
-        + f"\n{len(found.messages):,} of {found.total:,} scheduled messages",
+        + f"\n{len(page.messages):,} of {page.total:,} scheduled messages",
     )
 
 
 def _add_groups_arguments(parser: CommandParser) -> None:
-    chosen = parser.add_mutually_exclusive_group()
-    chosen.add_argument(
-        "--state", choices=list(STATES), help="only groups in this state; else all four lists"
+    exclusive = parser.add_mutually_exclusive_group()
+    exclusive.add_argument(
+        "--state",
+        choices=list(STATES),
+        help='Only list groups in this state. "held" means paused or halted.',
     )
-    chosen.add_argument(
+    exclusive.add_argument(
         "--order",
         choices=get_args(Order),
-        help="one list: those with the most messages, or that wait or are held the longest",
+        help="Rank groups by number of messages, wait time or time paused or halted.",
     )
-    arguments.add_limit(parser, "groups per list (20)")
-    parser.add_argument("--all", action="store_true", help="with --state held: list all of them")
+    arguments.add_limit(parser, "groups per state")
+    parser.add_argument("--all", action="store_true", help="Ignore --limit. Requires --state held.")
 
 
-def _add_page(parser: CommandParser) -> None:
+def _add_paging_arguments(parser: CommandParser) -> None:
     parser.add_argument(
-        "--start", type=arguments.whole, default=0, help="number of the first message shown (0)"
+        "--start",
+        type=arguments.non_negative_int,
+        default=0,
+        help="Index of the first message to show (default: 0).",
     )
-    arguments.add_limit(parser, "messages shown (20)")
+    arguments.add_limit(parser, "messages")
 
 
 def _add_peek_arguments(parser: CommandParser) -> None:
     arguments.add_group(parser)
-    _add_page(parser)
-    parser.add_argument("--payloads", action="store_true", help="show payloads and headers too")
+    _add_paging_arguments(parser)
+    parser.add_argument("--payloads", action="store_true", help="Include payloads and headers.")
 
 
 def _add_dead_arguments(parser: CommandParser) -> None:
     arguments.add_dead_letter_filters(parser)
     parser.add_argument(
-        "--limit", type=arguments.count, default=20, help="dead letters shown, newest first (20)"
+        "--limit",
+        type=arguments.positive_int,
+        default=20,
+        help="Number of dead letters to show (default: 20).",
     )
 
 
@@ -184,32 +194,35 @@ LOOKING = (
     STATS,
     Subcommand(
         name="groups",
-        help="list groups that are due, leased, parked or held",
-        perform=groups,
+        help="List due, leased, parked, paused and halted groups.",
+        handle=groups,
         add_arguments=_add_groups_arguments,
     ),
     FIND,
     ERRORS,
     Subcommand(
         name="explain",
-        help="say in which state a group is, and why",
-        perform=explain,
+        help="Explain a group's current state.",
+        handle=explain,
         add_arguments=arguments.add_group,
     ),
     Subcommand(
         name="peek",
-        help="show messages of a group, from its head on",
-        perform=peek,
+        help="List a group's messages in delivery order.",
+        handle=peek,
         add_arguments=_add_peek_arguments,
     ),
     Subcommand(
         name="scheduled",
-        help="list messages that are not due yet",
-        perform=scheduled,
-        add_arguments=_add_page,
+        help="List messages that are scheduled for later.",
+        handle=scheduled,
+        add_arguments=_add_paging_arguments,
     ),
     Subcommand(
-        name="dead", help="list dead letters", perform=dead, add_arguments=_add_dead_arguments
+        name="dead",
+        help="List dead letters, newest first.",
+        handle=dead,
+        add_arguments=_add_dead_arguments,
     ),
     LOG,
     JOBS,
@@ -219,75 +232,75 @@ LOOKING = (
 # Groups and rows -----------------------------------------------------------------------
 
 
-def _every_held(queue: Queue) -> list[GroupView]:
-    """Return all halted groups, then all paused ones, each in the order of time."""
+def _get_all_held(queue: Queue) -> list[GroupView]:
+    """Return all halted groups followed by all paused groups, oldest first."""
     page = queue.held(limit=MAX_PAGE_SIZE)
-    found = {(view.group, view.is_started and view.head_id): view for view in page.groups}
+    views = {(view.group, view.is_started and view.head_id): view for view in page.groups}
     while page.cursor:
         page = queue.held(cursor=page.cursor, limit=MAX_PAGE_SIZE)
-        found |= {(view.group, view.is_started and view.head_id): view for view in page.groups}
+        views |= {(view.group, view.is_started and view.head_id): view for view in page.groups}
 
-    def order(view: GroupView) -> tuple[bool, str, str]:
+    def sort_key(view: GroupView) -> tuple[bool, str, str]:
         return view.state != "halted", str(view.held_since), view.group
 
-    return sorted(found.values(), key=order)
+    return sorted(views.values(), key=sort_key)
 
 
-def _explanation_rows(found: Explanation) -> list[tuple[str, str]]:
-    view = found.group
-    told = sorted(found.holder.keys() - {"behind", "peer", "running"})  # these are for programs
-    holder = " ".join(f"{name}={found.holder[name]}" for name in told)
-    line = f"{found.groups_ahead:,} groups have waited longer, {found.groups_above:,} are in"
+def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
+    view = explanation.group
+    fields = sorted(explanation.holder.keys() - {"behind", "peer", "running"})  # Internal fields.
+    holder = " ".join(f"{name}={explanation.holder[name]}" for name in fields)
+    ahead = f"{explanation.groups_ahead:,} in this tier, {explanation.groups_above:,} in"
     return [
         ("group", printable(view.group)),
-        ("state", found.state),
-        ("reason", printable(found.reason)),
-        ("shard", "" if found.shard is None else str(found.shard)),
+        ("state", explanation.state),
+        ("reason", printable(explanation.reason)),
+        ("shard", "" if explanation.shard is None else str(explanation.shard)),
         ("tier", str(view.tier) if view.depth else ""),
         ("messages", f"{view.depth:,}"),
         ("width", str(view.width or "")),
         ("in flight", f"{view.in_flight:,}" if view.width else ""),
         ("head", printable(view.head_id)),
-        ("published", output.clock_time(view.head_published_at)),
-        ("due", output.clock_time(view.due_at) if view.depth else ""),
-        ("waits", humanised(view.wait_seconds) if found.state == "due" else ""),
-        ("in line", f"{line} higher tiers" if found.state == "due" else ""),
-        ("held since", output.clock_time(view.held_since)),
+        ("published", output.format_time(view.head_published_at)),
+        ("due", output.format_time(view.due_at) if view.depth else ""),
+        ("waiting for", format_duration(view.wait_seconds) if explanation.state == "due" else ""),
+        ("groups ahead", f"{ahead} higher tiers" if explanation.state == "due" else ""),
+        ("held since", output.format_time(view.held_since)),
         ("rate", printable(view.rate)),
-        ("queue stopped", output.clock_time(found.stopped_since)),
+        ("queue stopped", output.format_time(explanation.stopped_since)),
         ("holder", printable(f"{view.holder} {holder}".strip())),
-        ("leased since", output.clock_time(found.leased_since)),
-        ("lease ends in", humanised(view.lease_left_seconds) if view.token else ""),
+        ("leased since", output.format_time(explanation.leased_since)),
+        ("lease ends in", format_duration(view.lease_left_seconds) if view.token else ""),
         ("token", str(view.token or "")),
         ("deliveries", f"{view.deliveries:,}" if view.deliveries else ""),
         ("failures", f"{view.failures:,}" if view.failures else ""),
-        ("last error", note(view.last_error, 500)),
+        ("last error", excerpt(view.last_error, 500)),
     ]
 
 
 def _message_cells(message: StoredMessage) -> tuple[str | int, ...]:
     return (
         identifier(message.id),
-        identifier(message.topic) or NOTHING,
-        output.clock_time(message.published_at),
+        identifier(message.topic) or EMPTY_VALUE,
+        output.format_time(message.published_at),
         message.size_bytes,
     )
 
 
-def _payload(message: StoredMessage) -> str:
-    written = json.dumps(serializers.json_or_repr(message.payload), ensure_ascii=False)
-    return truncate(printable(written), MOST_PAYLOAD_CHARACTERS)
+def _format_payload(message: StoredMessage) -> str:
+    text = json.dumps(serializers.json_or_repr(message.payload), ensure_ascii=False)
+    return truncate(printable(text), MAX_PAYLOAD_LENGTH)
 
 
 def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:
     return (
         dead_letter.entry,
-        identifier(dead_letter.group) or NOTHING,
-        identifier(dead_letter.message.topic) or NOTHING,
-        note(dead_letter.reason, 30),
-        output.clock_time(dead_letter.died_at),
+        identifier(dead_letter.group) or EMPTY_VALUE,
+        identifier(dead_letter.message.topic) or EMPTY_VALUE,
+        excerpt(dead_letter.reason, 30),
+        output.format_time(dead_letter.died_at),
         dead_letter.deliveries,
-        note(dead_letter.error) or NOTHING,
+        excerpt(dead_letter.error) or EMPTY_VALUE,
     )
 
 
@@ -296,6 +309,6 @@ def _scheduled_row(scheduled: Scheduled) -> tuple[str, ...]:
     return (
         identifier(scheduled.id),
         identifier(scheduled.group),
-        topic or NOTHING,
-        output.clock_time(scheduled.due_at),
+        topic or EMPTY_VALUE,
+        output.format_time(scheduled.due_at),
     )

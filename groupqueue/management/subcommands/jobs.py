@@ -1,4 +1,4 @@
-"""The verbs for jobs: what do workers carry out for operators, and how is it stopped?"""
+"""The `jobs` and `stop-job` subcommands, which list and stop bulk jobs."""
 
 from __future__ import annotations
 
@@ -10,30 +10,30 @@ from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind, JobView
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.management import output
 from groupqueue.management.base import Options, Output, Subcommand, answered
-from groupqueue.management.output import NOTHING, identifier, note
+from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.audit_log import user
 from groupqueue.queues import Queue
 
 _COLUMNS = (
-    *("job", "asked at", "who", "what", "state", "done", "of", "failed"),
+    *("job", "submitted", "user", "action", "state", "done", "total", "failed"),
     *("handled", "failed again", "waiting", "error"),
 )
 
 
 def jobs(queue: Queue, _: Options) -> Output:
-    """List the last hundred jobs, oldest first."""
-    found = queue.jobs()
+    """List the 100 most recent bulk jobs, oldest first."""
+    recent = queue.jobs()
     return Output(
-        document={"jobs": [serializers.job_to_dict(job) for job in found]},
-        text=output.table(_COLUMNS, [_row(job) for job in found], empty="no jobs"),
+        document={"jobs": [serializers.job_to_dict(job) for job in recent]},
+        text=output.table(_COLUMNS, [_row(job) for job in recent], empty="no jobs"),
     )
 
 
 def _row(job: JobView) -> tuple[str | int, ...]:
     return (
         identifier(job.id),
-        output.clock_time(job.since),
-        identifier(job.asked.who if job.asked else "") or NOTHING,
+        output.format_time(job.since),
+        identifier(job.asked.who if job.asked else "") or EMPTY_VALUE,
         job.asked.kind if job.asked else "?",
         job.state,
         job.done,
@@ -42,12 +42,12 @@ def _row(job: JobView) -> tuple[str | int, ...]:
         job.handled,
         job.failed_again,
         job.waiting,
-        note(job.error) or NOTHING,
+        excerpt(job.error) or EMPTY_VALUE,
     )
 
 
 def stop_job(queue: Queue, options: Options) -> Output:
-    """End a job."""
+    """Stop a bulk job."""
     return answered(
         "ok" if queue.stop_job(options["id"]) else "ended",
         {"id": options["id"]},
@@ -73,13 +73,13 @@ def add_background(parser: CommandParser) -> None:
 
 
 def _add_id(parser: CommandParser) -> None:
-    parser.add_argument("id", metavar="ID")
+    parser.add_argument("id", metavar="ID", help="Id of the job, as shown by jobs.")
 
 
-JOBS = Subcommand(name="jobs", help="list what workers carry out for operators", perform=jobs)
+JOBS = Subcommand(name="jobs", help="List bulk jobs and their progress.", handle=jobs)
 STOP_JOB = Subcommand(
     name="stop-job",
-    help="end a job; what it has done stays done",
-    perform=stop_job,
+    help="Stop a bulk job without undoing its changes.",
+    handle=stop_job,
     add_arguments=_add_id,
 )

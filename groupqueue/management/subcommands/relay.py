@@ -1,4 +1,4 @@
-"""The verb `relay` of `group_queues`: send what waits in databases, where no worker does."""
+"""The `relay` subcommand, which sends outbox messages without a worker."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from groupqueue.transport.connections import get_transport
 
 
 def relay(queue: Queue, options: Options) -> Output:
-    """Send all that waits and has room in its group; perhaps also what was refused."""
+    """Send pending outbox messages, and optionally retry or delete rejected ones."""
     before = get_backlog(queue.name)
     if before and before.trouble:
-        raise CommandError(f"{before.trouble}. Was migrate run?", returncode=EXIT_UNAVAILABLE)
+        raise CommandError(f"{before.trouble}. Have you run migrate?", returncode=EXIT_UNAVAILABLE)
     sent = dropped = 0
     for using in get_outbox_databases(queue.name):
-        from groupqueue.outbox import queries  # noqa: PLC0415 - its app has tables
+        from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
         from groupqueue.outbox.inbox_transaction import autocommit  # noqa: PLC0415
         from groupqueue.outbox.relay import TableRelay  # noqa: PLC0415
         from groupqueue.outbox.sender import Sender  # noqa: PLC0415
@@ -30,12 +30,17 @@ def relay(queue: Queue, options: Options) -> Output:
             TableRelay(queue.name, using, "group_queues relay", transport).poll()
             if options["refused"] == "drop":
                 dropped += queries.delete_rejected(using, queue.name)
-    left = get_backlog(queue.name) or Backlog()
+    remaining = get_backlog(queue.name) or Backlog()
     return Output(
-        document={"done": not left.text, "outcome": "ok", "sent": sent, "outbox": left._asdict()},
-        text=f"messages sent: {sent:,}" + (f", thrown away: {dropped:,}" if dropped else ""),
-        error=left.text,
-        exit_code=EXIT_NOT_DONE if left.text else 0,
+        document={
+            "done": not remaining.text,
+            "outcome": "ok",
+            "sent": sent,
+            "outbox": remaining._asdict(),
+        },
+        text=f"messages sent: {sent:,}" + (f", deleted: {dropped:,}" if dropped else ""),
+        error=remaining.text,
+        exit_code=EXIT_NOT_DONE if remaining.text else 0,
     )
 
 
@@ -43,13 +48,13 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--refused",
         choices=("again", "drop"),
-        help="what to do with messages that were refused: send them again, or throw them away",
+        help="Retry (again) or delete (drop) messages that the queue rejected.",
     )
 
 
 RELAY = Subcommand(
     name="relay",
-    help="send what waits in databases, as workers do",
-    perform=relay,
+    help="Send pending outbox messages without a worker.",
+    handle=relay,
     add_arguments=_add_arguments,
 )

@@ -1,4 +1,4 @@
-"""The verb `reshard` of `group_queues`: give a queue another number of shards."""
+"""The `reshard` subcommand, which changes a queue's number of shards."""
 
 from __future__ import annotations
 
@@ -19,30 +19,30 @@ from groupqueue.management.base import EXIT_UNAVAILABLE, Options, Output, Subcom
 from groupqueue.management.output import identifier
 from groupqueue.queues import Queue
 
-TELL_EVERY_SECONDS = 2.0
+PROGRESS_INTERVAL_SECONDS = 2.0
 REPLICA_TIMEOUT_SECONDS = 10.0
 MAX_GROUPS_SHOWN = 20
 
 
 def reshard(queue: Queue, options: Options) -> Output:
-    """Move the groups to the shards that they have with another number."""
+    """Migrate the queue's groups to a new shard layout."""
     from groupqueue.transport.replicas import ReplicaWaiter  # noqa: PLC0415 - loads the driver
 
-    to, allow_former, told_at = options["to"], options["allow_former"], time.monotonic()
+    to, allow_former, reported_at = options["to"], options["allow_former"], time.monotonic()
 
-    def tell(text: str) -> None:
-        nonlocal told_at
-        if options["verbosity"] and time.monotonic() - told_at >= TELL_EVERY_SECONDS:
-            told_at = time.monotonic()
+    def report_progress(text: str) -> None:
+        nonlocal reported_at
+        if options["verbosity"] and time.monotonic() - reported_at >= PROGRESS_INTERVAL_SECONDS:
+            reported_at = time.monotonic()
             print(printable(text), file=options.get("stderr") or sys.stderr)
 
-    connected = transport.connections.get_transport(queue.name)
-    waiter = ReplicaWaiter(connected, options["replica_timeout"], tell)
+    queue_transport = transport.connections.get_transport(queue.name)
+    waiter = ReplicaWaiter(queue_transport, options["replica_timeout"], report_progress)
     if options["ignore_replicas"]:
-        resharding = Resharding(queue.shards, to, tell)
+        resharding = Resharding(queue.shards, to, report_progress)
         perform = waiter.perform_without_waiting
     else:
-        resharding = Resharding(queue.shards, to, tell, has_replicas=waiter.has_replicas)
+        resharding = Resharding(queue.shards, to, report_progress, has_replicas=waiter.has_replicas)
         perform = waiter.perform
     flow = resharding.flow(allow_former=allow_former, leftovers=options["leftovers"])
     try:
@@ -50,13 +50,13 @@ def reshard(queue: Queue, options: Options) -> Output:
     except ServerUnavailable as error:
         return _report_failure(queue, resharding, error, options)
     except KeyboardInterrupt:
-        text = "interrupted: groups that were on their way wait until this command is run again"
+        text = "Interrupted. Groups that were being migrated are paused until you run this again."
         return answered("interrupted", {"shards": to}, interrupted=text)
     text = f"queue {queue.name} has {to} shard{'s' * (to > 1)}"
     if former != to and allow_former:
         text += f"; set SHARDS to {to} everywhere, then run this again without --allow-former"
     elif former != to:
-        text += f"; processes whose SHARDS is {former} are refused from now on"
+        text += f"; processes with SHARDS {former} are now rejected"
     return answered("ok", {"shards": to, "former": former}, ok=text)
 
 
@@ -94,45 +94,47 @@ def _report_failure(
     return Output(document=document, text="", error="\n".join(lines), exit_code=EXIT_UNAVAILABLE)
 
 
-def _ask(queue: Queue, options: Options) -> str:
+def _get_prompt(queue: Queue, options: Options) -> str:
     return (
-        f"Change the shards of queue {queue.name} to {options['to']}? After that, processes with"
-        " another SHARDS can neither publish nor work; with --allow-former they go on."
+        f"Reshard queue {queue.name} to {options['to']}? Processes with a different SHARDS setting"
+        " will be unable to publish or handle messages unless you use --allow-former."
     )
 
 
 def _add_arguments(parser: CommandParser) -> None:
     shards = arguments.number(int, f"a number of shards from 1 to {MAX_SHARDS}", 1, MAX_SHARDS)
-    parser.add_argument("--to", type=shards, required=True, metavar="NUMBER", help="of shards")
+    parser.add_argument(
+        "--to", type=shards, required=True, metavar="NUMBER", help="The new number of shards."
+    )
     parser.add_argument(
         "--allow-former",
         action="store_true",
-        help="let processes with the former number go on, until this is run without it",
+        help="Accept processes with the old shard count until reshard is run without this option.",
     )
     parser.add_argument(
         "--replica-timeout",
         type=arguments.seconds,
         default=REPLICA_TIMEOUT_SECONDS,
         metavar="SECONDS",
-        help="how long to retry a step that replicas have not acknowledged (%(default)g)",
+        help="How long to retry a step that replicas have not acknowledged (default: %(default)g).",
     )
     parser.add_argument(
         "--ignore-replicas",
         action="store_true",
-        help="do not wait for replicas, even with CONFIRM; a failover can then lose messages",
+        help="Do not wait for replicas, even with CONFIRM. A failover can then lose messages.",
     )
     parser.add_argument(
         "--leftovers",
         choices=get_args(Leftovers),
-        help="what to do with data found on a retired shard that is used again",
+        help="What to do with data found on a retired shard that is being reused.",
     )
 
 
 RESHARD = Subcommand(
     name="reshard",
-    help="change the number of shards, while the queue is in use",
-    perform=reshard,
+    help="Change the number of shards while the queue is in use.",
+    handle=reshard,
     add_arguments=_add_arguments,
-    question=_ask,
-    is_asking=lambda options: not options["allow_former"],
+    get_prompt=_get_prompt,
+    needs_confirmation=lambda options: not options["allow_former"],
 )

@@ -1,4 +1,4 @@
-"""The verb for periodic messages: when do they come, and how is one published now?"""
+"""The `schedule` subcommand, which lists periodic schedules or runs one now."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from groupqueue.core import serializers
 from groupqueue.core.schedules import Upcoming
 from groupqueue.management import output
 from groupqueue.management.base import Options, Output, Subcommand, allow_partial, answered
-from groupqueue.management.output import NOTHING, identifier
+from groupqueue.management.output import EMPTY_VALUE, identifier
 from groupqueue.periodic import HALTED_HINT, run_now, upcoming
 from groupqueue.queues import Queue
 
-_COLUMNS = ("topic", "group", "schedule", "next", "last", "which was", "state", "backlog")
+_COLUMNS = ("topic", "group", "schedule", "next", "last", "outcome", "state", "backlog")
 
 
 def schedule(queue: Queue, options: Options) -> Output:
-    """List the periodic messages, the next one first, or publish one now."""
+    """List the schedules by next run, or publish a periodic message now."""
     if options["run"] is not None:
         message_id = run_now(queue, options["run"]).id
         return answered(
@@ -32,41 +32,43 @@ def schedule(queue: Queue, options: Options) -> Output:
 
 @allow_partial
 def _list_schedules(queue: Queue, _: Options) -> Output:
-    found = upcoming(queue)
-    text = output.table(_COLUMNS, [_row(each) for each in found], empty="no periodic messages")
-    if halted := [identifier(status.topic) for status in found if status.state == "halted"]:
+    statuses = upcoming(queue)
+    text = output.table(
+        _COLUMNS, [_row(status) for status in statuses], empty="no periodic messages"
+    )
+    if halted := [identifier(status.topic) for status in statuses if status.state == "halted"]:
         text += f"\n\nHalted: {', '.join(halted)}. {HALTED_HINT}"
     return Output(
-        document={"schedules": [serializers.schedule_document(each) for each in found]},
+        document={"schedules": [serializers.schedule_document(status) for status in statuses]},
         text=text,
     )
 
 
-def _row(each: Upcoming) -> tuple[str, ...]:
+def _row(status: Upcoming) -> tuple[str, ...]:
     return (
-        identifier(each.topic),
-        identifier(each.group),
-        each.times,
-        _with_zone(each.next_at),
-        _with_zone(each.last_at),
-        each.became or NOTHING,
-        each.state,
-        NOTHING if each.backlog is None else f"{each.backlog:,}",
+        identifier(status.topic),
+        identifier(status.group),
+        status.times,
+        _format_with_zone(status.next_at),
+        _format_with_zone(status.last_at),
+        status.became or EMPTY_VALUE,
+        status.state,
+        EMPTY_VALUE if status.backlog is None else f"{status.backlog:,}",
     )
 
 
-def _with_zone(then: datetime.datetime | None) -> str:
-    """Name the time zone of a moment: the schedule beside it may have another."""
-    return f"{output.clock_time(then)} {timezone.localtime(then):%Z}" if then else NOTHING
+def _format_with_zone(then: datetime.datetime | None) -> str:
+    """Format a time with its zone, which may differ from the schedule's."""
+    return f"{output.format_time(then)} {timezone.localtime(then):%Z}" if then else EMPTY_VALUE
 
 
-def _add_run(parser: CommandParser) -> None:
-    parser.add_argument("--run", metavar="TOPIC", help="publish a message of this topic now")
+def _add_arguments(parser: CommandParser) -> None:
+    parser.add_argument("--run", metavar="TOPIC", help="Publish this periodic message now.")
 
 
 SCHEDULE = Subcommand(
     name="schedule",
-    help="list the periodic messages, or publish one now",
-    perform=schedule,
-    add_arguments=_add_run,
+    help="List periodic schedules, or run one now.",
+    handle=schedule,
+    add_arguments=_add_arguments,
 )

@@ -1,4 +1,4 @@
-"""The verbs of `group_queues` that find something among many groups."""
+"""The `find` and `errors` subcommands, which scan a queue's groups."""
 
 from __future__ import annotations
 
@@ -11,86 +11,93 @@ from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
 from groupqueue.management.group_tables import group_table
-from groupqueue.management.output import NOTHING, identifier, note
+from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.queues import Queue
 
-_PLACE_COLUMNS = ("message", "group", "state", "where")
-_KIND_COLUMNS = ("topic", "error", "retried", "halted", "first seen", "last seen", "such as")
+_MESSAGE_COLUMNS = ("message", "group", "state", "position")
+_ERROR_COLUMNS = ("topic", "error", "retrying", "halted", "first seen", "last seen", "example")
 
 
 @allow_partial
 def find(queue: Queue, options: Options) -> Output:
-    """Look for groups by a part of their names, and for messages by id."""
-    found = queue.find(options["text"], limit=options["limit"])
+    """Search for groups by partial name and for messages by id."""
+    result = queue.find(options["text"], limit=options["limit"])
     parts = [
-        group_table(found.groups, timezone.now(), empty=""),
-        output.table(_PLACE_COLUMNS, list(map(_place_row, found.messages))),
+        group_table(result.groups, timezone.now(), empty=""),
+        output.table(_MESSAGE_COLUMNS, list(map(_message_row, result.messages))),
         ""
-        if found.is_complete
-        else f"{found.looked_at:,} groups were looked at: there may be more",
+        if result.is_complete
+        else f"scanned {result.looked_at:,} groups; there may be more matches",
     ]
-    is_found = bool(found.groups or found.messages)
+    has_matches = bool(result.groups or result.messages)
     return Output(
-        document=found._asdict()
+        document=result._asdict()
         | {
-            "groups": list(map(serializers.group_document, found.groups)),
-            "messages": list(map(serializers.place_document, found.messages)),
+            "groups": list(map(serializers.group_document, result.groups)),
+            "messages": list(map(serializers.place_document, result.messages)),
         },
         text="\n\n".join(filter(None, parts)),
-        error="" if is_found else "nothing was found",
-        exit_code=0 if is_found else EXIT_NOT_DONE,
+        error="" if has_matches else "No matches found.",
+        exit_code=0 if has_matches else EXIT_NOT_DONE,
     )
 
 
 @allow_partial
 def errors(queue: Queue, _: Options) -> Output:
-    """Count the groups whose heads have failed, by topic and kind of error."""
-    found = queue.errors()
-    table = output.table(_KIND_COLUMNS, list(map(_kind_row, found.kinds)), empty="no errors")
+    """Count failing groups by topic and error."""
+    overview = queue.errors()
+    table = output.table(_ERROR_COLUMNS, list(map(_error_row, overview.kinds)), empty="no errors")
     return Output(
-        document=found._asdict()
-        | {"kinds": list(map(serializers.error_kind_document, found.kinds))},
-        text="\n".join((table, *_what_is_missing(found))),
+        document=overview._asdict()
+        | {"kinds": list(map(serializers.error_kind_document, overview.kinds))},
+        text="\n".join((table, *_incomplete_scan_lines(overview))),
     )
 
 
-def _place_row(place: MessageLocation) -> tuple[str, ...]:
-    where = f"{place.ahead:,} messages before it" if place.ahead else place.entry
-    return identifier(place.id), identifier(place.group), place.kind, where or NOTHING
-
-
-def _kind_row(kind: ErrorKind) -> tuple[str | int, ...]:
+def _message_row(location: MessageLocation) -> tuple[str, ...]:
+    position = f"{location.ahead:,} messages ahead" if location.ahead else location.entry
     return (
-        identifier(kind.topic) or NOTHING,
-        note(kind.error) or NOTHING,
+        identifier(location.id),
+        identifier(location.group),
+        location.kind,
+        position or EMPTY_VALUE,
+    )
+
+
+def _error_row(kind: ErrorKind) -> tuple[str | int, ...]:
+    return (
+        identifier(kind.topic) or EMPTY_VALUE,
+        excerpt(kind.error) or EMPTY_VALUE,
         kind.retried,
         kind.halted,
-        output.clock_time(kind.first_at) or NOTHING,
-        output.clock_time(kind.last_at) or NOTHING,
+        output.format_time(kind.first_at) or EMPTY_VALUE,
+        output.format_time(kind.last_at) or EMPTY_VALUE,
         identifier(kind.group),
     )
 
 
-def _what_is_missing(found: ErrorOverview) -> list[str]:
-    counted = sum(kind.retried + kind.halted for kind in found.kinds)
-    return [] if found.is_complete else [f"{counted:,} of {found.groups:,} groups were counted"]
+def _incomplete_scan_lines(overview: ErrorOverview) -> list[str]:
+    counted = sum(kind.retried + kind.halted for kind in overview.kinds)
+    return (
+        [] if overview.is_complete else [f"{counted:,} of {overview.groups:,} groups were counted"]
+    )
 
 
 def _add_find_arguments(parser: CommandParser) -> None:
     parser.add_argument(
-        "text", metavar="TEXT", help="a part of a group's name, or the beginning of a message's id"
+        "text", metavar="TEXT", help="Part of a group name, or the start of a message id."
     )
-    arguments.add_limit(parser, "groups and messages shown (20)")
+    arguments.add_limit(parser, "groups and messages")
 
 
 FIND = Subcommand(
     name="find",
-    help="look for groups by a part of their names, and for messages by id",
-    perform=find,
+    help="Search for groups by name and for messages by id.",
+    handle=find,
     add_arguments=_add_find_arguments,
 )
 ERRORS = Subcommand(
     name="errors",
-    help="count the groups that are retried or halted, by topic and kind of error",
-    perform=errors,
+    help="Count retrying and halted groups by topic and error.",
+    handle=errors,
 )

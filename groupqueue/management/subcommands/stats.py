@@ -1,4 +1,4 @@
-"""The verb `stats` of `group_queues`: how full is a queue, and is a limit exceeded?"""
+"""The `stats` subcommand, which reports queue statistics and checks them against limits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from groupqueue.core import serializers
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_EXCEEDED, Options, Output, Subcommand, allow_partial
-from groupqueue.management.output import NOTHING, humanised, identifier, note
+from groupqueue.management.output import EMPTY_VALUE, excerpt, format_duration, identifier
 from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.queues import Queue
 
@@ -22,48 +22,48 @@ _WORKER_FIELDS = ("name", "host", "pid", "state", "processed", "failed")
 
 @allow_partial
 def stats(queue: Queue, options: Options) -> Output:
-    """Count groups, messages and workers; the exit code says whether a limit is exceeded."""
+    """Count groups, messages and workers. Fail if a --max-* limit is exceeded."""
     snapshot = queue.snapshot(limit=1)
-    document = serializers.snapshot_to_dict(snapshot) | rates_in_force(queue, snapshot)
+    document = serializers.snapshot_to_dict(snapshot) | get_effective_rates(queue, snapshot)
     layout = queue.shards.layout
     if layout.phase:
         document["resharding"] = {"from": layout.former, "to": layout.shards, "phase": layout.phase}
     backlog = get_backlog(queue.name)
     if backlog is not None:
         document["outbox"] = backlog._asdict()
-    exceeded = _exceeded(document, options)
+    exceeded = _get_exceeded_limits(document, options)
     problem = "; ".join(
-        f"{entry['name']} is {round(entry['found'], 1):,}, more than {entry['limit']:,}"
+        f"{entry['name']} is {round(entry['found'], 1):,}, above the limit of {entry['limit']:,}"
         for entry in exceeded
     )
     return Output(
         document=document | {"exceeded": exceeded},
-        text=_stats_text(queue, snapshot, document, backlog),
+        text=_format_stats(queue, snapshot, document, backlog),
         error=problem,
         exit_code=EXIT_EXCEEDED if exceeded else 0,
     )
 
 
-def rates_in_force(queue: Queue, snapshot: Snapshot) -> dict[str, str]:
-    """Return the rate of the whole queue, and that of groups for which no operator set another."""
-    of_settings = get_config(queue.name).rates
+def get_effective_rates(queue: Queue, snapshot: Snapshot) -> dict[str, str]:
+    """Return the queue's rate limit and the default rate limit for its groups."""
+    configured = get_config(queue.name).rates
     return {
-        "rate": snapshot.rate or (of_settings.queue.text if of_settings.queue else ""),
-        "group_rate": of_settings.group.text if of_settings.group else "",
+        "rate": snapshot.rate or (configured.queue.text if configured.queue else ""),
+        "group_rate": configured.group.text if configured.group else "",
     }
 
 
-def stop_and_rates(snapshot: Snapshot, document: dict[str, Any]) -> list[str]:
-    """Return lines for people: since when the queue is stopped, if it is, and its rates."""
+def status_lines(snapshot: Snapshot, document: dict[str, Any]) -> list[str]:
+    """Return lines that describe whether the queue is stopped or rate-limited."""
     lines = []
     if snapshot.stopped_since is not None:
-        why = f": {note(snapshot.stopped_reason)}" if snapshot.stopped_reason else ""
-        lines.append(output.stopped_since(snapshot) + why)
+        reason = f": {excerpt(snapshot.stopped_reason)}" if snapshot.stopped_reason else ""
+        lines.append(output.describe_stopped(snapshot) + reason)
     if document["rate"]:
-        held_up = "; it is used up, and due groups wait for it" if snapshot.is_rate_limited else ""
-        lines.append(f"rate of the whole queue: {note(document['rate'])}{held_up}")
+        suffix = " (reached; due groups are waiting)" if snapshot.is_rate_limited else ""
+        lines.append(f"queue rate limit: {excerpt(document['rate'])}{suffix}")
     if document["group_rate"]:
-        lines.append(f"rate of each group: {document['group_rate']}")
+        lines.append(f"rate limit per group: {document['group_rate']}")
     return lines
 
 
@@ -72,49 +72,55 @@ def _add_limits(parser: CommandParser) -> None:
         "--max-lag",
         type=arguments.seconds,
         metavar="SECONDS",
-        help="exit with 4 when a due group has waited longer",
+        help="Exit with status 4 if a due group has waited longer than this.",
     )
     parser.add_argument(
-        "--max-dead", type=arguments.whole, metavar="N", help="… when there are more dead letters"
+        "--max-dead",
+        type=arguments.non_negative_int,
+        metavar="N",
+        help="Exit with status 4 if there are more than N dead letters.",
     )
     parser.add_argument(
-        "--max-halted", type=arguments.whole, metavar="N", help="… when more groups are halted"
+        "--max-halted",
+        type=arguments.non_negative_int,
+        metavar="N",
+        help="Exit with status 4 if more than N groups are halted.",
     )
 
 
 STATS = Subcommand(
     name="stats",
-    help="count groups, messages, dead letters and workers",
-    perform=stats,
+    help="Count groups, messages, dead letters and workers.",
+    handle=stats,
     add_arguments=_add_limits,
 )
 
 
-def _exceeded(document: dict[str, Any], options: Options) -> list[dict[str, Any]]:
-    found = {
+def _get_exceeded_limits(document: dict[str, Any], options: Options) -> list[dict[str, Any]]:
+    checks = {
         "lag_seconds": (options.get("max_lag"), document["totals"]["longest_wait_seconds"]),
         "dead_letters": (options.get("max_dead"), document["dead_letters"]),
         "halted": (options.get("max_halted"), document["halted"]),
     }
     return [
         {"name": name, "limit": limit, "found": value}
-        for name, (limit, value) in found.items()
+        for name, (limit, value) in checks.items()
         if limit is not None and value > limit
     ]
 
 
 def _outbox_lines(backlog: Backlog) -> list[str]:
-    lines = [note(backlog.text, 200)] if backlog.text else []
+    lines = [excerpt(backlog.text, 200)] if backlog.text else []
     if backlog.waiting:
-        lines.append(f"longest wait in the database: {humanised(backlog.longest_wait_seconds)}")
+        lines.append(f"longest wait in the outbox: {format_duration(backlog.longest_wait_seconds)}")
     return lines
 
 
-def _stats_text(
+def _format_stats(
     queue: Queue, snapshot: Snapshot, document: dict[str, Any], backlog: Backlog | None
 ) -> str:
-    rows = [_numbers(str(tier["tier"]), tier) for tier in document["tiers"]]
-    rows.append(_numbers("all", document["totals"]))
+    rows = [_totals_row(str(tier["tier"]), tier) for tier in document["tiers"]]
+    rows.append(_totals_row("all", document["totals"]))
     counters = ", ".join(
         f"{identifier(name)} {count:,}" for name, count in sorted(snapshot.counters.items())
     )
@@ -122,67 +128,74 @@ def _stats_text(
         (
             "\n".join(
                 (
-                    f"{queue.name} at {output.clock_time(snapshot.taken_at)}",
-                    *stop_and_rates(snapshot, document),
-                    *_change_of_shards(queue),
-                    *_clock_back(snapshot),
-                    *map(output.without_handler, snapshot.unhandled),
+                    f"{queue.name} at {output.format_time(snapshot.taken_at)}",
+                    *status_lines(snapshot, document),
+                    *_resharding_lines(queue),
+                    *_clock_warning_lines(snapshot),
+                    *map(output.describe_unhandled, snapshot.unhandled),
                     *_outbox_lines(backlog or Backlog()),
                 )
             ),
             output.table(_TIER_COLUMNS, rows),
             *_shard_table(document.get("shards", ())),
             f"{snapshot.halted:,} halted groups, {snapshot.dead_letters:,} dead letters\n"
-            + (counters or ("" if snapshot.unavailable_shards else "nothing was published so far")),
+            + (counters or ("" if snapshot.unavailable_shards else "nothing published yet")),
             output.table(
-                ("worker", *_WORKER_FIELDS, "heard", "longest at"),
+                ("worker", *_WORKER_FIELDS, "last seen", "longest running"),
                 [_worker_row(worker) for worker in snapshot.workers],
                 empty="no workers" if snapshot.has_worker_registry else "workers unknown",
             )
-            + _workers_left_out(snapshot),
+            + _workers_footer(snapshot),
         )
     )
 
 
-def _numbers(name: str, told: dict[str, Any]) -> tuple[str | int, ...]:
-    longest = _wait(told["longest_wait_seconds"], told["due"])
-    return (name, *(told[column] for column in _TIER_COLUMNS[1:-1]), longest)
+def _totals_row(name: str, totals: dict[str, Any]) -> tuple[str | int, ...]:
+    longest = _format_wait(totals["longest_wait_seconds"], totals["due"])
+    return (name, *(totals[column] for column in _TIER_COLUMNS[1:-1]), longest)
 
 
 def _shard_table(shards: Sequence[dict[str, Any]]) -> list[str]:
-    rows = [_numbers(str(told["shard"]), told) for told in shards]
+    rows = [_totals_row(str(totals["shard"]), totals) for totals in shards]
     return [output.table(("shard", *_TIER_COLUMNS[1:]), rows)] if rows else []
 
 
-def _change_of_shards(queue: Queue) -> list[str]:
+def _resharding_lines(queue: Queue) -> list[str]:
     layout = queue.shards.layout
-    text = f"a change from {layout.former} to {layout.shards} shards is under way"
-    return [f"{text}: `{queue.shards.reshard_command}` finishes it"] if layout.is_changing else []
+    text = f"resharding from {layout.former} to {layout.shards} shards is in progress"
+    return [f"{text}; run `{queue.shards.reshard_command}` to finish"] if layout.is_changing else []
 
 
-def _workers_left_out(snapshot: Snapshot) -> str:
+def _workers_footer(snapshot: Snapshot) -> str:
     if not snapshot.has_worker_registry:
         return "\nworker data may be incomplete or outdated while shard 0 is unavailable"
     shown, count = len(snapshot.workers), snapshot.worker_count
-    return f"\n{shown:,} of {count:,} workers, the longest silent first" if count > shown else ""
+    return f"\n{shown:,} of {count:,} workers, oldest heartbeat first" if count > shown else ""
 
 
-def _clock_back(snapshot: Snapshot) -> list[str]:
+def _clock_warning_lines(snapshot: Snapshot) -> list[str]:
     if not snapshot.clock_back_seconds:
         return []
-    behind = humanised(snapshot.clock_back_seconds)
+    behind = format_duration(snapshot.clock_back_seconds)
     return [f"the server's clock went back and is {behind} behind its last lease"]
 
 
-def _wait(longest_seconds: float, due: int) -> str:
-    return humanised(longest_seconds) if due or longest_seconds else NOTHING
+def _format_wait(longest_seconds: float, due: int) -> str:
+    return format_duration(longest_seconds) if due or longest_seconds else EMPTY_VALUE
 
 
 def _worker_row(worker: WorkerView) -> tuple[str, ...]:
-    fields = (note(worker.fields.get(name, ""), 30) or NOTHING for name in _WORKER_FIELDS)
-    longest = NOTHING
+    fields = (excerpt(worker.fields.get(name, ""), 30) or EMPTY_VALUE for name in _WORKER_FIELDS)
+    longest = EMPTY_VALUE
     if worker.running:
         first = worker.running[0]
         seconds = (worker.seen_at - first.since).total_seconds()
-        longest = f"{identifier(first.topic)} of {identifier(first.group)}, {humanised(seconds)}"
-    return (identifier(worker.id), *fields, f"{humanised(worker.silent_seconds)} ago", longest)
+        longest = (
+            f"{identifier(first.topic)} in {identifier(first.group)}, {format_duration(seconds)}"
+        )
+    return (
+        identifier(worker.id),
+        *fields,
+        f"{format_duration(worker.silent_seconds)} ago",
+        longest,
+    )

@@ -1,8 +1,8 @@
-"""How are the messages of a file known again, when it is repeated or its refused lines are mended?
+"""Avoid duplicates when a file is published again, with or without corrections.
 
-Their dedup keys begin with a digest of the file. A run that leaves lines out names its messages by
-content, as mending may move lines, and leaves a note under its first payload. A later file that
-has all of its messages, and no more lines, goes on with that run.
+Dedup keys start with a digest of the file. A run that skips rejected lines keys its messages by
+content, because corrections can move lines, and saves a checkpoint under its first payload. A later
+file continues that run if it contains all of the run's messages and has no more lines.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from groupqueue.transport import dedup
 
 T = TypeVar("T")
 
-KEYS_AT_ONCE = 1000
+KEYS_PER_CALL = 1000
 
 
 class Run(NamedTuple):
     """A file that is being published."""
 
     queue: str
-    way: str
-    """The options that make the same file another run."""
+    scope: str
+    """The topic, group and run name. Changing any of them starts a new run for the same file."""
     name: str
     by_content: bool
     records: Callable[[], Iterator[InputRecord]]
-    """Reads those that are not refused."""
-    message: Callable[[Any, str], Outgoing]
-    """Makes a message of a payload and a dedup key."""
+    """Returns an iterator over the valid records."""
+    build_message: Callable[[Any, str], Outgoing]
+    """Builds a message from a payload and a dedup key."""
 
     def messages(self) -> Iterator[tuple[int, Outgoing]]:
-        """Yield each message with the number of its line."""
+        """Yield (line number, message) pairs."""
         seen: Counter[str] = Counter()
         for record in self.records():
             key = str(record.line)
@@ -45,50 +45,50 @@ class Run(NamedTuple):
                 digest = self._digest(record)
                 seen[digest] += 1
                 key = f"{digest}:{seen[digest]}"
-            yield record.line, self.message(record.payload, f"{self.name}:{key}")
+            yield record.line, self.build_message(record.payload, f"{self.name}:{key}")
 
     def count_published(self) -> int:
-        """Return how many of its messages the queue would leave out."""
-        chunks = chunked((message for _, message in self.messages()), KEYS_AT_ONCE)
+        """Return the number of messages that would be skipped as duplicates."""
+        chunks = chunked((message for _, message in self.messages()), KEYS_PER_CALL)
         return sum(dedup.count_duplicates(self.queue, chunk) for chunk in chunks)
 
-    def await_mending(self, *, messages: int, lines: int, seconds: float) -> None:
-        """Leave the note by which `mended` finds this run."""
+    def save_checkpoint(self, *, messages: int, lines: int, seconds: float) -> None:
+        """Save a checkpoint so that `find_original()` can find this run."""
         text = f"{self.name} {messages} {lines}"
-        dedup.save_checkpoint(self.queue, next(self._names_of_notes()), text, seconds=seconds)
+        dedup.save_checkpoint(self.queue, next(self._checkpoint_names()), text, seconds=seconds)
 
-    def mended(self, *, lines: int) -> Run | None:
-        """Return the earlier run whose file this is, with refused lines changed or taken out."""
+    def find_original(self, *, lines: int) -> Run | None:
+        """Return the earlier run of this file, before rejected lines were fixed or removed."""
         tried = set()
-        for names in chunked(self._names_of_notes(), KEYS_AT_ONCE):
-            for note in dedup.get_checkpoints(self.queue, names):
-                name, messages, most_lines = note.split()
+        for names in chunked(self._checkpoint_names(), KEYS_PER_CALL):
+            for checkpoint in dedup.get_checkpoints(self.queue, names):
+                name, messages, max_lines = checkpoint.split()
                 earlier = self._replace(name=name, by_content=True)
-                may_be = note not in tried and int(messages) <= lines <= int(most_lines)
-                if may_be and earlier.count_published() >= int(messages):
+                is_candidate = checkpoint not in tried and int(messages) <= lines <= int(max_lines)
+                if is_candidate and earlier.count_published() >= int(messages):
                     return earlier
-                tried.add(note)
+                tried.add(checkpoint)
         return None
 
-    def _names_of_notes(self) -> Iterator[str]:
+    def _checkpoint_names(self) -> Iterator[str]:
         return (f"file:{self._digest(record)}" for record in self.records())
 
     def _digest(self, record: InputRecord) -> str:
-        written = json.dumps([self.way, record.payload], sort_keys=True)
-        return hashlib.sha256(written.encode()).hexdigest()[:20]
+        serialized = json.dumps([self.scope, record.payload], sort_keys=True)
+        return hashlib.sha256(serialized.encode()).hexdigest()[:20]
 
 
-def name_of_run(file: BinaryIO, way: str) -> str:
-    """Return what is the same when the same file is published again in the same way."""
+def get_run_name(file: BinaryIO, scope: str) -> str:
+    """Return a digest that identifies a file's content and scope."""
     file.seek(0)
     digest = hashlib.sha256()
-    while piece := file.read(2**20):
-        digest.update(piece)
-    digest.update(way.encode())
+    while chunk := file.read(2**20):
+        digest.update(chunk)
+    digest.update(scope.encode())
     return digest.hexdigest()[:20]
 
 
 def chunked(items: Iterator[T], size: int) -> Iterator[list[T]]:
-    """Yield lists of up to so many items."""
+    """Yield lists of up to `size` items."""
     while chunk := list(itertools.islice(items, size)):
         yield chunk

@@ -1,4 +1,4 @@
-"""The verb `publish`: how do a payload, or those of a file, become messages, each once?"""
+"""Publish a single payload or a file of payloads from the command line."""
 
 from __future__ import annotations
 
@@ -26,213 +26,227 @@ from groupqueue.exceptions import (
 from groupqueue.handlers import get_handler
 from groupqueue.management import arguments
 from groupqueue.management.base import EXIT_NOT_DONE, EXIT_USAGE, Options, Output, Subcommand
-from groupqueue.management.output import note
-from groupqueue.management.subcommands.publish.checkpoints import Run, chunked, name_of_run
+from groupqueue.management.output import excerpt
+from groupqueue.management.subcommands.publish.checkpoints import Run, chunked, get_run_name
 from groupqueue.management.subcommands.publish.readers import (
     InputFormat,
     InputRecord,
-    layout_of,
-    records,
+    detect_format,
+    read_records,
 )
 from groupqueue.publishing import publish_and_count_duplicates, publish_many, validate_message
 from groupqueue.queues import Queue
 
-MESSAGES_AT_ONCE = 500
-MOST_REFUSED_SHOWN = 20
-A_DAY = 86_400.0
+BATCH_SIZE = 500
+MAX_ERRORS_SHOWN = 20
+DEFAULT_DEDUP_WINDOW_SECONDS = 86_400.0
 
 
-class Checked(NamedTuple):
-    """What a file holds."""
+class FileSummary(NamedTuple):
+    """The result of validating an input file."""
 
     messages: int
     groups: int
-    refused: Sequence[InputRecord]
+    rejected: Sequence[InputRecord]
     first: Outgoing | None
 
     @property
     def lines(self) -> int:
-        """How many payloads it is meant to have."""
-        return self.messages + len(self.refused)
+        """The total number of records, valid or not."""
+        return self.messages + len(self.rejected)
 
 
 def publish(queue: Queue, options: Options) -> Output:
-    """Publish one payload, or those of a file."""
+    """Publish a single payload or a file of payloads."""
     if (options["payload"] is None) == (options["file"] is None):
-        text = "give a PAYLOAD as JSON, or a --file; in a shell, JSON stands in single quotes"
+        text = "Provide either a JSON PAYLOAD (in single quotes in a shell) or --file."
         raise CommandError(text, returncode=EXIT_USAGE)
     if options["file"] is not None:
-        with _opened(options["file"]) as file:
+        with _open_input(options["file"]) as file:
             try:
                 return _publish_file(queue, options, file)
             finally:
-                _tell("")
+                _show_progress("")
     try:
         payload = json.loads(options["payload"])
     except (ValueError, RecursionError) as error:
-        raise InvalidMessage(f"PAYLOAD is no JSON: {error}") from error
-    message = _message(options, payload)
+        raise InvalidMessage(f"PAYLOAD is not valid JSON: {error}") from error
+    message = _build_message(options, payload)
     if options["dry_run"]:
         validate_message(message, queue=queue.name)
-        return _dry(Checked(1, 1, (), message), None)
-    [identifier] = publish_many([message], queue=queue.name)
+        return _dry_run_output(FileSummary(1, 1, (), message), None)
+    [message_id] = publish_many([message], queue=queue.name)
     return Output(
-        document={"outcome": "ok", "published": 1, "group": message.group, "id": identifier},
-        text=f"published message {identifier}",
+        document={"outcome": "ok", "published": 1, "group": message.group, "id": message_id},
+        text=f"published message {message_id}",
     )
 
 
 def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
-    """Check all of a file, then publish it, without what an earlier run has published."""
-    layout = layout_of(
+    """Validate the whole file, then publish the messages that aren't published yet."""
+    input_format = detect_format(
         file,
         name=options["file"],
-        form=options["format"],
+        format_name=options["format"],
         encoding=options["encoding"],
         delimiter=options["delimiter"],
         header_line=options["header_line"],
-        needed={
+        required_columns={
             *re.findall(r"\{([^{}.[!:]+)", options["group"] or ""),
             *(options["as_json"] or ()),
         },
     )
-    if unknown := set(options["as_json"] or ()) - set(layout.columns):
-        raise InvalidArgument(f"--as-json: there is no column {min(unknown)!r} in {layout}")
-    checked = _check(queue, options, _records(file, layout, options))
-    if checked.refused and not options["skip_refused"]:
-        return _refused(checked, layout)
-    if not checked.messages:
-        text = f"there is nothing to publish in {layout}"
+    if unknown := set(options["as_json"] or ()) - set(input_format.columns):
+        raise InvalidArgument(f"--as-json: unknown column {min(unknown)!r} in {input_format}")
+    summary = _validate_records(queue, options, _read(file, input_format, options))
+    if summary.rejected and not options["skip_refused"]:
+        return _rejected_output(summary, input_format)
+    if not summary.messages:
+        text = f"nothing to publish (read as {input_format})"
         return Output(
-            document=_document("empty", checked, 0), text="", error=text, exit_code=EXIT_NOT_DONE
+            document=_document("empty", summary, 0), text="", error=text, exit_code=EXIT_NOT_DONE
         )
-    way = "".join(f"\0{options[name] or ''}" for name in ("topic", "group", "run"))
-    refused = {record.line for record in checked.refused}
+    scope = "".join(f"\0{options[name] or ''}" for name in ("topic", "group", "run"))
+    rejected = {record.line for record in summary.rejected}
     run = Run(
         queue.name,
-        way,
-        name_of_run(file, way),
-        by_content=bool(refused),
-        records=lambda: _without(_records(file, layout, options), refused),
-        message=lambda payload, key: _message(options, payload, key=key),
+        scope,
+        get_run_name(file, scope),
+        by_content=bool(rejected),
+        records=lambda: _exclude_lines(_read(file, input_format, options), rejected),
+        build_message=lambda payload, key: _build_message(options, payload, key=key),
     )
     if not options["dry_run"]:
-        return _send(run, options, checked, layout)
+        return _send(run, options, summary, input_format)
     try:
-        return _dry(checked, layout, (run.mended(lines=checked.lines) or run).count_published())
-    except GroupQueueError as error:  # a file can be checked without a server
-        return _dry(checked, layout, doubt=f"what was published before is unknown: {error}")
+        return _dry_run_output(
+            summary, input_format, (run.find_original(lines=summary.lines) or run).count_published()
+        )
+    except GroupQueueError as error:  # A dry run also works without a server.
+        return _dry_run_output(
+            summary, input_format, warning=f"could not check for duplicates: {error}"
+        )
 
 
-def _begun(run: Run, options: Options, checked: Checked) -> Run:
-    """Return the run that a file belongs to: its own, or that of the file before it was mended."""
-    # Only Redis knows. So a file needs it even with an outbox, or a mended one would be doubled.
-    if earlier := run.mended(lines=checked.lines):
+def _start_run(run: Run, options: Options, summary: FileSummary) -> Run:
+    """Return the original run if the file is a corrected version, or start `run` otherwise."""
+    # This needs Redis even with an outbox. Otherwise a corrected file would be published twice.
+    if earlier := run.find_original(lines=summary.lines):
         return earlier
-    if checked.refused:
+    if summary.rejected:
         seconds = options["remember"]
-        run.await_mending(messages=checked.messages, lines=checked.lines, seconds=seconds)
+        run.save_checkpoint(messages=summary.messages, lines=summary.lines, seconds=seconds)
     return run
 
 
-def _send(run: Run, options: Options, checked: Checked, layout: InputFormat) -> Output:
-    done, known, line = 0, 0, next(run.records()).line
+def _send(run: Run, options: Options, summary: FileSummary, input_format: InputFormat) -> Output:
+    done, duplicates, line = 0, 0, next(run.records()).line
     try:
-        for chunk in chunked(_begun(run, options, checked).messages(), MESSAGES_AT_ONCE):
+        for chunk in chunked(_start_run(run, options, summary).messages(), BATCH_SIZE):
             line = chunk[0][0]
-            known += publish_and_count_duplicates(
+            duplicates += publish_and_count_duplicates(
                 [message for _, message in chunk], queue=run.queue
             )
             done += len(chunk)
-            _tell(f"{done:,} of {checked.messages:,} messages")
+            _show_progress(f"{done:,} of {summary.messages:,} messages")
     except KeyboardInterrupt:
-        return _broken_off(done, known, line, layout, "interrupted")
+        return _interrupted_output(done, duplicates, line, input_format, "interrupted")
     except (GroupQueueError, PartlyPublished) as error:
-        return _broken_off(done, known, line, layout, str(error))
-    text = f"published {done - known:,} messages in {checked.groups:,} groups"
-    if known:
-        text += f"; {known:,} were published before: --run NAME publishes them once more"
-    if checked.refused:
-        text += f"; {len(checked.refused):,} {layout.unit}s were refused"
+        return _interrupted_output(done, duplicates, line, input_format, str(error))
+    text = f"published {done - duplicates:,} messages in {summary.groups:,} groups"
+    if duplicates:
+        text += f"; skipped {duplicates:,} already published (use --run NAME to publish again)"
+    if summary.rejected:
+        text += f"; rejected {input_format.unit}s: {len(summary.rejected):,}"
     if (
-        checked.lines == 1
-        and checked.first
-        and isinstance(checked.first.payload, list)
-        and not (options["format"] or layout.is_array)
+        summary.lines == 1
+        and summary.first
+        and isinstance(summary.first.payload, list)
+        and not (options["format"] or input_format.is_array)
     ):
-        text += "; its payload is an array: --format array makes a message of each item"
-    return Output(document=_document("ok", checked, done - known, known), text=text)
+        text += "; the payload is an array (use --format array to publish each item separately)"
+    return Output(document=_document("ok", summary, done - duplicates, duplicates), text=text)
 
 
 # Messages -------------------------------------------------------------------------------
 
 
-def _message(options: Options, payload: Any, *, key: str | None = None) -> Outgoing:
+def _build_message(options: Options, payload: Any, *, key: str | None = None) -> Outgoing:
     return Outgoing(
         options["topic"],
         payload,
-        group=None if options["no_group"] else _filled(options["group"], payload),
+        group=None if options["no_group"] else _format_group(options["group"], payload),
         dedup_key=key,
         dedup_by="key" if key else None,
         dedup_window=options["remember"] if key else None,
     )
 
 
-class _Filling(string.Formatter):
-    """Fills in what can name a group: texts and whole numbers."""
+class _GroupFormatter(string.Formatter):
+    """Formats group name templates, accepting only non-empty strings and integers."""
 
     def format_field(self, value: Any, format_spec: str) -> str:
-        """Refuse what would give the same group to payloads that have nothing in common."""
+        """Reject values such as None, which would put unrelated payloads in the same group."""
         if type(value) not in (str, int) or value == "":
-            raise InvalidMessage(f"a group cannot be named after {value!r}")
+            raise InvalidMessage(
+                f"a group field must be a non-empty string or an integer, got {value!r}"
+            )
         return str(super().format_field(value, format_spec))
 
 
-def _filled(template: str, payload: Any) -> str:
-    """Return a group's name, with values of the payload for the names in braces."""
+def _format_group(template: str, payload: Any) -> str:
+    """Replace the placeholders in a group name template with payload fields."""
     fields = payload if isinstance(payload, Mapping) else {}
     try:
-        return _Filling().vformat(template, (), fields)
+        return _GroupFormatter().vformat(template, (), fields)
     except (LookupError, AttributeError, TypeError, ValueError) as error:
-        known = ", ".join(map(str, fields)) or "no names"
+        available = ", ".join(map(str, fields)) or "none"
         raise InvalidMessage(
-            f"the group {template!r} cannot be filled in ({error}); the payload has {known}"
+            f"cannot format group {template!r} ({error}); payload fields: {available}"
         ) from error
 
 
-def _check(queue: Queue, options: Options, found: Iterator[InputRecord]) -> Checked:
+def _validate_records(
+    queue: Queue, options: Options, records: Iterator[InputRecord]
+) -> FileSummary:
     handler = get_handler(options["topic"])
-    read, count, groups, refused, first = handler and handler.read_payload, 0, set(), [], None
-    for record in found:
-        fault = record.fault
+    read_payload, count, groups, rejected, first = (
+        handler and handler.read_payload,
+        0,
+        set(),
+        [],
+        None,
+    )
+    for record in records:
+        problem = record.error
         try:
-            if not fault:
-                message = _message(options, record.payload)
+            if not problem:
+                message = _build_message(options, record.payload)
                 validate_message(message, queue=queue.name)
-                if read:
-                    read(record.payload)
+                if read_payload:
+                    read_payload(record.payload)
                 groups.add(message.group or record.line)
                 first, count = first or message, count + 1
         except (InvalidMessage, PayloadMismatch) as error:
-            fault = str(error)
-        if fault:
-            refused.append(InputRecord(record.line, None, fault))
-        if (count + len(refused)) % MESSAGES_AT_ONCE == 0:
-            _tell(f"{count + len(refused):,} messages looked at")
-    return Checked(count, len(groups), refused, first)
+            problem = str(error)
+        if problem:
+            rejected.append(InputRecord(record.line, None, problem))
+        if (count + len(rejected)) % BATCH_SIZE == 0:
+            _show_progress(f"{count + len(rejected):,} messages validated")
+    return FileSummary(count, len(groups), rejected, first)
 
 
-def _records(file: BinaryIO, layout: InputFormat, options: Options) -> Iterator[InputRecord]:
-    return records(file, layout, as_json=options["as_json"] or ())
+def _read(file: BinaryIO, input_format: InputFormat, options: Options) -> Iterator[InputRecord]:
+    return read_records(file, input_format, as_json=options["as_json"] or ())
 
 
-def _without(found: Iterator[InputRecord], refused: set[int]) -> Iterator[InputRecord]:
-    return (record for record in found if record.line not in refused)
+def _exclude_lines(records: Iterator[InputRecord], rejected: set[int]) -> Iterator[InputRecord]:
+    return (record for record in records if record.line not in rejected)
 
 
 @contextlib.contextmanager
-def _opened(name: str) -> Iterator[BinaryIO]:
-    """Open a file that is read several times; `-` is the standard input."""
+def _open_input(name: str) -> Iterator[BinaryIO]:
+    """Open the input for repeated reading. For `-`, copy stdin to a temporary file."""
     try:
         with tempfile.TemporaryFile() if name == "-" else open(name, "rb") as file:
             if name == "-":
@@ -242,60 +256,73 @@ def _opened(name: str) -> Iterator[BinaryIO]:
         raise CommandError(f"{name}: {error.strerror}", returncode=EXIT_USAGE) from error
 
 
-# Answers --------------------------------------------------------------------------------
+# Output ---------------------------------------------------------------------------------
 
 
-def _tell(progress: str) -> None:
-    """Show how far the command is, in place of what it said before."""
+def _show_progress(progress: str) -> None:
+    """Overwrite the progress line if stderr is a terminal."""
     if sys.stderr.isatty():
         sys.stderr.write(f"\r\x1b[K{progress}")
         sys.stderr.flush()
 
 
-def _document(outcome: str, checked: Checked, published: int, known: int = 0) -> dict[str, Any]:
+def _document(
+    outcome: str, summary: FileSummary, published: int, duplicates: int = 0
+) -> dict[str, Any]:
     return {
         "outcome": outcome,
         "published": published,
-        "published_before": known,
-        "refused": [{"line": each.line, "why": each.fault} for each in checked.refused],
+        "published_before": duplicates,
+        "refused": [{"line": record.line, "why": record.error} for record in summary.rejected],
     }
 
 
-def _refused(checked: Checked, layout: InputFormat) -> Output:
-    shown = [f"{layout.unit} {each.line}: {note(each.fault, 200)}" for each in checked.refused]
-    more = len(shown) - MOST_REFUSED_SHOWN
-    shown[MOST_REFUSED_SHOWN:] = [f"and {more:,} more"] if more > 0 else []
+def _rejected_output(summary: FileSummary, input_format: InputFormat) -> Output:
+    lines = [
+        f"{input_format.unit} {record.line}: {excerpt(record.error, 200)}"
+        for record in summary.rejected
+    ]
+    omitted = len(lines) - MAX_ERRORS_SHOWN
+    lines[MAX_ERRORS_SHOWN:] = [f"and {omitted:,} more"] if omitted > 0 else []
     return Output(
-        document=_document("refused", checked, 0),
+        document=_document("refused", summary, 0),
         text="",
         error="\n".join(
-            [*shown, "nothing was published; --skip-refused publishes the other lines"]
+            [*lines, "Nothing was published. Use --skip-refused to publish the valid lines."]
         ),
         exit_code=EXIT_NOT_DONE,
     )
 
 
-def _dry(
-    checked: Checked, layout: InputFormat | None, known: int = 0, *, doubt: str = ""
+def _dry_run_output(
+    summary: FileSummary,
+    input_format: InputFormat | None,
+    duplicates: int = 0,
+    *,
+    warning: str = "",
 ) -> Output:
-    lines = [f"would publish {checked.messages - known:,} messages in {checked.groups:,} groups"]
-    if known or doubt:
-        lines[0] += f"; {doubt or f'{known:,} were published before'}"
-    if layout:
-        lines.insert(0, str(layout))
-    if checked.first:
-        payload = json.dumps(checked.first.payload, ensure_ascii=False)
-        lines.append(f"the first one in group {checked.first.group}: {note(payload, 500)}")
-    return Output(document=_document("dry run", checked, 0, known), text="\n".join(lines))
+    lines = [
+        f"would publish {summary.messages - duplicates:,} messages in {summary.groups:,} groups"
+    ]
+    if duplicates or warning:
+        lines[0] += f"; {warning or f'{duplicates:,} already published'}"
+    if input_format:
+        lines.insert(0, str(input_format))
+    if summary.first:
+        payload = json.dumps(summary.first.payload, ensure_ascii=False)
+        lines.append(f"first message (group {summary.first.group}): {excerpt(payload, 500)}")
+    return Output(document=_document("dry run", summary, 0, duplicates), text="\n".join(lines))
 
 
-def _broken_off(done: int, known: int, line: int, layout: InputFormat, why: str) -> Output:
+def _interrupted_output(
+    done: int, duplicates: int, line: int, input_format: InputFormat, reason: str
+) -> Output:
     text = (
-        f"broke off at {layout.unit} {line}: {why}\nRun the same command again: it leaves out what"
-        " was published"
+        f"Stopped at {input_format.unit} {line}: {reason}\nRun the same command again to continue."
+        " Messages that were already published are skipped."
     )
     return Output(
-        document={"outcome": "interrupted", "published": done - known, "line": line},
+        document={"outcome": "interrupted", "published": done - duplicates, "line": line},
         text="",
         error=text,
         exit_code=EXIT_NOT_DONE,
@@ -303,68 +330,82 @@ def _broken_off(done: int, known: int, line: int, layout: InputFormat, why: str)
 
 
 def _delimiter(text: str) -> str:
-    found = {"tab": "\t", "\\t": "\t"}.get(text, text)
-    if len(found) != 1 or found in '"\r\n':
-        raise argparse.ArgumentTypeError(f"{text!r} is neither one character such as ; nor tab")
-    return found
+    delimiter = {"tab": "\t", "\\t": "\t"}.get(text, text)
+    if len(delimiter) != 1 or delimiter in '"\r\n':
+        raise argparse.ArgumentTypeError(
+            f"must be a single character such as ';', or 'tab', got {text!r}"
+        )
+    return delimiter
 
 
-def _remembered(text: str) -> float:
-    seconds = arguments.length(text)
+def _dedup_window(text: str) -> float:
+    seconds = arguments.duration(text)
     if seconds < 1:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is less than a second; --run NAME publishes a file once more"
+            f"must be at least 1 second, got {text!r}; use --run NAME to publish a file again"
         )
     return seconds
 
 
 def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("topic", metavar="TOPIC", help="names the handler")
-    parser.add_argument("payload", metavar="PAYLOAD", nargs="?", help="one payload, as JSON")
+    parser.add_argument("topic", metavar="TOPIC", help="The topic, which selects the handler.")
+    parser.add_argument("payload", metavar="PAYLOAD", nargs="?", help="A single payload, as JSON.")
     group = parser.add_mutually_exclusive_group(required=True)
-    group.add_argument("--group", help="such as order-17, or order-{number} with the payload's own")
-    group.add_argument("--no-group", action="store_true", help="in no order")
-    parser.add_argument("--file", help="payloads as JSON or CSV; - is the standard input")
-    parser.add_argument(
-        "--format", choices=("lines", "array", "csv"), help="of the file; else its name decides"
+    group.add_argument(
+        "--group", help="A group name, or a template with payload fields such as order-{number}."
     )
-    parser.add_argument("--encoding", help="of a file that is not UTF-8, such as cp1252")
+    group.add_argument(
+        "--no-group",
+        action="store_true",
+        help="Publish without a group, with no ordering guarantee.",
+    )
+    parser.add_argument(
+        "--file", help="A JSON, JSON Lines or CSV file of payloads. Use - for stdin."
+    )
+    parser.add_argument(
+        "--format",
+        choices=("lines", "array", "csv"),
+        help="File format (default: detected from the name and content).",
+    )
+    parser.add_argument("--encoding", help="File encoding, such as cp1252 (default: UTF-8).")
     parser.add_argument(
         "--delimiter",
         type=_delimiter,
-        help="between the cells of a row, such as ; or tab; else it is found out",
+        help="CSV delimiter, such as ';' or 'tab' (default: detected).",
     )
     parser.add_argument(
         "--header-line",
         type=int,
         metavar="NUMBER",
-        help="the line that names the columns; else it is found out",
+        help="Line number of the CSV header (default: detected).",
     )
     parser.add_argument(
         "--as-json",
         action="append",
         metavar="COLUMN",
-        help="a column of numbers or other JSON, not of text; may be repeated",
+        help="Parse this CSV column as JSON, for example to get numbers. Can be repeated.",
     )
-    parser.add_argument("--dry-run", action="store_true", help="check everything, publish nothing")
+    parser.add_argument("--dry-run", action="store_true", help="Validate without publishing.")
     parser.add_argument(
-        "--skip-refused", action="store_true", help="publish a file without the lines refused"
+        "--skip-refused", action="store_true", help="Skip invalid lines and publish the rest."
     )
     parser.add_argument(
-        "--run", metavar="NAME", help="another name publishes the same file once more"
+        "--run",
+        metavar="NAME",
+        help="Name of this run. Use a new name to publish the same file again.",
     )
     parser.add_argument(
         "--remember",
-        type=_remembered,
-        default=A_DAY,
-        metavar="LENGTH",
-        help="how long a file's messages are known, should it be published again (1d)",
+        type=_dedup_window,
+        default=DEFAULT_DEDUP_WINDOW_SECONDS,
+        metavar="DURATION",
+        help="How long to skip a file's messages if it is published again (default: 1d).",
     )
 
 
 PUBLISH = Subcommand(
     name="publish",
-    help="publish a payload, or those of a file",
-    perform=publish,
+    help="Publish a single payload or a file of payloads.",
+    handle=publish,
     add_arguments=_add_arguments,
 )

@@ -1,4 +1,4 @@
-"""How does a file, as people save it, become payloads, each with the number of its line?"""
+"""Detect the format of a JSON or CSV file and read its payloads with their line numbers."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from typing import Any, BinaryIO, NamedTuple
 
 from groupqueue.exceptions import InvalidArgument
 
-TABLES = (".csv", ".tsv", ".tab", ".txt")
+CSV_EXTENSIONS = (".csv", ".tsv", ".tab", ".txt")
 DELIMITERS = ",;\t|"
-LINES_LOOKED_AT = 200
-MOST_CELL_CHARACTERS = 2**24
-MOST_TITLE_ROWS = 5
-_FIGURE = re.compile(r"\W*\d[\W\d]*")
-_YEAR = re.compile(r"(19|20)\d\d(-\d\d)?$")  # as columns may be called
-_FENCE = re.compile(r"(```+|~~~+) ?\w*")
-_BEGINNINGS = (
+SAMPLE_LINES = 200
+MAX_CELL_LENGTH = 2**24
+MAX_TITLE_ROWS = 5
+_NUMERIC = re.compile(r"\W*\d[\W\d]*")
+_YEAR = re.compile(r"(19|20)\d\d(-\d\d)?$")  # Years and months are plausible column names.
+_CODE_FENCE = re.compile(r"(```+|~~~+) ?\w*")
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -31,30 +31,30 @@ _BEGINNINGS = (
 
 
 class InputRecord(NamedTuple):
-    """One payload of a file, or why there is none."""
+    """A payload read from a file, or the error for an invalid line."""
 
     line: int
     payload: Any
-    fault: str = ""
+    error: str = ""
 
 
 class InputFormat(NamedTuple):
-    """How a file is written."""
+    """The encoding and structure of an input file."""
 
     encoding: str
     delimiter: str = ""
-    """Between the cells of a table; empty for JSON lines."""
+    """The CSV delimiter. Empty for JSON."""
     header_line: int = 0
     columns: Sequence[str] = ()
-    """The names in the header; a column without one is empty."""
+    """The column names. Unnamed columns are empty strings."""
     is_array: bool = False
-    """Whether the file is one JSON array, whose items are numbered in place of lines."""
+    """Whether the file is a single JSON array. Records are then numbered by item."""
     is_object: bool = False
-    """Whether the file is one JSON object over several lines."""
+    """Whether the file is a single JSON object that spans several lines."""
 
     @property
     def unit(self) -> str:
-        """What the numbers of records count."""
+        """The word for a record in messages: "item" or "line"."""
         return "item" if self.is_array else "line"
 
     def __str__(self) -> str:
@@ -62,99 +62,105 @@ class InputFormat(NamedTuple):
             return f"a JSON {'array' if self.is_array else 'object'} in {self.encoding}"
         if not self.delimiter:
             return f"JSON lines in {self.encoding}"
-        shown = {"\t": "tabs"}.get(self.delimiter, repr(self.delimiter))
+        delimiter = {"\t": "tab"}.get(self.delimiter, repr(self.delimiter))
         names = ", ".join(filter(None, self.columns))
-        return f"a table in {self.encoding} with {shown}; line {self.header_line} names {names}"
+        return f"CSV in {self.encoding}, delimiter {delimiter}, header on line {self.header_line}: {names}"
 
 
-def layout_of(
+def detect_format(
     file: BinaryIO,
     *,
     name: str,
-    form: str | None,
+    format_name: str | None,
     encoding: str | None,
     delimiter: str | None,
     header_line: int | None,
-    needed: Collection[str],
+    required_columns: Collection[str],
 ) -> InputFormat:
-    """Find out how a file is written, as far as it is not said; a table has the columns `needed`.
+    """Detect the parts of a file's format that weren't specified.
 
-    Raises InvalidArgument for a table whose columns cannot be told, or have the same name.
+    `required_columns` helps to locate the CSV header.
+
+    Raises:
+        InvalidArgument: If the header or delimiter is ambiguous, or a column name is repeated.
     """
-    found = _encoding_of(file, encoding)
-    if form is None and not name.lower().endswith(TABLES):
-        with _text(file, found) as text:
+    detected = _detect_encoding(file, encoding)
+    if format_name is None and not name.lower().endswith(CSV_EXTENSIONS):
+        with _open_text(file, detected) as text:
             if _is_object(text):
-                return InputFormat(found, is_object=True)
-        with _text(file, found) as text:
-            return InputFormat(found, is_array=_is_array(text, name))
-    if form in ("lines", "array"):
-        return InputFormat(found, is_array=form == "array")
-    above = max(0, (header_line or 1) - 1)
-    with _text(file, found) as text:
-        sample = list(itertools.islice(text, above + LINES_LOOKED_AT))
-    announced = sample[0].strip().lower() if sample else ""
-    if len(announced) == 5 and announced.startswith("sep="):  # Excel's own way to say it
-        delimiter, sample[0] = delimiter or announced[4], "\n"
-    delimiter = delimiter or _likeliest_delimiter(sample[above:])
-    rows = {line: row for line, row, _ in _rows(sample, delimiter) if any(row)}
+                return InputFormat(detected, is_object=True)
+        with _open_text(file, detected) as text:
+            return InputFormat(detected, is_array=_is_array(text, name))
+    if format_name in ("lines", "array"):
+        return InputFormat(detected, is_array=format_name == "array")
+    offset = max(0, (header_line or 1) - 1)
+    with _open_text(file, detected) as text:
+        sample = list(itertools.islice(text, offset + SAMPLE_LINES))
+    first_line = sample[0].strip().lower() if sample else ""
+    if len(first_line) == 5 and first_line.startswith("sep="):  # Excel's delimiter declaration.
+        delimiter, sample[0] = delimiter or first_line[4], "\n"
+    delimiter = delimiter or _detect_delimiter(sample[offset:])
+    rows = {line: row for line, row, _ in _read_rows(sample, delimiter) if any(row)}
     if header_line is None:
-        header_line = _header_line(rows, _usual_width(sample, delimiter)[1], needed)
+        header_line = _detect_header_line(
+            rows, _most_common_width(sample, delimiter)[1], required_columns
+        )
     return InputFormat(
-        found, delimiter, header_line, _columns(header_line, rows.get(header_line, []))
+        detected, delimiter, header_line, _parse_header(header_line, rows.get(header_line, []))
     )
 
 
-def records(
-    file: BinaryIO, layout: InputFormat, *, as_json: Collection[str] = ()
+def read_records(
+    file: BinaryIO, input_format: InputFormat, *, as_json: Collection[str] = ()
 ) -> Iterator[InputRecord]:
-    """Yield the payloads of a file from its first line on; empty lines are left out.
+    """Yield a file's records from the beginning, skipping blank lines.
 
-    A row of a table becomes a dict of texts, without the spaces around them. Those of the columns
-    `as_json` are read as JSON, such as numbers.
+    A CSV row becomes a dict of stripped strings. Columns listed in `as_json` are parsed as JSON.
     """
     file.seek(0)
-    with _text(file, layout.encoding) as text:
-        if layout.is_array:
+    with _open_text(file, input_format.encoding) as text:
+        if input_format.is_array:
             yield from itertools.starmap(InputRecord, enumerate(_read_array(text.read()), 1))
             return
-        if layout.is_object:
+        if input_format.is_object:
             yield _read_json(1, text.read())
             return
-        if not layout.delimiter:
-            for number, written in enumerate(text, 1):
-                if written.strip():
-                    yield _read_json(number, written)
+        if not input_format.delimiter:
+            for number, content in enumerate(text, 1):
+                if content.strip():
+                    yield _read_json(number, content)
             return
-        for line, row, fault in _rows(text, layout.delimiter):
-            if fault:
-                yield InputRecord(line, None, fault)
-            elif line > layout.header_line and any(row):
-                yield _read_row(line, row, layout.columns, as_json)
+        for line, row, problem in _read_rows(text, input_format.delimiter):
+            if problem:
+                yield InputRecord(line, None, problem)
+            elif line > input_format.header_line and any(row):
+                yield _read_row(line, row, input_format.columns, as_json)
 
 
 # Text -----------------------------------------------------------------------------------
 
 
-def _encoding_of(file: BinaryIO, encoding: str | None) -> str:
+def _detect_encoding(file: BinaryIO, encoding: str | None) -> str:
     file.seek(0)
     start = file.read(4)
-    found = next((name for bom, name in _BEGINNINGS if start.startswith(bom)), "")
-    if encoding and not found:  # a file that says it itself is right
-        found = encoding
-    if not found:  # text has zeros in UTF-16 alone
-        found = "utf-16-be" if start[:1] == b"\0" else "utf-16-le" if b"\0" in start else "utf-8"
+    detected = next((name for bom, name in _BYTE_ORDER_MARKS if start.startswith(bom)), "")
+    if encoding and not detected:  # A byte order mark takes precedence over --encoding.
+        detected = encoding
+    if not detected:  # Null bytes indicate UTF-16.
+        detected = "utf-16-be" if start[:1] == b"\0" else "utf-16-le" if b"\0" in start else "utf-8"
     try:
-        codecs.getincrementaldecoder(found)
-        io.TextIOWrapper(io.BytesIO(), found).close()  # some encodings are not of text
+        codecs.getincrementaldecoder(detected)
+        io.TextIOWrapper(io.BytesIO(), detected).close()  # Rejects binary codecs such as base64.
     except LookupError:
-        raise InvalidArgument(f"{found!r} is no encoding such as cp1252 or utf-16") from None
-    return found
+        raise InvalidArgument(
+            f"unknown encoding {detected!r}; use a name such as cp1252 or utf-16"
+        ) from None
+    return detected
 
 
 @contextlib.contextmanager
-def _text(file: BinaryIO, encoding: str) -> Iterator[io.TextIOWrapper]:
-    """Read a file as text from its beginning, and leave it open."""
+def _open_text(file: BinaryIO, encoding: str) -> Iterator[io.TextIOWrapper]:
+    """Read a binary file as text from the beginning, without closing it afterwards."""
     file.seek(0)
     text = io.TextIOWrapper(file, encoding, newline="")
     try:
@@ -162,16 +168,16 @@ def _text(file: BinaryIO, encoding: str) -> Iterator[io.TextIOWrapper]:
     except UnicodeError as error:
         text.detach()
         raise InvalidArgument(
-            f"line {_undecodable_line(file, encoding)} is not {encoding}: say which encoding it is;"
-            " files of Excel and Windows are often --encoding cp1252"
+            f"line {_undecodable_line(file, encoding)} is not valid {encoding}; specify the encoding"
+            " (files from Excel or Windows often need --encoding cp1252)"
         ) from error
     finally:
-        with contextlib.suppress(ValueError):  # it is detached
+        with contextlib.suppress(ValueError):  # Already detached.
             text.detach()
 
 
 def _undecodable_line(file: BinaryIO, encoding: str) -> int:
-    """Return the number of the first line that cannot be read."""
+    """Return the number of the first line that can't be decoded."""
     file.seek(0)
     decoder, number = codecs.getincrementaldecoder(encoding)(), 1
     for line in file:
@@ -186,27 +192,27 @@ def _undecodable_line(file: BinaryIO, encoding: str) -> int:
 
 
 def _is_array(text: io.TextIOWrapper, name: str) -> bool:
-    """Say whether a file is one array. A single line may be a JSON line too: the name decides."""
+    """Return whether a file is a JSON array. A one-line array counts only in a .json file."""
     lines = filter(str.strip, text)
     first = next(lines, "").strip()
     if not first.startswith("["):
         return False
-    if _read_json(1, first).fault:
-        return first == "[" or not _read_json(1, first + text.read()).fault
+    if _read_json(1, first).error:
+        return first == "[" or not _read_json(1, first + text.read()).error
     return name.lower().endswith(".json") and next(lines, None) is None
 
 
 def _is_object(text: io.TextIOWrapper) -> bool:
     first = next(filter(str.strip, text), "").lstrip()
-    if not (first.startswith("{") and _read_json(1, first).fault):
+    if not (first.startswith("{") and _read_json(1, first).error):
         return False
-    return not _read_json(1, first + text.read()).fault
+    return not _read_json(1, first + text.read()).error
 
 
-def _read_array(written: str) -> list[Any]:
-    _, items, fault = _read_json(1, written)
+def _read_array(content: str) -> list[Any]:
+    _, items, problem = _read_json(1, content)
     if not isinstance(items, list):
-        raise InvalidArgument(f"the file is not one array: {fault or 'it does not begin with ['}")
+        raise InvalidArgument(f"the file is not a JSON array: {problem or 'it must start with ['}")
     return items
 
 
@@ -214,120 +220,127 @@ def _read_json(number: int, line: str) -> InputRecord:
     try:
         return InputRecord(number, json.loads(line))
     except (ValueError, RecursionError) as error:
-        return InputRecord(number, None, f"it is no JSON: {error}")
+        return InputRecord(number, None, f"invalid JSON: {error}")
 
 
-# Tables ---------------------------------------------------------------------------------
+# CSV ------------------------------------------------------------------------------------
 
 
-def _rows(lines: Iterable[str], delimiter: str) -> Iterator[tuple[int, list[str], str]]:
-    """Yield each row with the number of its first line, or what is wrong with it."""
-    csv.field_size_limit(MOST_CELL_CHARACTERS)
+def _read_rows(lines: Iterable[str], delimiter: str) -> Iterator[tuple[int, list[str], str]]:
+    """Yield (first line number, cells, error) for each row."""
+    csv.field_size_limit(MAX_CELL_LENGTH)
     reader = csv.reader(lines, delimiter=delimiter, strict=True, skipinitialspace=delimiter != " ")
     while True:
         line = reader.line_num + 1
         try:
             row = [cell.strip() for cell in next(reader)]
-            yield line, [] if len(row) == 1 and _FENCE.fullmatch(row[0]) else row, ""
+            yield line, [] if len(row) == 1 and _CODE_FENCE.fullmatch(row[0]) else row, ""
         except StopIteration:
             return
         except csv.Error as error:
-            yield line, [], f"its quotation marks or characters are wrong: {error}"
+            yield line, [], f"invalid CSV: {error}"
 
 
 def _width(row: Sequence[str]) -> int:
-    """Return how many columns a row fills; a spreadsheet adds empty ones."""
+    """Return the number of cells, ignoring the trailing empty ones that spreadsheets add."""
     return max((number for number, cell in enumerate(row, 1) if cell), default=0)
 
 
-def _usual_width(sample: Sequence[str], delimiter: str) -> tuple[int, int]:
-    """Return how many rows have the most usual width, and that width."""
-    widths = Counter(_width(row) for _, row, _ in _rows(sample, delimiter))
+def _most_common_width(sample: Sequence[str], delimiter: str) -> tuple[int, int]:
+    """Return (row count, width) for the most common row width."""
+    widths = Counter(_width(row) for _, row, _ in _read_rows(sample, delimiter))
     widths.pop(0, None)
     return max(((count, width) for width, count in widths.items()), default=(0, 0))
 
 
-def _likeliest_delimiter(sample: Sequence[str]) -> str:
-    """Return the one that gives most rows the same number of cells, more than one."""
-    found = {each: _usual_width(sample, each) for each in DELIMITERS}
-    found = {each: usual for each, usual in found.items() if usual[1] > 1}
-    best = [each for each, usual in found.items() if usual == max(found.values())]
+def _detect_delimiter(sample: Sequence[str]) -> str:
+    """Return the delimiter that splits the most rows into the same number of cells."""
+    scores = {delimiter: _most_common_width(sample, delimiter) for delimiter in DELIMITERS}
+    scores = {delimiter: score for delimiter, score in scores.items() if score[1] > 1}
+    best = [delimiter for delimiter, score in scores.items() if score == max(scores.values())]
     if len(best) > 1:
-        raise InvalidArgument(f"columns may end at {' or '.join(map(repr, best))}: say --delimiter")
+        raise InvalidArgument(
+            f"the delimiter could be {' or '.join(map(repr, best))}; use --delimiter"
+        )
     return best[0] if best else ","
 
 
-def _header_line(rows: Mapping[int, Sequence[str]], width: int, needed: Collection[str]) -> int:
-    """Find the first row with the names needed, else the first below titles of one cell.
+def _detect_header_line(
+    rows: Mapping[int, Sequence[str]], width: int, required_columns: Collection[str]
+) -> int:
+    """Find the first row with the required columns, or the first row after single-cell titles.
 
-    A wrong guess would lose a row and misname all others, so any doubt raises InvalidArgument.
+    A wrong guess would lose a row and mislabel the others, so ambiguity raises InvalidArgument.
     """
     if not rows:
-        raise InvalidArgument("no line names the columns: the first row of a table has to")
-    naming = [line for line, row in rows.items() if needed and set(needed) <= set(row)]
-    first, *others = naming or [line for line, row in rows.items() if _width(row) >= min(width, 2)]
-    for line in others[:MOST_TITLE_ROWS]:
-        is_wider = bool(naming) and _width(rows[line]) > _width(rows[first])
+        raise InvalidArgument("no header found; the first row must contain the column names")
+    matching = [
+        line for line, row in rows.items() if required_columns and set(required_columns) <= set(row)
+    ]
+    first, *others = matching or [
+        line for line, row in rows.items() if _width(row) >= min(width, 2)
+    ]
+    for line in others[:MAX_TITLE_ROWS]:
+        is_wider = bool(matching) and _width(rows[line]) > _width(rows[first])
         if rows[line] != rows[first] and (is_wider or _looks_like_header(line, rows, first)):
             raise InvalidArgument(
-                f"line {first} or line {line} may name the columns: say which by --header-line"
+                f"the header could be line {first} or line {line}; use --header-line"
             )
-    is_below_values = any(_FIGURE.fullmatch(row[0]) for line, row in rows.items() if line < first)
-    has_values = any(_FIGURE.fullmatch(cell) and not _YEAR.match(cell) for cell in rows[first])
-    if is_below_values or (has_values and not naming):
+    is_below_values = any(_NUMERIC.fullmatch(row[0]) for line, row in rows.items() if line < first)
+    has_values = any(_NUMERIC.fullmatch(cell) and not _YEAR.match(cell) for cell in rows[first])
+    if is_below_values or (has_values and not matching):
         raise InvalidArgument(
-            f"it is not certain that the table begins with a header in line {first}: say which"
-            " line names the columns by --header-line, or add one that does"
+            f"line {first} may not be the header; use --header-line, or add a header row"
         )
     return first
 
 
 def _looks_like_header(line: int, rows: Mapping[int, Sequence[str]], first: int) -> bool:
-    """Say whether a row of distinct words is set off from a title, or stands above figures."""
+    """Return whether a row has distinct text cells and follows a title or precedes numbers."""
     names = rows[line][: _width(rows[line])]
-    if not all(names) or len(set(names)) < len(names) or any(map(_FIGURE.fullmatch, names)):
+    if not all(names) or len(set(names)) < len(names) or any(map(_NUMERIC.fullmatch, names)):
         return False
     between = [row for number, row in rows.items() if first < number < line]
     if not between and line > first + 1 and line + 1 in rows:
         return True
     below = [row for number, row in rows.items() if number > line]
 
-    def figures(some: Iterable[Sequence[str]], column: int) -> set[bool]:
-        cells = (row[column] for row in some if column < len(row))
-        return {bool(_FIGURE.fullmatch(cell)) for cell in cells if cell}
+    def numeric_flags(sample: Iterable[Sequence[str]], column: int) -> set[bool]:
+        cells = (row[column] for row in sample if column < len(row))
+        return {bool(_NUMERIC.fullmatch(cell)) for cell in cells if cell}
 
     return any(
-        figures(below, column) == {True} and True not in figures(between, column)
+        numeric_flags(below, column) == {True} and True not in numeric_flags(between, column)
         for column in range(len(names))
     )
 
 
-def _columns(line: int, row: Sequence[str]) -> Sequence[str]:
+def _parse_header(line: int, row: Sequence[str]) -> Sequence[str]:
     if not row:
-        raise InvalidArgument(f"line {line} names no columns")
+        raise InvalidArgument(f"line {line} has no column names")
     columns = row[: _width(row)]
-    twice = [name for name, count in Counter(filter(None, columns)).items() if count > 1]
-    if twice:
-        raise InvalidArgument(f"line {line} names two columns {twice[0]!r}")
+    duplicates = [name for name, count in Counter(filter(None, columns)).items() if count > 1]
+    if duplicates:
+        raise InvalidArgument(f"line {line} has a duplicate column {duplicates[0]!r}")
     return columns
 
 
 def _read_row(
     line: int, row: Sequence[str], columns: Sequence[str], as_json: Collection[str]
 ) -> InputRecord:
-    # Files that were joined may each have begun with a byte order mark.
+    # In concatenated files, a repeated header may start with a byte order mark.
     if [cell.lstrip("\ufeff").strip('"') for cell in row[: _width(row)]] == list(columns):
-        return InputRecord(line, None, "it repeats the header")
+        return InputRecord(line, None, "repeated header row")
     payload: dict[str, Any] = {}
     for number, (name, cell) in enumerate(itertools.zip_longest(columns, row, fillvalue=""), 1):
-        is_row_number = number == 1 and cell.isdecimal()  # as pandas and R write them
+        is_row_number = number == 1 and cell.isdecimal()  # The index column of pandas and R.
         if not name and cell and not is_row_number:
-            return InputRecord(line, None, f"its cell {number} is in no column of the header")
+            return InputRecord(line, None, f"cell {number} has no column in the header")
         if name in as_json:
             try:
                 payload[name] = json.loads(cell) if cell else None
             except (ValueError, RecursionError):
-                return InputRecord(line, None, f"its {name} is no JSON: {cell[:50]!r}")
+                return InputRecord(line, None, f"invalid JSON in column {name}: {cell[:50]!r}")
         elif name:
             payload[name] = cell
     return InputRecord(line, payload)
