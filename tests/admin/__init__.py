@@ -1,1 +1,1 @@
-"""The admin's page of group queues."""
+"""Tests for the admin pages."""

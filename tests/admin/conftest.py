@@ -1,4 +1,4 @@
-"""Who looks at the admin's page in the tests, and what is there to be seen?"""
+"""Users, queues and URL helpers for the admin tests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Configure = Callable[[object], None]
 
 @pytest.fixture
 def sign_in(db: None) -> SignIn:
-    """Return a client whose user is staff with these permissions and no others."""
+    """Return a function that logs in a new staff user with the given permissions."""
 
     def sign_in(*permissions: str, **options: object) -> Client:
         number = User.objects.count()
@@ -41,19 +41,19 @@ def sign_in(db: None) -> SignIn:
 
 @pytest.fixture
 def viewer(sign_in: SignIn) -> Client:
-    """An operator who may look and nothing else."""
+    """A client with only the view permission."""
     return sign_in("view_groupqueue")
 
 
 @pytest.fixture
 def manager(sign_in: SignIn) -> Client:
-    """An operator who may look, pause, resume and skip."""
+    """A client with the view and manage permissions."""
     return sign_in("view_groupqueue", "manage_groupqueue")
 
 
 @pytest.fixture
 def shard(default_client: redis.Redis) -> RedisTransport:
-    """The queue "default", empty."""
+    """The transport of the empty default queue."""
     return connections.get_transport("default")
 
 
@@ -69,7 +69,7 @@ def configure(settings: Any) -> Configure:
 
 @pytest.fixture
 def busy_shard(shard: RedisTransport) -> RedisTransport:
-    """One group in each state, two due ones; thirteen messages."""
+    """A queue with 13 messages: two due groups and one group in each other state."""
     parked = publish_and_claim(shard, "parked-1", 2, messages=2)
     shard.nack(parked, delay=300, error="TimeoutError: the bank did not answer")
     halted = publish_and_claim(shard, "halted-1", 4, messages=3)
@@ -96,32 +96,32 @@ def two_queues(configure: Configure, default_server: Server, shard: RedisTranspo
 
 @pytest.fixture
 def calls_made(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The scripts that any sync transport has sent so far."""
-    made: list[str] = []
+    """The names of the scripts called by sync transports."""
+    scripts: list[str] = []
     evaluate = RedisTransport._evaluate
 
-    def counting(transport: RedisTransport, call: calls.ScriptCall[object]) -> object:
-        made.append(call.script)
+    def record_call(transport: RedisTransport, call: calls.ScriptCall[object]) -> object:
+        scripts.append(call.script)
         return evaluate(transport, call)
 
-    monkeypatch.setattr(RedisTransport, "_evaluate", counting)
-    return made
+    monkeypatch.setattr(RedisTransport, "_evaluate", record_call)
+    return scripts
 
 
 @pytest.fixture
 def page_url() -> str:
-    """Where the page is."""
+    """The URL of the landing page."""
     return reverse("admin:groupqueue_groupqueue_changelist")
 
 
 @pytest.fixture
 def live_url() -> str:
-    """Where the part of the page that changes is."""
+    """The URL of the landing page's auto-refreshed fragment."""
     return reverse("admin:groupqueue_groupqueue_changelist") + "?part=live"
 
 
 def publish_and_claim(shard: RedisTransport, group: str, tier: int, *, messages: int) -> Lease:
-    """Lease a group; it is the only one that is due."""
+    """Publish to a group and claim it. No other group may be due."""
     for _ in range(messages):
         shard.publish(group, b"", tier)
     lease = shard.claim("worker-1", visibility=300)
@@ -131,22 +131,22 @@ def publish_and_claim(shard: RedisTransport, group: str, tier: int, *, messages:
 
 
 def get_page(client: Client, url: str, **query: str) -> Page:
-    """Open a page that is expected to be there, and read it."""
+    """Fetch and parse a page, asserting that the request succeeds."""
     response = client.get(url, query)
     assert response.status_code == 200
     return Page(response)
 
 
 def admin_url(page: str) -> str:
-    """Return where another page of a queue is."""
+    """Return the URL of the named page."""
     return reverse("admin:groupqueue_groupqueue_page", args=[page])
 
 
 def act_url(action: str) -> str:
-    """Return where an action is sent to."""
+    """Return the URL of a group action."""
     return reverse("admin:groupqueue_groupqueue_act", args=[action])
 
 
 def control_url(action: str) -> str:
-    """Return where an action on the whole queue is sent to."""
+    """Return the URL of a queue action."""
     return reverse("admin:groupqueue_groupqueue_control", args=[action])

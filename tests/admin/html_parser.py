@@ -1,6 +1,6 @@
-"""How a test reads the admin's page: its tables, forms and tags, as a browser finds them.
+"""Parse admin pages into tables, forms and tags for assertions.
 
-The page's own tables are inside sections; the admin's sidebar has one that is not.
+Tables outside a <section>, such as the one in the admin's sidebar, are ignored.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ VOID_TAGS = ("input", "link", "meta", "br", "img", "path")
 
 
 class Cell(NamedTuple):
-    """What a cell says, and what it says when hovered over."""
+    """A table cell's text and tooltip."""
 
     text: str
     title: str
@@ -33,12 +33,12 @@ class Form:
     button: str = ""
 
     def name(self) -> str:
-        """Return what the form does: the last part of its address."""
+        """Return the action name, which is the last segment of the form's URL."""
         return self.action.rstrip("/").rpartition("/")[2]
 
 
 class Page(HTMLParser):
-    """Everything that tests ask of a page."""
+    """A parsed admin page."""
 
     def __init__(self, response: HttpResponse) -> None:
         super().__init__(convert_charrefs=True)
@@ -82,17 +82,16 @@ class Page(HTMLParser):
         return form
 
     def groups(self, table: str) -> list[str]:
-        """Return the ids in a table of groups, whole."""
+        """Return the untruncated group names in a table."""
         return [row["Group"].title for row in self.tables.get(table, [])]
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        """Note a tag, and begin what it begins."""
-        given: Attributes = dict(attrs)
-        self.tags.append((tag, given))
+        attributes: Attributes = dict(attrs)
+        self.tags.append((tag, attributes))
         if tag not in VOID_TAGS:
             self._open.append(tag)
         if tag == "section":
-            self._sections.append(given.get("id") or "")
+            self._sections.append(attributes.get("id") or "")
             self.texts[self._section] = ""
         elif tag == "thead" and self._section:
             self._columns = []
@@ -102,15 +101,16 @@ class Page(HTMLParser):
         elif tag == "tr":
             self._cells = []
         elif tag in ("th", "td", "caption", "dt", "dd"):
-            self._text, self._title = "", given.get("title") or ""
+            self._text, self._title = "", attributes.get("title") or ""
         elif tag == "form":
-            form = Form(given.get("action") or "", given.get("method") or "", self._section)
+            form = Form(
+                attributes.get("action") or "", attributes.get("method") or "", self._section
+            )
             self.forms.append(form)
         elif tag in ("input", "select") and "form" in self._open:
-            self.forms[-1].fields[given.get("name") or ""] = given.get("value") or ""
+            self.forms[-1].fields[attributes.get("name") or ""] = attributes.get("value") or ""
 
     def handle_endtag(self, tag: str) -> None:
-        """End what the tag ends."""
         if tag in self._open:
             while self._open.pop() != tag:
                 pass
@@ -133,7 +133,6 @@ class Page(HTMLParser):
             self._cells = None
 
     def handle_data(self, data: str) -> None:
-        """Collect text where it is asked for."""
         if self._section:
             self.texts[self._section] += data
         if self._text is not None:

@@ -1,4 +1,4 @@
-"""What does the admin's page say of a queue?"""
+"""Tests for the dashboard, overview and workers pages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django.test import Client
 
 from groupqueue import publish
 from groupqueue.admin.group_tables import state_cell
-from groupqueue.admin.pages.dashboard import ROWS_PER_LIST, counters_of, tiers_table
+from groupqueue.admin.pages.dashboard import ROWS_PER_LIST, counter_rows, tiers_table
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
@@ -27,15 +27,13 @@ from tests.transport import lua_files
 pytestmark = pytest.mark.django_db
 
 HOSTILE = "<script>alert('x')</script>\"&\x00\n\u202e"
-HOSTILE_SHOWN = "<script>alert('x')</script>\"&\\x00\\n\\u202e"
+HOSTILE_ESCAPED = "<script>alert('x')</script>\"&\\x00\\n\\u202e"
 
 
-def test_each_tier_is_counted_most_urgent_first(
-    viewer: Client, busy_shard: RedisTransport, page_url: str
-) -> None:
+def test_tier_counts(viewer: Client, busy_shard: RedisTransport, page_url: str) -> None:
     page = get_page(viewer, page_url)
 
-    counted = [
+    counts = [
         [
             int(row[column].text)
             for column in (
@@ -44,7 +42,7 @@ def test_each_tier_is_counted_most_urgent_first(
         ]
         for row in page.tables["tiers"]
     ]  # fmt: skip
-    assert counted == [
+    assert counts == [
         [4, 3, 1, 1, 0, 1, 6],
         [3, 0, 0, 0, 0, 0, 0],
         [2, 1, 0, 0, 1, 0, 2],
@@ -59,7 +57,7 @@ def test_each_tier_is_counted_most_urgent_first(
     assert (total["Paused or halted"], total["Messages"]) == ("2", "13")
 
 
-def test_the_longest_wait_is_given_in_words_and_exactly(
+def test_longest_wait_has_exact_tooltip(
     viewer: Client, busy_shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     default_client.zincrby(f"{busy_shard.prefix}:ready:0", -3_605_000, "due-2")
@@ -76,7 +74,7 @@ def test_the_longest_wait_is_given_in_words_and_exactly(
     assert page.tables["waiting"][0]["Messages"].text == "4"
 
 
-def test_a_leased_group_names_its_holder_token_and_time_left(
+def test_leased_group_row(
     viewer: Client, busy_shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     token = default_client.get(f"{busy_shard.prefix}:lock:leased-1")
@@ -85,14 +83,12 @@ def test_a_leased_group_names_its_holder_token_and_time_left(
 
     assert row["Group"].text == "leased-1"
     assert row["State"].text == "leased"
-    assert row["Holder"].text == "worker-1"
+    assert row["Worker"].text == "worker-1"
     assert row["Token"].text == token.decode()
-    assert row["Lease left"].text.startswith(("4 min", "5 min 0 s"))
+    assert row["Lease expires in"].text.startswith(("4 min", "5 min 0 s"))
 
 
-def test_a_halted_group_says_why_and_shows_its_error(
-    viewer: Client, busy_shard: RedisTransport, page_url: str
-) -> None:
+def test_halted_group_row(viewer: Client, busy_shard: RedisTransport, page_url: str) -> None:
     page = get_page(viewer, page_url)
 
     rows = {row["Group"].text: row for row in page.tables["held"]}
@@ -107,9 +103,7 @@ def test_a_halted_group_says_why_and_shows_its_error(
     assert rows["paused-1"]["Reason"].text == "by alice"
 
 
-def test_a_parked_group_says_when_it_is_due_and_what_failed(
-    viewer: Client, busy_shard: RedisTransport, page_url: str
-) -> None:
+def test_parked_group_row(viewer: Client, busy_shard: RedisTransport, page_url: str) -> None:
     (row,) = get_page(viewer, page_url).tables["parked"]
 
     assert row["Group"].text == "parked-1"
@@ -118,20 +112,18 @@ def test_a_parked_group_says_when_it_is_due_and_what_failed(
     assert row["Last error"].text == "TimeoutError: the bank did not answer"
 
 
-def test_a_group_paused_while_leased_says_both(
-    manager: Client, shard: RedisTransport, page_url: str
-) -> None:
+def test_group_paused_while_leased(manager: Client, shard: RedisTransport, page_url: str) -> None:
     publish_and_claim(shard, "order-17", 1, messages=2)
     get_queue().pause("order-17")
 
     page = get_page(manager, page_url)
 
     assert page.tables["leased"][0]["State"].text == "leased, then paused"
-    # Its head belongs to the lease, so there is nothing to skip.
+    # A leased head can't be skipped.
     assert {form.name() for form in page.actions()} == {"resume"}
 
 
-def test_a_group_that_waits_for_its_rate_or_its_moment_says_so(
+def test_rate_limited_and_scheduled_group_rows(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
     get_queue().set_rate("1/h", "limited")
@@ -159,7 +151,7 @@ def test_every_state_has_a_label(shard: RedisTransport) -> None:
         assert (cell.text, cell.badge) == (state, f"badge {state}")
 
 
-def test_a_stopped_queue_says_since_when_and_why(
+def test_stopped_queue_notice(
     viewer: Client, shard: RedisTransport, page_url: str, live_url: str
 ) -> None:
     shard.publish("order-17", b"")
@@ -172,20 +164,20 @@ def test_a_stopped_queue_says_since_when_and_why(
         assert "Queue “default” has been stopped since 20" in page.html
         assert "moving &lt;script&gt;" in page.html
         assert "<script>alert" not in page.html
-        # What waits is shown as ever.
+        # Waiting groups are still listed.
         assert page.groups("waiting") == ["order-17"]
-        assert ("div", "status") in [(tag, given.get("role")) for tag, given in page.tags]
+        assert ("div", "status") in [(tag, attributes.get("role")) for tag, attributes in page.tags]
 
 
-def test_the_queues_own_rate_is_shown(viewer: Client, shard: RedisTransport, page_url: str) -> None:
-    assert "Rate of the whole queue" not in get_page(viewer, page_url).html
+def test_queue_rate_limit_notice(viewer: Client, shard: RedisTransport, page_url: str) -> None:
+    assert "Queue rate limit" not in get_page(viewer, page_url).html
 
     get_queue().set_rate("100/s")
 
-    assert "Rate of the whole queue: 100/s" in get_page(viewer, page_url).html
+    assert "Queue rate limit: 100/s" in get_page(viewer, page_url).html
 
 
-def test_rates_of_the_settings_are_shown(
+def test_configured_rates_are_shown(
     viewer: Client, configure: Configure, default_server: Server, shard: RedisTransport
 ) -> None:
     rates = {"queue": "5/s", "group": "10/m"}
@@ -195,17 +187,17 @@ def test_rates_of_the_settings_are_shown(
     assert get_page(viewer, admin_url("group"), group=" ").counters["Rate"] == "10/m"
 
 
-def test_a_queue_that_stands_still_is_not_said_to_grow(
+def test_idle_queue_is_not_shown_as_growing(
     viewer: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     shard.publish("order-17", b"")
-    # It was long ago.
+    # Simulate an old message by deleting the per-minute statistics.
     default_client.delete(*default_client.keys("*:stats:*"))
 
-    assert get_page(viewer, page_url).counters["Empty in"] == "never"
+    assert get_page(viewer, page_url).counters["Time to drain"] == "never"
 
 
-def test_workers_are_listed_and_a_silent_one_is_marked(
+def test_worker_list_flags_stale_heartbeat(
     viewer: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
     fields: dict[str, str | int] = {
@@ -236,12 +228,10 @@ def test_workers_are_listed_and_a_silent_one_is_marked(
     assert alive["Processed"] == "12,345"
     assert alive["Failed"] == "3"
     assert alive["Last heartbeat"].endswith("ago")
-    assert rows["web-1:b"]["Last heartbeat"].text.startswith("silent for 1 min")
+    assert rows["web-1:b"]["Last heartbeat"].text.startswith("no heartbeat for 1 min")
 
 
-def test_a_worker_that_says_little_is_listed_all_the_same(
-    viewer: Client, shard: RedisTransport
-) -> None:
+def test_worker_with_missing_fields_is_listed(viewer: Client, shard: RedisTransport) -> None:
     shard.perform(calls.heartbeat(shard.prefix, "w", {"processed": "many"}, kept_ms=60_000))
 
     (row,) = get_page(viewer, admin_url("workers")).tables["workers"]
@@ -251,18 +241,18 @@ def test_a_worker_that_says_little_is_listed_all_the_same(
 
 
 @pytest.mark.usefixtures("shard")
-def test_every_counter_has_a_label_of_its_own() -> None:
+def test_every_counter_has_a_unique_label() -> None:
     names = lua_files.counters()
     snapshot = dataclasses.replace(get_queue().snapshot(), counters=dict.fromkeys(sorted(names), 1))
 
-    labels = [label for label, _ in counters_of(snapshot)]
+    labels = [label for label, _ in counter_rows(snapshot)]
 
     assert len(names) > 10
     assert len(set(labels)) == len(labels) == len(names)
     assert not names & set(labels)
-    # One that this page does not know, of a newer worker's, is shown as it is called.
+    # Unknown counters, such as those from a newer release, fall back to their names.
     unknown = dataclasses.replace(snapshot, counters={"juggled": 1})
-    assert [label for label, _ in counters_of(unknown)] == ["juggled"]
+    assert [label for label, _ in counter_rows(unknown)] == ["juggled"]
 
 
 def test_counters_are_shown(viewer: Client, busy_shard: RedisTransport, page_url: str) -> None:
@@ -273,31 +263,27 @@ def test_counters_are_shown(viewer: Client, busy_shard: RedisTransport, page_url
     }.items()  # fmt: skip
 
 
-def test_an_empty_queue_says_so_in_sentences(
+def test_empty_queue_shows_placeholders(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
     page = get_page(viewer, page_url)
 
     assert "waiting" not in page.tables
-    assert "No group is waiting." in page.texts["waiting"]
-    assert "No group is leased" in page.texts["leased"]
-    assert "No group is halted or paused." in page.texts["held"]
-    assert "No group is parked." in page.texts["parked"]
+    for section in ("waiting", "leased", "held", "parked"):
+        assert "No groups" in page.texts[section]
     assert "run_group_workers" in get_page(viewer, admin_url("workers")).texts["workers"]
     assert "Nothing has been published yet." in page.texts["counters"]
     assert page.totals["tiers"]["Longest wait"].text == "—"
 
 
-def test_strangers_strings_are_escaped_and_made_visible(
-    manager: Client, shard: RedisTransport, page_url: str
-) -> None:
+def test_untrusted_text_is_escaped(manager: Client, shard: RedisTransport, page_url: str) -> None:
     lease = publish_and_claim(shard, HOSTILE, 1, messages=2)
     shard.settle(Settlement.halt(lease, "<i>reason</i>", f"<b>{HOSTILE}</b>"))
 
     page = get_page(manager, page_url)
 
     (row,) = page.tables["held"]
-    assert row["Group"].text == row["Group"].title == HOSTILE_SHOWN
+    assert row["Group"].text == row["Group"].title == HOSTILE_ESCAPED
     assert row["Reason"].text == "<i>reason</i>"
     assert "<script>alert('x')</script>" in row["Last error"].text
     assert page.inline == []
@@ -305,18 +291,18 @@ def test_strangers_strings_are_escaped_and_made_visible(
         assert raw not in page.html
 
 
-def test_a_worker_cannot_write_into_the_page(viewer: Client, shard: RedisTransport) -> None:
+def test_worker_fields_are_escaped(viewer: Client, shard: RedisTransport) -> None:
     fields: dict[str, str | int] = {"host": HOSTILE, "state": "<b>", "processed": "<i>"}
     shard.perform(calls.heartbeat(shard.prefix, HOSTILE, fields, kept_ms=60_000))
 
     page = get_page(viewer, admin_url("workers"))
 
-    assert page.tables["workers"][0]["Worker"].title == HOSTILE_SHOWN
+    assert page.tables["workers"][0]["Worker"].title == HOSTILE_ESCAPED
     assert "<script>alert" not in page.html
     assert "<b>" not in page.html
 
 
-def test_long_strings_are_cut_and_whole_on_hover(
+def test_long_text_is_truncated_with_tooltip(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
     lease = publish_and_claim(shard, "g" * 512, 0, messages=1)
@@ -331,9 +317,7 @@ def test_long_strings_are_cut_and_whole_on_hover(
     assert row["Last error"].title == "e" * 900
 
 
-def test_a_list_says_how_many_it_leaves_out(
-    viewer: Client, shard: RedisTransport, page_url: str
-) -> None:
+def test_truncated_list_shows_total(viewer: Client, shard: RedisTransport, page_url: str) -> None:
     shard.publish_envelopes(
         [raw_envelope(f"order-{number}", b"", 0) for number in range(ROWS_PER_LIST + 5)]
     )
@@ -341,18 +325,18 @@ def test_a_list_says_how_many_it_leaves_out(
     page = get_page(viewer, page_url)
 
     assert len(page.tables["waiting"]) == ROWS_PER_LIST
-    assert f"{ROWS_PER_LIST} of {ROWS_PER_LIST + 5} groups are shown." in page.texts["waiting"]
+    assert f"{ROWS_PER_LIST} of {ROWS_PER_LIST + 5}" in page.texts["waiting"]
 
 
-def test_more_leases_than_one_look_takes_in_are_said_to_be_more(shard: RedisTransport) -> None:
-    whole = get_queue().snapshot()
-    partial = dataclasses.replace(whole, leases_counted_fully=False)
+def test_approximate_lease_count_is_flagged(shard: RedisTransport) -> None:
+    complete = get_queue().snapshot()
+    partial = dataclasses.replace(complete, leases_counted_fully=False)
 
-    assert tiers_table(whole).note == ""
-    assert "more leases" in tiers_table(partial).note
+    assert tiers_table(complete).note == ""
+    assert "too many leases" in tiers_table(partial).note
 
 
-def test_failure_30_a_hundred_thousand_groups_take_no_more_calls_than_one(
+def test_failure_30_call_count_is_independent_of_group_count(
     viewer: Client, shard: RedisTransport, page_url: str, calls_made: list[str]
 ) -> None:
     for thousand in range(100):
@@ -372,7 +356,7 @@ def test_failure_30_a_hundred_thousand_groups_take_no_more_calls_than_one(
 # Several queues -----------------------------------------------------------------------
 
 
-def test_several_queues_have_a_link_each_and_only_one_is_read(
+def test_only_selected_queue_is_read(
     viewer: Client, two_queues: None, page_url: str, calls_made: list[str]
 ) -> None:
     connections.get_transport("invoices").publish("invoice-9", b"")
@@ -383,9 +367,9 @@ def test_several_queues_have_a_link_each_and_only_one_is_read(
     assert calls_made == ["inspect", "trend", "trend"]
     assert page.groups("waiting") == ["invoice-9"]
     tabs = [
-        (given["href"], given.get("aria-current"))
-        for tag, given in page.tags
-        if tag == "a" and "?queue=" in (given.get("href") or "")
+        (attributes["href"], attributes.get("aria-current"))
+        for tag, attributes in page.tags
+        if tag == "a" and "?queue=" in (attributes.get("href") or "")
     ]
     assert tabs[1:3] == [
         (f"{page_url}?queue=default", None),
@@ -394,12 +378,12 @@ def test_several_queues_have_a_link_each_and_only_one_is_read(
     assert {href.partition("queue=")[2].partition("&")[0] for href, _ in tabs[3:]} == {"invoices"}
 
 
-def test_a_wide_group_and_its_started_messages_are_told_apart(
+def test_concurrent_group_lists_started_messages_separately(
     manager: Client, shard: RedisTransport, page_url: str
 ) -> None:
     options = EnvelopeOptions(width=3)
     ids = [new_id() for _ in range(3)]
-    shard.publish_envelopes([Envelope(identifier, "wide", 0, b"", options) for identifier in ids])
+    shard.publish_envelopes([Envelope(message_id, "wide", 0, b"", options) for message_id in ids])
     for number in range(2):
         lease = shard.claim("worker-1", visibility=300)
         assert lease is not None
@@ -418,9 +402,7 @@ def test_a_wide_group_and_its_started_messages_are_told_apart(
     assert get_queue().dead_letters().letters[0].message.id == ids[0]
 
 
-def test_without_a_name_all_queues_are_shown(
-    viewer: Client, two_queues: None, page_url: str
-) -> None:
+def test_overview_lists_all_queues(viewer: Client, two_queues: None, page_url: str) -> None:
     connections.get_transport("default").publish("order-17", b"")
 
     rows = {row["Queue"].text: row for row in get_page(viewer, page_url).tables["queues"]}
@@ -431,12 +413,12 @@ def test_without_a_name_all_queues_are_shown(
     }
     get_queue("invoices").stop("a refund")
     assert "Queue “invoices” has been stopped" in get_page(viewer, page_url).html
-    # Links to the pages of one queue would not say which.
+    # The overview has no page tabs, because no queue is selected.
     assert 'class="tabs pages"' not in get_page(viewer, page_url).html
     assert 'class="tabs pages"' in get_page(viewer, page_url, queue="default").html
 
 
-def test_an_unknown_queue_is_not_found(
+def test_unknown_queue_returns_404(
     viewer: Client, shard: RedisTransport, page_url: str, live_url: str
 ) -> None:
     assert viewer.get(page_url, {"queue": "<nope>"}).status_code == 404

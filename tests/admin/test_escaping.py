@@ -1,7 +1,7 @@
-"""Can anything that strangers wrote change what the admin's pages are made of?
+"""Tests that untrusted text can't change the HTML structure of admin pages.
 
-Each page is opened twice: with harmless strings everywhere, and with hostile ones. Its
-tags and attributes must be the same.
+Each page is rendered twice, with harmless and with hostile strings, and must have the same tags and
+attributes both times.
 """
 
 from __future__ import annotations
@@ -42,105 +42,107 @@ INVISIBLE = (
 )
 
 
-def harmless(mark: str) -> str:
-    """Return a string that fills as much space."""
-    return "x" * len(formatting.printable(mark))
+def harmless(marker: str) -> str:
+    """Return a harmless string of the same displayed length."""
+    return "x" * len(formatting.printable(marker))
 
 
-def publish(shard: RedisTransport, group: str, mark: str, **options: object) -> str:
-    """Publish a message that has the mark in all its parts; return its id."""
-    identifier = new_id()
-    body = JSONCodec().encode(mark, {mark: [mark]}, {mark: mark})
-    envelope = Envelope(identifier, group, 1, body, EnvelopeOptions(**options))
+def publish(shard: RedisTransport, group: str, marker: str, **options: object) -> str:
+    """Publish a message with the marker in its topic, payload and headers. Return its id."""
+    message_id = new_id()
+    body = JSONCodec().encode(marker, {marker: [marker]}, {marker: marker})
+    envelope = Envelope(message_id, group, 1, body, EnvelopeOptions(**options))
     shard.publish_envelopes([envelope])
-    return identifier
+    return message_id
 
 
-def fill(shard: RedisTransport, client: redis.Redis, mark: str) -> None:
-    """Have strangers' strings wherever the server keeps any, and a group in each state."""
-    halted = publish_and_claim(shard, f"halted {mark}", 1, messages=2)
-    shard.settle(Settlement.halt(halted, mark, mark))
-    parked = publish_and_claim(shard, f"parked {mark}", 1, messages=1)
-    shard.nack(parked, delay=300, error=mark)
-    dead = publish_and_claim(shard, f"dead {mark}", 1, messages=1)
-    shard.settle(Settlement.dead(dead, mark, mark))
-    publish(shard, f"leased {mark}", mark)
-    assert shard.claim(f"worker {mark}", visibility=300) is not None
+def populate(shard: RedisTransport, client: redis.Redis, marker: str) -> None:
+    """Create a group in each state, with the marker in every stored text field."""
+    halted = publish_and_claim(shard, f"halted {marker}", 1, messages=2)
+    shard.settle(Settlement.halt(halted, marker, marker))
+    parked = publish_and_claim(shard, f"parked {marker}", 1, messages=1)
+    shard.nack(parked, delay=300, error=marker)
+    dead = publish_and_claim(shard, f"dead {marker}", 1, messages=1)
+    shard.settle(Settlement.dead(dead, marker, marker))
+    publish(shard, f"leased {marker}", marker)
+    assert shard.claim(f"worker {marker}", visibility=300) is not None
     for _ in range(2):
-        publish(shard, f"wide {mark}", mark, width=3)
-    assert shard.claim(f"worker {mark}", visibility=300) is not None
-    publish(shard, f"held {mark}", mark, due="+600000", hold=True)
-    publish(shard, f"later {mark}", mark, due="+300000")
-    publish(shard, f"due {mark}", mark)
-    raw = f"raw {mark}"
-    publish(shard, raw, mark)
-    client.lset(f"{shard.prefix}:q:{raw}", 0, f"no message {mark}")
-    get_queue().pause(raw, mark)
-    get_queue().pause(f"paused {mark}", mark)
+        publish(shard, f"wide {marker}", marker, width=3)
+    assert shard.claim(f"worker {marker}", visibility=300) is not None
+    publish(shard, f"held {marker}", marker, due="+600000", hold=True)
+    publish(shard, f"later {marker}", marker, due="+300000")
+    publish(shard, f"due {marker}", marker)
+    raw = f"raw {marker}"
+    publish(shard, raw, marker)
+    client.lset(f"{shard.prefix}:q:{raw}", 0, f"no message {marker}")
+    get_queue().pause(raw, marker)
+    get_queue().pause(f"paused {marker}", marker)
     names = ("name", "host", "pid", "queues", "concurrency", "state", "processed", "failed")
-    fields: dict[str, str | int] = {**dict.fromkeys(names, mark), mark: mark}
-    shard.perform(calls.heartbeat(shard.prefix, f"worker {mark}", fields, kept_ms=60_000))
-    client.hincrby(f"{shard.prefix}:stats", mark, 5)
-    get_queue().stop(mark)
+    fields: dict[str, str | int] = {**dict.fromkeys(names, marker), marker: marker}
+    shard.perform(calls.heartbeat(shard.prefix, f"worker {marker}", fields, kept_ms=60_000))
+    client.hincrby(f"{shard.prefix}:stats", marker, 5)
+    get_queue().stop(marker)
 
 
-def made_of(response: HttpResponse) -> list[tuple[str, tuple[str, ...]]]:
-    """Return the tags of a page with the names of their attributes; nothing is inline."""
+def get_structure(response: HttpResponse) -> list[tuple[str, tuple[str, ...]]]:
+    """Return a page's tags and attribute names, asserting that it has no inline code."""
     assert response.status_code == 200
     page = Page(response)
     assert page.inline == []
     assert [line for line in page.html.split("\n") if not line.isprintable()] == []
-    return [(tag, tuple(sorted(given))) for tag, given in page.tags]
+    return [(tag, tuple(sorted(attributes))) for tag, attributes in page.tags]
 
 
-def compare(
+def assert_same_structure(
     shard: RedisTransport,
     client: redis.Redis,
-    mark: str,
+    marker: str,
     get_page: Callable[[str], HttpResponse],
 ) -> str:
-    """Hold that a page is made of the same with the mark as without; return its text with it."""
+    """Assert that the marker doesn't change the page's structure, and return its HTML."""
     pages = []
-    for written in (harmless(mark), mark):
+    for text in (harmless(marker), marker):
         client.flushdb()
-        fill(shard, client, written)
-        pages.append(get_page(written))
-    assert made_of(pages[1]) == made_of(pages[0])
+        populate(shard, client, text)
+        pages.append(get_page(text))
+    assert get_structure(pages[1]) == get_structure(pages[0])
     return pages[1].content.decode()
 
 
-def test_the_page_and_its_live_part_stay_what_they_are(
+def test_page_and_fragment_are_escaped(
     manager: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
     for query in ("", "?part=live"):
         url = reverse("admin:groupqueue_groupqueue_changelist") + query
-        for mark in (MARKUP, INVISIBLE):
-            html = compare(shard, default_client, mark, lambda _, url=url: manager.get(url))
+        for marker in (MARKUP, INVISIBLE):
+            html = assert_same_structure(
+                shard, default_client, marker, lambda _, url=url: manager.get(url)
+            )
 
             tables = Page(HttpResponse(html)).tables
-            counted = {
+            counts = {
                 table: len(tables[table]) for table in ("waiting", "leased", "held", "parked")
             }
-            assert counted == {"waiting": 2, "leased": 2, "held": 3, "parked": 2}
-            for table in counted:
-                assert formatting.printable(mark) in tables[table][0]["Group"].title
+            assert counts == {"waiting": 2, "leased": 2, "held": 3, "parked": 2}
+            for table in counts:
+                assert formatting.printable(marker) in tables[table][0]["Group"].title
 
 
-def test_what_is_said_of_an_action_and_what_is_logged_stay_text(
+def test_action_messages_and_log_entries_are_escaped(
     manager: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
-    def act(action: str, state: str, then: str, written: str) -> HttpResponse:
+    def act(action: str, state: str, next_page: str, text: str) -> HttpResponse:
         LogEntry.objects.all().delete()
-        group = f"{state} {written}"
+        group = f"{state} {text}"
         head = get_queue().explain(group).group.head_id
-        # As the page's own forms have them.
+        # Encode the fields as the page's forms do.
         form = {"queue": "default", "group": quote(group, safe="")}
         form["message"] = quote(head, safe="", errors="surrogateescape")
-        response = manager.post(act_url(action), form, follow=then == "changelist")
-        return response if then == "changelist" else manager.get(reverse("admin:index"))
+        response = manager.post(act_url(action), form, follow=next_page == "changelist")
+        return response if next_page == "changelist" else manager.get(reverse("admin:index"))
 
-    # Each is done, and each is refused, once.
-    for action, state, then in [
+    # Cover both the success and the failure message of each action.
+    for action, state, next_page in [
         ("pause", "due", "changelist"),
         ("pause", "halted", "changelist"),
         ("resume", "halted", "index"),
@@ -149,27 +151,29 @@ def test_what_is_said_of_an_action_and_what_is_logged_stay_text(
         ("skip", "raw", "index"),
         ("skip", "leased", "changelist"),
     ]:
-        compare(shard, default_client, MARKUP + INVISIBLE, partial(act, action, state, then))
+        assert_same_structure(
+            shard, default_client, MARKUP + INVISIBLE, partial(act, action, state, next_page)
+        )
 
 
-def test_an_error_that_quotes_a_strangers_string_stays_text(
+def test_server_error_is_escaped(
     manager: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
-    def act(written: str) -> HttpResponse:
-        group = f"wrong {written}"
+    def act(text: str) -> HttpResponse:
+        group = f"wrong {text}"
         default_client.set(f"{shard.prefix}:q:{group}", "foreign")
         return manager.post(act_url("pause"), {"queue": "default", "group": group}, follow=True)
 
-    html = compare(shard, default_client, MARKUP + INVISIBLE, act)
+    html = assert_same_structure(shard, default_client, MARKUP + INVISIBLE, act)
 
     assert "holds a value of another type" in html
 
 
-def test_a_queue_that_is_not_there_is_no_place_for_strings(viewer: Client) -> None:
+def test_unknown_queue_name_is_not_reflected(viewer: Client) -> None:
     page = reverse("admin:groupqueue_groupqueue_changelist")
 
-    for mark in (MARKUP, INVISIBLE):
-        response = viewer.get(page, {"queue": mark})
+    for marker in (MARKUP, INVISIBLE):
+        response = viewer.get(page, {"queue": marker})
 
         assert response.status_code == 404
-        assert mark not in response.content.decode()
+        assert marker not in response.content.decode()

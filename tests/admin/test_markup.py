@@ -1,4 +1,4 @@
-"""How is the admin's page made: fresh, reachable, and within a strict policy?"""
+"""Tests for the markup behind auto-refresh, accessibility and Content Security Policy support."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.admin.html_parser import Page
 pytestmark = pytest.mark.django_db
 
 
-def test_the_live_part_is_what_the_page_shows(
+def test_live_fragment_matches_page(
     manager: Client, busy_shard: RedisTransport, page_url: str, live_url: str, calls_made: list[str]
 ) -> None:
     page = get_page(manager, page_url)
@@ -32,45 +32,47 @@ def test_the_live_part_is_what_the_page_shows(
     assert "<html" not in live.html
 
 
-def test_the_page_names_the_address_of_its_live_part(
-    viewer: Client, two_queues: None, page_url: str
-) -> None:
+def test_page_has_live_fragment_url(viewer: Client, two_queues: None, page_url: str) -> None:
     page = get_page(viewer, page_url, queue="invoices")
 
-    (region,) = [given for _, given in page.tags if given.get("id") == "groupqueue-live"]
+    (region,) = [
+        attributes for _, attributes in page.tags if attributes.get("id") == "groupqueue-live"
+    ]
     assert region["data-url"] == f"{page_url}?queue=invoices&part=live"
     assert region["data-seconds"] == "5"
 
 
-def test_the_page_needs_no_script_to_be_reloaded(
+def test_reload_works_without_javascript(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
     page = get_page(viewer, page_url)
 
-    links = [given.get("href") for tag, given in page.tags if tag == "a"]
+    links = [attributes.get("href") for tag, attributes in page.tags if tag == "a"]
     assert f"{page_url}?queue=default" in links
-    (toggle,) = [given for _, given in page.tags if given.get("id") == "groupqueue-toggle"]
+    (toggle,) = [
+        attributes for _, attributes in page.tags if attributes.get("id") == "groupqueue-toggle"
+    ]
     assert "hidden" in toggle
 
 
-def test_nothing_in_the_page_is_inline(
+def test_no_inline_scripts_or_styles(
     manager: Client, busy_shard: RedisTransport, page_url: str
 ) -> None:
     page = get_page(manager, page_url)
 
     assert page.inline == []
-    for tag, given in page.tags:
-        assert "style" not in given, tag
-        assert not [name for name in given if name.startswith("on")], tag
-        assert not (given.get("href") or "").startswith("javascript:")
+    for tag, attributes in page.tags:
+        assert "style" not in attributes, tag
+        assert not [name for name in attributes if name.startswith("on")], tag
+        assert not (attributes.get("href") or "").startswith("javascript:")
 
 
-def test_the_static_files_are_there_and_use_no_colour_of_their_own(
+def test_static_files_exist_and_use_theme_colours(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
     page = get_page(viewer, page_url)
 
-    linked = {given.get("src") or given.get("href") for _, given in page.tags}
+    linked = {attributes.get("src") or attributes.get("href") for _, attributes in page.tags}
     for name in ("groupqueue/admin.css", "groupqueue/refresh.js"):
         assert f"/static/{name}" in linked
         assert finders.find(name)
@@ -89,21 +91,21 @@ def test_every_table_has_a_caption_and_scopes(
 
     assert page.captions.keys() == page.tables.keys()
     assert all(page.captions.values())
-    for tag, given in page.tags:
+    for tag, attributes in page.tags:
         if tag == "th":
-            assert given.get("scope") in ("col", "row")
+            assert attributes.get("scope") in ("col", "row")
 
 
-def test_state_changes_of_the_refresh_are_announced(
-    viewer: Client, shard: RedisTransport, page_url: str
-) -> None:
+def test_refresh_status_has_aria_role(viewer: Client, shard: RedisTransport, page_url: str) -> None:
     page = get_page(viewer, page_url)
 
-    (note,) = [given for _, given in page.tags if given.get("id") == "groupqueue-note"]
+    (note,) = [
+        attributes for _, attributes in page.tags if attributes.get("id") == "groupqueue-status"
+    ]
     assert note["role"] == "status"
 
 
-def test_the_breadcrumbs_are_the_admins_own(
+def test_breadcrumbs_are_rendered_once(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
     assert Page(viewer.get(page_url)).html.count('class="breadcrumbs"') == 1

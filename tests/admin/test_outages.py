@@ -1,4 +1,4 @@
-"""What does the admin's page say when a queue cannot be read?"""
+"""Tests for admin pages when a queue can't be read."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.servers import Server, free_port
 pytestmark = pytest.mark.django_db
 
 
-def test_failure_37_redis_down_is_a_message_without_the_password(
+def test_failure_37_outage_notice_hides_password(
     viewer: Client, configure: Configure, page_url: str, live_url: str
 ) -> None:
     port = free_port()
@@ -34,13 +34,13 @@ def test_failure_37_redis_down_is_a_message_without_the_password(
     assert "Redis is not available" in page.html
     assert "the-password" not in page.html
     assert page.tables == {}
-    # The script that refreshes the page stops at this status.
+    # refresh.js marks the page as stale on this status.
     live = viewer.get(live_url)
     assert live.status_code == 503
     assert f"redis://127.0.0.1:{port}/3" in live.content.decode()
 
 
-def test_failure_37_a_server_that_hangs_is_given_up_on(
+def test_failure_37_unresponsive_server_times_out(
     viewer: Client, configure: Configure, own_server: Server, page_url: str
 ) -> None:
     configure({"default": {"CONNECTION": own_server.url}})
@@ -55,23 +55,22 @@ def test_failure_37_a_server_that_hangs_is_given_up_on(
 
 
 class BlackHole:
-    """An address behind which no server answers, as behind a firewall that drops everything."""
+    """A socket that never responds, like a host behind a firewall that drops packets."""
 
     def __init__(self, *, connects: bool) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=0)
         self.url = f"redis://127.0.0.1:{self._listener.getsockname()[1]}/0"
         self._waiting: list[socket.socket] = []
         if not connects:
-            # Filled up, so that the next one does not even connect.
-            while self._has_room():
+            # Fill the listen backlog so that further connection attempts hang.
+            while self._try_connect():
                 pass
 
     def close(self) -> None:
-        """Let go of everybody."""
-        for each in (*self._waiting, self._listener):
-            each.close()
+        for sock in (*self._waiting, self._listener):
+            sock.close()
 
-    def _has_room(self) -> bool:
+    def _try_connect(self) -> bool:
         self._waiting.append(socket.socket())
         self._waiting[-1].setblocking(False)
         with contextlib.suppress(BlockingIOError):
@@ -80,7 +79,7 @@ class BlackHole:
 
 
 @pytest.mark.parametrize("connects", [True, False])
-def test_failure_37_nobody_is_waited_for_longer_than_two_seconds_in_all(
+def test_failure_37_total_timeout_is_under_two_seconds(
     viewer: Client,
     configure: Configure,
     page_url: str,
@@ -91,20 +90,20 @@ def test_failure_37_nobody_is_waited_for_longer_than_two_seconds_in_all(
 ) -> None:
     hole = BlackHole(connects=connects)
     configure({"default": {"CONNECTION": hole.url}})
-    patience: list[float] = []
+    timeouts: list[float] = []
 
-    def settimeout(each: socket.socket, seconds: float | None) -> None:
+    def settimeout(sock: socket.socket, seconds: float | None) -> None:
         if threading.current_thread().name != "groupqueue-node-probe":  # No page waits for it.
-            patience.append(math.inf if seconds is None else seconds)
-        _socket.socket.settimeout(each, seconds)
+            timeouts.append(math.inf if seconds is None else seconds)
+        _socket.socket.settimeout(sock, seconds)
 
     monkeypatch.setattr(socket.socket, "settimeout", settimeout)
     try:
         page = get_page(viewer, page_url)
-        assert 0 < sum(patience) < 2
-        patience.clear()
+        assert 0 < sum(timeouts) < 2
+        timeouts.clear()
         live = viewer.get(live_url)
-        assert 0 < sum(patience) < 2
+        assert 0 < sum(timeouts) < 2
     finally:
         hole.close()
 
@@ -112,7 +111,7 @@ def test_failure_37_nobody_is_waited_for_longer_than_two_seconds_in_all(
     assert live.status_code == 503
 
 
-def test_an_embedded_server_that_cannot_start_is_a_message(
+def test_embedded_server_failure_shows_notice(
     viewer: Client, configure: Configure, tmp_path: Path, page_url: str
 ) -> None:
     (tmp_path / "file").write_text("no directory")
@@ -122,7 +121,7 @@ def test_an_embedded_server_that_cannot_start_is_a_message(
     assert url in get_page(viewer, page_url).html
 
 
-def test_a_foreign_value_at_a_key_is_a_message(
+def test_wrong_key_type_shows_notice(
     viewer: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     default_client.set(f"{shard.prefix}:ready:2", "not a sorted set")
@@ -133,7 +132,7 @@ def test_a_foreign_value_at_a_key_is_a_message(
     assert page.tables == {}
 
 
-def test_a_connection_that_leads_nowhere_is_a_message(
+def test_unimportable_connection_shows_notice(
     viewer: Client, configure: Configure, page_url: str
 ) -> None:
     configure({"default": {"CONNECTION": "no.such.module.client"}})
@@ -141,7 +140,7 @@ def test_a_connection_that_leads_nowhere_is_a_message(
     assert "cannot be imported" in get_page(viewer, page_url).html
 
 
-def test_a_wrong_setting_is_a_message(
+def test_invalid_setting_shows_notice(
     viewer: Client, configure: Configure, page_url: str, live_url: str
 ) -> None:
     configure({"default": {"CONNECTION": "redis://localhost", "COLOUR": "blue"}})

@@ -1,4 +1,4 @@
-"""Who may see the admin's page of group queues, and who may act on it?"""
+"""Tests for admin permissions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from tests.admin.conftest import SignIn, act_url, control_url, get_page
 pytestmark = pytest.mark.django_db
 
 
-def test_a_visitor_is_sent_to_the_login(client: Client, page_url: str, live_url: str) -> None:
+def test_anonymous_user_is_redirected_to_login(
+    client: Client, page_url: str, live_url: str
+) -> None:
     for url in (page_url, live_url):
         response = client.get(url)
 
@@ -25,7 +27,7 @@ def test_a_visitor_is_sent_to_the_login(client: Client, page_url: str, live_url:
         assert response["Location"].startswith(reverse("admin:login"))
 
 
-def test_a_visitor_cannot_act(client: Client, shard: RedisTransport) -> None:
+def test_anonymous_user_cannot_act(client: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
 
     for action in ACTIONS:
@@ -35,7 +37,7 @@ def test_a_visitor_cannot_act(client: Client, shard: RedisTransport) -> None:
     assert get_queue().snapshot().held == ()
 
 
-def test_staff_without_a_permission_are_refused_everywhere(
+def test_staff_without_permission_get_403(
     sign_in: SignIn, shard: RedisTransport, page_url: str, live_url: str
 ) -> None:
     shard.publish("order-17", b"")
@@ -50,22 +52,18 @@ def test_staff_without_a_permission_are_refused_everywhere(
     assert get_queue().snapshot().held == ()
 
 
-def test_staff_without_a_permission_find_no_entry_in_the_sidebar(
-    sign_in: SignIn, page_url: str
-) -> None:
+def test_sidebar_link_is_hidden_without_permission(sign_in: SignIn, page_url: str) -> None:
     assert page_url not in sign_in("view_user").get(reverse("admin:index")).content.decode()
 
 
-def test_a_viewer_finds_the_page_in_the_sidebar(viewer: Client, page_url: str) -> None:
+def test_viewer_sees_sidebar_link(viewer: Client, page_url: str) -> None:
     index = viewer.get(reverse("admin:index")).content.decode()
 
     assert f'href="{page_url}"' in index
     assert "Group queues" in index
 
 
-def test_a_viewer_sees_groups_but_no_buttons(
-    viewer: Client, shard: RedisTransport, page_url: str
-) -> None:
+def test_viewer_sees_no_buttons(viewer: Client, shard: RedisTransport, page_url: str) -> None:
     shard.publish("order-17", b"")
 
     page = get_page(viewer, page_url)
@@ -75,7 +73,7 @@ def test_a_viewer_sees_groups_but_no_buttons(
     assert "Actions" not in page.tables["waiting"][0]
 
 
-def test_a_viewer_who_acts_is_refused(viewer: Client, shard: RedisTransport) -> None:
+def test_viewer_cannot_act(viewer: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
 
     for action in ACTIONS:
@@ -86,7 +84,7 @@ def test_a_viewer_who_acts_is_refused(viewer: Client, shard: RedisTransport) -> 
     assert not LogEntry.objects.exists()
 
 
-def test_a_manager_has_buttons(manager: Client, shard: RedisTransport, page_url: str) -> None:
+def test_manager_sees_buttons(manager: Client, shard: RedisTransport, page_url: str) -> None:
     shard.publish("order-17", b"")
 
     page = get_page(manager, page_url)
@@ -95,11 +93,13 @@ def test_a_manager_has_buttons(manager: Client, shard: RedisTransport, page_url:
     assert page.action("pause", "order-17").method == "post"
 
 
-def test_whoever_may_manage_may_look(sign_in: SignIn, shard: RedisTransport, page_url: str) -> None:
+def test_manage_permission_implies_view(
+    sign_in: SignIn, shard: RedisTransport, page_url: str
+) -> None:
     assert sign_in("manage_groupqueue").get(page_url).status_code == 200
 
 
-def test_actions_are_taken_by_post_alone(manager: Client, shard: RedisTransport) -> None:
+def test_actions_require_post(manager: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
 
     for action in ACTIONS:
@@ -109,22 +109,20 @@ def test_actions_are_taken_by_post_alone(manager: Client, shard: RedisTransport)
     assert get_queue().snapshot().held == ()
 
 
-def test_an_action_without_the_csrf_token_is_refused(
-    sign_in: SignIn, shard: RedisTransport, page_url: str
-) -> None:
+def test_actions_require_csrf_token(sign_in: SignIn, shard: RedisTransport, page_url: str) -> None:
     shard.publish("order-17", b"")
     client = sign_in("manage_groupqueue", enforce_csrf_checks=True)
     form = get_page(client, page_url).action("pause", "order-17")
 
-    without = {name: value for name, value in form.fields.items() if "csrf" not in name}
-    assert client.post(form.action, without).status_code == 403
+    without_token = {name: value for name, value in form.fields.items() if "csrf" not in name}
+    assert client.post(form.action, without_token).status_code == 403
     assert get_queue().snapshot().held == ()
 
     assert client.post(form.action, form.fields).status_code == 302
     assert [group.group for group in get_queue().snapshot().held] == ["order-17"]
 
 
-def test_there_is_nothing_to_add_change_or_delete(admin_client: Client, page_url: str) -> None:
+def test_no_add_change_or_delete_views(admin_client: Client, page_url: str) -> None:
     for name in ("add", "delete", "history"):
         with pytest.raises(NoReverseMatch):
             reverse(f"admin:groupqueue_groupqueue_{name}")
@@ -133,7 +131,7 @@ def test_there_is_nothing_to_add_change_or_delete(admin_client: Client, page_url
     assert f"{page_url}add/" not in index
 
 
-def test_the_page_asks_the_database_for_no_queue(
+def test_page_does_not_query_queue_table(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
     with CaptureQueriesContext(connection) as queries:
@@ -143,7 +141,7 @@ def test_the_page_asks_the_database_for_no_queue(
 
 
 @pytest.mark.parametrize("action", QUEUE_ACTIONS)
-def test_nobody_but_a_manager_stops_or_starts_a_queue(
+def test_queue_actions_require_permission(
     client: Client, sign_in: SignIn, shard: RedisTransport, page_url: str, action: str
 ) -> None:
     if action == "start":

@@ -1,1 +1,1 @@
-"""A site with trouble on it, and the jobs of an operator who meets it in a browser."""
+"""End-to-end tests of the admin in a browser."""

@@ -1,4 +1,4 @@
-"""A browser at a live site; one of each for all tests."""
+"""Fixtures for the browser and the live test site."""
 
 from __future__ import annotations
 
@@ -10,36 +10,36 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-from tests.browser.site import Site, site_in_trouble
+from tests.browser.site import Site, running_site
 from tests.servers import ALL
 
 SCALE = 1.0 if ALL else 0.1
-# Debian's browser, or one of the same kind. It looks for nothing beyond the site.
+# Use the system's Chromium, with background networking disabled.
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome")
 OPTIONS = (
     *("--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),
     *("--disable-component-update", "--disable-sync"),
 )
-PATIENCE_MS = 60_000
+TIMEOUT_MS = 60_000
 
 SignIn = Callable[[str], Page]
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    """The shop, with its workers in trouble."""
-    with site_in_trouble(tmp_path_factory.mktemp("shop"), SCALE) as site:
+    """The running shop site, with halted groups and dead letters."""
+    with running_site(tmp_path_factory.mktemp("shop"), SCALE) as site:
         yield site
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """Chromium, without a window."""
+    """A headless Chromium."""
     program = next(filter(None, map(shutil.which, PROGRAMS)), None)
     assert program, "these tests need Chromium: apt-get install chromium"
-    # As root it starts only without its sandbox.
+    # Chromium's sandbox doesn't work as root.
     options = [*OPTIONS, *(["--no-sandbox"] if os.getuid() == 0 else [])]
-    expect.set_options(timeout=PATIENCE_MS)
+    expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=program, args=options)
         yield browser
@@ -48,18 +48,20 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture
 def sign_in(browser: Browser, site: Site, tmp_path: Path) -> Iterator[SignIn]:
-    """Open the queues as a user; what the page's policy refuses, or breaks, fails the test."""
-    contexts, complaints = [], list[str]()
+    """Return a function that logs in. JavaScript errors and CSP violations fail the test."""
+    contexts, errors = [], list[str]()
 
     def sign_in(user: str) -> Page:
         context = browser.new_context(viewport={"width": 1280, "height": 900})
-        context.set_default_timeout(PATIENCE_MS)
+        context.set_default_timeout(TIMEOUT_MS)
         contexts.append(context)
         page = context.new_page()
-        page.on("pageerror", lambda error: complaints.append(str(error)))
+        page.on("pageerror", lambda error: errors.append(str(error)))
         page.on(
             "console",
-            lambda said: complaints.append(said.text) if "Content Security" in said.text else None,
+            lambda message: (
+                errors.append(message.text) if "Content Security" in message.text else None
+            ),
         )
         page.goto(f"{site.url}/admin/login/?next=/admin/groupqueue/groupqueue/")
         page.get_by_label("Username").fill(user)
@@ -71,4 +73,4 @@ def sign_in(browser: Browser, site: Site, tmp_path: Path) -> Iterator[SignIn]:
     yield sign_in
     for context in contexts:
         context.close()
-    assert complaints == []
+    assert errors == []

@@ -1,10 +1,9 @@
-"""What has happened on the site before the operator looks?
+"""Seed the test site with users and messages.
 
-`python -m tests.browser.seed_data SCALE`.
+Usage: `python -m tests.browser.seed_data SCALE`
 
-
-At scale 1 there are 20,000 groups with 200,000 messages, of which 3,000 groups are to halt, and 500
-messages whose receipts cannot be sent.
+Scale 1 creates 200,000 messages in 20,000 groups, of which 3,000 will halt, and 500 receipts that
+will be dead-lettered.
 """
 
 from __future__ import annotations
@@ -21,18 +20,16 @@ from django.core.management import call_command  # noqa: E402
 from groupqueue import Outgoing, publish, publish_many  # noqa: E402
 
 
-def fill(scale: float) -> None:
-    """Make the users, and publish what the workers are to meet."""
+def populate(scale: float) -> None:
+    """Create the users and publish the messages."""
     call_command("migrate", run_syncdb=True, verbosity=0)
     User.objects.create_superuser("root", password="root")
     support = User.objects.create_user("support", password="support", is_staff=True)
     support.user_permissions.set(Permission.objects.filter(codename="view_groupqueue"))
-    # What is in trouble comes first: workers meet it at once, and the backlog stays behind it.
+    # Publish the failing messages first so that workers reach them before the backlog.
     broken = range(int(3000 * scale))
     publish_many(
-        Outgoing(
-            "orders.paid", {"trouble": "invoice", "vat": "2027", "n": n}, group=f"order-{number}"
-        )
+        Outgoing("orders.paid", {"bug": "invoice", "vat": "2027", "n": n}, group=f"order-{number}")
         for n in range(3)
         for number in broken
     )
@@ -43,7 +40,7 @@ def fill(scale: float) -> None:
         ),
         queue="mail",
     )
-    publish("orders.paid", {"trouble": "Smith", "vat": "1"}, group="order-of-Smith")
+    publish("orders.paid", {"bug": "Smith", "vat": "1"}, group="order-of-Smith")
     publish("stock.sync", {"seconds": 3600}, group="partner-7", priority=4)
     publish("stock.sync", {"seconds": 0}, group="partner-7")
     backlog = int(17_000 * scale)
@@ -55,4 +52,4 @@ def fill(scale: float) -> None:
 
 
 if __name__ == "__main__":
-    fill(float(sys.argv[1]))
+    populate(float(sys.argv[1]))

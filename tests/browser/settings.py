@@ -1,4 +1,4 @@
-"""With which settings do the site and its workers run? Those of the suite, and a strict policy."""
+"""Settings for the test site: the suite's settings plus a strict Content Security Policy."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ GROUPQUEUE = {
 def strict_policy(
     get_response: Callable[[HttpRequest], HttpResponse],
 ) -> Callable[[HttpRequest], HttpResponse]:
-    """Let pages load nothing that is not a file of the site."""
+    """Add a Content Security Policy that only allows same-origin resources."""
 
-    def answer(request: HttpRequest) -> HttpResponse:
+    def middleware(request: HttpRequest) -> HttpResponse:
         response = get_response(request)
         response["Content-Security-Policy"] = "default-src 'self'"
         return response
 
-    return answer
+    return middleware

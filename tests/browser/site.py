@@ -1,6 +1,6 @@
-"""How does the site run: Redis, Django's own web server and workers, all on loopback?
+"""Run the test site on localhost: Redis, the development server and workers.
 
-`python -m tests.browser.site [SCALE]` runs it by itself, to look at.
+To browse it manually, run `python -m tests.browser.site [SCALE]`.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ class Site:
             "SHOP_REDIS": redis_url,
             "GROUPQUEUE_TEST_RUN": "",
         }
-        self._started: list[subprocess.Popen[bytes]] = []
+        self._processes: list[subprocess.Popen[bytes]] = []
 
     def run(self, *arguments: str) -> str:
-        """Run a Python module of the site to its end; return what it printed."""
-        done = subprocess.run(
+        """Run a Python module with the site's settings and return its output."""
+        result = subprocess.run(
             [sys.executable, "-m", *arguments],
             env=self._environment,
             cwd=REPOSITORY,
@@ -46,10 +46,10 @@ class Site:
             capture_output=True,
             text=True,
         )
-        return done.stdout
+        return result.stdout
 
     def start(self, *arguments: str) -> subprocess.Popen[bytes]:
-        """Start a Django command that goes on until the site is closed."""
+        """Start a management command that runs until the site is closed."""
         with (self.directory / f"{arguments[0]}.log").open("ab") as log:
             process = subprocess.Popen(
                 [sys.executable, "-m", "django", *arguments],
@@ -61,32 +61,32 @@ class Site:
                 start_new_session=True,
             )
         guardian.watch(process.pid)
-        self._started.append(process)
+        self._processes.append(process)
         return process
 
     def serve(self) -> None:
-        """Answer requests."""
+        """Start the web server and wait until it responds."""
         self.start("runserver", "--noreload", "--insecure", self.url.removeprefix("http://"))
-        wait_until(self._answers, "the site")
+        wait_until(self._is_responding, "the site")
 
     def halted(self) -> int:
         """Return how many groups are halted."""
-        found = json.loads(self.run("django", "group_queues", "stats", "--json"))
-        return int(found["halted"])
+        stats = json.loads(self.run("django", "group_queues", "stats", "--json"))
+        return int(stats["halted"])
 
-    def mend(self, what: str) -> None:
-        """Deploy what ends a trouble."""
-        (self.directory / f"{what}-is-mended").touch()
+    def fix(self, bug: str) -> None:
+        """Mark a simulated bug as fixed."""
+        (self.directory / f"{bug}-is-fixed").touch()
 
     def close(self) -> None:
-        """End all that was started."""
-        for process in self._started:
+        """Kill the site's processes."""
+        for process in self._processes:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
             guardian.unwatch(process.pid)
 
-    def _answers(self) -> bool:
+    def _is_responding(self) -> bool:
         try:
             with urllib.request.urlopen(f"{self.url}/admin/login/", timeout=5):
                 return True
@@ -95,15 +95,15 @@ class Site:
 
 
 @contextlib.contextmanager
-def site_in_trouble(directory: Path, scale: float) -> Iterator[Site]:
-    """Run a site whose workers have met what `fill` left for them."""
+def running_site(directory: Path, scale: float) -> Iterator[Site]:
+    """Start and seed a site, and wait for its failing groups to halt."""
     server = start_server(available_kinds()[0], directory / "redis")
     site = Site(directory, server.url)
     try:
         site.run("tests.browser.seed_data", str(scale))
         site.start("run_group_workers", "--concurrency", "4")
         site.serve()
-        wait_until(lambda: site.halted() > 3000 * scale, "workers that have met the trouble")
+        wait_until(lambda: site.halted() > 3000 * scale, "the failing groups to halt")
         yield site
     finally:
         site.close()
@@ -113,8 +113,8 @@ def site_in_trouble(directory: Path, scale: float) -> Iterator[Site]:
 if __name__ == "__main__":
     with (
         tempfile.TemporaryDirectory() as directory,
-        site_in_trouble(Path(directory), float([*sys.argv, "0.1"][1])) as site,
+        running_site(Path(directory), float([*sys.argv, "0.1"][1])) as site,
     ):
-        sys.stdout.write(f"{site.url}/admin/ as root or support, the password is the name\n")
+        sys.stdout.write(f"Log in at {site.url}/admin/ as root/root or support/support\n")
         sys.stdout.flush()
         signal.sigwait({signal.SIGINT, signal.SIGTERM})

@@ -1,4 +1,4 @@
-"""Do the pages serve people who cannot see, point or tell colours apart, in light and dark?"""
+"""Accessibility tests for the light and dark themes and for small screens."""
 
 from __future__ import annotations
 
@@ -13,40 +13,40 @@ pytestmark = pytest.mark.browser
 PAGES = ("overview", "now", "errors", "groups", "dead", "scheduled", "workers", "jobs", "log")
 
 
-def faults_of(page: Page) -> list[str]:
-    """Return what axe-core finds serious in our part of a page."""
-    found = Axe().run(page, context="#content-main").response["violations"]
+def get_violations(page: Page) -> list[str]:
+    """Return the serious axe-core violations in the page's main content."""
+    violations = Axe().run(page, context="#content-main").response["violations"]
     return [
-        f"{page.url}: {fault['help']}: {node['html']}"
-        for fault in found
-        if fault["impact"] in ("serious", "critical")
-        for node in fault["nodes"][:3]
+        f"{page.url}: {violation['help']}: {node['html']}"
+        for violation in violations
+        if violation["impact"] in ("serious", "critical")
+        for node in violation["nodes"][:3]
     ]
 
 
-def test_axe_finds_nothing_serious(sign_in: SignIn) -> None:
-    page, faults = sign_in("root"), list[str]()
+def test_no_serious_axe_violations(sign_in: SignIn) -> None:
+    page, violations = sign_in("root"), list[str]()
     base = page.url.partition("?")[0]
 
     for scheme, names in (("light", PAGES), ("dark", ("now", "errors"))):
         page.emulate_media(color_scheme=scheme)
         for name in names:
             page.goto(f"{base}{name}/?queue=default")
-            faults += faults_of(page)
+            violations += get_violations(page)
         page.goto(f"{base}group/?queue=default&group=order-17")
-        faults += faults_of(page)
+        violations += get_violations(page)
 
-    assert faults == []
+    assert violations == []
 
 
-def test_a_phone_shows_what_matters_without_scrolling_sideways(sign_in: SignIn) -> None:
+def test_pages_fit_phone_screen(sign_in: SignIn) -> None:
     page = sign_in("root")
     base = page.url.partition("?")[0]
     page.set_viewport_size({"width": 390, "height": 844})
 
-    for address in ("now/?queue=default", "errors/?queue=default", "group/?group=order-17"):
-        page.goto(base + address)
-        assert page.evaluate("document.documentElement.scrollWidth") <= 390, address
-        notice = page.locator("#groupqueue-live").bounding_box()
-        assert notice is not None
-        assert notice["y"] < 844, address
+    for path in ("now/?queue=default", "errors/?queue=default", "group/?group=order-17"):
+        page.goto(base + path)
+        assert page.evaluate("document.documentElement.scrollWidth") <= 390, path
+        box = page.locator("#groupqueue-live").bounding_box()
+        assert box is not None
+        assert box["y"] < 844, path

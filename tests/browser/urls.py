@@ -1,4 +1,4 @@
-"""Which pages does the site have?"""
+"""URLconf for the test site."""
 
 from __future__ import annotations
 

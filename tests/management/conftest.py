@@ -1,4 +1,4 @@
-"""On which queue does a test operate, and how does it run a verb?"""
+"""Helpers for running `group_queues` and setting up queue state."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from groupqueue.transport.redis import RedisTransport
 
 
 class CommandResult(NamedTuple):
-    """What a verb printed and asked, and the exit code that goes with it."""
+    """The exit code, output and error message of a subcommand."""
 
     code: int
     stdout: str
@@ -33,48 +33,46 @@ class CommandResult(NamedTuple):
 
     @property
     def document(self) -> Any:
-        """What was printed, read as the one JSON document that it should be."""
+        """The output parsed as JSON."""
         return json.loads(self.stdout)
 
 
-class QuickCommand(Command):
-    """The command, but for its parser, which is made once: it is most of what a call costs."""
+class CachedParserCommand(Command):
+    """The command with a cached parser, because building it dominates the cost of a call."""
 
     create_parser = functools.cache(Command.create_parser)
 
 
-COMMAND = QuickCommand()
+COMMAND = CachedParserCommand()
 
 
 def run_cli(*arguments: object) -> CommandResult:
-    """Run a verb in this process."""
-    out, asked = io.StringIO(), io.StringIO()
-    code, trouble = 0, ""
+    """Run a `group_queues` subcommand in this process."""
+    stdout, stderr = io.StringIO(), io.StringIO()
+    code, message = 0, ""
     try:
-        call_command(COMMAND, *map(str, arguments), stdout=out, stderr=asked)
+        call_command(COMMAND, *map(str, arguments), stdout=stdout, stderr=stderr)
     except CommandError as error:
-        code, trouble = error.returncode, str(error)
-    return CommandResult(code, out.getvalue(), trouble, asked.getvalue())
+        code, message = error.returncode, str(error)
+    return CommandResult(code, stdout.getvalue(), message, stderr.getvalue())
 
 
 class QueueHelper:
-    """The default queue, and how to bring its groups into each state."""
+    """Puts groups of the default queue into specific states."""
 
     def __init__(self, client: redis.Redis) -> None:
         self.client = client
 
     @property
     def queue(self) -> Queue:
-        """The queue as Python code operates on it."""
         return get_queue()
 
     @property
     def transport(self) -> RedisTransport:
-        """The transport beneath."""
         return get_transport()
 
     def publish(self, group: str, *payloads: Any, topic: str = "note", tier: int = 0) -> list[str]:
-        """Publish each payload, or one; return the messages' ids."""
+        """Publish the payloads (one by default) and return the message ids."""
         encode = JSONCodec().encode
         return [
             self.transport.publish(group, encode(topic, payload, None), tier)
@@ -82,52 +80,52 @@ class QueueHelper:
         ]
 
     def claim(self, worker_id: str = "worker-1") -> Lease:
-        """Lease the group that is next."""
+        """Claim the next due group."""
         lease = self.transport.claim(worker_id, 60)
         assert lease is not None
         return lease
 
     def park(self, group: str) -> None:
-        """Have the head of a group fail once, and wait an hour."""
+        """Publish a message and fail it with a one-hour retry delay."""
         self.publish(group)
         self.transport.nack(self.claim(), 3600, error="RuntimeError: out of paint")
 
     def halt(self, group: str) -> None:
-        """Have the head of a group given up."""
+        """Publish a message and halt its group."""
         self.publish(group)
         self.transport.settle(Settlement.halt(self.claim(), "max_attempts", "RuntimeError: boom"))
 
     def dead_letter(
         self, group: str, *payloads: Any, topic: str = "note", reason: str = "why"
     ) -> None:
-        """Make dead letters of new messages, one after the other."""
+        """Publish messages and dead-letter them in order."""
         self.publish(group, *payloads, topic=topic)
         for _ in payloads or (1,):
             self.transport.settle(Settlement.dead(self.claim(), reason, "RuntimeError: boom"))
 
     def waiting(self, group: str) -> list[Any]:
-        """Return the payloads of a group's messages, from the head on."""
+        """Return the payloads of a group's messages in delivery order."""
         return [message.payload for message in self.queue.peek(group, limit=200).messages]
 
 
 class Terminal(io.StringIO):
-    """Standard input with an operator before it."""
+    """A stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
 
 
-def answering(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
-    """Have the operator type this."""
+def type_input(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    """Simulate a user typing `text` at a terminal."""
     monkeypatch.setattr(sys, "stdin", Terminal(text))
 
 
-def everything(helper: QueueHelper) -> dict[bytes, bytes]:
-    """Return all that the server holds."""
+def dump_keys(helper: QueueHelper) -> dict[bytes, bytes]:
+    """Return the serialised value of every key."""
     return {key: helper.client.dump(key) for key in helper.client.keys("*")}
 
 
 @pytest.fixture
 def helper(default_client: redis.Redis) -> QueueHelper:
-    """The default queue, empty."""
+    """A helper for the empty default queue."""
     return QueueHelper(default_client)

@@ -1,4 +1,4 @@
-"""How are the groups of a queue with several shards brought into each state?"""
+"""Helpers for setting up state in a sharded queue."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SHARDS = 3
 
 
 def group_in(shard: int, stem: str = "group") -> str:
-    """Return the name of a group that belongs in a shard."""
+    """Return a group name that hashes to the given shard."""
     names = (f"{stem}-{number}" for number in itertools.count())
     return next(name for name in names if Layout(SHARDS).shard_of(name) == shard)
 
@@ -25,24 +25,24 @@ def group_in(shard: int, stem: str = "group") -> str:
 GROUPS = [group_in(shard) for shard in range(SHARDS)]
 
 
-class Sharded:
-    """The default queue with three shards. Failures are written as workers leave them."""
+class ShardedQueue:
+    """The default queue with three shards. Failures are written directly to Redis."""
 
     def __init__(self, client: redis.Redis, settings: Any) -> None:
         self.client, self.queue, self._settings = client, get_queue(), settings
         self.configure(SHARDS)
-        self.queue.snapshot()  # Each shard takes on the layout.
+        self.queue.snapshot()  # Initialises the layout on every shard.
 
     def configure(self, shards: int) -> None:
-        """Go on as a new process with this setting."""
+        """Simulate a new process with the given SHARDS setting."""
         default = self._settings.GROUPQUEUE["default"]
         self._settings.GROUPQUEUE = {"default": default | {"SHARDS": shards}}
 
     def key(self, shard: int, name: str) -> str:
         return f"{self.queue.shards.prefix(shard)}:{name}"
 
-    def lay_out(self, stored: str) -> None:
-        """Give all shards a layout, as a step of a change does."""
+    def set_layout(self, stored: str) -> None:
+        """Store a layout on every shard, as a resharding step does."""
         for shard in range(SHARDS):
             self.client.set(self.key(shard, "layout"), stored)
 
@@ -54,14 +54,14 @@ class Sharded:
         self.client.hset(self.key(shard, "errors"), group, "RuntimeError: boom")
 
     def dead_letter(self, shard: int, entry: str, **fields: Any) -> str:
-        """Make a dead letter with an entry id; return the id of its message."""
+        """Create a dead letter with the given entry id and return its message id."""
         message_id = new_id()
         element = f"{message_id}{1:013}{0:013}".encode() + JSONCodec().encode("note", entry, None)
-        letter: Any = {"group": GROUPS[shard], "tier": 2, "reason": "why", "element": element}
-        self.client.xadd(self.key(shard, "dead"), letter | fields, id=entry)
+        dead_letter: Any = {"group": GROUPS[shard], "tier": 2, "reason": "why", "element": element}
+        self.client.xadd(self.key(shard, "dead"), dead_letter | fields, id=entry)
         return message_id
 
-    def appear(self, worker: str, shard: int = 0, **fields: str) -> None:
+    def send_heartbeat(self, worker: str, shard: int = 0, **fields: str) -> None:
         self.queue.run(
             self.queue.shards.at(
                 shard,
@@ -74,4 +74,4 @@ class Sharded:
     @property
     def entries(self) -> list[str]:
         """The entry ids of all dead letters, sorted."""
-        return sorted(letter.entry for letter in self.queue.dead_letters().letters)
+        return sorted(dead_letter.entry for dead_letter in self.queue.dead_letters().letters)

@@ -1,4 +1,4 @@
-"""Do the words of a command line become the values that they mean, or a clear refusal?"""
+"""Tests for command-line argument parsing."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ from tests.table_rows import row
 UTC = datetime.UTC
 
 
-def test_a_moment_is_iso_8601_in_the_current_zone() -> None:
+def test_iso_time_uses_current_time_zone() -> None:
     for text, expected in [
         ("2026-01-31T09:30:00+02:00", datetime.datetime(2026, 1, 31, 7, 30, tzinfo=UTC)),
         ("2026-01-31T09:30:00Z", datetime.datetime(2026, 1, 31, 9, 30, tzinfo=UTC)),
         ("2026-01-31 09:30", datetime.datetime(2026, 1, 31, 9, 30, tzinfo=UTC)),
         ("2026-01-31", datetime.datetime(2026, 1, 31, tzinfo=UTC)),
     ]:
-        assert arguments.moment(text) == expected
+        assert arguments.time_or_age(text) == expected
 
     with timezone.override("Asia/Tokyo"):
-        found = arguments.moment("2026-01-31T09:30")
+        parsed = arguments.time_or_age("2026-01-31T09:30")
 
-    assert found == datetime.datetime(2026, 1, 31, 0, 30, tzinfo=UTC)
+    assert parsed == datetime.datetime(2026, 1, 31, 0, 30, tzinfo=UTC)
 
 
-def test_a_moment_may_be_a_while_ago() -> None:
+def test_time_accepts_age() -> None:
     for text, seconds in [("90s", 90), ("15m", 900), ("2h", 7200), ("1.5h", 5400), ("7d", 604_800)]:
         before = timezone.now()
-        found = arguments.moment(text)
+        parsed = arguments.time_or_age(text)
         after = timezone.now()
 
-        length = datetime.timedelta(seconds=seconds)
-        assert before <= found + length <= after
+        age = datetime.timedelta(seconds=seconds)
+        assert before <= parsed + age <= after
 
 
-def test_what_is_no_moment_is_refused() -> None:
+def test_invalid_time_is_rejected() -> None:
     for text in [
         "",
         "yesterday",
@@ -53,58 +53,58 @@ def test_what_is_no_moment_is_refused() -> None:
         "h",
     ]:
         with row(text), pytest.raises(argparse.ArgumentTypeError):
-            arguments.moment(text)
+            arguments.time_or_age(text)
 
 
-def test_a_length_of_time_is_seconds_or_says_its_unit() -> None:
+def test_duration_accepts_seconds_or_units() -> None:
     for text, expected in [("90", 90), ("0.5", 0.5), ("90s", 90), ("1.5h", 5400), ("7d", 604_800)]:
-        assert arguments.length(text) == expected
+        assert arguments.duration(text) == expected
 
     for text in ["", "-5", "2w", "nan", "h", "soon"]:
         with row(text), pytest.raises(argparse.ArgumentTypeError, match="seconds"):
-            arguments.length(text)
+            arguments.duration(text)
 
     for text in ["nan", "inf", "-1", "x"]:
         with row(text), pytest.raises(argparse.ArgumentTypeError, match="seconds"):
             arguments.seconds(text)
 
 
-def test_a_moment_to_come_is_not_a_while_ago() -> None:
+def test_iso_time_rejects_age() -> None:
     expected = datetime.datetime(2026, 1, 31, 9, 30, tzinfo=UTC)
-    assert arguments.moment_to_come("2026-01-31T09:30Z") == expected
+    assert arguments.iso_time("2026-01-31T09:30Z") == expected
     with pytest.raises(argparse.ArgumentTypeError):
-        arguments.moment_to_come("2h")
+        arguments.iso_time("2h")
 
 
-def test_a_tier_is_from_0_to_4_and_all_else_is_refused_with_what_was_given() -> None:
+def test_tier_range() -> None:
     assert [arguments.tier(text) for text in "01234"] == [0, 1, 2, 3, 4]
     for text in ["", "one", "1.5", "-1", "5", "nan"]:
         with row(text), pytest.raises(argparse.ArgumentTypeError, match="0 to 4"):
             arguments.tier(text)
 
 
-def test_a_selection_in_words() -> None:
-    moment = datetime.datetime(2026, 1, 31, tzinfo=UTC)
-    wanted = LetterFilter(
+def test_describe_selection() -> None:
+    timestamp = datetime.datetime(2026, 1, 31, tzinfo=UTC)
+    selection = LetterFilter(
         entries=("1-0", "2-0", "1-0"),
         group="g\n",
         topic="t",
         reason="r",
         error="e",
-        since=moment,
-        until=moment,
+        since=timestamp,
+        until=timestamp,
     )
 
-    assert arguments.selection_in_words(wanted) == (
+    assert arguments.describe_dead_letter_selection(selection) == (
         "2 by entry id, group 'g\\n', topic 't', reason 'r', error 'e',"
         " since 2026-01-31T00:00:00+00:00, until 2026-01-31T00:00:00+00:00"
     )
-    assert arguments.selection_in_words(LetterFilter()) == "all"
+    assert arguments.describe_dead_letter_selection(LetterFilter()) == "all"
 
 
-def test_two_dashes_are_no_number_moment_or_choice(helper: QueueHelper) -> None:
+def test_double_dash_is_rejected_for_typed_options(helper: QueueHelper) -> None:
     helper.dead_letter("group")
-    for given in [
+    for argv in [
         ("stats", "--max-lag=--"),
         ("stats", "--max-dead=--"),
         ("dead", "--since=--"),
@@ -113,18 +113,18 @@ def test_two_dashes_are_no_number_moment_or_choice(helper: QueueHelper) -> None:
         ("doctor", "--fail-level=--"),
         ("watch", "--count=--"),
     ]:
-        said = run_cli(*given)
+        result = run_cli(*argv)
 
-        assert said.code in (1, 2), given
-        assert "argument" in said.error
+        assert result.code in (1, 2), argv
+        assert "argument" in result.error
     assert helper.queue.dead_letters().total == 1
 
 
-def test_two_dashes_are_taken_as_text_or_refused(helper: QueueHelper) -> None:
-    """Which of the two depends on the version of argparse."""
+def test_double_dash_as_text_value_is_harmless(helper: QueueHelper) -> None:
+    """Depending on the Python version, `--` is either taken literally or rejected."""
     helper.dead_letter("other")
     helper.publish("group")
-    for given in [
+    for argv in [
         ("pause", "--why=--", "group"),
         ("stop", "--yes", "--why=--"),
         ("skip", "--yes", "--", "group", "--"),
@@ -133,18 +133,18 @@ def test_two_dashes_are_taken_as_text_or_refused(helper: QueueHelper) -> None:
         ("purge", "--yes", "--queue=--", "group"),
         ("rate", "--group=--", "5/s"),
     ]:
-        said = run_cli(*given)
+        result = run_cli(*argv)
 
-        assert said.code in (0, 1, 2), given
-        assert bool(said.code) == bool(said.error), given
+        assert result.code in (0, 1, 2), argv
+        assert bool(result.code) == bool(result.error), argv
     assert helper.waiting("group") == [1]
     assert helper.queue.dead_letters().total == 1
-    assert helper.queue.snapshot().rate == "", "a group's rate is not taken for the queue's"
+    assert helper.queue.snapshot().rate == "", "the group's rate was applied to the queue"
 
 
-def test_a_message_may_be_named_by_bytes_that_are_no_text(helper: QueueHelper) -> None:
-    for verb in [("cancel", "--yes"), ("reschedule", "--delay", "5")]:
-        said = run_cli(*verb, "--", "\udcff")
+def test_message_id_with_invalid_utf8(helper: QueueHelper) -> None:
+    for subcommand in [("cancel", "--yes"), ("reschedule", "--delay", "5")]:
+        result = run_cli(*subcommand, "--", "\udcff")
 
-        assert said.code == 1
-        assert "Traceback" not in said.error
+        assert result.code == 1
+        assert "Traceback" not in result.error

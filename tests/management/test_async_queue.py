@@ -1,7 +1,4 @@
-"""Do a queue's methods for coroutines do what the verbs do, and refuse what makes no sense?
-
-The verbs call the same methods without the `a`.
-"""
+"""Tests for the async methods of `Queue`. The CLI tests cover the sync versions."""
 
 from __future__ import annotations
 
@@ -17,18 +14,18 @@ from groupqueue.exceptions import InvalidArgument, InvalidMessage
 from groupqueue.queues import Queue
 from groupqueue.transport.connections import get_async_transport
 from tests.management.conftest import QueueHelper
-from tests.management.test_doctor import break_order
+from tests.management.test_doctor import create_orphaned_groups
 from tests.table_rows import row
 
 
 @pytest.fixture
 async def queue(helper: QueueHelper) -> AsyncIterator[Queue]:
-    """The default queue, empty."""
+    """The empty default queue."""
     yield get_queue()
     await get_async_transport().close()
 
 
-async def test_a_group_is_moved_released_and_purged(helper: QueueHelper, queue: Queue) -> None:
+async def test_set_tier_release_and_purge(helper: QueueHelper, queue: Queue) -> None:
     helper.publish("group", 1, 2)
     helper.claim()
 
@@ -42,9 +39,7 @@ async def test_a_group_is_moved_released_and_purged(helper: QueueHelper, queue: 
     assert await queue.aset_tier("group", 1) is False
 
 
-async def test_a_group_is_paused_and_resumed_and_its_head_skipped(
-    helper: QueueHelper, queue: Queue
-) -> None:
+async def test_pause_skip_and_resume(helper: QueueHelper, queue: Queue) -> None:
     [head] = helper.publish("group")
 
     assert await queue.apause("group", "why") is True
@@ -55,16 +50,16 @@ async def test_a_group_is_paused_and_resumed_and_its_head_skipped(
     assert await queue.aresume("group") is False
 
 
-async def test_a_queue_is_stopped_and_started(helper: QueueHelper, queue: Queue) -> None:
-    assert await queue.astop("moving house") is True
+async def test_stop_and_start(helper: QueueHelper, queue: Queue) -> None:
+    assert await queue.astop("planned maintenance") is True
     assert await queue.astop() is False
-    assert (await queue.asnapshot()).stopped_reason == "moving house"
+    assert (await queue.asnapshot()).stopped_reason == "planned maintenance"
     assert await queue.astart() is True
     assert await queue.astart() is False
     assert (await queue.asnapshot()).stopped_since is None
 
 
-async def test_setting_a_rate_returns_the_former_one(helper: QueueHelper, queue: Queue) -> None:
+async def test_set_rate_returns_previous_rate(helper: QueueHelper, queue: Queue) -> None:
     helper.publish("group")
 
     assert await queue.aset_rate("10/m:2", "group") == ""
@@ -77,7 +72,7 @@ async def test_setting_a_rate_returns_the_former_one(helper: QueueHelper, queue:
     assert (await queue.aexplain("group")).group.rate == ""
 
 
-async def test_a_group_can_be_looked_into_from_any_place(helper: QueueHelper, queue: Queue) -> None:
+async def test_peek_with_offset(helper: QueueHelper, queue: Queue) -> None:
     helper.publish("group", *range(5))
 
     depth, messages = await queue.apeek("group", start=1, limit=2)
@@ -87,7 +82,7 @@ async def test_a_group_can_be_looked_into_from_any_place(helper: QueueHelper, qu
     assert [message.payload for message in last.messages] == [4]
 
 
-async def test_every_held_group_can_be_had_page_by_page(helper: QueueHelper, queue: Queue) -> None:
+async def test_held_groups_are_paginated(helper: QueueHelper, queue: Queue) -> None:
     names = [f"group-{number}" for number in range(1000)]
     for name in names:
         helper.queue.pause(name, "why")
@@ -97,94 +92,94 @@ async def test_every_held_group_can_be_had_page_by_page(helper: QueueHelper, que
     while cursor := pages[-1].cursor:
         pages.append(await queue.aheld(cursor=cursor))
 
-    found = {view.group: view for page in pages for view in page.groups}
-    assert sorted(found) == sorted(names)
+    views = {view.group: view for page in pages for view in page.groups}
+    assert sorted(views) == sorted(names)
     assert (pages[-1].total, len(pages) > 3) == (1000, True)
-    assert {(view.state, view.held_reason) for view in found.values()} == {("paused", "why")}
-    assert [view.depth for view in found.values() if view.depth] == [1]
+    assert {(view.state, view.held_reason) for view in views.values()} == {("paused", "why")}
+    assert [view.depth for view in views.values() if view.depth] == [1]
 
 
-async def test_dead_letters_go_back_or_are_dropped(helper: QueueHelper, queue: Queue) -> None:
+async def test_redrive_and_drop(helper: QueueHelper, queue: Queue) -> None:
     helper.dead_letter("a", 1, 2, 3)
     helper.dead_letter("b", 1)
 
-    total, letters = await queue.adead_letters(limit=2)
-    assert (total, [letter.group for letter in letters]) == (4, ["b", "a"])
-    assert await queue.aredrive(LetterFilter(entries=[letters[1].entry])) == 1
+    total, dead_letters = await queue.adead_letters(limit=2)
+    assert (total, [dead_letter.group for dead_letter in dead_letters]) == (4, ["b", "a"])
+    assert await queue.aredrive(LetterFilter(entries=[dead_letters[1].entry])) == 1
     assert await queue.aredrive(LetterFilter(group="a"), to_tail=True) == 2
     assert helper.waiting("a") == [3, 1, 2]
     assert await queue.adrop(LetterFilter()) == 1
     assert await queue.aredrive() == 0
 
 
-async def test_a_queue_is_audited_and_repaired(helper: QueueHelper, queue: Queue) -> None:
-    helper.publish("sound", 1)
-    break_order(helper, "a", "b", "c")
+async def test_audit_and_repair(helper: QueueHelper, queue: Queue) -> None:
+    helper.publish("healthy", 1)
+    create_orphaned_groups(helper, "a", "b", "c")
 
-    looked = await queue.aaudit()
-    assert sorted(looked.faults) == [Fault("group", name, "not-ready", "") for name in "abc"]
-    assert (looked.total, looked.groups, looked.is_complete) == (3, 4, True)
+    audit = await queue.aaudit()
+    assert sorted(audit.faults) == [Fault("group", name, "not-ready", "") for name in "abc"]
+    assert (audit.total, audit.groups, audit.is_complete) == (3, 4, True)
     assert len((await queue.aaudit(limit=2)).faults) == 2
-    mended = await queue.arepair(limit=2)
-    assert (len(mended.faults), mended.total) == (2, 3)
+    repaired = await queue.arepair(limit=2)
+    assert (len(repaired.faults), repaired.total) == (2, 3)
     assert (await queue.aaudit()).faults == ()
 
 
-async def test_a_list_that_cannot_be_had_is_refused_and_not_cut(queue: Queue) -> None:
+async def test_invalid_limit_is_rejected(queue: Queue) -> None:
     for limit in (-5, 0, 10**9 + 1, "20", True):
-        wrong: Any = limit
-        for asked in (
-            queue.asnapshot(limit=wrong),
-            queue.aheld(limit=wrong),
-            queue.apeek("group", limit=wrong),
-            queue.ascheduled(limit=wrong),
-            queue.adead_letters(limit=wrong),
+        invalid: Any = limit
+        for coroutine in (
+            queue.asnapshot(limit=invalid),
+            queue.aheld(limit=invalid),
+            queue.apeek("group", limit=invalid),
+            queue.ascheduled(limit=invalid),
+            queue.adead_letters(limit=invalid),
         ):
-            with row(asked, limit), pytest.raises(InvalidArgument, match="limit"):
-                await asked
+            with row(coroutine, limit), pytest.raises(InvalidArgument, match="limit"):
+                await coroutine
     with pytest.raises(InvalidArgument, match="limit"):
         await queue.aaudit(limit=0)
 
 
-async def test_what_is_no_group_is_refused(queue: Queue) -> None:
+async def test_invalid_group_is_rejected(queue: Queue) -> None:
     for group in ("", "x" * 513, None, 7):
-        wrong: Any = group
-        for asked in (
-            queue.aset_tier(wrong, 1),
-            queue.arelease(wrong),
-            queue.apurge(wrong),
-            queue.aexplain(wrong),
-            queue.apeek(wrong),
-            # None is all of the queue.
-            queue.aset_rate("10/m", wrong or ""),
+        invalid: Any = group
+        for coroutine in (
+            queue.aset_tier(invalid, 1),
+            queue.arelease(invalid),
+            queue.apurge(invalid),
+            queue.aexplain(invalid),
+            queue.apeek(invalid),
+            # None is valid here: it means the whole queue.
+            queue.aset_rate("10/m", invalid or ""),
         ):
-            with row(asked, group), pytest.raises(InvalidMessage, match="group"):
-                await asked
+            with row(coroutine, group), pytest.raises(InvalidMessage, match="group"):
+                await coroutine
 
 
-async def test_any_other_nonsense_is_refused_by_name(queue: Queue) -> None:
-    letter = LetterFilter(entries=["nonsense"])
+async def test_errors_name_the_invalid_argument(queue: Queue) -> None:
+    bad_filter = LetterFilter(entries=["nonsense"])
     high: Any = "high"
-    nothing: Any = None
-    for named, asked in (
+    none: Any = None
+    for pattern, coroutine in (
         ("priority", queue.aset_tier("group", high)),
-        ("is no rate", queue.aset_rate("often", "group")),
-        ("is no rate", queue.aset_rate("default", "group")),
+        ("often", queue.aset_rate("often", "group")),
+        ("default", queue.aset_rate("default", "group")),
         ("start", queue.apeek("group", start=-1)),
         ("start", queue.ascheduled(start=-1)),
         ("cursor", queue.aheld(cursor="-1")),
-        ("entry id", queue.adead_letters(letter)),
-        ("entry id", queue.aredrive(letter)),
-        ("entry id", queue.adrop(letter)),
-        (r"such as LetterFilter\(", queue.adead_letters(high)),
-        (r"such as LetterFilter\(", queue.aredrive(high)),
-        (r"such as LetterFilter\(", queue.adrop(nothing)),
-        (r"such as HaltFilter\(", queue.ahalted(nothing)),
-        ("id must be a text, not None", queue.askip("group", nothing)),
-        ("id must be a text, not None", queue.acancel(nothing)),
-        ("id must be a text, not None", queue.areschedule(nothing, delay=1)),
-        ("reason must be a text, not None", queue.apause("group", nothing)),
-        ("reason must be a text, not None", queue.astop(nothing)),
+        ("entry id", queue.adead_letters(bad_filter)),
+        ("entry id", queue.aredrive(bad_filter)),
+        ("entry id", queue.adrop(bad_filter)),
+        ("LetterFilter", queue.adead_letters(high)),
+        ("LetterFilter", queue.aredrive(high)),
+        ("LetterFilter", queue.adrop(none)),
+        ("HaltFilter", queue.ahalted(none)),
+        ("id.*None", queue.askip("group", none)),
+        ("id.*None", queue.acancel(none)),
+        ("id.*None", queue.areschedule(none, delay=1)),
+        ("reason.*None", queue.apause("group", none)),
+        ("reason.*None", queue.astop(none)),
     ):
-        with row(asked), pytest.raises((InvalidArgument, InvalidMessage), match=named):
-            await asked
+        with row(coroutine), pytest.raises((InvalidArgument, InvalidMessage), match=pattern):
+            await coroutine

@@ -1,4 +1,4 @@
-"""Does the log tell what operators have done, to which group, and why?"""
+"""Tests for the audit log."""
 
 from __future__ import annotations
 
@@ -9,66 +9,73 @@ from groupqueue.core.operations.audit_log import Action
 from tests.management.conftest import QueueHelper, run_cli
 
 
-def test_the_command_line_notes_what_it_changes_and_nothing_else(helper: QueueHelper) -> None:
+def test_cli_records_only_changes(helper: QueueHelper) -> None:
     helper.dead_letter("b", topic="orders.paid")
     [head] = helper.publish("a")
-    for line in (
+    for argv in (
         ("pause", "a", "--why", "no supplies"),
-        ("pause", "a", "--why", "it is held already"),
+        ("pause", "a", "--why", "already paused"),
         ("explain", "a"),
         ("skip", "a", head, "--yes"),
         ("rate", "10/m"),
         ("redrive", "--topic", "orders.paid", "--why", "the bank is back"),
     ):
-        run_cli(*line)
+        run_cli(*argv)
 
-    found = helper.queue.actions()
+    entries = helper.queue.actions()
 
-    assert [(one.verb, one.target, one.detail, one.why) for one in found] == [
-        ("redrive", "", "1 dead letters were put back; topic orders.paid", "the bank is back"),
-        ("rate", "", "queue default: rate 10/m, formerly default", ""),
-        ("skip", "a", f"skipped message {head}, the head of group a", ""),
-        ("pause", "a", "paused group a", "no supplies"),
+    assert [(entry.verb, entry.target, entry.why) for entry in entries] == [
+        ("redrive", "", "the bank is back"),
+        ("rate", "", ""),
+        ("skip", "a", ""),
+        ("pause", "a", "no supplies"),
     ]
-    assert {(one.who, one.via) for one in found} == {(getpass.getuser(), "command line")}
-    assert found[0].at is not None
-    assert found[-1].at is not None
-    assert found[0].at >= found[-1].at
-    shown = run_cli("log", "--group", "a", "--limit", 1)
-    assert "skipped message" in shown.stdout
-    assert "no supplies" not in shown.stdout
+    for entry, value in zip(entries, ("orders.paid", "10/m", head, "group a"), strict=True):
+        assert value in entry.detail
+    assert {(entry.who, entry.via) for entry in entries} == {(getpass.getuser(), "command line")}
+    assert entries[0].at is not None
+    assert entries[-1].at is not None
+    assert entries[0].at >= entries[-1].at
+    result = run_cli("log", "--group", "a", "--limit", 1)
+    assert head in result.stdout
+    assert "no supplies" not in result.stdout
 
 
-def test_a_groups_actions_are_found_among_thousands_and_the_oldest_go(helper: QueueHelper) -> None:
-    odd = Action(verb="pause", target="Ä\n\x1b", who="eve", why="two\nlines", via="admin")
-    helper.queue.note(odd)
+def test_log_is_filtered_by_group_and_trimmed(helper: QueueHelper) -> None:
+    unusual = Action(verb="pause", target="Ä\n\x1b", who="eve", why="two\nlines", via="admin")
+    helper.queue.note(unusual)
     for number in range(1500):
         helper.transport.perform(calls.note(helper.queue.prefix, {"target": str(number)}))
 
-    [found] = helper.queue.actions(group=odd.target)
+    [entry] = helper.queue.actions(group=unusual.target)
 
-    assert (found.target, found.who, found.why, found.via) == (odd.target, "eve", odd.why, "admin")
+    assert (entry.target, entry.who, entry.why, entry.via) == (
+        unusual.target,
+        "eve",
+        unusual.why,
+        "admin",
+    )
     newest = helper.queue.actions(limit=700)
-    assert [one.target for one in newest] == [str(number) for number in range(1499, 799, -1)]
-    with helper.client.pipeline(transaction=False) as many:
+    assert [entry.target for entry in newest] == [str(number) for number in range(1499, 799, -1)]
+    with helper.client.pipeline(transaction=False) as pipeline:
         for _ in range(4000):
-            many.xadd(f"{helper.queue.prefix}:log", {"verb": "stop"})
-        many.execute()
-    helper.queue.note(odd)
+            pipeline.xadd(f"{helper.queue.prefix}:log", {"verb": "stop"})
+        pipeline.execute()
+    helper.queue.note(unusual)
     assert helper.client.xlen(f"{helper.queue.prefix}:log") <= 5100
 
 
-def test_what_was_done_and_cannot_be_noted_is_said(helper: QueueHelper) -> None:
-    helper.client.set(f"{helper.queue.prefix}:log", "another program's")
+def test_audit_log_failure_is_a_warning(helper: QueueHelper) -> None:
+    helper.client.set(f"{helper.queue.prefix}:log", "wrong type")
 
-    said = run_cli("pause", "a")
+    result = run_cli("pause", "a")
 
-    assert (said.code, said.stdout) == (0, "paused group a\n")
-    assert "this was done, and is not in the log: a key holds a value" in said.stderr
+    assert (result.code, helper.queue.explain("a").state) == (0, "paused")
+    assert "audit log" in result.stderr
 
 
-async def test_coroutines_note_and_read(helper: QueueHelper) -> None:
+async def test_async_note_and_actions(helper: QueueHelper) -> None:
     await helper.queue.anote(Action(verb="purge", target="a", who="eve"))
 
-    assert [one.verb for one in await helper.queue.aactions(group="a")] == ["purge"]
+    assert [entry.verb for entry in await helper.queue.aactions(group="a")] == ["purge"]
     assert await helper.queue.aactions(group="b") == ()

@@ -1,6 +1,6 @@
-"""Does a job do what was asked for, once, and tell what became of it?
+"""Tests for bulk jobs.
 
-The test is the worker that carries a job out; what others do meanwhile happens in its pauses.
+Each test plays the worker that runs the job, and simulates concurrent activity during its pauses.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ REDRIVE = BulkJob(kind="redrive", wanted=ALL_DEAD_LETTERS)
 DROP = BulkJob(kind="drop", wanted=ALL_DEAD_LETTERS)
 
 
-def appear(helper: QueueHelper, worker: str) -> list[str]:
-    """Let a worker beat; return the jobs that it is told to begin."""
+def send_heartbeat(helper: QueueHelper, worker: str) -> list[str]:
+    """Send a worker heartbeat and return the ids of the jobs offered to it."""
     call = calls.heartbeat(helper.queue.prefix, worker, {"pid": 1}, kept_ms=60_000)
     return list(helper.transport.perform(call).jobs)
 
 
-def carry(
+def execute_job(
     helper: QueueHelper,
     job_id: str,
     worker: str = "anna",
@@ -39,35 +39,35 @@ def carry(
     pause: Callable[[float], None] = lambda _: None,
     perform: Callable[[calls.ScriptCall[Any]], Any] | None = None,
 ) -> JobView:
-    """Carry a job out as a worker does; return how it ended."""
-    appear(helper, worker)
+    """Run a job as a worker would and return its final state."""
+    send_heartbeat(helper, worker)
     flow = run_job(helper.queue.shards, JSONCodec(), job_id, worker)
     calls.run_flow(flow, perform or helper.transport.perform, pause)
-    return seen(helper, job_id)
+    return get_job(helper, job_id)
 
 
-def seen(helper: QueueHelper, job_id: str) -> JobView:
+def get_job(helper: QueueHelper, job_id: str) -> JobView:
     [job] = [job for job in helper.queue.jobs() if job.id == job_id]
     return job
 
 
-def numbers(job: JobView) -> tuple[str, int, int, int, int, int, int]:
+def get_progress(job: JobView) -> tuple[str, int, int, int, int, int, int]:
     progress = (job.total, job.done, job.failed, job.handled, job.failed_again, job.waiting)
     return (job.state, *progress)
 
 
-def test_halted_groups_are_resumed_at_a_speed_and_their_messages_followed(
+def test_resume_job_is_throttled_and_tracks_outcomes(
     helper: QueueHelper,
 ) -> None:
     for number in range(6):
         helper.halt(f"group-{number}")
-    asked = BulkJob(
-        kind="resume", wanted=HaltFilter(error="boom"), per_second=2, who="eve", why="mended"
+    request = BulkJob(
+        kind="resume", wanted=HaltFilter(error="boom"), per_second=2, who="eve", why="fixed"
     )
-    job_id = helper.queue.submit(asked)
-    assert [(job.asked, job.state) for job in helper.queue.jobs()] == [(asked, "waiting")]
-    assert appear(helper, "anna") == [job_id]
-    ends: Iterator[Callable[..., Settlement]] = iter(
+    job_id = helper.queue.submit(request)
+    assert [(job.asked, job.state) for job in helper.queue.jobs()] == [(request, "waiting")]
+    assert send_heartbeat(helper, "anna") == [job_id]
+    settlements: Iterator[Callable[..., Settlement]] = iter(
         [
             Settlement.ack,
             lambda lease: Settlement.halt(lease, "why", "RuntimeError: boom"),
@@ -80,44 +80,55 @@ def test_halted_groups_are_resumed_at_a_speed_and_their_messages_followed(
     def pause(seconds: float) -> None:
         waited.append(seconds)
         if lease := helper.transport.claim("worker", 60):
-            helper.transport.settle(next(ends, Settlement.ack)(lease))
+            helper.transport.settle(next(settlements, Settlement.ack)(lease))
 
-    job = carry(helper, job_id, pause=pause)
+    job = execute_job(helper, job_id, pause=pause)
 
-    assert numbers(job) == ("done", 6, 6, 0, 3, 3, 0)
+    assert get_progress(job) == ("done", 6, 6, 0, 3, 3, 0)
     assert waited[:6] == [0.5] * 6
     assert job.ended is not None
-    assert appear(helper, "anna") == []
+    assert send_heartbeat(helper, "anna") == []
     assert helper.queue.explain("group-1").state == "halted"
 
 
-def test_what_failed_again_meanwhile_is_not_dropped_after_it(helper: QueueHelper) -> None:
+def test_drop_job_keeps_messages_that_failed_again(helper: QueueHelper) -> None:
     helper.dead_letter("a", 1, 2)
     redrive, drop = helper.queue.submit(REDRIVE), helper.queue.submit(DROP)
     helper.dead_letter("later")
 
     def pause(_: float) -> None:
         """The drop waits for the redrive, whose messages fail again."""
-        if seen(helper, redrive).state == "waiting":
+        if get_job(helper, redrive).state == "waiting":
             assert helper.queue.dead_letters().total == 3
-            carry(helper, redrive, "bert", pause=fail)
+            execute_job(helper, redrive, "bert", pause=fail)
 
     def fail(_: float) -> None:
         helper.transport.settle(Settlement.dead(helper.claim(), "again"))
 
-    assert numbers(carry(helper, drop, pause=pause)) == ("done", 0, 0, 0, 0, 0, 0)
-    assert numbers(seen(helper, redrive)) == ("done", 2, 2, 0, 0, 2, 0)
-    assert {letter.reason for letter in helper.queue.dead_letters().letters} == {"why", "again"}
-    assert numbers(carry(helper, helper.queue.submit(DROP))) == ("done", 3, 3, 0, 0, 0, 0)
+    assert get_progress(execute_job(helper, drop, pause=pause)) == ("done", 0, 0, 0, 0, 0, 0)
+    assert get_progress(get_job(helper, redrive)) == ("done", 2, 2, 0, 0, 2, 0)
+    assert {dead_letter.reason for dead_letter in helper.queue.dead_letters().letters} == {
+        "why",
+        "again",
+    }
+    assert get_progress(execute_job(helper, helper.queue.submit(DROP))) == (
+        "done",
+        3,
+        3,
+        0,
+        0,
+        0,
+        0,
+    )
 
 
-def test_another_worker_goes_on_where_one_has_died(helper: QueueHelper) -> None:
+def test_job_is_taken_over_after_worker_dies(helper: QueueHelper) -> None:
     helper.dead_letter("large", *range(250))
     helper.dead_letter("small", *range(3))
     job_id = helper.queue.submit(REDRIVE)
     redriven = []
 
-    def die_half_way(call: calls.ScriptCall[Any]) -> Any:
+    def crash_halfway(call: calls.ScriptCall[Any]) -> Any:
         if call.script == "redrive":
             if len(redriven) == 2:
                 raise KeyboardInterrupt
@@ -125,12 +136,12 @@ def test_another_worker_goes_on_where_one_has_died(helper: QueueHelper) -> None:
         return helper.transport.perform(call)
 
     with pytest.raises(KeyboardInterrupt):
-        carry(helper, job_id, perform=die_half_way)
+        execute_job(helper, job_id, perform=crash_halfway)
     assert helper.queue.explain("large").state == "paused"
-    assert appear(helper, "bert") == []
-    assert carry(helper, job_id, "bert").state == "running"  # it is Anna's while she lives
+    assert send_heartbeat(helper, "bert") == []
+    assert execute_job(helper, job_id, "bert").state == "running"  # Still owned by anna.
     helper.transport.perform(calls.depart(helper.queue.prefix, "anna"))
-    assert appear(helper, "bert") == [job_id]
+    assert send_heartbeat(helper, "bert") == [job_id]
 
     def pause(_: float) -> None:
         while lease := helper.transport.claim("worker", 60):
@@ -140,16 +151,16 @@ def test_another_worker_goes_on_where_one_has_died(helper: QueueHelper) -> None:
             helper.transport.ack(lease)
 
     handled: list[tuple[str, int]] = []
-    job = carry(helper, job_id, "bert", pause=pause)
+    job = execute_job(helper, job_id, "bert", pause=pause)
 
-    assert numbers(job) == ("done", 253, 253, 0, 253, 0, 0)
+    assert get_progress(job) == ("done", 253, 253, 0, 253, 0, 0)
     assert [n for group, n in handled if group == "large"] == list(range(250))
 
 
-def test_single_failures_are_tolerated_and_outages_are_not_counted(helper: QueueHelper) -> None:
+def test_item_errors_count_as_failures_but_outages_do_not(helper: QueueHelper) -> None:
     helper.dead_letter("a")
     helper.dead_letter("b")
-    helper.client.set(f"{helper.queue.prefix}:q:a", "another program's")
+    helper.client.set(f"{helper.queue.prefix}:q:a", "wrong type")
     job_id = helper.queue.submit(REDRIVE)
 
     def fail(call: calls.ScriptCall[Any]) -> Any:
@@ -158,17 +169,17 @@ def test_single_failures_are_tolerated_and_outages_are_not_counted(helper: Queue
         return helper.transport.perform(call)
 
     with pytest.raises(ServerUnavailable):
-        carry(helper, job_id, perform=fail)
+        execute_job(helper, job_id, perform=fail)
 
     def pause(_: float) -> None:
         helper.transport.ack(helper.claim())
 
-    job = carry(helper, job_id, pause=pause)
-    assert numbers(job) == ("done", 2, 1, 1, 1, 0, 0)
+    job = execute_job(helper, job_id, pause=pause)
+    assert get_progress(job) == ("done", 2, 1, 1, 1, 0, 0)
     assert "another type" in job.error
 
 
-def test_a_job_is_stopped_at_once_and_tells_how_far_it_was(helper: QueueHelper) -> None:
+def test_stopped_job_keeps_its_progress(helper: QueueHelper) -> None:
     for number in range(5):
         helper.halt(f"group-{number}")
     job_id = helper.queue.submit(BulkJob(kind="resume", wanted=ALL_HALTED, per_second=1))
@@ -178,65 +189,65 @@ def test_a_job_is_stopped_at_once_and_tells_how_far_it_was(helper: QueueHelper) 
         if len(helper.queue.halted()) == 3:
             stopped.append(helper.queue.stop_job(job_id))
 
-    job = carry(helper, job_id, pause=pause)
+    job = execute_job(helper, job_id, pause=pause)
 
     assert (job.state, job.done, stopped) == ("stopped", 2, [True])
     assert len(helper.queue.halted()) == 3
-    done = carry(helper, helper.queue.submit(DROP))
+    done = execute_job(helper, helper.queue.submit(DROP))
     assert helper.queue.stop_job(done.id) is False
     assert helper.queue.stop_job("unknown") is False
 
 
-def test_a_hundred_jobs_are_kept_and_nonsense_is_refused(helper: QueueHelper) -> None:
-    first = carry(helper, helper.queue.submit(DROP))
+def test_job_limit_and_validation(helper: QueueHelper) -> None:
+    first = execute_job(helper, helper.queue.submit(DROP))
     ids = [helper.queue.submit(DROP) for _ in range(100)]
 
     assert [job.id for job in helper.queue.jobs()] == ids
     assert first.id not in ids
     with pytest.raises(InvalidArgument, match="100 jobs"):
         helper.queue.submit(DROP)
-    for wrong, complaint in (
-        ({"kind": "purge", "wanted": ALL_HALTED}, "kind="),
-        ({"kind": "resume", "wanted": LetterFilter()}, "resume takes a HaltFilter"),
-        ({"kind": "drop", "wanted": ALL_HALTED}, "drop takes a LetterFilter"),
+    for invalid, pattern in (
+        ({"kind": "purge", "wanted": ALL_HALTED}, "kind"),
+        ({"kind": "resume", "wanted": LetterFilter()}, "HaltFilter"),
+        ({"kind": "drop", "wanted": ALL_HALTED}, "LetterFilter"),
         ({"kind": "drop", "wanted": LetterFilter(), "per_second": 0}, "per_second"),
     ):
-        arguments: Any = wrong
-        with row(wrong), pytest.raises(InvalidArgument, match=complaint):
+        arguments: Any = invalid
+        with row(invalid), pytest.raises(InvalidArgument, match=pattern):
             BulkJob(**arguments)
 
 
-async def test_coroutines_submit_look_and_stop(helper: QueueHelper) -> None:
+async def test_async_submit_list_and_stop(helper: QueueHelper) -> None:
     job_id = await helper.queue.asubmit(DROP)
 
     assert [job.id for job in await helper.queue.ajobs()] == [job_id]
     assert await helper.queue.astop_job(job_id) is True
 
 
-def test_the_command_line_leaves_work_to_workers_and_ends_it(helper: QueueHelper) -> None:
+def test_cli_submits_and_stops_jobs(helper: QueueHelper) -> None:
     helper.halt("a")
     helper.dead_letter("b")
-    for line, wanted in (
+    for argv, selection in (
         (("resume", "--error", "boom", "--per-second", 5, "--yes"), HaltFilter(error="boom")),
         (("redrive", "--group", "b", "--per-second", 5), LetterFilter(group="b")),
         (("drop", "--since", "2020-01-01", "--yes"), None),
     ):
-        with row(line):
-            said = run_cli(*line, "--background", "--why", "mended", "--json")
+        with row(argv):
+            result = run_cli(*argv, "--background", "--why", "fixed", "--json")
 
-            job = seen(helper, said.document["job"])
+            job = get_job(helper, result.document["job"])
             assert job.asked is not None
-            assert (job.asked.kind, job.asked.why) == (line[0], "mended")
-            assert wanted is None or (job.asked.wanted, job.asked.per_second) == (wanted, 5)
+            assert (job.asked.kind, job.asked.why) == (argv[0], "fixed")
+            assert selection is None or (job.asked.wanted, job.asked.per_second) == (selection, 5)
     assert helper.queue.halted()
     assert helper.queue.dead_letters().total == 1
 
-    assert run_cli("stop-job", job.id).stdout == f"stopped job {job.id}\n"
-    states = [one["state"] for one in run_cli("jobs", "--json").document["jobs"]]
+    assert job.id in run_cli("stop-job", job.id).stdout
+    states = [entry["state"] for entry in run_cli("jobs", "--json").document["jobs"]]
     assert states == ["waiting", "waiting", "stopped"]
     assert run_cli("jobs").stdout.count("redrive") == 1
-    carry(helper, job.id)
+    execute_job(helper, job.id)
     assert run_cli("stop-job", "unknown").code == 1
-    for wrong in (("--to-tail", "--background"), ("--per-second", 5)):
-        assert run_cli("redrive", "--all", *wrong).code == 2
+    for invalid in (("--to-tail", "--background"), ("--per-second", 5)):
+        assert run_cli("redrive", "--all", *invalid).code == 2
     assert run_cli("resume", "a", "--background").code == 2

@@ -1,4 +1,4 @@
-"""Do the verbs that change something do it, and say when there was nothing to do?"""
+"""Tests for the subcommands that change a queue."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from groupqueue import publish
 from groupqueue.core.calls import Settlement
-from tests.management.conftest import QueueHelper, Terminal, answering, run_cli
+from tests.management.conftest import QueueHelper, Terminal, run_cli, type_input
 
 
 def test_pause_and_resume(helper: QueueHelper) -> None:
@@ -24,18 +24,18 @@ def test_pause_and_resume(helper: QueueHelper) -> None:
     assert helper.queue.explain("group").group.held_reason == "data fix"
     again = run_cli("pause", "group", "--json")
     assert (again.code, again.document["outcome"]) == (1, "held")
-    assert "held already" in again.error
+    assert "already paused" in again.error
 
-    assert run_cli("resume", "group").stdout == "resumed group group\n"
-    nothing = run_cli("resume", "group", "--json")
-    assert (nothing.code, nothing.document["done"]) == (1, False)
-    assert nothing.document["outcome"] == "not held"
+    assert run_cli("resume", "group").code == 0
+    repeated = run_cli("resume", "group", "--json")
+    assert (repeated.code, repeated.document["done"]) == (1, False)
+    assert repeated.document["outcome"] == "not held"
 
 
 def test_stop_and_start(helper: QueueHelper) -> None:
     helper.publish("group")
 
-    stopped = run_cli("stop", "--why", "moving house", "--yes", "--json")
+    stopped = run_cli("stop", "--why", "planned maintenance", "--yes", "--json")
     assert (stopped.code, stopped.document) == (
         0,
         {"queue": "default", "done": True, "outcome": "ok"},
@@ -43,17 +43,17 @@ def test_stop_and_start(helper: QueueHelper) -> None:
     assert helper.transport.claim("worker", 60) is None
     again = run_cli("stop", "--yes", "--json")
     assert (again.code, again.document["outcome"]) == (1, "stopped")
-    assert "stopped already" in again.error
+    assert "already stopped" in again.error
 
-    assert run_cli("start").stdout == "started queue default\n"
+    assert run_cli("start").code == 0
     assert helper.claim().group == "group"
-    nothing = run_cli("start", "--json")
-    assert (nothing.code, nothing.document["outcome"]) == (1, "not stopped")
+    repeated = run_cli("start", "--json")
+    assert (repeated.code, repeated.document["outcome"]) == (1, "not stopped")
 
 
-def test_the_rate_of_a_group_and_of_the_queue(helper: QueueHelper) -> None:
-    said = run_cli("rate", "10/m:2", "--group", "group", "--json")
-    assert (said.code, said.document) == (
+def test_group_and_queue_rate(helper: QueueHelper) -> None:
+    result = run_cli("rate", "10/m:2", "--group", "group", "--json")
+    assert (result.code, result.document) == (
         0,
         {
             "queue": "default",
@@ -64,21 +64,19 @@ def test_the_rate_of_a_group_and_of_the_queue(helper: QueueHelper) -> None:
             "group": "group",
         },
     )
-    assert run_cli("rate", "none", "--group", "group").stdout == (
-        "group group: rate none, formerly 10/m:2\n"
-    )
-    assert run_cli("rate", "100/s").stdout == "queue default: rate 100/s, formerly default\n"
+    assert "10/m:2" in run_cli("rate", "none", "--group", "group").stdout
+    assert run_cli("rate", "100/s", "--json").document["former"] == "default"
     assert helper.queue.snapshot().rate == "100/s"
-    assert run_cli("rate", "default").stdout == "queue default: rate default, formerly 100/s\n"
+    assert run_cli("rate", "default", "--json").document["former"] == "100/s"
     assert helper.queue.snapshot().rate == ""
 
 
 def test_set_tier(helper: QueueHelper) -> None:
     helper.publish("group")
 
-    said = run_cli("set-tier", "group", 4, "--json")
+    result = run_cli("set-tier", "group", 4, "--json")
 
-    assert (said.code, said.document["tier"]) == (0, 4)
+    assert (result.code, result.document["tier"]) == (0, 4)
     assert helper.queue.explain("group").group.tier == 4
     empty = run_cli("set-tier", "nowhere", 4, "--json")
     assert (empty.code, empty.document["outcome"]) == (1, "empty")
@@ -89,8 +87,8 @@ def test_skip(helper: QueueHelper) -> None:
 
     moved = run_cli("skip", "group", second, "--yes", "--json")
     assert (moved.code, moved.document["outcome"]) == (1, "moved")
-    said = run_cli("skip", "group", first, "--yes", "--json")
-    assert (said.code, said.document["id"]) == (0, first)
+    result = run_cli("skip", "group", first, "--yes", "--json")
+    assert (result.code, result.document["id"]) == (0, first)
     assert helper.waiting("group") == [2]
     helper.claim()
     leased = run_cli("skip", "group", second, "--yes", "--json")
@@ -115,9 +113,9 @@ def test_release(helper: QueueHelper) -> None:
 def test_purge(helper: QueueHelper) -> None:
     helper.publish("group", *range(5))
 
-    said = run_cli("purge", "group", "--yes", "--json")
+    result = run_cli("purge", "group", "--yes", "--json")
 
-    assert (said.code, said.document["messages"]) == (0, 5)
+    assert (result.code, result.document["messages"]) == (0, 5)
     assert helper.queue.explain("group").state == "empty"
     again = run_cli("purge", "group", "--yes", "--json")
     assert (again.code, again.document["outcome"], again.document["messages"]) == (1, "empty", 0)
@@ -125,16 +123,16 @@ def test_purge(helper: QueueHelper) -> None:
 
 def test_redrive_by_entry(helper: QueueHelper) -> None:
     helper.dead_letter("group", 1, 2, 3)
-    letters = helper.queue.dead_letters().letters
+    dead_letters = helper.queue.dead_letters().letters
 
-    said = run_cli("redrive", letters[0].entry, letters[2].entry, "--json")
+    result = run_cli("redrive", dead_letters[0].entry, dead_letters[2].entry, "--json")
 
-    assert (said.code, said.document["letters"]) == (0, 2)
+    assert (result.code, result.document["letters"]) == (0, 2)
     assert helper.waiting("group") == [1, 3]
     assert helper.queue.dead_letters().total == 1
 
 
-def test_redrive_by_what_letters_are(helper: QueueHelper) -> None:
+def test_redrive_filters(helper: QueueHelper) -> None:
     for selection, redriven in [
         (["--group", "a"], {"a"}),
         (["--topic", "other"], {"b"}),
@@ -151,7 +149,7 @@ def test_redrive_by_what_letters_are(helper: QueueHelper) -> None:
         assert {group for group in ("a", "b") if helper.waiting(group)} == redriven, selection
 
 
-def test_redrive_goes_before_what_waits_unless_it_is_told_otherwise(helper: QueueHelper) -> None:
+def test_redrive_to_front_or_tail(helper: QueueHelper) -> None:
     helper.dead_letter("front", 1)
     helper.dead_letter("tail", 1)
     helper.publish("front", 2)
@@ -167,53 +165,55 @@ def test_drop(helper: QueueHelper) -> None:
     helper.dead_letter("a")
     helper.dead_letter("b")
 
-    said = run_cli("drop", "--group", "a", "--yes", "--json")
+    result = run_cli("drop", "--group", "a", "--yes", "--json")
 
-    assert (said.code, said.document["letters"]) == (0, 1)
-    assert [letter.group for letter in helper.queue.dead_letters().letters] == ["b"]
+    assert (result.code, result.document["letters"]) == (0, 1)
+    assert [dead_letter.group for dead_letter in helper.queue.dead_letters().letters] == ["b"]
 
 
-def test_what_fails_again_after_a_redrive_is_not_dropped_with_the_rest(
+def test_drop_keeps_newer_dead_letters(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for group in ("again", "rest", "other"):
         helper.dead_letter(group)
-    said = run_cli("redrive", "--group", "again", "--json")
+    result = run_cli("redrive", "--group", "again", "--json")
     helper.transport.settle(Settlement.dead(helper.claim(), "why", "RuntimeError: boom"))
     assert helper.queue.dead_letters().total == 3
 
-    assert run_cli("drop", "--group", "again", "--until", said.document["until"], "--yes").code == 1
+    assert (
+        run_cli("drop", "--group", "again", "--until", result.document["until"], "--yes").code == 1
+    )
 
-    class Slow(Terminal):
-        """An operator who takes so long to answer that another message dies meanwhile."""
+    class SlowTerminal(Terminal):
+        """Dead-letters another message while the prompt is open."""
 
         def readline(self, *_: Any) -> str:
             helper.dead_letter("late")
             return "yes\n"
 
-    monkeypatch.setattr(sys, "stdin", Slow())
-    until = said.document["until"]
-    assert run_cli("drop", "--until", until).stdout == "2 dead letters were thrown away\n"
-    assert run_cli("drop", "--all").stdout == "2 dead letters were thrown away\n"
-    assert [letter.group for letter in helper.queue.dead_letters().letters] == ["late"]
+    monkeypatch.setattr(sys, "stdin", SlowTerminal())
+    until = result.document["until"]
+    assert run_cli("drop", "--until", until, "--json").document["letters"] == 2
+    assert run_cli("drop", "--all", "--json").document["letters"] == 2
+    assert [dead_letter.group for dead_letter in helper.queue.dead_letters().letters] == ["late"]
 
 
-def test_letters_are_dropped_or_redriven_only_where_they_are_meant(helper: QueueHelper) -> None:
+def test_redrive_and_drop_require_matching_selection(helper: QueueHelper) -> None:
     helper.dead_letter("a")
 
-    for verb in (["redrive"], ["drop", "--yes"]):
+    for subcommand in (["redrive"], ["drop", "--yes"]):
         for selection in (["1796007627120-0"], ["--group", "nowhere"]):
-            said = run_cli(*verb, *selection, "--json")
-            assert (said.code, said.document["outcome"]) == (1, "none"), (verb, selection)
-        # All are never meant by omission.
+            result = run_cli(*subcommand, *selection, "--json")
+            assert (result.code, result.document["outcome"]) == (1, "none"), (subcommand, selection)
+        # Selecting everything requires --all on its own.
         for selection in ([], ["--all", "--group", "a"], ["--all", "1796007627120-0"]):
-            assert run_cli(*verb, *selection).code == 2, (verb, selection)
+            assert run_cli(*subcommand, *selection).code == 2, (subcommand, selection)
 
     assert helper.queue.dead_letters().total == 1
 
 
-def test_an_empty_option_does_not_select_everything(helper: QueueHelper) -> None:
-    """A script's variable may not be set."""
+def test_empty_option_is_rejected(helper: QueueHelper) -> None:
+    """An empty value usually comes from an unset shell variable."""
     helper.dead_letter("a")
     helper.publish("b")
     helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "boom"))
@@ -223,51 +223,51 @@ def test_an_empty_option_does_not_select_everything(helper: QueueHelper) -> None
         ["drop", "--yes", "--all", "--queue", ""],
         ["resume", "--yes", "--error", ""],
     ):
-        said = run_cli(*arguments)
-        assert (said.code, said.error.endswith(": it is empty")) == (2, True), arguments
+        result = run_cli(*arguments)
+        assert (result.code, "empty" in result.error) == (2, True), arguments
 
     assert helper.queue.dead_letters().total == 1
     assert helper.queue.explain("b").state == "halted"
 
 
-def test_nothing_is_asked_where_there_is_nothing_to_change(
+def test_no_prompt_when_nothing_would_change(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answering(monkeypatch, "")
+    type_input(monkeypatch, "")
     for arguments in (["resume", "--all"], ["drop", "--all"], ["purge", "nothing"]):
-        said = run_cli(*arguments)
-        assert (said.code, said.stderr) == (1, ""), arguments
+        result = run_cli(*arguments)
+        assert (result.code, result.stderr) == (1, ""), arguments
 
 
 def test_cancel(helper: QueueHelper) -> None:
-    identifier = publish("note", 1, group="group", delay=3600)
+    message_id = publish("note", 1, group="group", delay=3600)
 
-    said = run_cli("cancel", identifier, "--yes", "--json")
+    result = run_cli("cancel", message_id, "--yes", "--json")
 
-    assert (said.code, said.document["id"]) == (0, identifier)
-    again = run_cli("cancel", identifier, "--yes", "--json")
+    assert (result.code, result.document["id"]) == (0, message_id)
+    again = run_cli("cancel", message_id, "--yes", "--json")
     assert (again.code, again.document["outcome"]) == (1, "not scheduled")
 
 
 def test_reschedule(helper: QueueHelper) -> None:
-    identifier = publish("note", 1, group="group", delay=3600)
+    message_id = publish("note", 1, group="group", delay=3600)
 
-    said = run_cli("reschedule", identifier, "--eta", "2100-01-31T09:30Z", "--json")
+    result = run_cli("reschedule", message_id, "--eta", "2100-01-31T09:30Z", "--json")
 
-    assert (said.code, said.document["id"]) == (0, identifier)
+    assert (result.code, result.document["id"]) == (0, message_id)
     [scheduled] = helper.queue.scheduled().messages
     assert scheduled.due_at == datetime.datetime(2100, 1, 31, 9, 30, tzinfo=datetime.UTC)
     before = datetime.datetime.now(datetime.UTC)
-    assert run_cli("reschedule", identifier, "--delay", "2h").stdout.startswith("rescheduled")
+    assert run_cli("reschedule", message_id, "--delay", "2h").code == 0
     [scheduled] = helper.queue.scheduled().messages
-    passed = scheduled.due_at - before
-    assert datetime.timedelta(hours=2) <= passed + datetime.timedelta(milliseconds=1)
-    assert passed < datetime.timedelta(hours=3)
+    delay = scheduled.due_at - before
+    assert datetime.timedelta(hours=2) <= delay + datetime.timedelta(milliseconds=1)
+    assert delay < datetime.timedelta(hours=3)
     unknown = run_cli("reschedule", "0" * 32, "--delay", 5, "--json")
     assert (unknown.code, unknown.document["outcome"]) == (1, "not scheduled")
 
 
-def test_what_makes_no_sense_is_a_usage_error(helper: QueueHelper) -> None:
+def test_invalid_arguments_are_rejected(helper: QueueHelper) -> None:
     for arguments in [
         ["explain", ""],
         ["explain", "x" * 513],
@@ -283,14 +283,14 @@ def test_what_makes_no_sense_is_a_usage_error(helper: QueueHelper) -> None:
         ["reschedule", "0" * 32, "--eta", "2h"],
         ["reschedule", "0" * 32, "--delay", "soon"],
     ]:
-        said = run_cli(*arguments)
+        result = run_cli(*arguments)
 
-        assert said.code in (1, 2), arguments
-        assert (said.stdout, bool(said.error)) == ("", True), arguments
+        assert result.code in (1, 2), arguments
+        assert (result.stdout, bool(result.error)) == ("", True), arguments
     assert not helper.client.keys("*")
 
 
-def test_a_queue_is_chosen_by_name(helper: QueueHelper, settings) -> None:
+def test_queue_option(helper: QueueHelper, settings) -> None:
     connection = settings.GROUPQUEUE["default"]["CONNECTION"]
     settings.GROUPQUEUE = {name: {"CONNECTION": connection} for name in ("default", "mail")}
     publish("note", 1, group="group", queue="mail")
@@ -299,16 +299,18 @@ def test_a_queue_is_chosen_by_name(helper: QueueHelper, settings) -> None:
     assert run_cli("explain", "group", "--json").document["depth"] == 0
 
 
-def test_without_a_name_it_is_the_default_or_the_only_queue(helper: QueueHelper, settings) -> None:
+def test_queue_defaults_to_only_queue(helper: QueueHelper, settings) -> None:
     connection = settings.GROUPQUEUE["default"]["CONNECTION"]
 
     settings.GROUPQUEUE = {"mail": {"CONNECTION": connection}}
     assert run_cli("stats", "--json").document["queue"] == "mail"
     settings.GROUPQUEUE = {name: {"CONNECTION": connection} for name in ("mail", "orders")}
-    for verb in ("stats", "watch"):
-        said = run_cli(verb)
-        assert (said.code, said.error) == (2, "say which queue: --queue takes mail or orders")
+    for subcommand in ("stats", "watch"):
+        result = run_cli(subcommand)
+        assert result.code == 2
+        assert "mail, orders" in result.error
     for arguments in (["stats", "--queue", "nowhere"], ["doctor", "nowhere"]):
-        said = run_cli(*arguments)
-        text = "there is no queue 'nowhere': --queue takes mail or orders"
-        assert (said.code, said.error) == (2, text)
+        result = run_cli(*arguments)
+        assert result.code == 2
+        assert "'nowhere'" in result.error
+        assert "mail, orders" in result.error

@@ -1,4 +1,4 @@
-"""Is an operator told what has become of a message?"""
+"""Tests for looking up the status of messages."""
 
 from __future__ import annotations
 
@@ -8,30 +8,32 @@ from groupqueue.core.inspection.message_status import MessageStatus
 from tests.management.conftest import QueueHelper
 
 
-def test_a_message_is_followed_from_its_group_to_its_end(helper: QueueHelper) -> None:
+def test_status_through_message_lifecycle(helper: QueueHelper) -> None:
     first, second = helper.publish("a", 1, 2)
-    told = []
+    history = []
 
-    def look() -> None:
-        told.append([(fate.state, fate.error) for fate in follow([("a", first), ("a", second)])])
+    def record_statuses() -> None:
+        history.append(
+            [(status.state, status.error) for status in follow([("a", first), ("a", second)])]
+        )
 
     follow = helper.queue.follow_many
-    look()
+    record_statuses()
     lease = helper.claim()
-    look()
+    record_statuses()
     helper.transport.nack(lease, 0, error="boom")
-    look()
+    record_statuses()
     helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "bang"))
-    look()
+    record_statuses()
     helper.queue.resume("a")
-    look()
+    record_statuses()
     helper.transport.settle(Settlement.dead(helper.claim(), "rejected", "no"))
     helper.transport.ack(helper.claim())
     helper.dead_letter("b", *range(150))
-    look()
+    record_statuses()
 
     waiting = ("waiting", "")
-    assert told == [
+    assert history == [
         [waiting, waiting],
         [("trying", ""), waiting],
         [("retried", "boom"), waiting],
@@ -41,23 +43,23 @@ def test_a_message_is_followed_from_its_group_to_its_end(helper: QueueHelper) ->
     ]
 
 
-def test_thousands_are_followed_whatever_their_groups_hold(helper: QueueHelper) -> None:
+def test_follow_many_across_group_types(helper: QueueHelper) -> None:
     deep = helper.publish("deep", *range(1200))
-    wide = [publish("note", n, group="wide", width=2, on_commit=False) for n in range(3)]
+    concurrent = [publish("note", n, group="wide", width=2, on_commit=False) for n in range(3)]
     later = publish("note", 1, group="later", delay=60, on_commit=False)
     helper.claim()
     helper.transport.nack(helper.claim(), 60, error="boom")
 
-    messages = [("deep", identifier) for identifier in deep]
-    messages += [("wide", identifier) for identifier in wide]
-    fates = helper.queue.follow_many([*messages, ("later", later), ("never", "0" * 32)])
+    messages = [("deep", message_id) for message_id in deep]
+    messages += [("wide", message_id) for message_id in concurrent]
+    statuses = helper.queue.follow_many([*messages, ("later", later), ("never", "0" * 32)])
 
     states = ["trying", *["waiting"] * 1199, "retried", "waiting", "waiting", "waiting", "handled"]
-    assert [fate.state for fate in fates] == states
+    assert [status.state for status in statuses] == states
     assert helper.queue.follow_many([]) == ()
 
 
-async def test_coroutines_follow(helper: QueueHelper) -> None:
-    [identifier] = helper.publish("a")
+async def test_async_follow(helper: QueueHelper) -> None:
+    [message_id] = helper.publish("a")
 
-    assert await helper.queue.afollow("a", identifier) == MessageStatus(state="waiting")
+    assert await helper.queue.afollow("a", message_id) == MessageStatus(state="waiting")

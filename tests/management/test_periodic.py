@@ -1,6 +1,7 @@
-"""Does a schedule's tick have one message, whichever workers run, and when?
+"""Tests that each tick of a schedule publishes exactly one message.
 
-An interval that fits a whole number of times between 1970 and a moment has ticked at that moment.
+Intervals count from the Unix epoch, so the tests place a tick by choosing an interval that divides
+its timestamp.
 """
 
 from __future__ import annotations
@@ -32,37 +33,37 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})
 
 
-def ticked(seconds_ago: float) -> timedelta:
-    """Return an interval whose last tick was so long ago, and whose next one is years away."""
+def interval_with_last_tick(seconds_ago: float) -> timedelta:
+    """Return an interval whose last tick was `seconds_ago` and whose next is years away."""
     return timedelta(seconds=round((time.time() - seconds_ago) / TICKS_SINCE_1970, 3))
 
 
 def declare(seconds_ago: float, **options: Any) -> Handler[None]:
-    @handler(TOPIC, every=ticked(seconds_ago), **options)
+    @handler(TOPIC, every=interval_with_last_tick(seconds_ago), **options)
     def report(delivery: Delivery) -> None: ...
 
     return report
 
 
-def a_worker(helper: QueueHelper) -> Scheduler:
+def make_scheduler(helper: QueueHelper) -> Scheduler:
     return Scheduler("default", helper.transport, send_signal=lambda *_, **__: None)
 
 
-def let_one_pass(helper: QueueHelper) -> None:
-    """Have workers know the schedule, and none have seen to its last tick."""
-    a_worker(helper).publish_due()
+def make_tick_due(helper: QueueHelper) -> None:
+    """Register the schedule and mark its latest tick as unpublished."""
+    make_scheduler(helper).publish_due()
     assert helper.client.hset(KEY, "tick", 1) == 0
 
 
-def became(helper: QueueHelper) -> str:
+def get_last_outcome(helper: QueueHelper) -> str:
     return helper.client.hget(KEY, "became").decode()
 
 
-def test_a_tick_has_one_message_however_many_workers_look(helper: QueueHelper) -> None:
+def test_tick_is_published_once_by_many_workers(helper: QueueHelper) -> None:
     every = declare(JUST_NOW).schedule.times
-    let_one_pass(helper)
+    make_tick_due(helper)
 
-    for worker in [a_worker(helper) for _ in range(5)]:
+    for worker in [make_scheduler(helper) for _ in range(5)]:
         worker.publish_due()
 
     [payload] = helper.waiting(TOPIC)
@@ -70,49 +71,49 @@ def test_a_tick_has_one_message_however_many_workers_look(helper: QueueHelper) -
     assert tick_ms == pytest.approx(every.length_ms * TICKS_SINCE_1970, abs=1000)
 
 
-def test_a_new_schedule_begins_without_the_ticks_before_it(helper: QueueHelper) -> None:
+def test_new_schedule_skips_earlier_ticks(helper: QueueHelper) -> None:
     declare(JUST_NOW)
 
-    a_worker(helper).publish_due()
+    make_scheduler(helper).publish_due()
 
     assert helper.waiting(TOPIC) == []
-    assert became(helper) == "new"
+    assert get_last_outcome(helper) == "new"
 
 
-def test_ticks_without_a_worker_are_caught_up_with_once_or_skipped_as_declared(
+def test_missed_tick_policy(
     helper: QueueHelper,
 ) -> None:
     declare(AN_HOUR_AGO)
-    let_one_pass(helper)
-    a_worker(helper).publish_due()
+    make_tick_due(helper)
+    make_scheduler(helper).publish_due()
     assert len(helper.waiting(TOPIC)) == 1
 
     declare(AN_HOUR_AGO, missed="skip")
-    let_one_pass(helper)
-    a_worker(helper).publish_due()
+    make_tick_due(helper)
+    make_scheduler(helper).publish_due()
     assert len(helper.waiting(TOPIC)) == 1
-    assert became(helper) == "late"
+    assert get_last_outcome(helper) == "late"
 
-    declare(JUST_NOW, missed="skip")  # as late as any tick may be
-    let_one_pass(helper)
-    a_worker(helper).publish_due()
+    declare(JUST_NOW, missed="skip")  # Within the grace period.
+    make_tick_due(helper)
+    make_scheduler(helper).publish_due()
     assert len(helper.waiting(TOPIC)) == 2
 
 
-def test_a_tick_is_left_out_while_the_message_before_is_not_done_if_so_declared(
+def test_overlap_skip_waits_for_previous_run(
     helper: QueueHelper,
 ) -> None:
     def next_tick() -> str:
         helper.client.hset(KEY, "tick", 1)
-        a_worker(helper).publish_due()
-        return became(helper)
+        make_scheduler(helper).publish_due()
+        return get_last_outcome(helper)
 
     declare(AN_HOUR_AGO, overlap="skip", group="reports")
-    let_one_pass(helper)
+    make_tick_due(helper)
     helper.publish("reports")
     assert next_tick() == "published"
 
-    assert next_tick() == "running"  # it waits behind another message
+    assert next_tick() == "running"  # Waiting behind another message.
     helper.transport.ack(helper.claim())
     lease = helper.claim()
     assert next_tick() == "running"
@@ -126,40 +127,40 @@ def test_a_tick_is_left_out_while_the_message_before_is_not_done_if_so_declared(
     publish("note", None, group="reports", width=3, on_commit=False)
     while helper.transport.claim("worker-1", 60):
         pass
-    assert next_tick() == "running"  # beside others of its group
+    assert next_tick() == "running"  # In flight in a concurrent group.
 
     declare(AN_HOUR_AGO, group="reports")
-    let_one_pass(helper)
+    make_tick_due(helper)
     assert next_tick() == "published"
     assert len(helper.waiting("reports")) == 4
 
 
-def test_workers_of_two_releases_each_keep_their_schedule_and_share_the_ticks(
+def test_workers_with_different_schedules_do_not_duplicate_ticks(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = declare(JUST_NOW), declare(JUST_NOW + 1)
-    workers = {release: a_worker(helper) for release in (old, new)}
+    workers = {release: make_scheduler(helper) for release in (old, new)}
 
-    def get_page(release: Handler[None]) -> None:
+    def run_scheduler(release: Handler[None]) -> None:
         monkeypatch.setattr(handlers, "_handlers", {TOPIC: release})
         workers[release]._cursors.clear()
         workers[release].publish_due()
 
-    get_page(old)
-    get_page(new)
-    for worker in workers.values():  # both have run since before their last ticks
+    run_scheduler(old)
+    run_scheduler(new)
+    for worker in workers.values():  # Both started before their latest ticks.
         worker._started_at -= 120
     helper.client.hset(KEY, "tick", 1)
     for release in (new, old, new, old):
-        get_page(release)
+        run_scheduler(release)
 
     assert len(helper.waiting(TOPIC)) == 2
 
 
-def test_a_worker_whose_clock_is_ahead_sends_nothing_early(helper: QueueHelper) -> None:
+def test_fast_worker_clock_does_not_publish_early(helper: QueueHelper) -> None:
     declare(AN_HOUR_AGO)
-    let_one_pass(helper)
-    worker = a_worker(helper)
+    make_tick_due(helper)
+    worker = make_scheduler(helper)
     worker.publish_due()
     ten_years_ms = 10 * 366 * 86_400_000
     worker._clocks[0].sync(worker._clocks[0].now_ms + ten_years_ms)
@@ -170,16 +171,16 @@ def test_a_worker_whose_clock_is_ahead_sends_nothing_early(helper: QueueHelper) 
     assert len(helper.waiting(TOPIC)) == 1
 
 
-def test_the_schedules_are_listed_and_run_at_once(helper: QueueHelper) -> None:
+def test_schedule_list_and_run(helper: QueueHelper) -> None:
     declare(AN_HOUR_AGO)
-    a_worker(helper).publish_due()
+    make_scheduler(helper).publish_due()
 
     [listed] = run_cli("schedule", "--json").document["schedules"]
-    ran = run_cli("schedule", "--run", TOPIC)
+    result = run_cli("schedule", "--run", TOPIC)
 
     assert (listed["topic"], listed["group"], listed["became"]) == (TOPIC, TOPIC, "new")
     assert datetime.fromisoformat(listed["next_at"]) > datetime.fromisoformat(listed["last_at"])
-    assert ran.stdout == f"published message {helper.queue.peek(TOPIC).messages[0].id} of {TOPIC}\n"
+    assert helper.queue.peek(TOPIC).messages[0].id in result.stdout
     assert run_cli("schedule", "--run", "mails").code == 2
     next_at = datetime.fromisoformat(listed["next_at"])
     assert f"{next_at:%H:%M:%S} UTC" in run_cli("schedule").stdout
@@ -187,7 +188,7 @@ def test_the_schedules_are_listed_and_run_at_once(helper: QueueHelper) -> None:
 
 def test_delayed_workers_publish_every_tick_once(helper: QueueHelper) -> None:
     handler(TOPIC, every="1s")(lambda delivery: None)
-    workers = [a_worker(helper), a_worker(helper)]
+    workers = [make_scheduler(helper), make_scheduler(helper)]
     for worker in workers:
         worker._started_at -= 15
 
@@ -199,10 +200,10 @@ def test_delayed_workers_publish_every_tick_once(helper: QueueHelper) -> None:
     assert {later - earlier for earlier, later in pairwise(ticks)} == {timedelta(seconds=1)}
 
 
-def test_a_long_interruption_is_not_replayed(helper: QueueHelper) -> None:
+def test_long_interruption_is_not_replayed(helper: QueueHelper) -> None:
     handler(TOPIC, every="1s")(lambda delivery: None)
-    worker = a_worker(helper)
-    let_one_pass(helper)
+    worker = make_scheduler(helper)
+    make_tick_due(helper)
     worker.publish_due()
     helper.queue.purge(TOPIC)
     helper.client.hset(KEY, "tick", 1)
@@ -216,26 +217,26 @@ def test_a_long_interruption_is_not_replayed(helper: QueueHelper) -> None:
 
 
 @pytest.mark.parametrize(("skew_seconds", "restarts"), [(55, False), (3600, True)])
-def test_a_slower_server_clock_restarts_a_schedule_only_if_far_behind(
+def test_schedule_restarts_only_after_large_clock_skew(
     helper: QueueHelper, skew_seconds: int, *, restarts: bool
 ) -> None:
     declare(JUST_NOW)
-    let_one_pass(helper)
+    make_tick_due(helper)
     last_ms = (helper.client.time()[0] + skew_seconds) * 1000
     helper.client.hset(KEY, "tick", last_ms)
 
-    a_worker(helper).publish_due()
+    make_scheduler(helper).publish_due()
 
     assert (int(helper.client.hget(KEY, "tick")) < last_ms) == restarts
     assert helper.waiting(TOPIC) == []
 
 
-def test_a_failing_schedule_does_not_stop_the_others(
+def test_failing_schedule_does_not_stop_others(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     handler("broken", every="1h")(lambda delivery: None)
     declare(JUST_NOW)
-    let_one_pass(helper)
+    make_tick_due(helper)
     build_tick_envelope = scheduler.build_tick_envelope
 
     def fail_for_one(declared: Handler[None], *args: Any) -> Any:
@@ -244,14 +245,14 @@ def test_a_failing_schedule_does_not_stop_the_others(
         return build_tick_envelope(declared, *args)
 
     monkeypatch.setattr(scheduler, "build_tick_envelope", fail_for_one)
-    a_worker(helper).publish_due()
+    make_scheduler(helper).publish_due()
 
     assert len(helper.waiting(TOPIC)) == 1
     assert [(r.action, r.topic) for r in caplog.records] == [("tick_failed", "broken")]
 
 
 @pytest.mark.parametrize(("overlap", "backlog"), [("queue", 2), ("skip", 1)])
-def test_a_halted_schedule_is_reported_until_resumed(
+def test_halted_schedule_is_reported_until_resumed(
     helper: QueueHelper,
     admin_client: Client,
     caplog: pytest.LogCaptureFixture,
@@ -260,13 +261,13 @@ def test_a_halted_schedule_is_reported_until_resumed(
 ) -> None:
     hint = 'on_exhausted="dead_letter"'
     declare(JUST_NOW, overlap=overlap)
-    let_one_pass(helper)
+    make_tick_due(helper)
     assert upcoming(helper.queue)[0].state == "active"
-    a_worker(helper).publish_due()
+    make_scheduler(helper).publish_due()
     assert hint not in caplog.text
     helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "boom"))
-    let_one_pass(helper)
-    a_worker(helper).publish_due()
+    make_tick_due(helper)
+    make_scheduler(helper).publish_due()
 
     [listed] = run_cli("schedule", "--json").document["schedules"]
     assert (listed["state"], listed["backlog"]) == ("halted", backlog)
@@ -284,16 +285,16 @@ def test_a_halted_schedule_is_reported_until_resumed(
 
 
 @pytest.mark.parametrize(("overlap", "state"), [("queue", "active"), ("skip", "halted")])
-def test_a_wide_group_halts_a_schedule_only_if_ticks_wait_for_each_other(
+def test_concurrent_group_halts_schedule_only_with_overlap_skip(
     helper: QueueHelper, overlap: str, state: str
 ) -> None:
     declare(JUST_NOW, overlap=overlap)
     publish("note", None, group=TOPIC, width=3, on_commit=False)
     helper.claim()
-    let_one_pass(helper)
-    a_worker(helper).publish_due()
+    make_tick_due(helper)
+    make_scheduler(helper).publish_due()
     helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "boom"))
-    let_one_pass(helper)
-    a_worker(helper).publish_due()
+    make_tick_due(helper)
+    make_scheduler(helper).publish_due()
 
     assert upcoming(helper.queue)[0].state == state

@@ -1,4 +1,4 @@
-"""Is what has gone wrong found among many groups, and nothing else with it?"""
+"""Tests for error summaries, search and group ranking."""
 
 from __future__ import annotations
 
@@ -28,38 +28,38 @@ IDS = (
 def fail(
     helper: QueueHelper, group: str, error: str, *, topic: str = "pay", halt: bool = True
 ) -> None:
-    """Have the head of a group fail, and be given up or tried again in an hour."""
+    """Publish a message and fail it, either halting its group or scheduling a retry."""
     helper.publish(group, topic=topic)
     lease = helper.claim()
     assert lease.group == group
-    ending = (
+    settlement = (
         Settlement.halt(lease, "max_attempts", error)
         if halt
         else Settlement.retry(lease, 9e3, error)
     )
-    helper.transport.settle(ending.with_details(topic, "Traceback …\nboom"))
+    helper.transport.settle(settlement.with_details(topic, "Traceback …\nboom"))
 
 
 # Errors ----------------------------------------------------------------------------------
 
 
-def test_errors_that_differ_in_numbers_and_ids_are_one_kind(helper: QueueHelper) -> None:
-    for number, one in enumerate(IDS):
-        fail(helper, f"halted-{number}", f"DataError: order {one} is gone\nDETAIL: {one}")
+def test_errors_are_grouped_ignoring_numbers_and_ids(helper: QueueHelper) -> None:
+    for number, order_id in enumerate(IDS):
+        fail(helper, f"halted-{number}", f"DataError: order {order_id} is gone\nDETAIL: {order_id}")
     wait_for_next_ms(helper.client)
     fail(helper, "retried", "DataError: order 4 is gone", halt=False)
     fail(helper, "other topic", "DataError: order 4 is gone", topic="ship")
     fail(helper, "other error", "DataError: order 4 is paid")
 
-    found = helper.queue.errors()
+    result = helper.queue.errors()
 
-    assert (found.groups, found.groups_seen, found.is_complete) == (8, 8, True)
-    kind = found.kinds[0]
+    assert (result.groups, result.groups_seen, result.is_complete) == (8, 8, True)
+    kind = result.kinds[0]
     assert (kind.topic, kind.error) == ("pay", "DataError: order # is gone")
     assert (kind.retried, kind.halted) == (1, len(IDS))
     assert kind.first_at < kind.last_at
     assert kind.group.startswith(("halted-", "retried"))
-    assert {(other.topic, other.error) for other in found.kinds[1:]} == {
+    assert {(other.topic, other.error) for other in result.kinds[1:]} == {
         ("ship", "DataError: order # is gone"),
         ("pay", "DataError: order # is paid"),
     }
@@ -67,38 +67,36 @@ def test_errors_that_differ_in_numbers_and_ids_are_one_kind(helper: QueueHelper)
     assert selected == {f"halted-{number}" for number in range(len(IDS))}
 
 
-def test_errors_without_a_topic_are_a_kind_of_their_own(helper: QueueHelper) -> None:
-    """Workers of an earlier release told none."""
+def test_errors_without_topic_are_grouped_separately(helper: QueueHelper) -> None:
+    """Workers from earlier releases didn't record the topic."""
     publish("pay", 1, group="wide", width=2, on_commit=False)
     helper.transport.settle(Settlement.halt(helper.claim(), "poison", "killed by signal 9"))
-    fail(helper, "told", "killed by signal 9")
+    fail(helper, "with-topic", "killed by signal 9")
 
     by_topic = {kind.topic: kind for kind in helper.queue.errors().kinds}
 
     assert by_topic.keys() == {"", "pay"}
     assert by_topic[""].group == "wide"
-    for topic, group in (("", "wide"), ("pay", "told")):
+    for topic, group in (("", "wide"), ("pay", "with-topic")):
         assert [view.group for view in helper.queue.halted(by_topic[topic].halts)] == [group]
-    # Who names the topic alone means both.
+    # Filtering by topic alone matches both.
     assert len(helper.queue.halted(HaltFilter(topic="pay"))) == 2
 
 
-def test_very_many_errors_are_counted_in_part(
-    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_error_scan_is_bounded(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
     prefix = helper.queue.prefix
     helper.client.hset(f"{prefix}:errors", mapping={f"group-{n}": f"boom {n}" for n in range(2000)})
     monkeypatch.setattr(error_summary, "GROUPS_PER_CALL", 100)
 
-    found = helper.queue.errors()
+    result = helper.queue.errors()
 
-    assert (found.groups, found.is_complete) == (2000, False)
-    [kind] = found.kinds
-    assert 1000 <= kind.retried == found.groups_seen < 2000
-    assert f"{found.groups_seen:,} of 2,000 groups were counted" in run_cli("errors").stdout
+    assert (result.groups, result.is_complete) == (2000, False)
+    [kind] = result.kinds
+    assert 1000 <= kind.retried == result.groups_seen < 2000
+    assert f"{result.groups_seen:,} of 2,000 groups were counted" in run_cli("errors").stdout
 
 
-def test_what_errors_prints_is_what_resume_takes(helper: QueueHelper) -> None:
+def test_resume_accepts_error_from_summary(helper: QueueHelper) -> None:
     assert run_cli("errors").stdout == "no errors\n"
     for number in (4, 5):
         fail(helper, f"order-{number}", f"DataError: order {number} is gone")
@@ -107,17 +105,17 @@ def test_what_errors_prints_is_what_resume_takes(helper: QueueHelper) -> None:
     [*_, row, _] = run_cli("errors").stdout.splitlines()
     assert row.split()[:7] == ["pay", "DataError:", "order", "#", "is", "gone", "0"]
     [kind, _] = run_cli("errors", "--json").document["kinds"]
-    assert run_cli("resume", "--error", kind["error"], "--yes").stdout == "resumed 2 groups\n"
+    assert run_cli("resume", "--error", kind["error"], "--yes", "--json").document["groups"] == 2
 
 
 # Groups by name, messages by id ------------------------------------------------------------
 
 
-def names(found: SearchResult | RankedGroups) -> list[str]:
-    return [view.group for view in found.groups]
+def names(result: SearchResult | RankedGroups) -> list[str]:
+    return [view.group for view in result.groups]
 
 
-def test_groups_are_found_by_any_part_of_their_names(helper: QueueHelper) -> None:
+def test_find_groups_by_substring(helper: QueueHelper) -> None:
     for group in ("my-order-1", "Order-1", "order-10", "order-1", "ORDER", "x[1]*?\\", "Ärger ß"):
         helper.publish(group)
     helper.queue.pause("order-1 but empty")
@@ -132,12 +130,12 @@ def test_groups_are_found_by_any_part_of_their_names(helper: QueueHelper) -> Non
         "nothing": [],
     }.items():
         with row(text):
-            found = helper.queue.find(text)
-            assert names(found) == expected
-            assert (found.messages, found.looked_at, found.is_complete) == ((), 7, True)
+            result = helper.queue.find(text)
+            assert names(result) == expected
+            assert (result.messages, result.looked_at, result.is_complete) == ((), 7, True)
 
 
-def test_the_best_of_very_many_groups_are_found_and_the_rest_is_not_denied(
+def test_find_returns_best_matches_among_many_groups(
     helper: QueueHelper,
 ) -> None:
     helper.client.hset(
@@ -149,13 +147,13 @@ def test_the_best_of_very_many_groups_are_found_and_the_rest_is_not_denied(
     for text, expected in (("a-", ["a-1", "a-b"]), ("b-", []), ("B-a", ["b-a"])):
         with row(text):
             # The scan order is random, and a search may stop as soon as it reaches its limit.
-            found = helper.queue.find(text, limit=3)
-            assert names(found)[: len(expected)] == expected
-            assert found.is_complete == (text != "b-")
+            result = helper.queue.find(text, limit=3)
+            assert names(result)[: len(expected)] == expected
+            assert result.is_complete == (text != "b-")
 
 
 @pytest.mark.parametrize("text", ["order-", "ORDER-"])
-def test_search_returns_as_many_groups_as_its_limit_allows(helper: QueueHelper, text: str) -> None:
+def test_find_respects_limit(helper: QueueHelper, text: str) -> None:
     for group in ("order-1", "order-2"):
         helper.publish(group)
 
@@ -165,9 +163,9 @@ def test_search_returns_as_many_groups_as_its_limit_allows(helper: QueueHelper, 
     assert (names(both), both.is_complete) == (["order-1", "order-2"], True)
 
 
-def test_a_message_is_found_by_its_id_wherever_it_is(helper: QueueHelper) -> None:
-    helper.dead_letter("grave", 1)
-    [letter] = helper.queue.dead_letters().letters
+def test_find_message_in_any_state(helper: QueueHelper) -> None:
+    helper.dead_letter("failed", 1)
+    [dead_letter] = helper.queue.dead_letters().letters
     waiting = helper.publish("deep", *range(100))
     started = publish("note", 1, group="wide", width=2, on_commit=False)
     publish("note", 1, group="wide", width=2, on_commit=False)
@@ -175,61 +173,63 @@ def test_a_message_is_found_by_its_id_wherever_it_is(helper: QueueHelper) -> Non
     assert helper.claim().group == "wide"
     scheduled = publish("note", 1, group="later", delay=60, on_commit=False)
 
-    for identifier, place in {
-        letter.message.id: ("dead", "grave", 0, letter.entry),
+    for message_id, location in {
+        dead_letter.message.id: ("dead", "failed", 0, dead_letter.entry),
         waiting[0]: ("head", "deep", 0, ""),
         waiting[70]: ("waiting", "deep", 70, ""),
         started: ("started", "wide", 0, ""),
         scheduled: ("scheduled", "later", 0, ""),
     }.items():
-        with row(place):
-            [found] = helper.queue.find(identifier).messages
-            assert (found.kind, found.group, found.ahead, found.entry) == place
-            assert found.id == identifier
-            assert identifier in {place.id for place in helper.queue.find(identifier[:30]).messages}
+        with row(location):
+            [result] = helper.queue.find(message_id).messages
+            assert (result.kind, result.group, result.ahead, result.entry) == location
+            assert result.id == message_id
+            assert message_id in {
+                location.id for location in helper.queue.find(message_id[:30]).messages
+            }
 
 
-def test_a_search_takes_eight_round_trips_at_most(helper: QueueHelper) -> None:
+def test_find_takes_at_most_eight_round_trips(helper: QueueHelper) -> None:
     ids = helper.publish("group", 1)
     helper.client.hset(f"{helper.queue.prefix}:prio", mapping={f"{n}": "0" for n in range(200_000)})
 
     for text in ("nothing", ids[0][:-4] + "0000"):
         with row(text):
-            helper.queue.find(text)  # so that the server knows the scripts
+            helper.queue.find(text)  # Load the scripts first.
             helper.client.config_resetstat()
-            found = helper.queue.find(text)
+            result = helper.queue.find(text)
             assert helper.client.info("commandstats")["cmdstat_evalsha"]["calls"] <= 8
-            assert not found.is_complete
-            assert 0 < found.looked_at < 200_000
+            assert not result.is_complete
+            assert 0 < result.looked_at < 200_000
 
 
 def test_find_prints_groups_and_messages(helper: QueueHelper) -> None:
-    [identifier] = helper.publish("order-17", 1)
+    [message_id] = helper.publish("order-17", 1)
 
     assert "order-17" in run_cli("find", "der-1").stdout
-    assert f"{identifier}  order-17  head" in run_cli("find", identifier).stdout
-    said = run_cli("find", "nothing")
-    assert (said.code, said.error) == (1, "nothing was found")
-    document = run_cli("find", identifier, "--json").document
-    assert [place["group"] for place in document["messages"]] == ["order-17"]
+    assert f"{message_id}  order-17  head" in run_cli("find", message_id).stdout
+    result = run_cli("find", "nothing")
+    assert (result.code, result.stdout) == (1, "")
+    document = run_cli("find", message_id, "--json").document
+    assert [location["group"] for location in document["messages"]] == ["order-17"]
 
 
-# Groups in an order --------------------------------------------------------------------------
+# Ranking -------------------------------------------------------------------------------------
 
 
-def in_order(helper: QueueHelper, order: Order, limit: int = 2) -> list[str]:
-    """Return all groups in an order, read page by page."""
+def list_ranked(helper: QueueHelper, order: Order, limit: int = 2) -> list[str]:
+    """Return the group names from all pages in the given order."""
     page = helper.queue.groups(order=order, limit=limit)
-    found = names(page)
+    result = names(page)
     while page.cursor:
         assert len(page.groups) == limit
         page = helper.queue.groups(order=order, cursor=page.cursor, limit=limit)
-        found += names(page)
+        result += names(page)
     assert page.is_complete
-    return found
+    return result
 
 
-def test_groups_are_read_page_by_page_in_each_order(helper: QueueHelper) -> None:
+def test_ranking_is_paginated(helper: QueueHelper) -> None:
     for count in (2, 5, 1, 4, 3):
         helper.publish(f"with {count}", *range(count))
     helper.queue.pause("empty")
@@ -237,16 +237,16 @@ def test_groups_are_read_page_by_page_in_each_order(helper: QueueHelper) -> None
         helper.queue.pause(group)
     helper.client.hset(f"{helper.queue.prefix}:paused", "with 4", "paused 1700000000000 long ago")
 
-    assert in_order(helper, "messages") == [f"with {count}" for count in (5, 4, 3, 2, 1)]
-    assert in_order(helper, "waiting") == ["with 5", "with 1", "with 3"]
-    assert in_order(helper, "held") == ["with 4", "empty", "with 2"]
+    assert list_ranked(helper, "messages") == [f"with {count}" for count in (5, 4, 3, 2, 1)]
+    assert list_ranked(helper, "waiting") == ["with 5", "with 1", "with 3"]
+    assert list_ranked(helper, "held") == ["with 4", "empty", "with 2"]
     assert helper.queue.groups(order="held").total == 3
-    for wrong in ({"order": "size"}, {"cursor": "-1"}, {"cursor": "9999999"}, {"limit": 0}):
-        with row(wrong), pytest.raises(InvalidArgument):
-            helper.queue.groups(**wrong)
+    for invalid in ({"order": "size"}, {"cursor": "-1"}, {"cursor": "9999999"}, {"limit": 0}):
+        with row(invalid), pytest.raises(InvalidArgument):
+            helper.queue.groups(**invalid)
 
 
-def test_the_largest_group_is_found_among_more_than_can_be_compared(
+def test_largest_groups_are_found_beyond_scan_limit(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ranking, "NAMES_PER_CALL", 10)
@@ -263,7 +263,7 @@ def test_the_largest_group_is_found_among_more_than_can_be_compared(
 
     assert [view.depth for view in page.groups] == [700, 500, 1]
     assert (page.total, page.is_complete) == (3002, False)
-    # What has shrunk is forgotten when others grow.
+    # Groups that have shrunk are evicted from the index as others grow.
     deep = f"{helper.queue.prefix}:deep"
     for _ in range(100):
         publish_many([Outgoing("note", 1, group="large")] * 200, on_commit=False)
@@ -272,7 +272,7 @@ def test_the_largest_group_is_found_among_more_than_can_be_compared(
     assert set(helper.client.zrange(deep, 0, -1)) == {b"larger", b"large"}
 
 
-def test_groups_are_listed_in_an_order(helper: QueueHelper) -> None:
+def test_groups_order_option(helper: QueueHelper) -> None:
     helper.publish("small")
     helper.publish("large", 1, 2)
 

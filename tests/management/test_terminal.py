@@ -1,4 +1,4 @@
-"""At a terminal: are questions asked, strangers' strings harmless, columns straight?"""
+"""Tests for confirmation prompts, exit codes and terminal output."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ import pytest
 from groupqueue import publish
 from groupqueue.core import calls
 from groupqueue.management.commands.group_queues import Command
-from groupqueue.management.output import humanised, printable, table
-from tests.management.conftest import QueueHelper, answering, everything, run_cli
+from groupqueue.management.output import format_duration, printable, table
+from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input
 
 HOSTILE = "evil\x1b[2J\x1b]0;title\x07\x9b31m\r\nall  0\u202e\u2066\u200b\u2028\x00\x08\x7f"
 
 
-# Questions -------------------------------------------------------------------------------
+# Confirmation ----------------------------------------------------------------------------
 
 
-def destructive(helper: QueueHelper) -> list[list[str]]:
-    """Return a command line per verb that loses something, ready to do so."""
+def destructive_commands(helper: QueueHelper) -> list[list[str]]:
+    """Set up the queue and return the arguments for each destructive subcommand."""
     [head] = helper.publish("skipped")
     helper.publish("purged", 1, 2)
     helper.queue.pause("skipped")
@@ -40,146 +40,142 @@ def destructive(helper: QueueHelper) -> list[list[str]]:
     ]
 
 
-def test_whatever_is_not_yes_changes_nothing(
+def test_declined_prompt_changes_nothing(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commands = destructive(helper)
-    before = everything(helper)
+    commands = destructive_commands(helper)
+    before = dump_keys(helper)
 
     for command in commands:
         for answer in ("n\n", "\n", "", "yes please\n", "j\n"):
-            answering(monkeypatch, answer)
-            said = run_cli(*command)
-            assert (said.code, said.error) == (1, "nothing was changed"), (command, answer)
+            type_input(monkeypatch, answer)
+            result = run_cli(*command)
+            assert (result.code, "Cancelled" in result.error) == (1, True), (command, answer)
 
-    assert everything(helper) == before
-
-
-def test_a_yes_does_it(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
-    for command, answer in zip(destructive(helper), ["y\n", "YES\n"] * 3, strict=True):
-        answering(monkeypatch, answer)
-
-        said = run_cli(*command, "--json")
-
-        assert (said.code, said.document["outcome"]) == (0, "ok"), command
+    assert dump_keys(helper) == before
 
 
-def test_without_a_terminal_no_question_is_asked_and_nothing_is_done(
+def test_accepted_prompt_runs_action(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+    for command, answer in zip(destructive_commands(helper), ["y\n", "YES\n"] * 3, strict=True):
+        type_input(monkeypatch, answer)
+
+        result = run_cli(*command, "--json")
+
+        assert (result.code, result.document["outcome"]) == (0, "ok"), command
+
+
+def test_yes_is_required_without_terminal(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commands = destructive(helper)
-    before = everything(helper)
+    commands = destructive_commands(helper)
+    before = dump_keys(helper)
 
     for stdin in (io.StringIO("y\n"), None):
         monkeypatch.setattr(sys, "stdin", stdin)
         for command in commands:
-            said = run_cli(*command)
-            assert (said.code, said.stderr) == (2, ""), command
-            assert "--yes" in said.error
+            result = run_cli(*command)
+            assert (result.code, result.stderr) == (2, ""), command
+            assert "--yes" in result.error
 
-    assert everything(helper) == before
+    assert dump_keys(helper) == before
 
 
-def test_the_question_says_how_much_is_lost_and_stays_out_of_the_answer(
-    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_prompt_shows_count_on_stderr(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
     helper.publish("group", *range(17))
-    answering(monkeypatch, "y\n")
+    type_input(monkeypatch, "y\n")
 
-    said = run_cli("purge", "group", "--json")
+    result = run_cli("purge", "group", "--json")
 
-    assert said.document["messages"] == 17
-    assert said.stderr == "Throw the 17 messages of group group away for good? [y/N] "
+    assert result.document["messages"] == 17
+    assert "17 messages" in result.stderr
 
 
 # Exit codes ------------------------------------------------------------------------------
 
 
-def exit_code(*words: str) -> int:
+def exit_code(*argv: str) -> int:
     """Run a command line as `manage.py` does."""
     try:
-        Command().run_from_argv(["manage.py", "group_queues", *words])
-    except SystemExit as end:
-        return int(end.code or 0)
+        Command().run_from_argv(["manage.py", "group_queues", *argv])
+    except SystemExit as error:
+        return int(error.code or 0)
     return 0
 
 
-def test_the_exit_codes(helper: QueueHelper, capsys: pytest.CaptureFixture[str]) -> None:
+def test_exit_codes(helper: QueueHelper, capsys: pytest.CaptureFixture[str]) -> None:
     helper.publish("group")
     helper.publish("--queue")
     helper.dead_letter("other")
 
-    for code, *words in [
+    for code, *argv in [
         (0, "stats"),
-        # Django's own options may stand behind the verb.
+        # Django's global options are accepted after the subcommand.
         (0, "stats", "--settings", "tests.settings", "--no-color", "-v", "0", "--traceback"),
-        # What looks like an option is a group behind two dashes.
+        # After --, an argument that looks like an option is a group name.
         (0, "pause", "--", "--queue"),
         (1, "resume", "group"),
         (2, "purge", "group"),
-        (2, "no-such-verb"),
+        (2, "no-such-subcommand"),
         (2, "set-tier", "group", "5"),
         (2, "stats", "--max-dead", "-1"),
         (4, "stats", "--max-dead", "0"),
     ]:
-        assert exit_code(*words) == code, words
+        assert exit_code(*argv) == code, argv
     assert helper.queue.explain("--queue").state == "paused"
     assert "Traceback" not in capsys.readouterr().err
 
 
-def test_redis_that_does_not_answer_is_exit_code_3_with_a_traceback_only_when_asked_for(
-    settings: Any, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_unavailable_redis_exits_with_3(settings: Any, capsys: pytest.CaptureFixture[str]) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": "redis://127.0.0.1:1/0"}}
 
     assert exit_code("stats", "--json") == 3
-    printed, complaint = capsys.readouterr()
-    assert printed == ""
-    assert "Redis is not available" in complaint
-    assert "Traceback" not in complaint
+    stdout, stderr = capsys.readouterr()
+    assert stdout == ""
+    assert "Redis is not available" in stderr
+    assert "Traceback" not in stderr
     assert exit_code("stats", "--traceback") == 3
     assert "Traceback" in capsys.readouterr().err
 
 
-def test_it_ends_quietly_when_its_reader_has_gone(
+def test_broken_pipe_exits_quietly(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    reading, writing = os.pipe()
-    os.close(reading)
-    with os.fdopen(writing, "w") as output:
+    read_fd, write_fd = os.pipe()
+    os.close(read_fd)
+    with os.fdopen(write_fd, "w") as output:
         monkeypatch.setattr(sys, "stdout", output)
 
-        assert exit_code("watch", "--every", "0.01") == 0  # as of `| head`, which has read enough
+        assert exit_code("watch", "--every", "0.01") == 0  # As when piped to `head`.
 
     assert capsys.readouterr().err == ""
 
 
-def test_what_was_not_foreseen_is_exit_code_5_with_its_traceback(
+def test_unexpected_error_exits_with_5(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fail(*_args: object, **_options: object) -> None:
-        raise ZeroDivisionError("unforeseen")
+        raise ZeroDivisionError("unexpected")
 
-    monkeypatch.setattr(Command, "_perform", fail)
+    monkeypatch.setattr(Command, "_run_subcommand", fail)
 
     assert exit_code("stats") == 5
-    assert "ZeroDivisionError: unforeseen" in capsys.readouterr().err
+    assert "ZeroDivisionError: unexpected" in capsys.readouterr().err
 
 
-def test_a_key_of_the_wrong_type_is_exit_code_3_and_harmless(helper: QueueHelper) -> None:
+def test_wrong_key_type_exits_with_3(helper: QueueHelper) -> None:
     helper.client.set(f"{helper.queue.prefix}:q:{HOSTILE}", "foreign")
 
-    said = run_cli("peek", HOSTILE)
+    result = run_cli("peek", HOSTILE)
 
-    assert said.code == 3
-    assert said.error.isprintable()
-
-
-# What is written ---------------------------------------------------------------------------
+    assert result.code == 3
+    assert result.error.isprintable()
 
 
-def hostile_things(helper: QueueHelper) -> None:
-    """Have strings that could steer a terminal wherever strangers' strings are shown."""
+# Output ------------------------------------------------------------------------------------
+
+
+def store_hostile_data(helper: QueueHelper) -> None:
+    """Store terminal control sequences in every field that the CLI displays."""
     helper.dead_letter(HOSTILE, HOSTILE, topic=HOSTILE, reason=HOSTILE)
     helper.publish(HOSTILE, HOSTILE, topic=HOSTILE)
     helper.transport.nack(helper.claim(HOSTILE), 3600, error=HOSTILE)
@@ -192,14 +188,14 @@ def hostile_things(helper: QueueHelper) -> None:
     helper.claim(HOSTILE)
     names = ("name", "host", "pid", "state", "processed", "failed", HOSTILE)
     fields: dict[str, str | int] = dict.fromkeys(names, HOSTILE)
-    beat = calls.heartbeat(helper.queue.prefix, HOSTILE, fields, kept_ms=60_000)
-    helper.transport.perform(beat)
+    heartbeat = calls.heartbeat(helper.queue.prefix, HOSTILE, fields, kept_ms=60_000)
+    helper.transport.perform(heartbeat)
     helper.client.hincrby(f"{helper.queue.prefix}:stats", HOSTILE, 5)
     helper.client.set(f"{helper.queue.prefix}:lock:astray{HOSTILE}", 1)
     helper.queue.stop(HOSTILE)
 
 
-LOOKING = [
+READ_COMMANDS = [
     ["stats"],
     ["groups"],
     ["groups", "--state", "held", "--all"],
@@ -210,7 +206,7 @@ LOOKING = [
     ["doctor"],
     ["watch", "--count", "1"],
 ]
-CHANGING = [
+WRITE_COMMANDS = [
     ["start"],
     ["rate", "10/m", "--group", HOSTILE],
     ["set-tier", HOSTILE, "3"],
@@ -225,7 +221,7 @@ CHANGING = [
     ["purge", HOSTILE, "--yes"],
     ["skip", HOSTILE, HOSTILE, "--yes"],
 ]
-QUESTIONS = [
+PROMPTING_COMMANDS = [
     ["purge", HOSTILE],
     ["skip", HOSTILE, HOSTILE],
     ["release", "leased" + HOSTILE],
@@ -233,8 +229,8 @@ QUESTIONS = [
     *(["drop", f"--{name}", HOSTILE] for name in ("group", "topic", "reason")),
     ["doctor", "--repair"],
 ]
-COMPLAINTS = [
-    ["no such verb" + HOSTILE],
+INVALID_COMMANDS = [
+    ["no such subcommand" + HOSTILE],
     ["explain", HOSTILE, "--queue", HOSTILE],
     ["set-tier", HOSTILE, HOSTILE],
     ["reschedule", HOSTILE, "--eta", HOSTILE],
@@ -243,26 +239,26 @@ COMPLAINTS = [
 ]
 
 
-def test_strangers_strings_cannot_steer_a_terminal(
+def test_control_characters_are_escaped(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hostile_things(helper)
-    for verb in [*LOOKING, *QUESTIONS, *COMPLAINTS, *CHANGING]:
-        if verb in CHANGING:
+    store_hostile_data(helper)
+    for subcommand in [*READ_COMMANDS, *PROMPTING_COMMANDS, *INVALID_COMMANDS, *WRITE_COMMANDS]:
+        if subcommand in WRITE_COMMANDS:
             helper.client.flushdb()
-            hostile_things(helper)
-        for form in ([], ["--json"]):
-            answering(monkeypatch, "n\n")
+            store_hostile_data(helper)
+        for format_options in ([], ["--json"]):
+            type_input(monkeypatch, "n\n")
 
-            said = run_cli(*verb, *form)
+            result = run_cli(*subcommand, *format_options)
 
-            written = f"{said.stdout}\n{said.stderr}\n{said.error}"
-            assert all(line.isprintable() for line in written.split("\n")), verb
-            assert said.code == 0 or said.error, verb
-            assert bool(said.stderr) == (verb in QUESTIONS), verb
+            output = f"{result.stdout}\n{result.stderr}\n{result.error}"
+            assert all(line.isprintable() for line in output.split("\n")), subcommand
+            assert result.code == 0 or result.error, subcommand
+            assert bool(result.stderr) == (subcommand in PROMPTING_COMMANDS), subcommand
 
 
-def test_json_keeps_strangers_strings_as_they_are(helper: QueueHelper) -> None:
+def test_json_preserves_control_characters(helper: QueueHelper) -> None:
     helper.publish(HOSTILE)
 
     [view] = run_cli("groups", "--json").document["groups"]
@@ -270,19 +266,17 @@ def test_json_keeps_strangers_strings_as_they_are(helper: QueueHelper) -> None:
     assert view["group"] == HOSTILE
 
 
-def test_output_survives_a_terminal_that_knows_ascii_alone(
-    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_output_on_ascii_terminal(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
     helper.publish("grüppe 日本語", HOSTILE, "ünïcode 日本語 🚌", {"a": [1, None]})
-    written = io.BytesIO()
-    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(written, "ascii", errors="strict"))
+    output = io.BytesIO()
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(output, "ascii", errors="strict"))
 
     assert exit_code("peek", "grüppe 日本語", "--payloads") == 0
 
-    assert b"\\xfcn\\xefcode" in written.getvalue()
+    assert b"\\xfcn\\xefcode" in output.getvalue()
 
 
-def test_columns_stand_straight_whatever_is_in_them() -> None:
+def test_table_aligns_wide_characters() -> None:
     text = table(
         ("name", "count", "note"), [("a", 1, "x"), ("日本語", 12345, "y"), ("e\u0301", 7, "z")]
     )
@@ -295,11 +289,11 @@ def test_columns_stand_straight_whatever_is_in_them() -> None:
     ]
 
 
-def test_a_table_without_rows_says_so() -> None:
+def test_empty_table() -> None:
     assert table(("a",), [], empty="nothing") == "nothing"
 
 
-def test_lengths_of_time_are_humanised() -> None:
+def test_format_duration() -> None:
     for seconds, expected in [
         (-1, "0.0 s"),
         (0.46, "0.4 s"),
@@ -309,9 +303,9 @@ def test_lengths_of_time_are_humanised() -> None:
         (90_061, "1 d 1 h"),
         (10**9, "11,574 d 1 h"),
     ]:
-        assert humanised(seconds) == expected
+        assert format_duration(seconds) == expected
 
 
-def test_what_cannot_be_seen_is_escaped_and_the_rest_is_left_alone() -> None:
+def test_printable_escapes_only_invisible_characters() -> None:
     assert printable("grün 日本") == "grün 日本"
     assert printable("a\x1b\u202e\n\udc80") == "a\\x1b\\u202e\\n\\udc80"

@@ -1,4 +1,4 @@
-"""Does a trend say what has happened to a queue, and when it will be empty?"""
+"""Tests for per-minute statistics and the time-to-drain estimate."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from tests.management.conftest import QueueHelper
 
 
 def now_minute(helper: QueueHelper) -> int:
-    """Return the running minute of the server's clock."""
+    """Return the current minute on the server's clock."""
     seconds, _ = helper.client.time()
     return int(seconds) // 60
 
 
 def report(helper: QueueHelper, topic: str, *seconds: float, **counts: int) -> None:
-    """Tell as a worker does of calls that took so long."""
-    figures = bin_durations(seconds) + TopicStats(counts)
-    helper.transport.perform(calls.report(helper.queue.prefix, [(topic, figures)]))
+    """Report handler durations and counts as a worker would."""
+    stats = bin_durations(seconds) + TopicStats(counts)
+    helper.transport.perform(calls.report(helper.queue.prefix, [(topic, stats)]))
 
 
-def test_each_minute_counts_what_came_what_was_handled_and_what_failed(helper: QueueHelper) -> None:
+def test_per_minute_counts(helper: QueueHelper) -> None:
     helper.publish("done", 1, 2, 3)
     for _ in range(2):
         helper.transport.ack(helper.claim())
@@ -37,15 +37,15 @@ def test_each_minute_counts_what_came_what_was_handled_and_what_failed(helper: Q
     assert len(trend.minutes) == 60
     first, *_ = trend.minutes
     assert (first.published, first.finished, first.failed) == (7, 5, 0)
-    since = [minute for minute in trend.minutes if minute != first]
-    assert sum(minute.published for minute in since) == 4
-    assert sum(minute.finished for minute in since) == 2
-    assert sum(minute.failed for minute in since) == 2
+    later = [minute for minute in trend.minutes if minute != first]
+    assert sum(minute.published for minute in later) == 4
+    assert sum(minute.finished for minute in later) == 2
+    assert sum(minute.failed for minute in later) == 2
     steps = {b.at - a.at for a, b in zip(trend.minutes, trend.minutes[1:], strict=False)}
     assert [step.total_seconds() for step in steps] == [60]
 
 
-async def test_two_days_can_be_read_and_no_more(helper: QueueHelper) -> None:
+async def test_trend_is_limited_to_retention(helper: QueueHelper) -> None:
     oldest = now_minute(helper) - RETENTION_MINUTES + 1
     helper.client.hset(f"{helper.queue.prefix}:stats:{oldest}", "published", 7)
 
@@ -53,12 +53,12 @@ async def test_two_days_can_be_read_and_no_more(helper: QueueHelper) -> None:
 
     assert len(trend.minutes) == RETENTION_MINUTES
     assert sum(minute.published for minute in trend.minutes[:2]) == 7
-    for wrong in (0, RETENTION_MINUTES + 1, 2.5, True):
-        with pytest.raises(InvalidArgument, match="minutes="):
-            helper.queue.trend(minutes=wrong)  # type: ignore[arg-type]
+    for invalid in (0, RETENTION_MINUTES + 1, 2.5, True):
+        with pytest.raises(InvalidArgument, match="minutes"):
+            helper.queue.trend(minutes=invalid)  # type: ignore[arg-type]
 
 
-def test_topics_show_how_much_was_handled_and_how_long_it_took(helper: QueueHelper) -> None:
+def test_topic_counts_and_percentiles(helper: QueueHelper) -> None:
     report(helper, "slow", *[2.0] * 18, 60.0, 60.0, handled=20)
     report(helper, "slow", 2.0, handled=1, failed=4)
     report(helper, "quick", *[0.0004] * 99, handled=99)
@@ -72,7 +72,7 @@ def test_topics_show_how_much_was_handled_and_how_long_it_took(helper: QueueHelp
     assert slow.p95_seconds == pytest.approx(60, rel=0.13)
 
 
-def test_topics_without_end_are_counted_together(helper: QueueHelper) -> None:
+def test_excess_topics_are_aggregated(helper: QueueHelper) -> None:
     for start in (0, 100):
         work = [(f"topic-{number}", TopicStats(handled=1)) for number in range(start, start + 100)]
         helper.transport.perform(calls.report(helper.queue.prefix, work))
@@ -81,10 +81,10 @@ def test_topics_without_end_are_counted_together(helper: QueueHelper) -> None:
 
     assert 101 <= len(topics) <= 200, "a new minute may have begun"
     assert sum(topic.handled for topic in topics) == 200
-    assert not any(topic.topic == "" for topic in topics[:-1]), "the rest comes last"
+    assert not any(topic.topic == "" for topic in topics[:-1]), "the overflow row must be last"
 
 
-def test_a_queue_says_when_it_is_drained_if_it_ever_is(helper: QueueHelper) -> None:
+def test_time_to_drain(helper: QueueHelper) -> None:
     def trend_after(published: int, acked: int, waiting: int) -> Trend:
         helper.client.flushdb()
         before = f"{helper.queue.prefix}:stats:{now_minute(helper) - 1}"
@@ -92,7 +92,7 @@ def test_a_queue_says_when_it_is_drained_if_it_ever_is(helper: QueueHelper) -> N
         helper.client.hset(f"{helper.queue.prefix}:backlog", "3", waiting)
         return helper.queue.trend()
 
-    # 100 a minute fewer, of which one to two minutes are counted.
+    # The backlog shrank by 100 over a window of one to two minutes.
     shrinking = trend_after(published=200, acked=300, waiting=1000).drained_in_seconds
     assert shrinking is not None
     assert 600 <= shrinking <= 1200

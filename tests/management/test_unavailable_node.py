@@ -60,7 +60,9 @@ def outage(
                 publish("note", 2, group=group, on_commit=False)
                 publish("note", 3, group=group, delay=3600, on_commit=False)
                 queue.pause(group)
-            entries = {letter.group: letter.entry for letter in queue.dead_letters().letters}
+            entries = {
+                dead_letter.group: dead_letter.entry for dead_letter in queue.dead_letters().letters
+            }
             owners = [cluster.get_primary(prefix) for prefix in queue.shards.prefixes]
         failed = owners[0]
         if request.param == "other node":
@@ -115,7 +117,7 @@ def test_only_reads_that_opt_in_skip_shards() -> None:
         queue.partial().drop(LetterFilter())
 
 
-def test_a_failed_node_is_tried_once(outage: Outage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_node_is_tried_once(outage: Outage, monkeypatch: pytest.MonkeyPatch) -> None:
     view, perform, called = get_queue().partial(), RedisTransport.perform, []
 
     def record(transport: RedisTransport, call: Any) -> Any:
@@ -186,7 +188,7 @@ def test_admin_shows_the_healthy_groups(outage: Outage, admin_client: Client) ->
     assert (
         healthy in get_page(admin_client, admin_url("letter"), entry=outage.entries[healthy]).html
     )
-    assert "never published" not in get_page(admin_client, admin_url("find"), text=lost).html
+    assert "No matching groups" not in get_page(admin_client, admin_url("find"), text=lost).html
     for name, query in (("group", {"group": lost}), ("letter", {"entry": outage.entries[lost]})):
         assert admin_client.get(admin_url(name), query | {"part": "live"}).status_code == 503
 

@@ -1,4 +1,4 @@
-"""Does `watch` look again and again, through outages, until it is told to stop?"""
+"""Tests for the `watch` subcommand."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from tests.servers import Server, guardian, start_server
 ROOT = Path(__file__).parents[2]
 
 
-def test_watch_looks_as_often_as_it_is_told(helper: QueueHelper) -> None:
+def test_watch_count(helper: QueueHelper) -> None:
     helper.publish("group")
 
-    said = run_cli("watch", "--count", 3, "--every", 0.01)
+    result = run_cli("watch", "--count", 3, "--every", 0.01)
 
-    assert said.code == 0
-    assert said.stdout.count("default at ") == 3
-    # Not at a terminal: nothing is cleared.
-    assert group_queues.CLEAR_SCREEN not in said.stdout
+    assert result.code == 0
+    assert result.stdout.count("default at ") == 3
+    # The screen is only cleared on a terminal.
+    assert group_queues.CLEAR_SCREEN not in result.stdout
 
 
-def test_watch_prints_a_line_of_json_per_look(helper: QueueHelper) -> None:
+def test_watch_prints_json_lines(helper: QueueHelper) -> None:
     lines = run_cli("watch", "--count", 2, "--every", 0.01, "--json").stdout.splitlines()
 
     assert [json.loads(line)["queue"] for line in lines] == ["default", "default"]
@@ -43,7 +43,7 @@ def test_watch_sees_changes(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
     assert [json.loads(line)["totals"]["messages"] for line in lines] == [0, 1, 2]
 
 
-def test_watch_goes_on_through_an_outage(
+def test_watch_continues_through_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings
 ) -> None:
     server = start_server("valkey", tmp_path / "valkey")
@@ -51,21 +51,21 @@ def test_watch_goes_on_through_an_outage(
     actions = iter([server.stop, server.start])
     monkeypatch.setattr(group_queues.Command, "sleep", lambda *_: next(actions)())
     try:
-        said = run_cli("watch", "--count", 3, "--json")
+        result = run_cli("watch", "--count", 3, "--json")
     finally:
         server.stop()
 
-    assert said.code == 0
-    assert len(said.stdout.splitlines()) == 2
+    assert result.code == 0
+    assert len(result.stdout.splitlines()) == 2
 
 
-def test_watch_tells_by_its_exit_code_that_the_last_look_failed(settings) -> None:
+def test_watch_exits_with_3_if_last_poll_failed(settings) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": "redis://127.0.0.1:1/0"}}
 
     assert run_cli("watch", "--count", 1).code == 3
 
 
-def test_ctrl_c_ends_watch_without_a_complaint(default_server: Server, helper: QueueHelper) -> None:
+def test_ctrl_c_exits_cleanly(default_server: Server, helper: QueueHelper) -> None:
     process = subprocess.Popen(
         [sys.executable, "-m", "django", "group_queues", "watch", "--every", "60", "--json"],
         cwd=ROOT,
@@ -80,10 +80,10 @@ def test_ctrl_c_ends_watch_without_a_complaint(default_server: Server, helper: Q
         assert process.stdout is not None
         assert json.loads(process.stdout.readline())["queue"] == "default"
         process.send_signal(signal.SIGINT)
-        _, complaint = process.communicate(timeout=20)
+        _, stderr = process.communicate(timeout=20)
     finally:
         process.kill()
         process.wait()
         guardian.unwatch(process.pid)
 
-    assert (process.returncode, complaint) == (0, b"")
+    assert (process.returncode, stderr) == (0, b"")

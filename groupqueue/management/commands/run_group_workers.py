@@ -75,7 +75,7 @@ class Command(BaseCommand):
         parser.add_argument(
             "--priority-share",
             type=_share,
-            help="Fraction of claims for the most urgent tier (default: the PRIORITY_SHARE setting).",
+            help="Fraction of claims for the most urgent tier (default: PRIORITY_SHARE).",
         )
         parser.add_argument(
             "--high-ratio",

@@ -183,7 +183,7 @@ def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
         and snapshot.has_worker_registry
         and not _has_live_worker(snapshot)
     ):
-        text = f"groups have been waiting for {output.format_duration(waited)} and no workers are running"
+        text = f"no workers are running, and groups have waited {output.format_duration(waited)}"
         yield Finding("no-worker", "warning", text, "Start one with run_group_workers.")
 
 

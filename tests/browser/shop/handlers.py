@@ -1,4 +1,4 @@
-"""What does the shop do with its messages? It fails until the day is saved."""
+"""Handlers for the test site. Some fail until a test marks their bug as fixed."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ from django.conf import settings
 from groupqueue import Delivery, handler
 
 
-def is_mended(what: str) -> bool:
-    """Say whether the trouble is over, as a deploy would end it."""
-    return (Path(settings.DIRECTORY) / f"{what}-is-mended").exists()
+def is_fixed(bug: str) -> bool:
+    """Return whether a test has marked the bug as fixed."""
+    return (Path(settings.DIRECTORY) / f"{bug}-is-fixed").exists()
 
 
 @handler("orders.paid")
 def invoice(delivery: Delivery) -> None:
-    """Write an invoice; a bad deploy has broken it."""
-    if (trouble := delivery.payload.get("trouble")) and not is_mended(trouble):
+    """Simulate an invoice handler that was broken by a deployment."""
+    if (bug := delivery.payload.get("bug")) and not is_fixed(bug):
         rate = delivery.payload["vat"]
         raise ValueError(f"order {delivery.group.partition('-')[2]} has no VAT rate {rate!r}")
 
 
 @handler("mail.receipt", queue="mail", max_attempts=1)
 def receipt(delivery: Delivery) -> None:
-    """Send a receipt; the mail server refuses some."""
-    if not is_mended("mail"):
+    """Simulate a mail server that rejects receipts."""
+    if not is_fixed("mail"):
         raise RuntimeError(f"mailbox of {delivery.payload['to']} is full")
 
 
 @handler("stock.sync")
 def sync(delivery: Delivery) -> None:
-    """Compare the stock with a partner who does not answer."""
+    """Simulate a slow call to a partner's API."""
     time.sleep(delivery.payload.get("seconds", 0))

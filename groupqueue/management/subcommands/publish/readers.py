@@ -64,7 +64,8 @@ class InputFormat(NamedTuple):
             return f"JSON lines in {self.encoding}"
         delimiter = {"\t": "tab"}.get(self.delimiter, repr(self.delimiter))
         names = ", ".join(filter(None, self.columns))
-        return f"CSV in {self.encoding}, delimiter {delimiter}, header on line {self.header_line}: {names}"
+        header = f"header on line {self.header_line}: {names}"
+        return f"CSV in {self.encoding}, delimiter {delimiter}, {header}"
 
 
 def detect_format(
@@ -168,8 +169,8 @@ def _open_text(file: BinaryIO, encoding: str) -> Iterator[io.TextIOWrapper]:
     except UnicodeError as error:
         text.detach()
         raise InvalidArgument(
-            f"line {_undecodable_line(file, encoding)} is not valid {encoding}; specify the encoding"
-            " (files from Excel or Windows often need --encoding cp1252)"
+            f"line {_undecodable_line(file, encoding)} is not valid {encoding}; specify the"
+            " encoding (files from Excel or Windows often need --encoding cp1252)"
         ) from error
     finally:
         with contextlib.suppress(ValueError):  # Already detached.
