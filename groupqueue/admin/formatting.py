@@ -13,14 +13,14 @@ from django.utils import timezone
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
+from groupqueue import time_formats
 from groupqueue.core.text import printable, truncate
+from groupqueue.time_formats import format_exact_time, format_time
 
 MAX_ID_LENGTH = 48
 MAX_TEXT_LENGTH = 120
 
 EMPTY_VALUE = "—"
-
-MINUTE, HOUR, DAY = 60, 3600, 86_400
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ def since(then: datetime.datetime | None, now: datetime.datetime, *, suffix: str
 
 def timestamp(value: datetime.datetime) -> Cell:
     """Return a cell for a timestamp, with milliseconds in its tooltip."""
-    return Cell(timezone.localtime(value).strftime("%Y-%m-%d %H:%M:%S"), format_exact_time(value))
+    return Cell(format_time(value), format_exact_time(value))
 
 
 def optional_timestamp(then: datetime.datetime | None) -> Cell:
@@ -109,25 +109,5 @@ def format_number(number: int) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Return a length of time in two units at most: "0.4 s", "3 min 20 s", "4 d 3 h"."""
-    seconds = max(0.0, seconds)
-    if 0 < seconds < 0.1:
-        places = 0 if seconds >= 0.01 else 1
-        return _("%(number)s ms") % {"number": number_format(seconds * 1000, places)}
-    if seconds < 1:
-        return _("%(seconds)s s") % {"seconds": number_format(int(seconds * 10) / 10, 1)}
-    if seconds < MINUTE:
-        return _("%(seconds)s s") % {"seconds": int(seconds)}
-    if seconds < HOUR:
-        minutes, rest = divmod(int(seconds), MINUTE)
-        return _("%(minutes)d min %(seconds)d s") % {"minutes": minutes, "seconds": rest}
-    if seconds < DAY:
-        hours, rest = divmod(int(seconds), HOUR)
-        return _("%(hours)d h %(minutes)d min") % {"hours": hours, "minutes": rest // MINUTE}
-    days, rest = divmod(int(seconds), DAY)
-    return _("%(days)d d %(hours)d h") % {"days": days, "hours": rest // HOUR}
-
-
-def format_exact_time(value: datetime.datetime) -> str:
-    """Return a moment to the millisecond, in the current time zone."""
-    return timezone.localtime(value).isoformat(sep=" ", timespec="milliseconds")
+    """Format a duration in the active language, using milliseconds for very short ones."""
+    return time_formats.format_duration(seconds, localize=True, milliseconds=True)

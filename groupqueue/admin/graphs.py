@@ -20,6 +20,7 @@ from groupqueue.admin.components import (
 )
 from groupqueue.admin.formatting import Cell
 from groupqueue.core.inspection.trends import Minute, Trend
+from groupqueue.time_formats import format_exact_time
 
 
 def trend_graph(trend: Trend, queue: str, *, index: int = 0) -> Graph:
@@ -77,6 +78,4 @@ def _table(name: str, minutes: Sequence[Minute]) -> Table:
 
 
 def _time_cell(minute: Minute) -> Cell:
-    return Cell(
-        timezone.localtime(minute.at).strftime("%H:%M"), formatting.format_exact_time(minute.at)
-    )
+    return Cell(timezone.localtime(minute.at).strftime("%H:%M"), format_exact_time(minute.at))

@@ -16,6 +16,7 @@ from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text import printable
+from groupqueue.time_formats import format_exact_time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,9 +136,7 @@ def _held_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
 def _parked_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
     due_at = group.due_at or now
     remaining = (due_at - now).total_seconds()
-    return (
-        Cell(formatting.format_duration(remaining), formatting.format_exact_time(due_at), "number"),
-    )
+    return (Cell(formatting.format_duration(remaining), format_exact_time(due_at), "number"),)
 
 
 WAITING = Listing(

@@ -11,10 +11,10 @@ from groupqueue.management import output
 from groupqueue.management.output import (
     EMPTY_VALUE,
     excerpt,
-    format_duration,
     identifier,
     relative_time,
 )
+from groupqueue.time_formats import format_duration
 
 _COLUMNS = ("group", "tier", "state", "messages", "time", "deliveries", "worker", "reason")
 

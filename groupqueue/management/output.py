@@ -11,10 +11,9 @@ import unicodedata
 from collections.abc import Sequence
 from typing import Any
 
-from django.utils import timezone
-
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
 from groupqueue.core.text import printable, truncate
+from groupqueue.time_formats import format_duration, format_time
 
 Cell = str | int
 
@@ -62,31 +61,12 @@ def excerpt(text: str, max_length: int = MAX_EXCERPT_LENGTH) -> str:
     return truncate(printable(" ".join(text.split())), max_length)
 
 
-def format_duration(seconds: float) -> str:
-    """Return a length of time in two units at most: "0.4 s", "3 min 20 s", "4 d 3 h"."""
-    if seconds < 1:
-        return f"{int(max(0.0, seconds) * 10) / 10:.1f} s"
-    minutes, second = divmod(int(seconds), 60)
-    hours, minute = divmod(minutes, 60)
-    days, hour = divmod(hours, 24)
-    if days:
-        return f"{days:,} d {hour} h"
-    if hours:
-        return f"{hours} h {minute} min"
-    return f"{minutes} min {second} s" if minutes else f"{second} s"
-
-
 def relative_time(then: datetime.datetime | None, now: datetime.datetime) -> str:
     """Format a time relative to `now`, such as "5 s ago" or "in 5 s", or a dash for None."""
     if then is None:
         return EMPTY_VALUE
     elapsed = (now - then).total_seconds()
     return f"in {format_duration(-elapsed)}" if elapsed < 0 else f"{format_duration(elapsed)} ago"
-
-
-def format_time(then: datetime.datetime | None) -> str:
-    """Return a moment to the second, in the current time zone; empty for None."""
-    return "" if then is None else f"{timezone.localtime(then):%Y-%m-%d %H:%M:%S}"
 
 
 def describe_unhandled(topic: UnhandledTopic) -> str:

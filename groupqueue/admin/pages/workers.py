@@ -10,6 +10,7 @@ from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.core.inspection.snapshot import WorkerView
 from groupqueue.core.text import printable
+from groupqueue.time_formats import format_exact_time
 
 # Three heartbeat intervals.
 STALE_AFTER_SECONDS = 15.0
@@ -58,7 +59,7 @@ def _worker_row(worker: WorkerView, context: PageContext) -> Row:
         formatting.plain(fields.get("state", "")),
         Cell(
             template % {"time": formatting.format_duration(worker.silent_seconds)},
-            formatting.format_exact_time(worker.seen_at),
+            format_exact_time(worker.seen_at),
             badge="badge warning" if is_stale else "",
         ),
         _longest_running_cell(worker, context),

@@ -13,6 +13,7 @@ from groupqueue.management import arguments, output
 from groupqueue.management.base import Options, Output, Subcommand
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.queues import Queue
+from groupqueue.time_formats import format_time
 
 VIA = "command line"
 CHANGING = ("ok", "interrupted")
@@ -55,7 +56,7 @@ def user() -> str:
 
 def _row(action: Action) -> tuple[str, ...]:
     return (
-        output.format_time(action.at),
+        format_time(action.at),
         identifier(action.who),
         identifier(action.verb),
         identifier(action.target) or EMPTY_VALUE,

@@ -27,6 +27,7 @@ from groupqueue.management.subcommands import audit_log
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
+from groupqueue.time_formats import format_duration
 from groupqueue.transport.diagnostics import doctor
 from groupqueue.transport.diagnostics.preflight import Finding
 from groupqueue.transport.shard_placement import Placement, get_placement
@@ -183,7 +184,7 @@ def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
         and snapshot.has_worker_registry
         and not _has_live_worker(snapshot)
     ):
-        text = f"no workers are running, and groups have waited {output.format_duration(waited)}"
+        text = f"no workers are running, and groups have waited {format_duration(waited)}"
         yield Finding("no-worker", "warning", text, "Start one with run_group_workers.")
 
 
@@ -201,7 +202,7 @@ def _check_outbox(queue: Queue) -> list[Finding]:
         return [Finding("outbox", "error", backlog.trouble, "Have you run migrate?")]
     findings = []
     if backlog.longest_wait_seconds > WAIT_WARNING_SECONDS:
-        since = output.format_duration(backlog.longest_wait_seconds)
+        since = format_duration(backlog.longest_wait_seconds)
         hint = "Start a worker or run `group_queues relay`. Messages for full groups keep waiting."
         text = f"messages waiting in the outbox for up to {since}: {backlog.waiting:,}"
         findings.append(Finding("outbox-waits", "warning", text, hint))

@@ -23,12 +23,13 @@ from groupqueue.management.base import (
     allow_partial,
 )
 from groupqueue.management.group_tables import group_table
-from groupqueue.management.output import EMPTY_VALUE, excerpt, format_duration, identifier
+from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.audit_log import LOG
 from groupqueue.management.subcommands.jobs import JOBS
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, get_effective_rates, status_lines
 from groupqueue.queues import MAX_PAGE_SIZE, Queue
+from groupqueue.time_formats import format_duration, format_time
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
 MAX_PAYLOAD_LENGTH = 200
@@ -261,15 +262,15 @@ def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
         ("width", str(view.width or "")),
         ("in flight", f"{view.in_flight:,}" if view.width else ""),
         ("head", printable(view.head_id)),
-        ("published", output.format_time(view.head_published_at)),
-        ("due", output.format_time(view.due_at) if view.depth else ""),
+        ("published", format_time(view.head_published_at)),
+        ("due", format_time(view.due_at) if view.depth else ""),
         ("waiting for", format_duration(view.wait_seconds) if explanation.state == "due" else ""),
         ("groups ahead", f"{ahead} higher tiers" if explanation.state == "due" else ""),
-        ("held since", output.format_time(view.held_since)),
+        ("held since", format_time(view.held_since)),
         ("rate", printable(view.rate)),
-        ("queue stopped", output.format_time(explanation.stopped_since)),
+        ("queue stopped", format_time(explanation.stopped_since)),
         ("holder", printable(f"{view.holder} {holder}".strip())),
-        ("leased since", output.format_time(explanation.leased_since)),
+        ("leased since", format_time(explanation.leased_since)),
         ("lease ends in", format_duration(view.lease_left_seconds) if view.token else ""),
         ("token", str(view.token or "")),
         ("deliveries", f"{view.deliveries:,}" if view.deliveries else ""),
@@ -282,7 +283,7 @@ def _message_cells(message: StoredMessage) -> tuple[str | int, ...]:
     return (
         identifier(message.id),
         identifier(message.topic) or EMPTY_VALUE,
-        output.format_time(message.published_at),
+        format_time(message.published_at),
         message.size_bytes,
     )
 
@@ -298,7 +299,7 @@ def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:
         identifier(dead_letter.group) or EMPTY_VALUE,
         identifier(dead_letter.message.topic) or EMPTY_VALUE,
         excerpt(dead_letter.reason, 30),
-        output.format_time(dead_letter.died_at),
+        format_time(dead_letter.died_at),
         dead_letter.deliveries,
         excerpt(dead_letter.error) or EMPTY_VALUE,
     )
@@ -310,5 +311,5 @@ def _scheduled_row(scheduled: Scheduled) -> tuple[str, ...]:
         identifier(scheduled.id),
         identifier(scheduled.group),
         topic or EMPTY_VALUE,
-        output.format_time(scheduled.due_at),
+        format_time(scheduled.due_at),
     )

@@ -13,6 +13,7 @@ from groupqueue.management.base import Options, Output, Subcommand, answered
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.audit_log import user
 from groupqueue.queues import Queue
+from groupqueue.time_formats import format_time
 
 _COLUMNS = (
     *("job", "submitted", "user", "action", "state", "done", "total", "failed"),
@@ -32,7 +33,7 @@ def jobs(queue: Queue, _: Options) -> Output:
 def _row(job: JobView) -> tuple[str | int, ...]:
     return (
         identifier(job.id),
-        output.format_time(job.since),
+        format_time(job.since),
         identifier(job.asked.who if job.asked else "") or EMPTY_VALUE,
         job.asked.kind if job.asked else "?",
         job.state,

@@ -14,6 +14,7 @@ from groupqueue.management.base import Options, Output, Subcommand, allow_partia
 from groupqueue.management.output import EMPTY_VALUE, identifier
 from groupqueue.periodic import HALTED_HINT, run_now, upcoming
 from groupqueue.queues import Queue
+from groupqueue.time_formats import format_time
 
 _COLUMNS = ("topic", "group", "schedule", "next", "last", "outcome", "state", "backlog")
 
@@ -59,7 +60,7 @@ def _row(status: Upcoming) -> tuple[str, ...]:
 
 def _format_with_zone(then: datetime.datetime | None) -> str:
     """Format a time with its zone, which may differ from the schedule's."""
-    return f"{output.format_time(then)} {timezone.localtime(then):%Z}" if then else EMPTY_VALUE
+    return f"{format_time(then)} {timezone.localtime(then):%Z}" if then else EMPTY_VALUE
 
 
 def _add_arguments(parser: CommandParser) -> None:

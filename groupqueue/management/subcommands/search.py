@@ -13,6 +13,7 @@ from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcomman
 from groupqueue.management.group_tables import group_table
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.queues import Queue
+from groupqueue.time_formats import format_time
 
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")
 _ERROR_COLUMNS = ("topic", "error", "retrying", "halted", "first seen", "last seen", "example")
@@ -70,8 +71,8 @@ def _error_row(kind: ErrorKind) -> tuple[str | int, ...]:
         excerpt(kind.error) or EMPTY_VALUE,
         kind.retried,
         kind.halted,
-        output.format_time(kind.first_at) or EMPTY_VALUE,
-        output.format_time(kind.last_at) or EMPTY_VALUE,
+        format_time(kind.first_at) or EMPTY_VALUE,
+        format_time(kind.last_at) or EMPTY_VALUE,
         identifier(kind.group),
     )
 

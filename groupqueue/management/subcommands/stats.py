@@ -12,9 +12,10 @@ from groupqueue.core import serializers
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_EXCEEDED, Options, Output, Subcommand, allow_partial
-from groupqueue.management.output import EMPTY_VALUE, excerpt, format_duration, identifier
+from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.queues import Queue
+from groupqueue.time_formats import format_duration, format_time
 
 _TIER_COLUMNS = ("tier", "groups", "due", "leased", "parked", "held", "messages", "longest wait")
 _WORKER_FIELDS = ("name", "host", "pid", "state", "processed", "failed")
@@ -128,7 +129,7 @@ def _format_stats(
         (
             "\n".join(
                 (
-                    f"{queue.name} at {output.format_time(snapshot.taken_at)}",
+                    f"{queue.name} at {format_time(snapshot.taken_at)}",
                     *status_lines(snapshot, document),
                     *_resharding_lines(queue),
                     *_clock_warning_lines(snapshot),
