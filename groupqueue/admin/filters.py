@@ -1,18 +1,15 @@
-"""Parse dead letter filters from forms, and describe the filters of bulk jobs."""
+"""Parse dead letter filters from form data."""
 
 from __future__ import annotations
 
 import datetime
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from django.utils import timezone
 from django.utils.dateparse import parse_date
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import formatting
 from groupqueue.core.inspection.details import LetterFilter
-from groupqueue.core.operations.bulk_jobs import BulkJob
-from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 
 
@@ -37,37 +34,6 @@ def get_filter_params(params: Mapping[str, str]) -> dict[str, str]:
     """Return the filter parameters that aren't blank."""
     names = ("topic", "error", "reason", "group", "since", "until")
     return {name: params[name].strip() for name in names if params.get(name, "").strip()}
-
-
-def describe_job(job: BulkJob) -> str:
-    """Describe a bulk job's operation and filter."""
-    kinds = {
-        "resume": _("Resume halted groups"),
-        "redrive": _("Redrive dead letters"),
-        "drop": _("Delete dead letters"),
-    }
-    return f"{kinds[job.kind]}: {_describe_filter(job.wanted) or _('all')}"
-
-
-def _describe_filter(selection: HaltFilter | LetterFilter) -> str:
-    labels = {
-        "topic": _("topic"),
-        "error_kind": _("error"),
-        "error": _("error contains"),
-        "reason": _("reason"),
-        "group": _("group"),
-        "since": _("from"),
-        "until": _("before"),
-        "entries": _("entry"),
-    }
-    values = {label: getattr(selection, name, None) for name, label in labels.items()}
-    return ", ".join(f"{label} {_format_value(value)}" for label, value in values.items() if value)
-
-
-def _format_value(value: str | datetime.datetime | Collection[str]) -> str:
-    if isinstance(value, datetime.datetime):
-        return formatting.timestamp(value).text
-    return value if isinstance(value, str) else ", ".join(value)
 
 
 def _parse_day(text: str) -> datetime.datetime:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Sequence
 from functools import cache, partial, wraps
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
-from urllib.parse import unquote, urlencode
+from urllib.parse import urlencode
 
 from django.contrib import admin, messages
 from django.contrib.admin.utils import unquote as unquote_object_id
@@ -27,14 +26,21 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.admin.actions import ACTIONS, QUEUE_ACTIONS, Actions, AdminAction, Target, note
+from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.admin.action_forms import (
+    GROUP_ACTIONS,
+    QUEUE_ACTIONS,
+    ActionForm,
+    Actions,
+    AdminAction,
+)
 from groupqueue.admin.context import PageContext, Permissions
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
 from groupqueue.admin.rendering import get_layout_context, get_page_blocks
 from groupqueue.core.text import printable
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.models import GroupQueue
-from groupqueue.queues import PartialQueue
+from groupqueue.queues import PartialQueue, get_queue
 
 if TYPE_CHECKING:
     _ModelAdmin = admin.ModelAdmin[GroupQueue]
@@ -161,7 +167,7 @@ class GroupQueueAdmin(_ModelAdmin):
 
     def act_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """Perform an action on a group and redirect back."""
-        return self._handle_action(request, ACTIONS, action)
+        return self._handle_action(request, GROUP_ACTIONS, action)
 
     def control_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """Perform a queue-wide action and redirect back."""
@@ -175,48 +181,60 @@ class GroupQueueAdmin(_ModelAdmin):
             return HttpResponseNotAllowed(["POST"])
         if action not in actions:
             raise Http404(f"Unknown action {action!r}.")
-        if not getattr(permissions, actions[action].right):
+        if not getattr(permissions, actions[action].permission):
             raise PermissionDenied
-        target = Target(
-            queue=request.POST.get("queue", ""),
-            group=unquote(request.POST.get("group", "")) if actions is ACTIONS else "",
-            message_id=unquote(request.POST.get("message", ""), errors="surrogateescape"),
-            operator=request.user.get_username(),
-            said=request.POST.dict(),
-        )
-        if actions is ACTIONS and not target.group:
+        form, queue = ActionForm(request.POST.dict()), request.POST.get("queue", "")
+        group = form.group if actions is GROUP_ACTIONS else ""
+        if actions is GROUP_ACTIONS and not group:
             return HttpResponseBadRequest("A group is required.", content_type="text/plain")
-        if target.queue not in conf.configured_queues():
-            raise Http404(f"Unknown queue {target.queue!r}.")
-        followed = self._act(request, action, actions[action], target)
-        match target.said.get("back"):
-            case "group":
-                params = {"follow": followed} if followed else {}
-                url = self._page_url(target.queue, "group", group=target.group, **params)
-                return HttpResponseRedirect(url)
-            case "jobs" | "periodic" as page:
-                return HttpResponseRedirect(self._page_url(target.queue, page))
-        return HttpResponseRedirect(self._page_url(target.queue, DASHBOARD))
+        if queue not in conf.configured_queues():
+            raise Http404(f"Unknown queue {queue!r}.")
+        context = ActionContext(
+            queue=get_queue(queue, patient=False),
+            name=action,
+            user=request.user.get_username(),
+            source="admin",
+            reason=form.get_text("why"),
+        )
+        result = self._run_action(request, actions[action], context, form)
+        message_id = ""
+        if result and result.succeeded:
+            name = f"{queue}/{printable(group)}" if group else queue
+            self.log_change(request, GroupQueue(name=name), result.text)
+            if actions[action].follows_message:
+                message_id = result.data.get("id", form.message_id)
+        return self._redirect_back(form, queue, message_id)
 
-    def _act(self, request: HttpRequest, verb: str, action: AdminAction, target: Target) -> str:
-        """Do it and say so; return the message to follow, if one was sent on its way."""
+    def _run_action(
+        self, request: HttpRequest, action: AdminAction, context: ActionContext, form: ActionForm
+    ) -> ActionResult | None:
+        """Run an action and show its result as messages. Return None if it raised an error."""
         try:
-            outcome = action.act(target)
+            result = action.run(context, form)
         except ServerUnavailable as error:
             text = _("The action may or may not have been applied. Check before trying again.")
             self.message_user(request, f"{text} {error}", messages.ERROR)
-            return ""
+            return None
         except GroupQueueError as error:
             # Server errors can quote group names, which can contain control characters.
             self.message_user(request, printable(str(error)), messages.ERROR)
-            return ""
-        level = messages.SUCCESS if outcome.done else messages.WARNING
-        if outcome.done:
-            self.log_change(request, GroupQueue(name=str(target)), outcome.text)
-            with contextlib.suppress(GroupQueueError):  # it is done, and in Django's log
-                note(target, verb, outcome.text)
-        self.message_user(request, outcome.text, level)
-        return outcome.message_id
+            return None
+        level = messages.SUCCESS if result.succeeded else messages.WARNING
+        self.message_user(request, result.text, level)
+        for warning in result.warnings:
+            self.message_user(request, warning, messages.WARNING)
+        return result
+
+    def _redirect_back(self, form: ActionForm, queue: str, message_id: str) -> HttpResponse:
+        match form.data.get("back"):
+            case "group":
+                params = {"follow": message_id} if message_id else {}
+                url = self._page_url(queue, "group", group=form.group, **params)
+            case "jobs" | "periodic" as page:
+                url = self._page_url(queue, page)
+            case _:
+                url = self._page_url(queue, DASHBOARD)
+        return HttpResponseRedirect(url)
 
     def _get_page_context(self, request: HttpRequest, queue: str) -> PageContext:
         params = {name: value for name, value in request.GET.dict().items() if name != "part"}

@@ -244,18 +244,6 @@ def reject_bulk_options(options: Options) -> None:
 _HALT_FILTERS = ("error", "reason", "topic", "since")
 
 
-def describe_halted_selection(selection: HaltFilter) -> str:
-    """Describe a halted group filter for a confirmation prompt."""
-    parts = [
-        f"{name} {value!r}"
-        for name in ("error", "reason", "topic")
-        if (value := getattr(selection, name)) is not None
-    ]
-    if selection.since:
-        parts.append(f"since {selection.since.isoformat()}")
-    return ", ".join(parts) or "all"
-
-
 def get_dead_letter_filter(options: Options) -> LetterFilter:
     """Build a dead letter filter from the options."""
     return LetterFilter(
@@ -285,18 +273,3 @@ def get_dead_letter_selection(options: Options) -> LetterFilter:
             "--all cannot be combined with filters or entry ids.", returncode=EXIT_USAGE
         )
     return selection
-
-
-def describe_dead_letter_selection(selection: LetterFilter) -> str:
-    """Describe a dead letter filter for a confirmation prompt."""
-    parts = [f"{len(set(selection.entries))} by entry id"] if selection.entries else []
-    for name in ("group", "topic", "reason", "error"):
-        if value := getattr(selection, name):
-            parts.append(f"{name} {value!r}")
-    if selection.since:
-        parts.append(f"since {selection.since.isoformat()}")
-    if selection.until:
-        parts.append(f"until {selection.until.isoformat()}")
-    if selection.upto:
-        parts.append(f"up to {selection.upto}")
-    return ", ".join(parts) or "all"

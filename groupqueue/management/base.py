@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import functools
+import getpass
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from django.core.management.base import CommandParser
 
+from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.core.inspection.partial_reads import SkippedShards
 from groupqueue.core.text import printable
-from groupqueue.management.output import identifier
 from groupqueue.queues import Queue
 
 Options = dict[str, Any]
@@ -34,6 +36,11 @@ class Output:
     error: str = ""
     """The error message for a non-zero exit code."""
     exit_code: int = 0
+    warnings: tuple[str, ...] = ()
+    """Printed to stderr."""
+
+
+Handler = Callable[[Queue, Options], Output]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +49,7 @@ class Subcommand:
 
     name: str
     help: str
-    handle: Callable[[Queue, Options], Output]
+    handle: Handler
     add_arguments: Callable[[CommandParser], None] = field(default=lambda _: None)
     get_prompt: Callable[[Queue, Options], str] | None = None
     """Returns the confirmation prompt of a destructive or bulk action. An empty prompt means that
@@ -51,7 +58,7 @@ class Subcommand:
     """Returns whether confirmation is required with the given options."""
 
 
-def allow_partial(read: Callable[[Queue, Options], Output]) -> Callable[[Queue, Options], Output]:
+def allow_partial(read: Handler) -> Handler:
     """Make a read-only subcommand skip unavailable shards and mark its output as partial."""
 
     @functools.wraps(read)
@@ -79,17 +86,47 @@ def describe_skipped(skipped: SkippedShards) -> str:
     return printable(f"partial result; unavailable shards: {numbers} ({skipped[min(skipped)]})")
 
 
-def answered(outcome: str, details: dict[str, Any], **texts: str) -> Output:
-    """Return the answer for an outcome; `texts` has the text for each possible one."""
-    shown = {
-        name: identifier(value) if isinstance(value, str) else value
-        for name, value in details.items()
-    }
-    text = texts[outcome.replace(" ", "_")].format(**shown)
-    is_done = outcome == "ok"
+def action_handler(run: Callable[[ActionContext, Options], ActionResult]) -> Handler:
+    """Turn a function that calls an operator action into a subcommand handler."""
+
+    def handle(queue: Queue, options: Options) -> Output:
+        context = get_action_context(queue, options["verb"], options["why"])
+        return render_result(run(context, options))
+
+    return handle
+
+
+def audited(handle: Handler) -> Handler:
+    """Record the outcome of a subcommand that builds its own output in the audit log."""
+
+    @functools.wraps(handle)
+    def wrapper(queue: Queue, options: Options) -> Output:
+        output = handle(queue, options)
+        summary = (output.text or output.error).partition("\n")[0]
+        if topic := options.get("topic"):
+            summary += f"; topic {topic}"
+        context = get_action_context(queue, options["verb"], options["why"])
+        result = ActionResult(output.document["outcome"], summary, warnings=output.warnings)
+        return replace(output, warnings=context.record(result, options.get("group") or "").warnings)
+
+    return wrapper
+
+
+def get_action_context(queue: Queue, name: str, reason: str = "") -> ActionContext:
+    """Return the context for an action run by the current operating system user."""
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):  # The user in a container may have no name.
+        user = str(os.getuid())
+    return ActionContext(queue=queue, name=name, user=user, source="command line", reason=reason)
+
+
+def render_result(result: ActionResult) -> Output:
+    """Convert the result of an action to output and an exit code."""
     return Output(
-        document={"done": is_done, "outcome": outcome, **details},
-        text=text if is_done else "",
-        error="" if is_done else text,
-        exit_code=0 if is_done else EXIT_NOT_DONE,
+        document={"done": result.succeeded, "outcome": result.outcome, **result.data},
+        text=result.text if result.succeeded else "",
+        error="" if result.succeeded else result.text,
+        exit_code=0 if result.succeeded else EXIT_NOT_DONE,
+        warnings=result.warnings,
     )

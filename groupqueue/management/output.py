@@ -61,6 +61,11 @@ def excerpt(text: str, max_length: int = MAX_EXCERPT_LENGTH) -> str:
     return truncate(printable(" ".join(text.split())), max_length)
 
 
+def pluralize(count: int, noun: str) -> str:
+    """Format a count with a regular noun, such as "1 group" or "1,500 groups"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
 def relative_time(then: datetime.datetime | None, now: datetime.datetime) -> str:
     """Format a time relative to `now`, such as "5 s ago" or "in 5 s", or a dash for None."""
     if then is None:
@@ -72,8 +77,8 @@ def relative_time(then: datetime.datetime | None, now: datetime.datetime) -> str
 def describe_unhandled(topic: UnhandledTopic) -> str:
     """Describe the groups that are waiting for a topic with no handler."""
     return (
-        f"no handler for topic '{identifier(topic.topic)}': {topic.groups:,}"
-        f" {'group' if topic.groups == 1 else 'groups'} waiting since {format_time(topic.since)}"
+        f"no handler for topic '{identifier(topic.topic)}': {pluralize(topic.groups, 'group')}"
+        f" waiting since {format_time(topic.since)}"
     )
 
 

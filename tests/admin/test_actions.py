@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from typing import Any
 from urllib.parse import quote
 
 import pytest
@@ -15,7 +16,14 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.text import printable
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
-from tests.admin.conftest import Configure, act_url, admin_url, control_url, get_page
+from tests.admin.conftest import (
+    Configure,
+    act_url,
+    admin_url,
+    control_url,
+    get_page,
+    publish_and_claim,
+)
 from tests.servers import Server, free_port
 
 pytestmark = pytest.mark.django_db
@@ -321,3 +329,36 @@ def test_action_times_out_on_unresponsive_server(
     ((level, text),) = get_messages(response)
     assert level == "error"
     assert "may or may not" in text
+
+
+def test_release_only_affects_the_displayed_lease(
+    manager: Client, shard: RedisTransport, settings: Any
+) -> None:
+    settings.USE_THOUSAND_SEPARATOR = True  # Must not affect the token.
+    lease = publish_and_claim(shard, "order-17", 0, messages=2)
+    stale = get_page(manager, admin_url("group"), group="order-17").action("release", "order-17")
+    shard.ack(lease)
+    shard.claim("worker-2", visibility=300)
+
+    assert get_levels(manager.post(stale.action, stale.fields, follow=True)) == ["warning"]
+    for token in ("", "x", "9" * 5000):
+        response = manager.post(stale.action, stale.fields | {"token": token}, follow=True)
+        assert get_levels(response) == ["error"]
+    assert get_queue().explain("order-17").state == "leased"
+
+    form = get_page(manager, admin_url("group"), group="order-17").action("release", "order-17")
+    response = manager.post(form.action, form.fields, follow=True)
+    assert get_levels(response) == ["success", "warning"]
+    assert "worker-2" in get_messages(response)[1][1]
+    assert get_queue().explain("order-17").state == "due"
+
+
+def test_audit_log_failure_is_a_warning(
+    manager: Client, shard: RedisTransport, default_client: redis.Redis
+) -> None:
+    default_client.set(f"{shard.prefix}:log", "wrong type")
+
+    response = manager.post(act_url("pause"), {"queue": "default", "group": "a"}, follow=True)
+
+    assert get_levels(response) == ["success", "warning"]
+    assert LogEntry.objects.count() == 1

@@ -9,7 +9,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import NoReverseMatch, reverse
 
-from groupqueue.admin.actions import ACTIONS, QUEUE_ACTIONS
+from groupqueue.admin.action_forms import GROUP_ACTIONS, QUEUE_ACTIONS
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
 from tests.admin.conftest import SignIn, act_url, control_url, get_page
@@ -30,7 +30,7 @@ def test_anonymous_user_is_redirected_to_login(
 def test_anonymous_user_cannot_act(client: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
 
-    for action in ACTIONS:
+    for action in GROUP_ACTIONS:
         response = client.post(act_url(action), {"queue": "default", "group": "order-17"})
 
         assert response["Location"].startswith(reverse("admin:login"))
@@ -46,7 +46,7 @@ def test_staff_without_permission_get_403(
     assert client.get(page_url).status_code == 403
     assert client.get(live_url).status_code == 403
     assert client.get(_entry_url("default/order-17")).status_code == 403
-    for action in ACTIONS:
+    for action in GROUP_ACTIONS:
         response = client.post(act_url(action), {"queue": "default", "group": "order-17"})
         assert response.status_code == 403
     assert get_queue().snapshot().held == ()
@@ -76,7 +76,7 @@ def test_viewer_sees_no_buttons(viewer: Client, shard: RedisTransport, page_url:
 def test_viewer_cannot_act(viewer: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
 
-    for action in ACTIONS:
+    for action in GROUP_ACTIONS:
         response = viewer.post(act_url(action), {"queue": "default", "group": "order-17"})
         assert response.status_code == 403
 
@@ -102,7 +102,7 @@ def test_manage_permission_implies_view(
 def test_actions_require_post(manager: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
 
-    for action in ACTIONS:
+    for action in GROUP_ACTIONS:
         response = manager.get(act_url(action), {"queue": "default", "group": "order-17"})
         assert response.status_code == 405
 

@@ -8,6 +8,7 @@ import datetime
 import pytest
 from django.utils import timezone
 
+from groupqueue.actions.bulk import describe_filter
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.management import arguments
 from tests.management.conftest import QueueHelper, run_cli
@@ -86,7 +87,7 @@ def test_tier_range() -> None:
 def test_describe_selection() -> None:
     timestamp = datetime.datetime(2026, 1, 31, tzinfo=UTC)
     selection = LetterFilter(
-        entries=("1-0", "2-0", "1-0"),
+        entries=("1-0", "2-0", "1-0", "3-0", "4-0"),
         group="g\n",
         topic="t",
         reason="r",
@@ -95,11 +96,12 @@ def test_describe_selection() -> None:
         until=timestamp,
     )
 
-    assert arguments.describe_dead_letter_selection(selection) == (
-        "2 by entry id, group 'g\\n', topic 't', reason 'r', error 'e',"
-        " since 2026-01-31T00:00:00+00:00, until 2026-01-31T00:00:00+00:00"
-    )
-    assert arguments.describe_dead_letter_selection(LetterFilter()) == "all"
+    description = describe_filter(selection)
+
+    for value in ("1-0, 2-0, 3-0 and 1 more", "'g\\n'", "'t'", "'r'", "'e'"):
+        assert value in description
+    assert description.count("2026-01-31 00:00:00+00:00") == 2
+    assert describe_filter(LetterFilter()) == "all"
 
 
 def test_double_dash_is_rejected_for_typed_options(helper: QueueHelper) -> None:

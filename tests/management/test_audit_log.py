@@ -7,6 +7,7 @@ import getpass
 from groupqueue.core import calls
 from groupqueue.core.operations.audit_log import Action
 from tests.management.conftest import QueueHelper, run_cli
+from tests.management.test_doctor import create_orphaned_groups
 
 
 def test_cli_records_only_changes(helper: QueueHelper) -> None:
@@ -79,3 +80,15 @@ async def test_async_note_and_actions(helper: QueueHelper) -> None:
 
     assert [entry.verb for entry in await helper.queue.aactions(group="a")] == ["purge"]
     assert await helper.queue.aactions(group="b") == ()
+
+
+def test_publish_repair_and_reshard_are_recorded(helper: QueueHelper) -> None:
+    create_orphaned_groups(helper, "orphan")
+
+    run_cli("publish", "orders", "1", "--group", "a", "--dry-run")
+    run_cli("publish", "orders", "1", "--group", "a")
+    run_cli("doctor", "--repair", "--yes")
+    run_cli("reshard", "--to", 2, "--allow-former")
+
+    entries = [(entry.verb, entry.target) for entry in helper.queue.actions()]
+    assert entries == [("reshard", ""), ("doctor", ""), ("publish", "a")]

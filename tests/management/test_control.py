@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -108,6 +109,37 @@ def test_release(helper: QueueHelper) -> None:
     assert run_cli("release", "group", "--yes").code == 0
     again = run_cli("release", "group", "--yes", "--json")
     assert (again.code, again.document["outcome"]) == (1, "not leased")
+
+
+def test_release_only_affects_the_confirmed_lease(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    helper.publish("group", 1, 2)
+    lease = helper.claim()
+
+    class SlowTerminal(Terminal):
+        def readline(self, *_: Any) -> str:
+            helper.transport.ack(lease)
+            helper.claim("worker-2")
+            return "yes\n"
+
+    monkeypatch.setattr(sys, "stdin", SlowTerminal())
+
+    assert run_cli("release", "group", "--json").document["outcome"] == "not leased"
+    assert helper.queue.explain("group").group.holder == "worker-2"
+
+
+@pytest.mark.parametrize("fail", [QueueHelper.park, QueueHelper.halt])
+def test_retry(helper: QueueHelper, fail: Callable[[QueueHelper, str], None]) -> None:
+    fail(helper, "group")
+
+    result = run_cli("retry", "group", "--why", "fixed", "--json")
+
+    assert (result.code, result.document["id"]) == (0, helper.claim().id)
+    again = run_cli("retry", "group", "--json")
+    assert (again.code, again.document["outcome"]) == (1, "not retryable")
+    [entry] = helper.queue.actions()
+    assert (entry.verb, entry.target, entry.why) == ("retry", "group", "fixed")
 
 
 def test_purge(helper: QueueHelper) -> None:

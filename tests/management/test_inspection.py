@@ -145,7 +145,7 @@ def test_stats_text(helper: QueueHelper) -> None:
     assert lines[0].startswith("default at ")
     [total] = [line.split() for line in lines if line.startswith("all ")]
     assert total[1:7] == ["5", "1", "1", "1", "2", "6"]
-    assert "1 halted groups, 0 dead letters" in result.stdout
+    assert "halted groups: 1, dead letters: 0" in result.stdout
     assert "no workers" in result.stdout
 
 

@@ -218,6 +218,8 @@ WRITE_COMMANDS = [
     ["reschedule", HOSTILE, "--delay", "5"],
     ["pause", HOSTILE],
     ["resume", HOSTILE],
+    ["retry", HOSTILE],
+    ["release", "leased" + HOSTILE, "--yes"],
     ["release", HOSTILE, "--yes"],
     ["purge", HOSTILE, "--yes"],
     ["skip", HOSTILE, HOSTILE, "--yes"],
@@ -256,7 +258,7 @@ def test_control_characters_are_escaped(
             output = f"{result.stdout}\n{result.stderr}\n{result.error}"
             assert all(line.isprintable() for line in output.split("\n")), subcommand
             assert result.code == 0 or result.error, subcommand
-            assert bool(result.stderr) == (subcommand in PROMPTING_COMMANDS), subcommand
+            assert ("[y/N]" in result.stderr) == (subcommand in PROMPTING_COMMANDS), subcommand
 
 
 def test_json_preserves_control_characters(helper: QueueHelper) -> None:

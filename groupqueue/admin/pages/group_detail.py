@@ -209,7 +209,7 @@ def _buttons(explanation: Explanation, context: PageContext) -> Iterator[Button]
             message_id=head,
             confirmation=confirmation,
             fields=fields,
-            hidden=hidden,
+            hidden={**hidden, "token": str(view.token)} if action == "release" else hidden,
             is_safe=action not in ("release", "purge"),
         )
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
+from groupqueue.actions.bulk import describe_job
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Button, Column, Row, Table, numeric
 from groupqueue.admin.context import PageContext
-from groupqueue.admin.filters import describe_job
 from groupqueue.admin.formatting import Cell
 from groupqueue.core.operations.bulk_jobs import JobView
 

@@ -32,13 +32,14 @@ from groupqueue.management.base import (
 )
 from groupqueue.management.output import redirect_to_devnull
 from groupqueue.management.subcommands import doctor
-from groupqueue.management.subcommands.audit_log import note_change
-from groupqueue.management.subcommands.control import ACTING
-from groupqueue.management.subcommands.inspection import LOOKING
+from groupqueue.management.subcommands.control import WRITE_SUBCOMMANDS
+from groupqueue.management.subcommands.inspection import READ_SUBCOMMANDS
 from groupqueue.management.subcommands.stats import stats
 from groupqueue.queues import Queue, get_queue
 
-SUBCOMMANDS = {subcommand.name: subcommand for subcommand in (*LOOKING, *ACTING)}
+SUBCOMMANDS = {
+    subcommand.name: subcommand for subcommand in (*READ_SUBCOMMANDS, *WRITE_SUBCOMMANDS)
+}
 DOCTOR = "doctor"
 WATCH = "watch"
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
@@ -62,7 +63,7 @@ class Command(BaseCommand):
             subcommand.add_arguments(subparser)
             if subcommand.get_prompt:
                 subparser.add_argument("--yes", action="store_true", help="do not ask")
-            if subcommand in ACTING:
+            if subcommand in WRITE_SUBCOMMANDS:
                 subparser.add_argument("--why", default="", help="the reason, which others see")
             _add_common_arguments(subparser)
         text = "examine queues and their servers, and mend what is wrong"
@@ -96,6 +97,7 @@ class Command(BaseCommand):
         """Run the subcommand, translating queue errors to exit codes."""
         arguments.reject_double_dash_values(options)
         arguments.reject_empty_values(options)
+        options["verb"] = verb
         try:
             if verb == DOCTOR:
                 self._run_doctor(options)
@@ -116,12 +118,13 @@ class Command(BaseCommand):
                 self._confirm(prompt)
         result = subcommand.handle(queue, options)
         self._print(queue, result, as_json=options["json"])
-        try:
-            note_change(queue, subcommand.name, options, result)
-        except GroupQueueError as error:
-            self.stderr.write(printable(f"this was done, and is not in the log: {error}"))
+        self._print_warnings(result)
         if result.exit_code:
             raise CommandError(result.error, returncode=result.exit_code)
+
+    def _print_warnings(self, result: Output) -> None:
+        for warning in result.warnings:
+            self.stderr.write(f"Warning: {warning}", self.style.WARNING)
 
     def _run_doctor(self, options: Options) -> None:
         """Check the queues, repair them if requested, and report the remaining problems."""
@@ -140,6 +143,7 @@ class Command(BaseCommand):
             ]
         result = doctor.get_output(reports, options)
         self._write(json.dumps(result.document, indent=2) if options["json"] else result.text)
+        self._print_warnings(result)
         if result.exit_code:
             raise CommandError(printable(result.error), returncode=result.exit_code)
 

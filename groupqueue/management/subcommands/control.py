@@ -1,270 +1,173 @@
-"""The verbs of `group_queues` that change something."""
+"""Subcommands that change a queue: their arguments and confirmation prompts.
+
+The changes themselves are made by `groupqueue.actions`.
+"""
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
+from groupqueue.actions import bulk, groups, queues, scheduling
+from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.management import arguments
-from groupqueue.management.base import EXIT_USAGE, Options, Output, Subcommand, answered
-from groupqueue.management.output import excerpt, identifier
-from groupqueue.management.subcommands.jobs import STOP_JOB, add_background, in_background
+from groupqueue.management.base import EXIT_USAGE, Options, Subcommand, action_handler
+from groupqueue.management.output import excerpt, identifier, pluralize
+from groupqueue.management.subcommands.jobs import STOP_JOB
 from groupqueue.management.subcommands.publish.command import PUBLISH
 from groupqueue.management.subcommands.relay import RELAY
 from groupqueue.management.subcommands.reshard import RESHARD
 from groupqueue.management.subcommands.schedule import SCHEDULE
-from groupqueue.outbox.backlog import get_backlog
 from groupqueue.queues import Queue
 
 
-def pause(queue: Queue, options: Options) -> Output:
-    """Pause a group until it is resumed."""
-    return _of_group(
-        options,
-        "ok" if queue.pause(options["group"], options["why"]) else "held",
-        ok="paused group {group}",
-        held="group {group} is held already",
-    )
+@action_handler
+def _pause(context: ActionContext, options: Options) -> ActionResult:
+    return groups.pause(context, options["group"], context.reason)
 
 
-def resume(queue: Queue, options: Options) -> Output:
-    """Let a paused or halted group go on, or all halted groups that are selected."""
-    if options["group"] is None:
-        return _resume_halted(queue, options)
-    arguments.reject_bulk_options(options)
-    return _of_group(
-        options,
-        "ok" if queue.resume(options["group"]) else "not held",
-        ok="resumed group {group}",
-        not_held="group {group} is neither paused nor halted",
-    )
-
-
-def _resume_halted(queue: Queue, options: Options) -> Output:
-    # Those that were counted for the question: what is halted later has not been asked about.
-    counted = options.get("counted")
-    wanted = arguments.get_halted_selection(options)
+@action_handler
+def _resume(context: ActionContext, options: Options) -> ActionResult:
+    if options["group"] is not None:
+        arguments.reject_bulk_options(options)
+        return groups.resume(context, options["group"])
+    selection, per_second = arguments.get_halted_selection(options), options["per_second"]
     if options["background"]:
-        return in_background(queue, options, "resume", wanted)
-    groups = queue.halted(wanted) if counted is None else counted
-    try:
-        resumed = queue.resume_halted(groups, per_second=options["per_second"])
-    except KeyboardInterrupt:
-        return answered(
-            "interrupted", {}, interrupted="interrupted: the groups that are left stay halted"
-        )
-    return answered(
-        "ok" if resumed else "none",
-        {"groups": resumed, "left_alone": len(groups) - resumed},
-        ok="resumed {groups:,} groups"
-        + ("; {left_alone:,} have changed meanwhile" if len(groups) > resumed else ""),
-        none="no such group is halted",
-    )
+        return bulk.submit_job(context, "resume", selection, per_second=per_second)
+    confirmed = options.get("confirmed_groups")
+    return bulk.resume_halted(context, selection, confirmed=confirmed, per_second=per_second)
 
 
-def stop(queue: Queue, options: Options) -> Output:
-    """Pause the whole queue."""
-    return answered(
-        "ok" if queue.stop(options["why"]) else "stopped",
-        {},
-        ok=f"stopped queue {queue.name}",
-        stopped=f"queue {queue.name} is stopped already",
-    )
+@action_handler
+def _retry(context: ActionContext, options: Options) -> ActionResult:
+    return groups.retry(context, options["group"])
 
 
-def start(queue: Queue, _: Options) -> Output:
-    """Let a stopped queue go on."""
-    return answered(
-        "ok" if queue.start() else "not stopped",
-        {},
-        ok=f"started queue {queue.name}",
-        not_stopped=f"queue {queue.name} is not stopped",
-    )
+@action_handler
+def _stop(context: ActionContext, _: Options) -> ActionResult:
+    return queues.stop(context, context.reason)
 
 
-def rate(queue: Queue, options: Options) -> Output:
-    """Set how often messages of a group, or of the whole queue, may be delivered."""
-    given, group = options["rate"], options["group"]
-    former = queue.set_rate(None if given == "default" else given, group)
-    return answered(
-        "ok",
-        {"rate": given, "former": former or "default", "group": group},
-        ok=("queue " + queue.name if group is None else "group {group}")
-        + ": rate {rate}, formerly {former}",
-    )
+@action_handler
+def _start(context: ActionContext, _: Options) -> ActionResult:
+    return queues.start(context)
 
 
-def set_tier(queue: Queue, options: Options) -> Output:
-    """Move a group into another tier."""
-    return _of_group(
-        options,
-        "ok" if queue.set_tier(options["group"], options["tier"]) else "empty",
-        {"tier": options["tier"]},
-        ok="group {group} is in tier {tier}",
-        empty="group {group} has no messages, so it has no tier",
-    )
+@action_handler
+def _set_rate(context: ActionContext, options: Options) -> ActionResult:
+    return queues.set_rate(context, options["rate"], options["group"])
 
 
-def skip(queue: Queue, options: Options) -> Output:
-    """Set the head of a group aside."""
-    return _of_group(
-        options,
-        queue.skip(options["group"], options["id"]),
-        {"id": options["id"]},
-        ok="skipped message {id}, the head of group {group}",
-        leased="nothing was skipped: a worker holds group {group}",
-        moved="nothing was skipped: message {id} is not the head of group {group}",
-    )
+@action_handler
+def _set_tier(context: ActionContext, options: Options) -> ActionResult:
+    return groups.set_tier(context, options["group"], options["tier"])
 
 
-def release(queue: Queue, options: Options) -> Output:
-    """End the lease of a group."""
-    holder = queue.explain(options["group"]).group.holder
-    at_it = "; worker {holder} may be at it still, see explain" if holder else ""
-    return _of_group(
-        options,
-        "ok" if queue.release(options["group"], options["token"]) else "not leased",
-        {"holder": holder},
-        ok="released group {group}" + at_it,
-        not_leased="group {group} is not leased, or not with that token",
-    )
+@action_handler
+def _skip(context: ActionContext, options: Options) -> ActionResult:
+    return groups.skip(context, options["group"], options["id"])
 
 
-def purge(queue: Queue, options: Options) -> Output:
-    """Throw the messages of a group away."""
-    # Asked first: once the group has room, its rows leave the outbox.
-    left = get_backlog(queue.name, options["group"])
-    messages = queue.purge(options["group"])
-    answer = _of_group(
-        options,
-        "ok" if messages else "empty",
-        {"messages": messages},
-        ok="threw {messages:,} messages of group {group} away",
-        empty="group {group} has no messages",
-    )
-    if left is None or not (left.waiting or left.trouble):
-        return answer
-    more = left.trouble or f"not thrown away: {left.waiting:,} in the outbox, which will be sent"
-    return replace(
-        answer,
-        document=answer.document | {"outbox": left._asdict()},
-        text=answer.text and f"{answer.text}; {more}",
-        error=answer.error and f"{answer.error}; {more}",
-    )
+@action_handler
+def _release(context: ActionContext, options: Options) -> ActionResult:
+    token = options["token"] or options.get("confirmed_token")
+    return groups.release(context, options["group"], token)
 
 
-def cancel(queue: Queue, options: Options) -> Output:
-    """Take a scheduled message back."""
-    return answered(
-        "ok" if queue.cancel(options["id"]) else "not scheduled",
-        {"id": options["id"]},
-        ok="cancelled message {id}",
-        not_scheduled="message {id} is not scheduled (any more)",
-    )
+@action_handler
+def _purge(context: ActionContext, options: Options) -> ActionResult:
+    return groups.purge(context, options["group"])
 
 
-def reschedule(queue: Queue, options: Options) -> Output:
-    """Change when a scheduled message is due."""
-    done = queue.reschedule(options["id"], delay=options["delay"], eta=options["eta"])
-    return answered(
-        "ok" if done else "not scheduled",
-        {"id": options["id"]},
-        ok="rescheduled message {id}",
-        not_scheduled="message {id} is not scheduled (any more)",
-    )
+@action_handler
+def _cancel(context: ActionContext, options: Options) -> ActionResult:
+    return scheduling.cancel(context, options["id"])
 
 
-def redrive(queue: Queue, options: Options) -> Output:
-    """Put dead letters back into their groups."""
-    wanted = arguments.get_dead_letter_selection(options)
-    if options["background"] and not options["to_tail"]:
-        return in_background(queue, options, "redrive", wanted)
-    if options["background"] or options["per_second"]:
-        text = "--per-second goes with --background, and --to-tail without it"
+@action_handler
+def _reschedule(context: ActionContext, options: Options) -> ActionResult:
+    return scheduling.reschedule(context, options["id"], delay=options["delay"], eta=options["eta"])
+
+
+@action_handler
+def _redrive(context: ActionContext, options: Options) -> ActionResult:
+    selection = arguments.get_dead_letter_selection(options)
+    to_tail, per_second = options["to_tail"], options["per_second"]
+    if options["background"] and not to_tail:
+        return bulk.submit_job(context, "redrive", selection, per_second=per_second)
+    if options["background"] or per_second:
+        text = "--per-second requires --background, which cannot be combined with --to-tail."
         raise CommandError(text, returncode=EXIT_USAGE)
-    until = queue.dead_letters(limit=1).until
-    upto = _newest_of_shards(queue)
-    answer = _of_dead_letters(queue.redrive(wanted, to_tail=options["to_tail"]), "put back")
-    if answer.exit_code or until is None:
-        return answer
-    written = {"until": until.isoformat(timespec="milliseconds")} | ({"upto": upto} if upto else {})
-    option = "upto" if upto else "until"
-    return replace(
-        answer,
-        document=answer.document | written,
-        text=f"{answer.text}\ndrop --{option} {written[option]} spares those that fail again",
-    )
+    result = bulk.redrive(context, selection, to_tail=to_tail)
+    for option in ("upto", "until"):
+        if cutoff := result.data.get(option):
+            hint = f"To delete the rest but keep any that fail again: `drop --{option} {cutoff}`"
+            return replace(result, text=f"{result.text}\n{hint}")
+    return result
 
 
-def drop(queue: Queue, options: Options) -> Output:
-    """Throw dead letters away."""
-    # What dies after the question was not asked about.
-    wanted = arguments.get_dead_letter_selection(options).before(options.get("asked_at"))
-    wanted = replace(wanted, upto=wanted.upto or options.get("asked_upto"))
+@action_handler
+def _drop(context: ActionContext, options: Options) -> ActionResult:
+    selection = arguments.get_dead_letter_selection(options).before(options.get("confirmed_until"))
+    selection = replace(selection, upto=selection.upto or options.get("confirmed_upto"))
     if options["background"]:
-        return in_background(queue, options, "drop", wanted)
-    return _of_dead_letters(queue.drop(wanted), "thrown away")
+        return bulk.submit_job(context, "drop", selection)
+    return bulk.drop(context, selection)
 
 
-def _newest_of_shards(queue: Queue) -> str | None:
-    """Return the newest dead letter of each of several shards: no moment holds for all clocks."""
-    return queue.newest_entries() if queue.shards.layout.in_use > 1 else None
+# Confirmation prompts ------------------------------------------------------------------
+# The "confirmed_*" options limit an action to the state that its prompt described.
 
 
-# The questions before messages are lost or a queue stops -------------------------------
+def _stop_prompt(queue: Queue, _: Options) -> str:
+    return f"Stop queue {queue.name}? No messages will be delivered until it is started again."
 
 
-def _ask_stop(queue: Queue, _: Options) -> str:
-    return f"Stop all of queue {queue.name}? Nothing is handled until it is started again."
-
-
-def _ask_resume(queue: Queue, options: Options) -> str:
-    wanted = arguments.get_halted_selection(options)
-    options["counted"] = queue.halted(wanted)
-    if not options["counted"]:
+def _resume_prompt(queue: Queue, options: Options) -> str:
+    selection = arguments.get_halted_selection(options)
+    halted = options["confirmed_groups"] = queue.halted(selection)
+    if not halted:
         return ""
-    speed = options["per_second"]
+    count = pluralize(len(halted), "halted group")
+    rate = f" at {options['per_second']:g} per second" if options["per_second"] else ""
+    return f"Resume {count} ({bulk.describe_filter(selection)}){rate}?"
+
+
+def _skip_prompt(_: Queue, options: Options) -> str:
+    message_id, group = identifier(options["id"]), identifier(options["group"])
+    return f"Move message {message_id} in group {group} to the dead letters?"
+
+
+def _release_prompt(queue: Queue, options: Options) -> str:
+    explanation = queue.explain(options["group"])
+    if not explanation.group.width:  # A concurrent group can have several leases.
+        options["confirmed_token"] = explanation.group.token
     return (
-        f"Resume {len(options['counted']):,} halted groups ({arguments.describe_halted_selection(wanted)})"
-        f"{f', {speed:g} a second' if speed else ''}?"
+        f"Release group {identifier(options['group'])} ({excerpt(explanation.reason)})? "
+        "Its handler may keep running while another worker handles the same message."
     )
 
 
-def _ask_skip(_: Queue, options: Options) -> str:
-    return f"Set message {identifier(options['id'])} of group {_group(options)} aside?"
+def _purge_prompt(queue: Queue, options: Options) -> str:
+    depth, group = queue.peek(options["group"], limit=1).depth, identifier(options["group"])
+    return f"Permanently delete {pluralize(depth, 'message')} in group {group}?" if depth else ""
 
 
-def _ask_release(queue: Queue, options: Options) -> str:
-    found = queue.explain(options["group"])
-    return (
-        f"End the lease of group {_group(options)} ({excerpt(found.reason)})? "
-        "Its handler may go on while another worker handles the same message."
-    )
+def _cancel_prompt(_: Queue, options: Options) -> str:
+    return f"Permanently cancel scheduled message {identifier(options['id'])}?"
 
 
-def _ask_purge(queue: Queue, options: Options) -> str:
-    depth = queue.peek(options["group"], limit=1).depth
-    return (
-        f"Throw the {depth:,} messages of group {_group(options)} away for good?" if depth else ""
-    )
-
-
-def _ask_cancel(_: Queue, options: Options) -> str:
-    return f"Take the scheduled message {identifier(options['id'])} back for good?"
-
-
-def _ask_drop(queue: Queue, options: Options) -> str:
-    wanted = arguments.get_dead_letter_selection(options)
+def _drop_prompt(queue: Queue, options: Options) -> str:
+    selection = arguments.get_dead_letter_selection(options)
     newest = queue.dead_letters(limit=1)
     if not newest.total:
         return ""
-    options["asked_at"] = newest.until
-    options["asked_upto"] = _newest_of_shards(queue)
+    options["confirmed_until"] = newest.until
+    options["confirmed_upto"] = bulk.get_shard_cutoff(queue)
     return (
-        f"Throw dead letters away for good ({arguments.describe_dead_letter_selection(wanted)}; "
-        f"{newest.total:,} in the queue)?"
+        f"The queue has {pluralize(newest.total, 'dead letter')}. "
+        f"Permanently delete those selected ({bulk.describe_filter(selection)})?"
     )
 
 
@@ -276,20 +179,22 @@ def _add_rate_arguments(parser: CommandParser) -> None:
         "rate",
         type=arguments.rate,
         metavar="RATE",
-        help='such as 10/m, 5/s, 1/5m or 10/m:4; "none" for no limit, "default" for the rate of the'
-        " settings",
+        help='A rate such as 10/m, 5/s, 1/5m or 10/m:4. Use "none" for no limit, or "default" for'
+        " the configured rate.",
     )
-    parser.add_argument("--group", help="of this group; else of the whole queue")
+    parser.add_argument("--group", help="Limit this group instead of the whole queue.")
 
 
 def _add_set_tier_arguments(parser: CommandParser) -> None:
     arguments.add_group(parser)
-    parser.add_argument("tier", type=arguments.tier, metavar="TIER", help="0 to 4")
+    parser.add_argument(
+        "tier", type=arguments.tier, metavar="TIER", help="The new tier, from 0 to 4 (most urgent)."
+    )
 
 
 def _add_skip_arguments(parser: CommandParser) -> None:
     arguments.add_group(parser)
-    parser.add_argument("id", metavar="ID", help="the head's id, as explain shows it")
+    parser.add_argument("id", metavar="ID", help="Id of the first message, as shown by explain.")
 
 
 def _add_release_arguments(parser: CommandParser) -> None:
@@ -297,126 +202,140 @@ def _add_release_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--token",
         type=arguments.number(int, "a fencing token", 1, 1e18),
-        help="only the lease with this token, as explain shows it",
+        help="Only release the lease with this fencing token, as shown by explain.",
     )
 
 
-def _add_cancel_arguments(parser: CommandParser) -> None:
-    parser.add_argument("id", metavar="ID")
+def _add_message_id(parser: CommandParser) -> None:
+    parser.add_argument("id", metavar="ID", help="Id of the scheduled message.")
 
 
 def _add_reschedule_arguments(parser: CommandParser) -> None:
-    parser.add_argument("id", metavar="ID")
+    _add_message_id(parser)
     due = parser.add_mutually_exclusive_group(required=True)
     due.add_argument(
         "--delay",
         type=arguments.duration,
-        metavar="LENGTH",
-        help="due so long from now: 90s, 2h, 7d",
+        metavar="DURATION",
+        help="Deliver after this delay, such as 90s, 2h or 7d.",
     )
     due.add_argument(
-        "--eta", type=arguments.iso_time, metavar="TIME", help="due at a time: ISO 8601"
+        "--eta", type=arguments.iso_time, metavar="TIME", help="Deliver at this time (ISO 8601)."
+    )
+
+
+def _add_background(parser: CommandParser) -> None:
+    parser.add_argument(
+        "--background", action="store_true", help="Submit a bulk job for a worker to run, and exit."
     )
 
 
 def _add_resume_arguments(parser: CommandParser) -> None:
     arguments.add_halted_selection(parser)
-    add_background(parser)
+    _add_background(parser)
 
 
 def _add_drop_arguments(parser: CommandParser) -> None:
     arguments.add_dead_letter_selection(parser)
-    add_background(parser)
+    _add_background(parser)
 
 
 def _add_redrive_arguments(parser: CommandParser) -> None:
     _add_drop_arguments(parser)
-    arguments.add_per_second(parser, "with --background: put so many back a second, at most")
+    arguments.add_per_second(parser, "Redrive at most N messages per second.")
     parser.add_argument(
-        "--to-tail", action="store_true", help="put them behind the waiting messages, not in front"
+        "--to-tail",
+        action="store_true",
+        help="Add the messages to the end of their groups instead of the front.",
     )
 
 
-ACTING = (
+WRITE_SUBCOMMANDS = (
     PUBLISH,
     Subcommand(
         name="pause",
-        help="pause a group until it is resumed",
-        handle=pause,
+        help="Pause a group until it is resumed.",
+        handle=_pause,
         add_arguments=arguments.add_group,
     ),
     Subcommand(
         name="resume",
-        help="let a paused or halted group go on, or many halted ones",
-        handle=resume,
+        help="Resume a paused or halted group, or many halted groups.",
+        handle=_resume,
         add_arguments=_add_resume_arguments,
-        get_prompt=_ask_resume,
+        get_prompt=_resume_prompt,
         needs_confirmation=lambda options: options["group"] is None,
     ),
     Subcommand(
-        name="stop",
-        help="pause the whole queue until it is started again",
-        handle=stop,
-        get_prompt=_ask_stop,
+        name="retry",
+        help="Retry a group's failed message now, skipping its backoff.",
+        handle=_retry,
+        add_arguments=arguments.add_group,
     ),
-    Subcommand(name="start", help="let a stopped queue go on", handle=start),
+    Subcommand(
+        name="stop",
+        help="Stop delivery for the whole queue.",
+        handle=_stop,
+        get_prompt=_stop_prompt,
+    ),
+    Subcommand(name="start", help="Start a stopped queue.", handle=_start),
     Subcommand(
         name="rate",
-        help="set how often messages of a group, or of the whole queue, may be delivered",
-        handle=rate,
+        help="Set the rate limit of the queue or of a group.",
+        handle=_set_rate,
         add_arguments=_add_rate_arguments,
     ),
     Subcommand(
         name="set-tier",
-        help="move a group into another tier, until it has drained",
-        handle=set_tier,
+        help="Move a group to another tier until it is empty.",
+        handle=_set_tier,
         add_arguments=_add_set_tier_arguments,
     ),
     Subcommand(
         name="skip",
-        help="set the head of a group aside as a dead letter",
-        handle=skip,
+        help="Move a group's first message to the dead letters.",
+        handle=_skip,
         add_arguments=_add_skip_arguments,
-        get_prompt=_ask_skip,
+        get_prompt=_skip_prompt,
     ),
     Subcommand(
         name="release",
-        help="end the lease of a group, uncounted",
-        handle=release,
+        help="Release a group's lease without counting an attempt.",
+        handle=_release,
         add_arguments=_add_release_arguments,
-        get_prompt=_ask_release,
+        get_prompt=_release_prompt,
     ),
     Subcommand(
         name="redrive",
-        help="put dead letters back in front of their groups",
-        handle=redrive,
+        help="Move dead letters back to their groups.",
+        handle=_redrive,
         add_arguments=_add_redrive_arguments,
     ),
     Subcommand(
         name="purge",
-        help="throw the messages of a group away",
-        handle=purge,
+        help="Delete all messages in a group.",
+        handle=_purge,
         add_arguments=arguments.add_group,
-        get_prompt=_ask_purge,
+        get_prompt=_purge_prompt,
     ),
     Subcommand(
         name="drop",
-        help="throw dead letters away",
-        handle=drop,
+        help="Delete dead letters.",
+        handle=_drop,
         add_arguments=_add_drop_arguments,
-        get_prompt=_ask_drop,
+        get_prompt=_drop_prompt,
     ),
     Subcommand(
         name="cancel",
-        help="take a scheduled message back",
-        handle=cancel,
-        add_arguments=_add_cancel_arguments,
-        get_prompt=_ask_cancel,
+        help="Cancel a scheduled message.",
+        handle=_cancel,
+        add_arguments=_add_message_id,
+        get_prompt=_cancel_prompt,
     ),
     Subcommand(
         name="reschedule",
-        help="change when a scheduled message is due",
-        handle=reschedule,
+        help="Change when a scheduled message is due.",
+        handle=_reschedule,
         add_arguments=_add_reschedule_arguments,
     ),
     SCHEDULE,
@@ -424,25 +343,3 @@ ACTING = (
     RESHARD,
     RELAY,
 )
-
-
-# Answers -------------------------------------------------------------------------------
-
-
-def _of_group(
-    options: Options, outcome: str, more: dict[str, Any] | None = None, **texts: str
-) -> Output:
-    return answered(outcome, {"group": options["group"], **(more or {})}, **texts)
-
-
-def _of_dead_letters(count: int, what: str) -> Output:
-    return answered(
-        "ok" if count else "none",
-        {"letters": count},
-        ok=f"{count:,} dead letters were {what}",
-        none="no such dead letter",
-    )
-
-
-def _group(options: Options) -> str:
-    return identifier(options["group"])

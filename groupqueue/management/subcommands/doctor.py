@@ -8,6 +8,7 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
+from groupqueue.actions.base import ActionResult
 from groupqueue.core import serializers
 from groupqueue.core.inspection.group_status import STALE_HEARTBEAT_SECONDS
 from groupqueue.core.inspection.snapshot import Snapshot
@@ -22,8 +23,8 @@ from groupqueue.management.base import (
     Options,
     Output,
     describe_skipped,
+    get_action_context,
 )
-from groupqueue.management.subcommands import audit_log
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
@@ -54,6 +55,8 @@ class Report:
     """The error that prevented the checks from completing."""
     placement: Placement | None = None
     """The distribution of shards over nodes, for a queue on a cluster."""
+    warnings: tuple[str, ...] = ()
+    """Warnings from recording the repair in the audit log."""
 
     @property
     def faults(self) -> tuple[Fault, ...]:
@@ -221,7 +224,9 @@ def repair(queue: Queue, report: Report) -> Report:
         repaired = queue.repair()
         report = replace(report, repaired=repaired)
         if repaired.total:
-            queue.note(audit_log.action("doctor", f"mended {repaired.total:,} faults"))
+            result = ActionResult("ok", f"Faults repaired: {repaired.total:,}.")
+            result = get_action_context(queue, "doctor").record(result)
+            report = replace(report, warnings=result.warnings)
         return replace(report, audit=queue.audit())
     except GroupQueueError as error:
         return replace(report, error=str(error))
@@ -258,6 +263,7 @@ def get_output(reports: Sequence[Report], options: Options) -> Output:
     return Output(
         document={"queues": [_report_to_dict(report) for report in reports]},
         text=format_reports(reports),
+        warnings=tuple(warning for report in reports for warning in report.warnings),
         error=problem,
         exit_code=EXIT_UNAVAILABLE if unchecked else EXIT_EXCEEDED if failing else 0,
     )

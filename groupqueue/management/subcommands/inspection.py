@@ -191,7 +191,7 @@ def _add_dead_arguments(parser: CommandParser) -> None:
     )
 
 
-LOOKING = (
+READ_SUBCOMMANDS = (
     STATS,
     Subcommand(
         name="groups",

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from django.core.management.base import CommandParser
 
+from groupqueue.actions import bulk
+from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.core import serializers
-from groupqueue.core.inspection.details import LetterFilter
-from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind, JobView
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.operations.bulk_jobs import JobView
 from groupqueue.management import output
-from groupqueue.management.base import Options, Output, Subcommand, answered
+from groupqueue.management.base import (
+    Options,
+    Output,
+    Subcommand,
+    action_handler,
+)
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
-from groupqueue.management.subcommands.audit_log import user
 from groupqueue.queues import Queue
 from groupqueue.time_formats import format_time
 
@@ -47,30 +51,10 @@ def _row(job: JobView) -> tuple[str | int, ...]:
     )
 
 
-def stop_job(queue: Queue, options: Options) -> Output:
+@action_handler
+def stop_job(context: ActionContext, options: Options) -> ActionResult:
     """Stop a bulk job."""
-    return answered(
-        "ok" if queue.stop_job(options["id"]) else "ended",
-        {"id": options["id"]},
-        ok="stopped job {id}",
-        ended="job {id} has ended already, or there is none",
-    )
-
-
-def in_background(
-    queue: Queue, options: Options, kind: JobKind, wanted: HaltFilter | LetterFilter
-) -> Output:
-    """Leave what a verb would do to the workers."""
-    speed = options.get("per_second")
-    job = BulkJob(kind=kind, wanted=wanted, per_second=speed, who=user(), why=options["why"])
-    return answered("ok", {"job": queue.submit(job)}, ok="workers carry it out: job {job}")
-
-
-def add_background(parser: CommandParser) -> None:
-    """Add the option that leaves the work to the workers."""
-    parser.add_argument(
-        "--background", action="store_true", help="leave many to the workers, as a job"
-    )
+    return bulk.stop_job(context, options["id"])
 
 
 def _add_id(parser: CommandParser) -> None:

@@ -9,13 +9,21 @@ from typing import get_args
 from django.core.management.base import CommandParser
 
 from groupqueue import transport
+from groupqueue.actions.base import ActionResult
 from groupqueue.core.calls import run_flow
 from groupqueue.core.operations.resharding import Leftovers, ReplicasUnavailable, Resharding
 from groupqueue.core.text import printable
 from groupqueue.core.topology import MAX_SHARDS
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management import arguments
-from groupqueue.management.base import EXIT_UNAVAILABLE, Options, Output, Subcommand, answered
+from groupqueue.management.base import (
+    EXIT_UNAVAILABLE,
+    Options,
+    Output,
+    Subcommand,
+    audited,
+    render_result,
+)
 from groupqueue.management.output import identifier
 from groupqueue.queues import Queue
 
@@ -24,6 +32,7 @@ REPLICA_TIMEOUT_SECONDS = 10.0
 MAX_GROUPS_SHOWN = 20
 
 
+@audited
 def reshard(queue: Queue, options: Options) -> Output:
     """Migrate the queue's groups to a new shard layout."""
     from groupqueue.transport.replicas import ReplicaWaiter  # noqa: PLC0415 - loads the driver
@@ -51,13 +60,13 @@ def reshard(queue: Queue, options: Options) -> Output:
         return _report_failure(queue, resharding, error, options)
     except KeyboardInterrupt:
         text = "Interrupted. Groups that were being migrated are paused until you run this again."
-        return answered("interrupted", {"shards": to}, interrupted=text)
+        return render_result(ActionResult("interrupted", text, {"shards": to}))
     text = f"queue {queue.name} has {to} shard{'s' * (to > 1)}"
     if former != to and allow_former:
         text += f"; set SHARDS to {to} everywhere, then run this again without --allow-former"
     elif former != to:
         text += f"; processes with SHARDS {former} are now rejected"
-    return answered("ok", {"shards": to, "former": former}, ok=text)
+    return render_result(ActionResult("ok", text, {"shards": to, "former": former}))
 
 
 def _report_failure(

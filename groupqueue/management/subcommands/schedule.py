@@ -7,12 +7,20 @@ import datetime
 from django.core.management.base import CommandParser
 from django.utils import timezone
 
+from groupqueue.actions import scheduling
 from groupqueue.core import serializers
 from groupqueue.core.schedules import Upcoming
 from groupqueue.management import output
-from groupqueue.management.base import Options, Output, Subcommand, allow_partial, answered
+from groupqueue.management.base import (
+    Options,
+    Output,
+    Subcommand,
+    allow_partial,
+    get_action_context,
+    render_result,
+)
 from groupqueue.management.output import EMPTY_VALUE, identifier
-from groupqueue.periodic import HALTED_HINT, run_now, upcoming
+from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
 from groupqueue.time_formats import format_time
 
@@ -22,12 +30,8 @@ _COLUMNS = ("topic", "group", "schedule", "next", "last", "outcome", "state", "b
 def schedule(queue: Queue, options: Options) -> Output:
     """List the schedules by next run, or publish a periodic message now."""
     if options["run"] is not None:
-        message_id = run_now(queue, options["run"]).id
-        return answered(
-            "ok",
-            {"topic": options["run"], "id": message_id},
-            ok="published message {id} of {topic}",
-        )
+        context = get_action_context(queue, "schedule", options["why"])
+        return render_result(scheduling.run_periodic(context, options["run"]))
     return _list_schedules(queue, options)
 
 

@@ -139,7 +139,7 @@ def _format_stats(
             ),
             output.table(_TIER_COLUMNS, rows),
             *_shard_table(document.get("shards", ())),
-            f"{snapshot.halted:,} halted groups, {snapshot.dead_letters:,} dead letters\n"
+            f"halted groups: {snapshot.halted:,}, dead letters: {snapshot.dead_letters:,}\n"
             + (counters or ("" if snapshot.unavailable_shards else "nothing published yet")),
             output.table(
                 ("worker", *_WORKER_FIELDS, "last seen", "longest running"),

@@ -25,8 +25,15 @@ from groupqueue.exceptions import (
 )
 from groupqueue.handlers import get_handler
 from groupqueue.management import arguments
-from groupqueue.management.base import EXIT_NOT_DONE, EXIT_USAGE, Options, Output, Subcommand
-from groupqueue.management.output import excerpt
+from groupqueue.management.base import (
+    EXIT_NOT_DONE,
+    EXIT_USAGE,
+    Options,
+    Output,
+    Subcommand,
+    audited,
+)
+from groupqueue.management.output import excerpt, pluralize
 from groupqueue.management.subcommands.publish.checkpoints import Run, chunked, get_run_name
 from groupqueue.management.subcommands.publish.readers import (
     InputFormat,
@@ -56,6 +63,7 @@ class FileSummary(NamedTuple):
         return self.messages + len(self.rejected)
 
 
+@audited
 def publish(queue: Queue, options: Options) -> Output:
     """Publish a single payload or a file of payloads."""
     if (options["payload"] is None) == (options["file"] is None):
@@ -153,7 +161,7 @@ def _send(run: Run, options: Options, summary: FileSummary, input_format: InputF
         return _interrupted_output(done, duplicates, line, input_format, "interrupted")
     except (GroupQueueError, PartlyPublished) as error:
         return _interrupted_output(done, duplicates, line, input_format, str(error))
-    text = f"published {done - duplicates:,} messages in {summary.groups:,} groups"
+    text = f"published {_format_counts(done - duplicates, summary)}"
     if duplicates:
         text += f"; skipped {duplicates:,} already published (use --run NAME to publish again)"
     if summary.rejected:
@@ -266,6 +274,10 @@ def _show_progress(progress: str) -> None:
         sys.stderr.flush()
 
 
+def _format_counts(messages: int, summary: FileSummary) -> str:
+    return f"{pluralize(messages, 'message')} in {pluralize(summary.groups, 'group')}"
+
+
 def _document(
     outcome: str, summary: FileSummary, published: int, duplicates: int = 0
 ) -> dict[str, Any]:
@@ -301,9 +313,7 @@ def _dry_run_output(
     *,
     warning: str = "",
 ) -> Output:
-    lines = [
-        f"would publish {summary.messages - duplicates:,} messages in {summary.groups:,} groups"
-    ]
+    lines = [f"would publish {_format_counts(summary.messages - duplicates, summary)}"]
     if duplicates or warning:
         lines[0] += f"; {warning or f'{duplicates:,} already published'}"
     if input_format:

@@ -1,0 +1,94 @@
+"""The context and result of an operator action, and its audit log entry."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from django.utils.translation import gettext as _
+
+from groupqueue.core.operations.audit_log import Action
+from groupqueue.core.text import printable
+from groupqueue.exceptions import GroupQueueError
+from groupqueue.queues import Queue
+
+
+@dataclass(frozen=True, slots=True)
+class ActionResult:
+    """The result of an operator action.
+
+    Attributes:
+        outcome: "ok", "interrupted", or a code for why nothing changed. Appears in JSON output.
+        text: A description for the operator, with control characters escaped.
+        data: The fields for JSON output.
+        warnings: Caveats to show after the text.
+    """
+
+    outcome: str
+    text: str
+    data: Mapping[str, Any] = field(default_factory=dict)
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def succeeded(self) -> bool:
+        """Whether the action was completed."""
+        return self.outcome == "ok"
+
+    def with_warning(self, warning: str) -> ActionResult:
+        """Return a copy with an additional warning."""
+        return replace(self, warnings=(*self.warnings, printable(warning)))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ActionContext:
+    """The queue that an action applies to, and the details for its audit log entry.
+
+    Attributes:
+        queue: The queue to change.
+        name: The name of the subcommand or admin action.
+        user: The operator's username.
+        source: The interface that was used, such as "admin".
+        reason: The reason that the operator gave, if any.
+    """
+
+    queue: Queue
+    name: str
+    user: str
+    source: str
+    reason: str = ""
+
+    def record(self, result: ActionResult, target: str = "") -> ActionResult:
+        """Write a result to the audit log, unless the action changed nothing.
+
+        Args:
+            result: The result of the action.
+            target: The group, message or job that was changed, if there was only one.
+
+        Returns:
+            The result. If the log can't be written, the change has still been made, so the error
+            is added as a warning instead of being raised.
+        """
+        if result.outcome not in ("ok", "interrupted"):
+            return result
+        detail = " ".join((result.text, *result.warnings))
+        entry = Action(
+            verb=self.name,
+            target=target,
+            detail=detail,
+            who=self.user,
+            why=self.reason,
+            via=self.source,
+        )
+        try:
+            self.queue.note(entry)
+        except GroupQueueError as error:
+            return result.with_warning(
+                _("The change was made but not recorded in the audit log: %s") % error
+            )
+        return result
+
+
+def make_result(outcome: str, template: str, /, **data: Any) -> ActionResult:
+    """Build a result whose text is `template` interpolated with its data."""
+    return ActionResult(outcome, printable(template % data), data)

@@ -1,0 +1,178 @@
+"""Actions on many halted groups or dead letters, run directly or as a background job."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Collection, Sequence
+
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
+from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.text import printable
+from groupqueue.queues import Queue
+
+MAX_ENTRIES_SHOWN = 3
+
+
+def resume_halted(
+    context: ActionContext,
+    selection: HaltFilter,
+    *,
+    confirmed: Sequence[GroupView] | None = None,
+    per_second: float | None = None,
+) -> ActionResult:
+    """Resume the halted groups that match a filter.
+
+    If the operator has already confirmed a list of matching groups, pass it as `confirmed` to
+    exclude groups that have halted since.
+    """
+    groups = context.queue.halted(selection) if confirmed is None else confirmed
+    try:
+        count = context.queue.resume_halted(groups, per_second=per_second)
+    except KeyboardInterrupt:
+        return _interrupted(context, selection)
+    skipped = len(groups) - count
+    data = {"groups": count, "left_alone": skipped}
+    if not count:
+        return ActionResult("none", _("No matching halted groups."), data)
+    text = ngettext(
+        "Resumed %(count)d group (%(filter)s).", "Resumed %(count)d groups (%(filter)s).", count
+    )
+    result = ActionResult("ok", text % {"count": count, "filter": describe_filter(selection)}, data)
+    if skipped:
+        result = result.with_warning(_("Groups skipped because their state changed: %d.") % skipped)
+    return context.record(result)
+
+
+def redrive(
+    context: ActionContext, selection: LetterFilter, *, to_tail: bool = False
+) -> ActionResult:
+    """Move dead letters back to their groups.
+
+    The result's data has a cutoff (`until`, and `upto` for a sharded queue) that excludes messages
+    that are dead-lettered again.
+    """
+    until, upto = context.queue.dead_letters(limit=1).until, get_shard_cutoff(context.queue)
+    count = context.queue.redrive(selection, to_tail=to_tail)
+    cutoff = {}
+    if until:
+        cutoff["until"] = until.isoformat(timespec="milliseconds")
+        if upto:
+            cutoff["upto"] = upto
+    text = ngettext(
+        "Redrove %(count)d dead letter (%(filter)s).",
+        "Redrove %(count)d dead letters (%(filter)s).",
+        count,
+    )
+    return _record_dead_letters(context, selection, text, count, **cutoff)
+
+
+def drop(context: ActionContext, selection: LetterFilter) -> ActionResult:
+    """Delete dead letters."""
+    count = context.queue.drop(selection)
+    text = ngettext(
+        "Deleted %(count)d dead letter (%(filter)s).",
+        "Deleted %(count)d dead letters (%(filter)s).",
+        count,
+    )
+    return _record_dead_letters(context, selection, text, count)
+
+
+def submit_job(
+    context: ActionContext,
+    kind: JobKind,
+    selection: HaltFilter | LetterFilter,
+    *,
+    per_second: float | None = None,
+) -> ActionResult:
+    """Submit a bulk job for a worker to run."""
+    job = BulkJob(
+        kind=kind, wanted=selection, per_second=per_second, who=context.user, why=context.reason
+    )
+    job_id = context.queue.submit(job)
+    text = _("Submitted job %(id)s: %(job)s.") % {"id": job_id, "job": describe_job(job)}
+    return context.record(ActionResult("ok", text, {"job": job_id}), _get_target(selection))
+
+
+def stop_job(context: ActionContext, job_id: str) -> ActionResult:
+    """Stop a bulk job without undoing its changes."""
+    if not context.queue.stop_job(job_id):
+        return make_result("ended", _("Job %(id)s has already ended or doesn't exist."), id=job_id)
+    text = _("Stopped job %(id)s. Changes that it already made are kept.")
+    return context.record(make_result("ok", text, id=job_id), job_id)
+
+
+def get_shard_cutoff(queue: Queue) -> str | None:
+    """Return a cutoff for `LetterFilter(upto=…)`, or None if the queue has a single shard.
+
+    Shards can have different clocks, so one timestamp can't serve as the cutoff for all of them.
+    """
+    return queue.newest_entries() if queue.shards.layout.in_use > 1 else None
+
+
+def describe_job(job: BulkJob) -> str:
+    """Describe a bulk job's operation and filter."""
+    operations = {
+        "resume": _("Resume halted groups"),
+        "redrive": _("Redrive dead letters"),
+        "drop": _("Delete dead letters"),
+    }
+    return f"{operations[job.kind]} ({describe_filter(job.wanted)})"
+
+
+def describe_filter(selection: HaltFilter | LetterFilter) -> str:
+    """Describe a filter for prompts, results and the audit log."""
+    labels = {
+        "entries": _("entry"),
+        "group": _("group"),
+        "topic": _("topic"),
+        "reason": _("reason"),
+        "error_kind": _("error"),
+        "error": _("error contains"),
+        "since": _("since"),
+        "until": _("before"),
+        "upto": _("up to"),
+    }
+    conditions = [
+        f"{label} {_format_value(value)}"
+        for name, label in labels.items()
+        if (value := getattr(selection, name, None))
+    ]
+    return printable(", ".join(conditions)) or _("all")
+
+
+def _format_value(value: str | datetime.datetime | Collection[str]) -> str:
+    if isinstance(value, str):
+        return repr(value)
+    if isinstance(value, datetime.datetime):
+        # Converting to the current time zone would overflow for the years 1 and 9999.
+        return value.isoformat(sep=" ", timespec="seconds")
+    entries = list(dict.fromkeys(value))
+    text, omitted = ", ".join(entries[:MAX_ENTRIES_SHOWN]), len(entries) - MAX_ENTRIES_SHOWN
+    if omitted > 0:
+        return _("%(entries)s and %(count)d more") % {"entries": text, "count": omitted}
+    return text
+
+
+def _record_dead_letters(
+    context: ActionContext, selection: LetterFilter, template: str, count: int, **data: str
+) -> ActionResult:
+    if not count:
+        return make_result("none", _("No matching dead letters."), letters=0)
+    text = template % {"count": count, "filter": describe_filter(selection)}
+    result = ActionResult("ok", text, {"letters": count, **data})
+    return context.record(result, _get_target(selection))
+
+
+def _interrupted(context: ActionContext, selection: HaltFilter | LetterFilter) -> ActionResult:
+    text = _("Interrupted (%s). Run the same command again to finish.") % describe_filter(selection)
+    return context.record(ActionResult("interrupted", text), _get_target(selection))
+
+
+def _get_target(selection: HaltFilter | LetterFilter) -> str:
+    return (selection.group or "") if isinstance(selection, LetterFilter) else ""

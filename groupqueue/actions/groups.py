@@ -1,0 +1,90 @@
+"""Actions on a single group."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.outbox.backlog import get_backlog
+
+
+def pause(context: ActionContext, group: str, note: str) -> ActionResult:
+    """Pause a group. `note` is displayed with the group until it is resumed."""
+    if not context.queue.pause(group, note):
+        return make_result("held", _("Group %(group)s is already paused or halted."), group=group)
+    return context.record(make_result("ok", _("Paused group %(group)s."), group=group), group)
+
+
+def resume(context: ActionContext, group: str) -> ActionResult:
+    """Resume a paused or halted group. A halted message has its attempts reset."""
+    if not context.queue.resume(group):
+        return make_result("not held", _("Group %(group)s is not paused or halted."), group=group)
+    return context.record(make_result("ok", _("Resumed group %(group)s."), group=group), group)
+
+
+def retry(context: ActionContext, group: str) -> ActionResult:
+    """Retry a group's first message now, whether it is halted or waiting for its backoff."""
+    head_id = context.queue.explain(group).group.head_id
+    if not context.queue.retry(group):
+        text = _("Group %(group)s is paused or has no message to retry.")
+        return make_result("not retryable", text, group=group)
+    result = make_result("ok", _("Queued group %(group)s for a retry."), group=group, id=head_id)
+    return context.record(result, group)
+
+
+def skip(context: ActionContext, group: str, message_id: str) -> ActionResult:
+    """Move a group's first message to the dead letters, if its id is `message_id`."""
+    texts = {
+        "ok": _("Skipped message %(id)s in group %(group)s."),
+        "leased": _("Nothing was skipped: group %(group)s is leased by a worker."),
+        "moved": _("Nothing was skipped: message %(id)s is not the head of group %(group)s."),
+    }
+    outcome = context.queue.skip(group, message_id)
+    return context.record(make_result(outcome, texts[outcome], group=group, id=message_id), group)
+
+
+def set_tier(context: ActionContext, group: str, tier: int) -> ActionResult:
+    """Move a group to another tier until it is empty."""
+    if not context.queue.set_tier(group, tier):
+        return make_result("empty", _("Group %(group)s has no messages."), group=group, tier=tier)
+    text = _("Moved group %(group)s to tier %(tier)d.")
+    return context.record(make_result("ok", text, group=group, tier=tier), group)
+
+
+def release(context: ActionContext, group: str, token: int | None) -> ActionResult:
+    """Release the lease with the given fencing token, or all of the group's leases for None."""
+    holder = context.queue.explain(group).group.holder
+    if not context.queue.release(group, token):
+        text = _("Nothing was released: group %(group)s is not leased, or has a different lease.")
+        return make_result("not leased", text, group=group, holder=holder)
+    result = make_result("ok", _("Released group %(group)s."), group=group, holder=holder)
+    if holder:
+        result = result.with_warning(_("Worker %s may still be running the handler.") % holder)
+    return context.record(result, group)
+
+
+def purge(context: ActionContext, group: str) -> ActionResult:
+    """Delete a group's messages, and warn about any that remain in the outbox."""
+    # Count first: once the group has room, its rows start to leave the outbox.
+    backlog = get_backlog(context.queue.name, group)
+    if count := context.queue.purge(group):
+        text = ngettext(
+            "Deleted %(messages)d message from group %(group)s.",
+            "Deleted %(messages)d messages from group %(group)s.",
+            count,
+        )
+    else:
+        text = _("Group %(group)s has no messages.")
+    result = make_result("ok" if count else "empty", text, group=group, messages=count)
+    if backlog and (backlog.waiting or backlog.trouble):
+        warning = ngettext(
+            "%d message in the outbox was not deleted and will still be sent.",
+            "%d messages in the outbox were not deleted and will still be sent.",
+            backlog.waiting,
+        )
+        result = replace(result, data={**result.data, "outbox": backlog._asdict()})
+        result = result.with_warning(backlog.trouble or warning % backlog.waiting)
+    return context.record(result, group)

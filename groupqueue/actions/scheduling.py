@@ -1,0 +1,39 @@
+"""Actions on scheduled and periodic messages."""
+
+from __future__ import annotations
+
+import datetime
+
+from django.utils.translation import gettext as _
+
+from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.periodic import run_now
+
+
+def cancel(context: ActionContext, message_id: str) -> ActionResult:
+    """Cancel a scheduled message."""
+    if not context.queue.cancel(message_id):
+        return _not_scheduled(message_id)
+    result = make_result("ok", _("Cancelled message %(id)s."), id=message_id)
+    return context.record(result, message_id)
+
+
+def reschedule(
+    context: ActionContext, message_id: str, *, delay: float | None, eta: datetime.datetime | None
+) -> ActionResult:
+    """Change when a scheduled message is due."""
+    if not context.queue.reschedule(message_id, delay=delay, eta=eta):
+        return _not_scheduled(message_id)
+    result = make_result("ok", _("Rescheduled message %(id)s."), id=message_id)
+    return context.record(result, message_id)
+
+
+def run_periodic(context: ActionContext, topic: str) -> ActionResult:
+    """Publish a periodic message now, without changing its schedule."""
+    message_id = run_now(context.queue, topic).id
+    text = _("Published message %(id)s with topic %(topic)s.")
+    return context.record(make_result("ok", text, topic=topic, id=message_id))
+
+
+def _not_scheduled(message_id: str) -> ActionResult:
+    return make_result("not scheduled", _("Message %(id)s is not scheduled."), id=message_id)
