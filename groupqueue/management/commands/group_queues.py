@@ -30,6 +30,7 @@ from groupqueue.management.base import (
     Output,
     Subcommand,
 )
+from groupqueue.management.help import HelpFormatter, format_examples, format_overview
 from groupqueue.management.output import redirect_to_devnull
 from groupqueue.management.subcommands import doctor
 from groupqueue.management.subcommands.control import WRITE_SUBCOMMANDS
@@ -55,30 +56,41 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add a subparser for each subcommand."""
-        subparsers = parser.add_subparsers(dest="verb", metavar="SUBCOMMAND", required=True)
-        for subcommand in SUBCOMMANDS.values():
-            subparser = subparsers.add_parser(
-                subcommand.name, help=subcommand.help, description=subcommand.help
+        subparsers = parser.add_subparsers(
+            dest="verb",
+            metavar="SUBCOMMAND",
+            required=True,
+            help="One of the subcommands above. Use SUBCOMMAND --help to see its options.",
+        )
+
+        def add_subparser(name: str, description: str) -> CommandParser:
+            # Omitting `help` keeps argparse from adding its own, ungrouped list of subcommands.
+            return subparsers.add_parser(
+                name,
+                description=description,
+                epilog=format_examples(name),
+                formatter_class=HelpFormatter,
             )
+
+        for subcommand in SUBCOMMANDS.values():
+            subparser = add_subparser(subcommand.name, subcommand.help)
             subcommand.add_arguments(subparser)
             if subcommand.get_prompt:
-                subparser.add_argument("--yes", action="store_true", help="do not ask")
+                subparser.add_argument(
+                    "--yes", action="store_true", help="Do not prompt for confirmation."
+                )
             if subcommand in WRITE_SUBCOMMANDS:
-                subparser.add_argument("--why", default="", help="the reason, which others see")
+                subparser.add_argument(
+                    "--why", default="", metavar="REASON", help="Reason to record in the audit log."
+                )
+        doctor.add_arguments(
+            add_subparser(DOCTOR, "Check servers and data, and optionally repair faults.")
+        )
+        _add_watch_arguments(add_subparser(WATCH, "Show stats repeatedly until interrupted."))
+        for subparser in subparsers.choices.values():
             _add_common_arguments(subparser)
-        text = "examine queues and their servers, and mend what is wrong"
-        of_doctor = subparsers.add_parser(DOCTOR, help=text, description=text)
-        doctor.add_arguments(of_doctor)
-        _add_common_arguments(of_doctor)
-        text = "show stats again and again, until Ctrl-C"
-        of_watch = subparsers.add_parser(WATCH, help=text, description=text)
-        of_watch.add_argument(
-            "--every", type=arguments.interval, default=2.0, metavar="SECONDS", help="interval (2)"
-        )
-        of_watch.add_argument(
-            "--count", type=arguments.positive_int, help="end after so many times"
-        )
-        _add_common_arguments(of_watch)
+        parser.formatter_class = HelpFormatter
+        parser.description = f"{self.help}\n\n{format_overview(subparsers.choices)}"
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Run from the command line, with a distinct exit code for unexpected errors."""
@@ -195,6 +207,19 @@ class Command(BaseCommand):
             encoding = getattr(self.stdout, "encoding", None) or "utf-8"
             self.stdout.write(text.encode(encoding, "backslashreplace").decode(encoding))
             self.stdout.flush()
+
+
+def _add_watch_arguments(parser: CommandParser) -> None:
+    parser.add_argument(
+        "--every",
+        type=arguments.interval,
+        default=2.0,
+        metavar="SECONDS",
+        help="Interval between updates (default: 2).",
+    )
+    parser.add_argument(
+        "--count", type=arguments.positive_int, metavar="N", help="Exit after N updates."
+    )
 
 
 def _add_common_arguments(parser: CommandParser) -> None:

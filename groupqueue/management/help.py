@@ -1,0 +1,76 @@
+"""The sections and examples in the `--help` output of `group_queues`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterable, Mapping
+
+from django.core.management.base import DjangoHelpFormatter
+
+SECTIONS = {
+    "Monitor a queue": ("stats", "watch", "groups", "errors", "log"),
+    "Inspect groups and messages": ("find", "explain", "peek"),
+    "Manage groups": ("pause", "resume", "retry", "skip", "release", "set-tier", "purge"),
+    "Manage dead letters and bulk jobs": ("dead", "redrive", "drop", "jobs", "stop-job"),
+    "Publish and schedule messages": ("publish", "scheduled", "reschedule", "cancel", "schedule"),
+    "Control and maintain a queue": ("stop", "start", "rate", "relay", "reshard", "doctor"),
+}
+
+EXAMPLES = {
+    "stats": ("--max-lag 300 --max-halted 0", "--queue mail --json"),
+    "watch": ("--every 5",),
+    "groups": ("--order messages --limit 10", "--state held --all"),
+    "log": ("--group order-17",),
+    "find": ("order-1",),
+    "explain": ("order-17",),
+    "peek": ("order-17 --payloads",),
+    "pause": ('order-17 --why "Refund pending"',),
+    "resume": ("--error TimeoutError --per-second 50", "order-17", "--all --background"),
+    "retry": ("order-17",),
+    "set-tier": ("order-17 4",),
+    "purge": ("order-17 --yes",),
+    "dead": ("--topic mail.receipt --since 2h",),
+    "redrive": ("--topic mail.receipt --since 2h", "--all --background --per-second 100"),
+    "drop": ("--until 30d",),
+    "publish": (
+        """orders.paid '{"id": 17}' --group order-17""",
+        "orders.paid --file orders.csv --group 'order-{id}' --dry-run",
+    ),
+    "schedule": ("--run reports.daily",),
+    "stop": ('--why "Database maintenance"',),
+    "rate": ("100/s", "10/m --group customer-7"),
+    "relay": ("--refused again",),
+    "reshard": ("--to 4 --allow-former",),
+    "doctor": ("--repair", "--fail-level warning"),
+}
+"""Example arguments for each subcommand."""
+
+FEATURED = ("stats", "explain", "retry", "resume", "redrive", "publish")
+"""The subcommands whose first example also appears in the top-level help."""
+
+
+class HelpFormatter(DjangoHelpFormatter, argparse.RawDescriptionHelpFormatter):
+    """Django's help formatter, preserving line breaks in the description and epilog."""
+
+
+def format_overview(subparsers: Mapping[str, argparse.ArgumentParser]) -> str:
+    """List the subcommands by section, followed by examples."""
+    width = max(map(len, subparsers))
+    sections = [
+        _format_section(
+            title, (f"{name:{width}}  {subparsers[name].description}" for name in names)
+        )
+        for title, names in SECTIONS.items()
+    ]
+    examples = (f"%(prog)s {name} {EXAMPLES[name][0]}" for name in FEATURED)
+    return "\n\n".join([*sections, _format_section("Examples", examples)])
+
+
+def format_examples(name: str) -> str | None:
+    """Return the epilog for a subcommand, or None if it has no examples."""
+    lines = [f"%(prog)s {arguments}" for arguments in EXAMPLES.get(name, ())]
+    return _format_section("Examples", lines) if lines else None
+
+
+def _format_section(title: str, lines: Iterable[str]) -> str:
+    return "\n  ".join([f"{title}:", *lines])
