@@ -166,7 +166,7 @@ def test_server_error_is_escaped(
 
     html = assert_same_structure(shard, default_client, MARKUP + INVISIBLE, act)
 
-    assert "holds a value of another type" in html
+    assert "wrong type" in html
 
 
 def test_unknown_queue_name_is_not_reflected(viewer: Client) -> None:

@@ -128,7 +128,7 @@ def test_wrong_key_type_shows_notice(
 
     page = get_page(viewer, page_url)
 
-    assert "another type" in page.html
+    assert "wrong type" in page.html
     assert page.tables == {}
 
 

@@ -176,7 +176,7 @@ def test_item_errors_count_as_failures_but_outages_do_not(helper: QueueHelper) -
 
     job = execute_job(helper, job_id, pause=pause)
     assert get_progress(job) == ("done", 2, 1, 1, 1, 0, 0)
-    assert "another type" in job.error
+    assert "wrong type" in job.error
 
 
 def test_stopped_job_keeps_its_progress(helper: QueueHelper) -> None:
@@ -204,7 +204,7 @@ def test_job_limit_and_validation(helper: QueueHelper) -> None:
 
     assert [job.id for job in helper.queue.jobs()] == ids
     assert first.id not in ids
-    with pytest.raises(InvalidArgument, match="100 jobs"):
+    with pytest.raises(InvalidArgument, match="100 open jobs"):
         helper.queue.submit(DROP)
     for invalid, pattern in (
         ({"kind": "purge", "wanted": ALL_HALTED}, "kind"),
