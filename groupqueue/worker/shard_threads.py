@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable
+from functools import partial
 
 from groupqueue import conf
+from groupqueue.worker.thread_group import ThreadGroup
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -22,31 +23,27 @@ class ShardThreads:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._threads: dict[tuple[str, int], threading.Thread] = {}
+        self._threads = ThreadGroup()
 
     def run(self, queue: str, shard: int, function: Callable[[], object]) -> None:
         """Call a function, unless the previous call for this shard is still running."""
-        last = self._threads.get((queue, shard))
-        if last and last.is_alive():
+        if self._threads.is_running((queue, shard)):
             return
         shards = conf.get_config(queue).shards.layout.in_use
         if shards == 1:
             function()
             return
         name = f"groupqueue-{self._name}-{queue}-{shard}"
-        thread = threading.Thread(target=self._call, args=(function,), name=name, daemon=True)
         try:
-            thread.start()
+            thread = self._threads.start((queue, shard), partial(self._call, function), name=name)
         except RuntimeError:  # The thread limit has been reached.
             function()
             return
-        self._threads[queue, shard] = thread
         thread.join(MAX_WAIT_SECONDS / shards)
 
     def join(self) -> None:
         """Wait for all running calls to finish."""
-        for thread in list(self._threads.values()):
-            thread.join()
+        self._threads.join()
 
     def _call(self, function: Callable[[], object]) -> None:
         try:

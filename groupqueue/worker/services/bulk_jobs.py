@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
-import threading
 import time
+from functools import partial
 
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.operations.bulk_runner import TRANSIENT_ERRORS, run_job
 from groupqueue.transport.connections import new_transport
+from groupqueue.worker.thread_group import ThreadGroup
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -24,23 +26,13 @@ class BulkJobService:
 
     def __init__(self, worker_id: str) -> None:
         self._worker_id = worker_id
-        self._under_way: set[str] = set()
+        self._threads = ThreadGroup()
 
     def start(self, queue: str, job_id: str) -> None:
         """Start an unowned job, unless another worker claims it first."""
-        if job_id in self._under_way:
-            return
-        thread = threading.Thread(
-            target=self._run,
-            args=(queue, job_id),
-            name=f"groupqueue-bulk-job-{job_id}",
-            daemon=True,
-        )
-        self._under_way.add(job_id)
-        try:
-            thread.start()
-        except RuntimeError:  # The thread limit has been reached.
-            self._under_way.discard(job_id)
+        name = f"groupqueue-bulk-job-{job_id}"
+        with contextlib.suppress(RuntimeError):  # Out of threads. The next heartbeat tries again.
+            self._threads.start(job_id, partial(self._run, queue, job_id), name=name)
 
     def _run(self, queue: str, job_id: str) -> None:
         fields = {"action": "job_interrupted", "queue": queue, "job": job_id}
@@ -63,4 +55,3 @@ class BulkJobService:
                 time.sleep(RETRY_SECONDS)
         finally:
             transport.close()
-            self._under_way.discard(job_id)

@@ -6,15 +6,15 @@ Their groups can then be claimed immediately instead of after the visibility tim
 from __future__ import annotations
 
 import logging
-import threading
-import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import new_transport
 from groupqueue.worker.logs import describe_shard
+from groupqueue.worker.thread_group import ThreadGroup
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -24,38 +24,24 @@ class Reaper:
 
     def __init__(self, queues: Sequence[str]) -> None:
         self._queues = queues
-        self._under_way: list[threading.Thread] = []
+        self._threads = ThreadGroup()
 
     def reap(self, worker_id: str, shards: Mapping[str, int]) -> None:
         """Expire the leases of a dead process, using one thread per shard.
 
         `shards` holds the shard counts that the process reported, where they exceed the settings.
         """
-        self._under_way = [thread for thread in self._under_way if thread.is_alive()]
-        places = [
-            (queue, shard)
-            for queue in self._queues
-            for shard in range(shards.get(queue) or conf.get_config(queue).shards.setting)
-        ]
-        for queue, shard in places:
-            thread = threading.Thread(
-                target=_reap_shard,
-                args=(queue, shard, worker_id),
-                name=f"groupqueue-reaper-{queue}-{shard}",
-                daemon=True,
-            )
-            try:
-                thread.start()
-            except RuntimeError as error:  # The thread limit has been reached.
-                _log_failure(queue, shard, worker_id, error)
-            else:
-                self._under_way.append(thread)
+        for queue in self._queues:
+            for shard in range(shards.get(queue) or conf.get_config(queue).shards.setting):
+                key, name = (queue, shard, worker_id), f"groupqueue-reaper-{queue}-{shard}"
+                try:
+                    self._threads.start(key, partial(_reap_shard, *key), name=name)
+                except RuntimeError as error:  # The thread limit has been reached.
+                    _log_failure(queue, shard, worker_id, error)
 
     def wait(self, seconds: float) -> None:
         """Wait up to `seconds` for pending cleanups to finish."""
-        deadline = time.monotonic() + seconds
-        for thread in self._under_way:
-            thread.join(max(0.0, deadline - time.monotonic()))
+        self._threads.join(seconds)
 
 
 def _reap_shard(queue: str, shard: int, worker_id: str) -> None:
