@@ -92,7 +92,7 @@ class PostgreSQL(Database):
     def count_notes(self) -> int:
         return int(self._connection.execute("SELECT COUNT(*) FROM notes").fetchone()[0])
 
-    def cut(self, session: int) -> None:
+    def terminate_session(self, session: int) -> None:
         """Terminate a session, as a server restart or a firewall would."""
         result = self._connection.execute("SELECT pg_terminate_backend(%s, 5000)", [session])
         assert result.fetchone()[0]

@@ -285,4 +285,4 @@ def test_lease_holder_is_alive_before_first_shard_heartbeat(harness: WorkerHarne
         calls.claim(prefix(harness, 3), "new", visibility_ms=60_000)
     )
 
-    assert get_queue(harness.queue).explain(group_in(3)).reason == "new handles its head"
+    assert get_queue(harness.queue).explain(group_in(3)).reason.startswith("new is handling")

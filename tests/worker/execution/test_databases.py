@@ -107,7 +107,7 @@ def test_failure_34_dead_connection_is_replaced(
     [before] = postgresql_harness.wait_for_ended(group="before")
     postgresql_harness.wait_until_drained()
 
-    postgresql.cut(before.session)
+    postgresql.terminate_session(before.session)
     # Each thread has its own connection. Publish twice to reach the terminated one.
     for number in range(2):
         postgresql_harness.publish(f"database.identify{suffix}", f"after{number}")
@@ -139,7 +139,7 @@ def test_fast_health_check_skips_query_and_detects_broken_connection(
                 [first] = {session_of_next_message() for _ in range(4)}
             assert is_usable.call_count == queries
 
-            postgresql.cut(first)
+            postgresql.terminate_session(first)
             [second] = {session_of_next_message() for _ in range(2)}
             with pytest.raises(DataError), connection.cursor() as cursor:
                 cursor.execute("BEGIN; SELECT 1 / 0")
@@ -159,7 +159,7 @@ def test_dead_pooled_connection_does_not_fail_attempt(
     [before] = harness.wait_for_ended(group="before")
     harness.wait_until_drained()
 
-    postgresql.cut(before.session)
+    postgresql.terminate_session(before.session)
     harness.publish(f"database.identify{suffix}", "after")
 
     [after] = harness.wait_for_ended(group="after")
@@ -176,7 +176,7 @@ def test_connection_lost_in_handler_fails_one_attempt(
     postgresql_harness.start_worker("--concurrency", 2)
     [started] = postgresql_harness.wait_for_started(group="cut")
 
-    postgresql.cut(started.session)
+    postgresql.terminate_session(started.session)
     postgresql_harness.open_gate()
 
     [ended] = postgresql_harness.wait_for_ended(group="cut")

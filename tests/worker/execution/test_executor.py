@@ -22,7 +22,7 @@ from tests.markdown import ROOT
 
 pytestmark = pytest.mark.usefixtures("default_client")
 
-# Single-threaded, because without the fork hooks a child could wait for the GIL for ever.
+# Single-threaded, because without the fork hooks a child could wait for the GIL forever.
 C_FORK = """
 import ctypes, math, os, signal, django
 django.setup()

@@ -122,7 +122,7 @@ def test_killed_worker_expires_from_registry(
     worker.signal_all(signal.SIGKILL)
 
     wait_until(
-        lambda: entry.id not in {w.id for w in harness.snapshot().workers},
+        lambda: entry.id not in {view.id for view in harness.snapshot().workers},
         "the registry entry to expire",
     )
     wait_until(
