@@ -70,8 +70,8 @@ SMOKE = (
     "tests/transport/test_lost_replies.py",
     "tests/transport/scripts/test_publish.py",
     "tests/transport/scripts/test_settlements.py",
-    "tests/worker/execution/test_databases.py::test_failure_34_a_connection_that_died_between_messages_is_replaced",
-    "tests/worker/execution/test_databases.py::test_a_connection_is_kept_where_the_settings_say_so",
+    "tests/worker/execution/test_databases.py::test_failure_34_dead_connection_is_replaced",
+    "tests/worker/execution/test_databases.py::test_conn_max_age_is_respected",
     "tests/worker/test_ordering.py",
 )
 
