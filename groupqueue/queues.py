@@ -32,12 +32,13 @@ from groupqueue.core.inspection.trends import Trend, read_trend
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.message_validation import priority_to_tier, validate_group
 from groupqueue.core.operations.audit_log import Action, read_actions, record_action
+from groupqueue.core.operations.bulk_foreground import resume_halted
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, read_jobs
 from groupqueue.core.operations.dead_letters import newest_entries
 from groupqueue.core.operations.error_summary import ErrorOverview
 from groupqueue.core.operations.facade import Operations
 from groupqueue.core.operations.groups import purge_group, retry_group, set_group_tier
-from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter, resume_halted
+from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
 from groupqueue.core.operations.integrity import Audit
 from groupqueue.core.router import Shards
 
@@ -668,7 +669,13 @@ class Queue:
         """Async version of `newest_entries`."""
         return await self.arun(newest_entries(self.shards))
 
-    def redrive(self, wanted: LetterFilter = ALL_DEAD_LETTERS, *, to_tail: bool = False) -> int:
+    def redrive(
+        self,
+        wanted: LetterFilter = ALL_DEAD_LETTERS,
+        *,
+        to_tail: bool = False,
+        per_second: float | None = None,
+    ) -> int:
         """Move dead letters back to the front of their groups, in their original order.
 
         They are placed behind any message in flight, with their attempt counts reset. Messages
@@ -680,20 +687,28 @@ class Queue:
         Args:
             wanted: Selects the dead letters. Defaults to all.
             to_tail: Append them after the waiting messages instead.
+            per_second: Maximum number of messages to redrive per second, or None for no limit.
+                Without `to_tail`, each group is moved at once, so the limit is an average.
 
         Returns:
             The number of messages redriven.
 
         Raises:
-            InvalidArgument: If the filter is invalid.
+            InvalidArgument: If the filter or `per_second` is invalid.
         """
-        return self.run(self._operations.redrive(wanted, to_tail=to_tail))
+        return self.run(self._operations.redrive(wanted, to_tail=to_tail, per_second=per_second))
 
     async def aredrive(
-        self, wanted: LetterFilter = ALL_DEAD_LETTERS, *, to_tail: bool = False
+        self,
+        wanted: LetterFilter = ALL_DEAD_LETTERS,
+        *,
+        to_tail: bool = False,
+        per_second: float | None = None,
     ) -> int:
         """Async version of `redrive`."""
-        return await self.arun(self._operations.redrive(wanted, to_tail=to_tail))
+        return await self.arun(
+            self._operations.redrive(wanted, to_tail=to_tail, per_second=per_second)
+        )
 
     def drop(self, wanted: LetterFilter) -> int:
         """Permanently delete dead letters.

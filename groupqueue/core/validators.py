@@ -89,7 +89,7 @@ def validate_utf8(
 def invalid_value(
     name: str, expected: str, value: object, error: type[Exception] = ConfigurationError
 ) -> Exception:
-    """Return an exception that states the rule and the offending value, shortened if necessary."""
+    """Return an exception that states the rule and the offending value."""
     return error(f"{name} must be {expected}, got {_short_repr.repr(value)}")
 
 

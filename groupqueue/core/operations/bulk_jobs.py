@@ -30,8 +30,11 @@ class BulkJob:
         kind: "resume" for halted groups, or "redrive" or "drop" for dead letters.
         wanted: A `HaltFilter` for "resume", otherwise a `LetterFilter`.
         per_second: Maximum number of groups or dead letters per second, or None for no limit.
+            A redrive to the front moves each group at once, so the limit is an average.
         who: The user who requested the job.
         why: The reason that the user gave.
+        to_tail: Redrive to the end of each group instead of the front. A worker from a release
+            without this option fails the job and changes nothing.
 
     Raises:
         InvalidArgument: If a field is invalid or doesn't apply to `kind`.
@@ -46,6 +49,7 @@ class BulkJob:
     per_second: float | None = None
     who: str = ""
     why: str = ""
+    to_tail: bool = False
 
     def __post_init__(self) -> None:
         validate_choice("kind", self.kind, get_args(JobKind))
@@ -55,6 +59,8 @@ class BulkJob:
                 f" {self.wanted!r}"
             )
         calls.validate_per_second(self.per_second)
+        if self.to_tail and self.kind != "redrive":
+            raise InvalidArgument(f"to_tail requires kind='redrive', got {self.kind!r}")
 
 
 class Progress(NamedTuple):
@@ -148,6 +154,8 @@ def _get_filter_class(kind: JobKind) -> type[HaltFilter | LetterFilter]:
 def encode_job(job: BulkJob) -> str:
     """Encode a job as JSON, omitting unset options that older workers may not support."""
     fields = dataclasses.asdict(job)
+    if not job.to_tail:
+        del fields["to_tail"]
     fields["wanted"] = {
         name: value for name, value in fields["wanted"].items() if value is not None
     }

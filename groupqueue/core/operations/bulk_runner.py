@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import zip_longest
-from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
@@ -26,30 +25,23 @@ from groupqueue.core.inspection.message_status import (
 from groupqueue.core.inspection.snapshot import HeldGroups, decode_held_groups
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobState, JobView, Progress, read_jobs
-from groupqueue.core.operations.dead_letters import (
-    DEAD_LETTERS_PER_CALL,
-    find_dead_letters,
-    redrive_paused,
+from groupqueue.core.operations.bulk_planner import (
+    PAUSE_REASON,
+    Step,
+    plan_dead_letters,
+    plan_resume,
 )
-from groupqueue.core.operations.halted_groups import HaltFilter, find_halted, resume_halted
-from groupqueue.core.router import ShardOperation, Shards
+from groupqueue.core.operations.dead_letters import DeadLetterReader
+from groupqueue.core.operations.halted_groups import HaltFilter, find_halted
+from groupqueue.core.router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
 
 TRANSIENT_ERRORS = (ServerUnavailable, ServerOutOfMemory, WrongShards)
-"""Errors that restart the job. Any other error only fails the current step."""
+"""Errors that restart the job. Other errors in a step only fail that step."""
 POLL_INTERVAL_SECONDS = 2.0
 MAX_POLL_INTERVAL_SECONDS = 30.0
 MAX_TRACKING_SECONDS = 3600.0
 """How long a job waits for its resumed or redriven messages to be attempted."""
-
-
-class _Step(NamedTuple):
-    """What is done at once: one group, or some dead letters to drop."""
-
-    act: Flow[int]
-    size: int
-    messages: Sequence[tuple[str, str]] = ()
-    """The messages that this sends on their way, by group and id."""
 
 
 class _JobLost(Exception):
@@ -87,6 +79,7 @@ class _JobRunner:
         """Maps the ids of messages whose outcome is still unknown to their groups."""
         self._upto: dict[int, str] = {}
         self._scan_cursors: dict[int, str] = {}
+        self._failed_groups: set[str] = set()
         self._failed_permanently = 0
         self._seconds_since_poll = 0.0
 
@@ -117,18 +110,23 @@ class _JobRunner:
             raise GroupQueueError("a newer version of groupqueue is needed for this job")
         self._upto = parse_cutoff(job.upto)
         self._scan_cursors = dict(self._upto)
-        parts = yield from self._shards.each(partial(self._steps, job, job.asked))
-        # The shards take turns, so that their servers share the load.
-        steps = [step for turn in zip_longest(*parts) for step in turn if step]
-        remaining = sum(step.size for step in steps)
+        plans = yield from self._shards.each(partial(self._plan_shard, job, job.asked))
+        # Interleave the shards so that their servers share the load.
+        steps = [step for row in zip_longest(*plans) for step in row if step]
+        remaining = sum(step.size for step, _ in steps)
         total = max(job.total, remaining)
         self._progress = Progress(total=total, done=total - remaining)
         yield from self._restore_tracking(
-            {message_id for step in steps for _, message_id in step.messages}
+            {message_id for step, _ in steps for _, message_id in step.messages}
         )
-        for step in steps:
+        for step, flow in steps:
+            if job.asked.to_tail and any(
+                group in self._failed_groups for group, _ in step.messages
+            ):
+                self._record_failure(step)  # These messages must not overtake the failed ones.
+                continue
             yield from self.report_progress("running", step.messages)
-            yield from self._run_step(step)
+            yield from self._run_step(step, flow)
             if job.asked.per_second:
                 yield from self._throttle(step.size / job.asked.per_second)
         yield from self._wait_for_outcomes()
@@ -149,84 +147,74 @@ class _JobRunner:
             yield POLL_INTERVAL_SECONDS
             yield from self.report_progress()
 
-    # What is to be done ----------------------------------------------------------------
+    # Planning and steps ----------------------------------------------------------------
 
-    def _steps(self, job: JobView, asked: BulkJob, prefix: str) -> Flow[list[_Step]]:
-        """Return what there is to do in a shard, of what there was when the job was asked for."""
+    def _plan_shard(
+        self, job: JobView, definition: BulkJob, prefix: str
+    ) -> Flow[list[tuple[Step, Flow[int]]]]:
+        """Return a shard's steps with their routed flows, ignoring failures newer than the job."""
         shard = self._shards.number(prefix)
-        if isinstance(asked.wanted, HaltFilter):
-            # `since` is by the clock of shard 0.
+        if isinstance(definition.wanted, HaltFilter):
+            # `job.since` uses shard 0's clock. The cutoff has the time on the other shards.
             upto = self._upto.get(shard) if shard else None
             since = from_epoch_ms(entry_sort_key(upto)[0]) if upto else job.since
             return [
-                _Step(resume_halted(self._shards, [group], None), 1, [(group.group, group.head_id)])
-                for group in (yield from find_halted(prefix, self._codec, asked.wanted))
+                (step := plan_resume(group), self._shards.of_group(group.group, step.run))
+                for group in (yield from find_halted(prefix, self._codec, definition.wanted))
                 if group.held_since and group.held_since <= since
             ]
         self._check_layout()
-        wanted = asked.wanted.in_shard(shard)
-        letters = yield from find_dead_letters(prefix, self._codec, wanted, upto=self._upto[shard])
-        if asked.kind == "drop":
-            entries = [entry for of_group in letters.values() for entry in of_group]
-            most = min(calls.MAX_DROPPED_PER_CALL, max(1, int(asked.per_second or 10**6)))
-            return [
-                _Step(self._by_entries(shard, partial(calls.drop, entries=chunk)), len(chunk))
-                for chunk in calls.chunked(entries, most)
-            ]
-        why = f"its dead letters are being put back by job {job.id}"
-        # A worker has died while it did that.
-        interrupted = (
-            (yield from self._find_paused_groups(prefix, why)) if job.total else set[str]()
-        )
-        return [
-            self._redrive(shard, group, letters.get(group, {}), why, is_paused=group in interrupted)
-            for group in dict.fromkeys((*interrupted, *letters))
+        reader = DeadLetterReader(prefix, self._codec, definition.wanted.in_shard(shard))
+        cutoff = entry_sort_key(self._upto[shard])
+        refs = [
+            ref for ref in (yield from reader.read_refs()) if entry_sort_key(ref.entry) <= cutoff
         ]
+        reason, interrupted = f"{PAUSE_REASON} by job {job.id}", set[str]()
+        if job.total and definition.kind == "redrive":  # A previous worker started this job.
+            interrupted = yield from self._find_paused_groups(prefix, reason)
+        steps = plan_dead_letters(
+            definition, refs, isolate_groups=True, pause_reason=reason, interrupted=interrupted
+        )
+        return [(step, self._run_on_shard(shard, step)) for step in steps]
 
-    def _redrive(
-        self, shard: int, group: str, letters: dict[str, str], why: str, *, is_paused: bool
-    ) -> _Step:
-        entries = list(letters)
-        make: ShardOperation[int] = partial(calls.redrive, entries=entries)
-        if is_paused or len(entries) > DEAD_LETTERS_PER_CALL:
-            make = partial(redrive_paused, group=group, entries=entries, why=why)
-        messages = [(group, message_id) for message_id in letters.values()]
-        return _Step(self._by_entries(shard, make), len(entries), messages)
-
-    def _by_entries(self, shard: int, make: ShardOperation[int]) -> Flow[int]:
-        def unless_moved(prefix: str) -> calls.ScriptCall[int] | Flow[int]:
+    def _run_on_shard(self, shard: int, step: Step) -> Flow[int]:
+        def guarded(prefix: str) -> Flow[int]:
             self._check_layout()
-            return make(prefix)
+            return step.run(prefix)
 
-        return self._shards.at(shard, unless_moved)
+        return self._shards.at(shard, guarded)
 
     def _check_layout(self) -> None:
         layout = self._shards.layout
         if layout.is_changing or layout.shards != len(self._upto):
             raise _LayoutChanged
 
-    def _find_paused_groups(self, prefix: str, why: str) -> Flow[set[str]]:
+    def _find_paused_groups(self, prefix: str, reason: str) -> Flow[set[str]]:
         groups, cursor = set[str](), "0"
         while cursor:
             page: HeldGroups = yield calls.held(
                 prefix, cursor, calls.MAX_GROUPS_LISTED_PER_CALL, decode_held_groups
             )
             cursor = page.cursor
-            groups |= {group.group for group in page.groups if group.held_reason == why}
+            groups |= {group.group for group in page.groups if group.held_reason == reason}
         return groups
 
-    def _run_step(self, step: _Step) -> Flow[None]:
+    def _run_step(self, step: Step, flow: Flow[int]) -> Flow[None]:
         """Run a step, recording its failure without ending the job."""
         try:
-            yield from step.act
+            yield from flow
         except (*TRANSIENT_ERRORS, _LayoutChanged):
             raise
         except GroupQueueError as error:
             self.error = str(error)
-            self._progress = self._progress._replace(failed=self._progress.failed + step.size)
+            self._record_failure(step)
         else:
             self._progress = self._progress._replace(done=self._progress.done + step.size)
             self._tracked |= {message_id: group for group, message_id in step.messages}
+
+    def _record_failure(self, step: Step) -> None:
+        self._progress = self._progress._replace(failed=self._progress.failed + step.size)
+        self._failed_groups.update(group for group, _ in step.messages)
 
     # Outcome tracking ------------------------------------------------------------------
 

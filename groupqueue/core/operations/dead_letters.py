@@ -1,11 +1,11 @@
-"""Read, redrive and delete dead letters."""
+"""Read the dead letters that match a filter."""
 
 from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
@@ -17,20 +17,24 @@ from groupqueue.core.inspection.dead_letter_ids import (
     with_shard,
 )
 from groupqueue.core.inspection.details import (
-    ALL_DEAD_LETTERS,
     DeadLetter,
-    Explanation,
     LetterFilter,
     Letters,
     dead_letters_decoder,
-    decode_explanation,
     validate_filter_type,
 )
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.router import Shards
 
 DEAD_LETTERS_PER_CALL = calls.MAX_REDRIVEN_PER_CALL
-PAUSE_REASON = "its dead letters are being put back"
+
+
+class DeadLetterRef(NamedTuple):
+    """A dead letter's identity, without its payload."""
+
+    entry: str
+    group: str
+    message_id: str
 
 
 def read_dead_letters(
@@ -111,101 +115,6 @@ def newest_entries(shards: Shards) -> Flow[str]:
     return format_cutoff(newest)
 
 
-def find_dead_letters(
-    prefix: str, codec: Codec, selection: LetterFilter, *, upto: str = ""
-) -> Flow[dict[str, dict[str, str]]]:
-    """Read which dead letters a filter lets through, those behind the entry `upto` left out.
-
-    By group, each entry comes with the id of its message, oldest first.
-    """
-    reader = DeadLetterReader(prefix, codec, selection)
-    by_group: dict[str, dict[str, str]] = {}
-    while reader.has_more:
-        for dead_letter in (yield from reader.next_page()):
-            if not upto or entry_sort_key(dead_letter.entry) <= entry_sort_key(upto):
-                by_group.setdefault(dead_letter.group, {})[dead_letter.entry] = (
-                    dead_letter.message.id
-                )
-    return by_group
-
-
-def redrive_dead_letters(
-    prefix: str, codec: Codec, selection: LetterFilter, *, to_tail: bool
-) -> Flow[int]:
-    """Put dead letters back into their groups; the result counts them.
-
-    At the front of a group, no worker may claim one before all of them are there. So those of a
-    group go back in one call. When they are too many for one, the group is paused meanwhile.
-    """
-    selection = yield from _of_now(prefix, codec, selection)
-    if to_tail:
-        return (yield from _redrive_to_tail(prefix, DeadLetterReader(prefix, codec, selection)))
-    done, together = 0, list[str]()
-    for group, letters in (yield from find_dead_letters(prefix, codec, selection)).items():
-        entries = list(letters)
-        if len(entries) > DEAD_LETTERS_PER_CALL:
-            done += yield from redrive_paused(prefix, group, entries)
-            continue
-        if len(together) + len(entries) > DEAD_LETTERS_PER_CALL:
-            done += yield calls.redrive(prefix, together)
-            together = []
-        together += entries
-    if together:
-        done += yield calls.redrive(prefix, together)
-    return done
-
-
-def drop_dead_letters(prefix: str, codec: Codec, selection: LetterFilter) -> Flow[int]:
-    """Throw dead letters away; the result counts them."""
-    reader = DeadLetterReader(prefix, codec, (yield from _of_now(prefix, codec, selection)))
-    done = 0
-    while reader.has_more:
-        if page := (yield from reader.next_page()):
-            done += yield calls.drop(prefix, [dead_letter.entry for dead_letter in page])
-    return done
-
-
-def _of_now(prefix: str, codec: Codec, selection: LetterFilter) -> Flow[LetterFilter]:
-    """Leave out what dies from now on, such as a message that was put back and fails again."""
-    validate_filter_type(selection, LetterFilter)
-    if selection.entries or selection.upto:
-        return selection
-    newest = yield from read_dead_letters(prefix, codec, ALL_DEAD_LETTERS, 1)
-    return selection.before(newest.until)
-
-
-def _redrive_to_tail(prefix: str, reader: DeadLetterReader) -> Flow[int]:
-    done = 0
-    while reader.has_more:
-        if page := (yield from reader.next_page()):
-            entries = [dead_letter.entry for dead_letter in page]
-            done += yield calls.redrive(prefix, entries, to_tail=True)
-    return done
-
-
-def redrive_paused(
-    prefix: str, group: str, entries: Sequence[str], why: str = PAUSE_REASON
-) -> Flow[int]:
-    """Put back more dead letters of a group than one call takes, while the group is paused.
-
-    Each call puts its own in front of all others, so the newest go first. A group that is paused
-    for the same reason already goes on at the end.
-    """
-    if not group:
-        return 0  # These are no dead letters: another program has written them.
-    owns_pause = yield calls.pause(prefix, group, why)
-    if not owns_pause:
-        # An operator may have paused the group, or an earlier redrive that was cut short.
-        explanation: Explanation = yield calls.explain(prefix, group, decode_explanation)
-        owns_pause = explanation.group.held_reason == why
-    done = 0
-    for chunk in reversed(list(calls.chunked(entries, DEAD_LETTERS_PER_CALL))):
-        done += yield calls.redrive(prefix, chunk)
-    if owns_pause:
-        yield calls.resume(prefix, group)
-    return done
-
-
 class DeadLetterReader:
     """Read a shard's matching dead letters page by page."""
 
@@ -245,6 +154,16 @@ class DeadLetterReader:
     def has_more(self) -> bool:
         """Whether there may be another page."""
         return bool(self._ranges)
+
+    def read_refs(self, *, single_page: bool = False) -> Flow[list[DeadLetterRef]]:
+        """Return references to all remaining matches, or only to those on the next page."""
+        refs: list[DeadLetterRef] = []
+        while self.has_more:
+            page = yield from self.next_page()
+            refs += (DeadLetterRef(match.entry, match.group, match.message.id) for match in page)
+            if single_page:
+                break
+        return refs
 
     def next_page(self) -> Flow[list[DeadLetter]]:
         """Read the next page and return its matches, if any."""

@@ -25,12 +25,11 @@ from groupqueue.core.inspection.message_status import MessageStatus, read_status
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, take_snapshot
 from groupqueue.core.message_validation import validate_group
-from groupqueue.core.operations.bulk_jobs import BulkJob, submit_job
+from groupqueue.core.operations.bulk_foreground import ForegroundRunner
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind, submit_job
 from groupqueue.core.operations.dead_letters import (
-    drop_dead_letters,
     newest_entries,
     read_newest,
-    redrive_dead_letters,
 )
 from groupqueue.core.operations.error_summary import ErrorOverview, count_errors, merge_errors
 from groupqueue.core.operations.groups import set_group_rate
@@ -195,15 +194,15 @@ class Operations:
             )
         )
 
-    def redrive(self, selection: LetterFilter, *, to_tail: bool) -> Flow[int]:
-        """Put dead letters back, shard by shard."""
-        return self._change_letters(
-            "redrive", partial(redrive_dead_letters, to_tail=to_tail), selection
-        )
+    def redrive(
+        self, selection: LetterFilter, *, to_tail: bool, per_second: float | None
+    ) -> Flow[int]:
+        """Redrive dead letters, one shard at a time."""
+        return self._run_bulk("redrive", selection, to_tail=to_tail, per_second=per_second)
 
     def drop(self, selection: LetterFilter) -> Flow[int]:
-        """Throw dead letters away, shard by shard."""
-        return self._change_letters("drop", drop_dead_letters, selection)
+        """Delete dead letters, one shard at a time."""
+        return self._run_bulk("drop", selection)
 
     def submit(self, job: BulkJob) -> Flow[str]:
         """Store a job on shard 0, along with a cutoff for each shard."""
@@ -245,23 +244,36 @@ class Operations:
         )
         return merge_audits(list(results.values()), limit)
 
-    def _change_letters(
+    def _run_bulk(
         self,
-        description: str,
-        change: Callable[[str, Codec, LetterFilter], Flow[int]],
+        kind: JobKind,
         selection: LetterFilter,
+        *,
+        to_tail: bool = False,
+        per_second: float | None = None,
     ) -> Flow[int]:
         shards = self._shards
         yield from self._validate_filter(selection)
+        # The runner gets its filter per shard.
+        job = BulkJob(kind=kind, wanted=LetterFilter(), to_tail=to_tail, per_second=per_second)
         if shards.layout.in_use > 1 and not (selection.entries or selection.upto):
-            # What dies in a shard while an earlier one has its turn is not meant.
+            # Exclude messages that are dead-lettered while earlier shards are being processed.
             selection = replace(selection, upto=(yield from newest_entries(shards)))
+        runner, shard_count = ForegroundRunner(job, self._codec), shards.layout.in_use
 
-        def in_shard(prefix: str) -> Flow[int]:
-            selection.refuse_bare_entries(shards.layout.in_use)
-            return change(prefix, self._codec, selection.in_shard(shards.number(prefix)))
+        def run_on_shard(prefix: str) -> Flow[int]:
+            nonlocal shard_count
+            if runner.processed and shard_count != shards.layout.in_use:
+                raise ServerUnavailable(
+                    f"the queue was resharded during the {kind}"
+                    f" ({runner.processed:,} processed); run it again to finish"
+                )
+            shard_count = shards.layout.in_use
+            selection.refuse_bare_entries(shard_count)
+            return runner.run(prefix, selection.in_shard(shards.number(prefix)))
 
-        return sum((yield from self._run_unless_resharding(description, in_shard)).values())
+        yield from self._run_unless_resharding(kind, run_on_shard)
+        return runner.processed
 
     def _validate_filter(self, selection: LetterFilter) -> Flow[None]:
         validate_filter_type(selection, LetterFilter)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
@@ -19,7 +17,6 @@ from groupqueue.core.inspection.details import (
 )
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
 from groupqueue.core.messages import SLOT_SEPARATOR
-from groupqueue.core.router import Shards
 
 GROUPS_PER_CALL = calls.MAX_GROUPS_LISTED_PER_CALL
 
@@ -83,19 +80,6 @@ def find_halted(prefix: str, codec: Codec, selection: HaltFilter) -> Flow[list[G
             if selection.topic in (None, topic):
                 matches[group.group, group.head_id] = group  # Pages may overlap.
     return list(matches.values())
-
-
-def resume_halted(
-    shards: Shards, groups: Sequence[GroupView], per_second: float | None
-) -> Flow[int]:
-    """Let groups go on that are still halted for the same failure; the result counts them."""
-    done = 0
-    for number, group in enumerate(groups):
-        if number and per_second:
-            yield 1 / per_second
-        resume = partial(calls.resume, group=get_stored_name(group), halted_at=group.held_since)
-        done += yield from shards.of_group(group.group, resume)
-    return done
 
 
 def get_stored_name(group: GroupView) -> str:

@@ -21,10 +21,10 @@ from groupqueue.core.inspection.details import (
     decode_explanation,
 )
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, from_epoch_ms
+from groupqueue.core.operations.bulk_foreground import ForegroundRunner
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.dead_letters import (
-    drop_dead_letters,
     read_dead_letters,
-    redrive_dead_letters,
 )
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerRefused, StaleLease
@@ -60,6 +60,13 @@ async def list_dead_letters(
     return await run(shard, read_dead_letters(shard.prefix, CODEC, selection, limit))
 
 
+def bulk_flow(
+    shard: Shard, kind: JobKind, selection: LetterFilter, *, to_tail: bool = False
+) -> calls.Flow[int]:
+    job = BulkJob(kind=kind, wanted=selection, to_tail=to_tail)
+    return ForegroundRunner(job, CODEC).run(shard.prefix, selection)
+
+
 async def redrive(
     shard: Shard,
     selection: LetterFilter = ALL_DEAD_LETTERS,
@@ -67,12 +74,12 @@ async def redrive(
     to_tail: bool = False,
     between: Any = None,
 ) -> int:
-    flow = redrive_dead_letters(shard.prefix, CODEC, selection, to_tail=to_tail)
+    flow = bulk_flow(shard, "redrive", selection, to_tail=to_tail)
     return await run(shard, flow, between=between)
 
 
 async def drop(shard: Shard, selection: LetterFilter = ALL_DEAD_LETTERS) -> int:
-    return await run(shard, drop_dead_letters(shard.prefix, CODEC, selection))
+    return await run(shard, bulk_flow(shard, "drop", selection))
 
 
 async def publish_dead_letters(shard: Shard, group: str, *payloads: Any, tier: int = 0) -> None:
@@ -390,7 +397,7 @@ async def test_interrupted_redrive_leaves_group_paused_and_is_resumable(sync_sha
 async def test_redrive_resumes_group_after_lost_pause_reply(sync_shard: Shard):
     shard = sync_shard
     add_dead_letters(shard, ["group"], 101)
-    flow = redrive_dead_letters(shard.prefix, CODEC, ALL_DEAD_LETTERS, to_tail=False)
+    flow = bulk_flow(shard, "redrive", ALL_DEAD_LETTERS, to_tail=False)
     call = next(flow)
     while call.script != "pause":
         call = flow.send(await shard.transport.perform(call))
@@ -724,9 +731,9 @@ async def test_drop_and_redrive_ignore_newer_dead_letters(shard: Shard):
             for number in range(250):
                 add_dead_letter(shard, LONG_AGO_MS + number, "early")
             flow = (
-                drop_dead_letters(shard.prefix, CODEC, ALL_DEAD_LETTERS)
+                bulk_flow(shard, "drop", ALL_DEAD_LETTERS)
                 if to_tail is None
-                else redrive_dead_letters(shard.prefix, CODEC, ALL_DEAD_LETTERS, to_tail=to_tail)
+                else bulk_flow(shard, "redrive", ALL_DEAD_LETTERS, to_tail=to_tail)
             )
 
             assert await run(shard, flow, between=add_late_entry) == 250

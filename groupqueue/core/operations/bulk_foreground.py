@@ -1,0 +1,54 @@
+"""Run a bulk operation in the calling process, without any workers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from groupqueue.core.calls import Flow
+from groupqueue.core.codec import Codec
+from groupqueue.core.inspection.details import ALL_DEAD_LETTERS, LetterFilter
+from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.operations.bulk_jobs import BulkJob
+from groupqueue.core.operations.bulk_planner import plan_dead_letters, plan_resume
+from groupqueue.core.operations.dead_letters import DeadLetterReader, read_dead_letters
+from groupqueue.core.router import Shards
+
+
+def resume_halted(
+    shards: Shards, groups: Sequence[GroupView], per_second: float | None
+) -> Flow[int]:
+    """Resume the groups that are still halted by the same failure, and return their number."""
+    resumed = 0
+    for index, group in enumerate(groups):
+        if index and per_second:
+            yield 1 / per_second
+        resumed += yield from shards.of_group(group.group, plan_resume(group).run)
+    return resumed
+
+
+class ForegroundRunner:
+    """Redrive or drop dead letters shard by shard, under one rate limit."""
+
+    def __init__(self, job: BulkJob, codec: Codec) -> None:
+        self.processed = 0
+        self._job = job
+        self._codec = codec
+        self._delay_seconds = 0.0
+
+    def run(self, prefix: str, selection: LetterFilter) -> Flow[int]:
+        """Process a shard's matching dead letters and return the running total."""
+        job = self._job
+        if not (selection.entries or selection.upto):
+            # Exclude later dead letters, such as redriven messages that fail again.
+            newest = yield from read_dead_letters(prefix, self._codec, ALL_DEAD_LETTERS, 1)
+            selection = selection.before(newest.until)
+        reader = DeadLetterReader(prefix, self._codec, selection)
+        while reader.has_more:
+            # Only a redrive to the front needs all of a group's dead letters in memory.
+            refs = yield from reader.read_refs(single_page=job.kind == "drop" or job.to_tail)
+            for step in plan_dead_letters(job, refs):
+                if self._delay_seconds:
+                    yield self._delay_seconds
+                self.processed += yield from step.run(prefix)
+                self._delay_seconds = step.size / job.per_second if job.per_second else 0.0
+        return self.processed

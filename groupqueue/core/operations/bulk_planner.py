@@ -1,0 +1,133 @@
+"""Divide a bulk resume, redrive or drop into steps.
+
+`bulk_foreground` runs the steps in the calling process, and `bulk_runner` runs them in a worker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from groupqueue.core import calls
+from groupqueue.core.calls import Flow
+from groupqueue.core.inspection.details import Explanation, decode_explanation
+from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.operations.bulk_jobs import BulkJob
+from groupqueue.core.operations.dead_letters import DeadLetterRef
+from groupqueue.core.operations.halted_groups import get_stored_name
+
+# Stored in Redis and compared to recognize an interrupted redrive, so it must not change.
+PAUSE_REASON = "its dead letters are being put back"
+
+
+class Step(NamedTuple):
+    """A unit of work on one shard. Runners only sleep or stop between steps."""
+
+    run: Callable[[str], Flow[int]]
+    """Takes the shard's prefix and returns the number of groups or dead letters changed."""
+    size: int
+    """The number of groups or dead letters, for progress and rate limiting."""
+    messages: Sequence[tuple[str, str]] = ()
+    """The (group, id) pairs of the messages that become deliverable again."""
+
+
+def plan_resume(group: GroupView) -> Step:
+    """Return a step that resumes a group if it is still halted by the same failure."""
+    return Step(partial(_resume, group), 1, [(group.group, group.head_id)])
+
+
+def plan_dead_letters(
+    job: BulkJob,
+    refs: Sequence[DeadLetterRef],
+    *,
+    isolate_groups: bool = False,
+    pause_reason: str = PAUSE_REASON,
+    interrupted: Collection[str] = (),
+) -> Iterator[Step]:
+    """Yield the steps that redrive or drop dead letters of one shard.
+
+    Args:
+        job: The operation and its options.
+        refs: The dead letters, oldest first.
+        isolate_groups: Never redrive two groups in one step, so that they fail independently.
+        pause_reason: The reason to store if a group has to be paused.
+        interrupted: Groups that an earlier attempt left paused with that reason.
+    """
+    size = calls.MAX_DROPPED_PER_CALL if job.kind == "drop" else calls.MAX_REDRIVEN_PER_CALL
+    if job.per_second:
+        size = min(size, max(1, int(job.per_second)))
+    if job.kind == "drop":
+        for chunk in calls.chunked(refs, size):
+            yield Step(partial(_drop, chunk), len(chunk))
+    elif job.to_tail:
+        for sequence in _split_by_group(refs).values() if isolate_groups else [refs]:
+            for chunk in calls.chunked(sequence, size):
+                yield _redrive_step(_redrive, chunk, to_tail=True)
+    else:
+        yield from _plan_front(refs, 1 if isolate_groups else size, pause_reason, interrupted)
+
+
+def _plan_front(
+    refs: Sequence[DeadLetterRef], size: int, pause_reason: str, interrupted: Collection[str]
+) -> Iterator[Step]:
+    """Keep each group in one step, since it must not be claimed until all its messages are back."""
+    by_group = _split_by_group(refs)
+    batch: list[DeadLetterRef] = []
+    for group in dict.fromkeys((*interrupted, *by_group)):
+        group_refs = by_group.get(group, [])
+        if batch and len(batch) + len(group_refs) > size:
+            yield _redrive_step(_redrive, batch)
+            batch = []
+        if group in interrupted or len(group_refs) > calls.MAX_REDRIVEN_PER_CALL:
+            yield _redrive_step(_redrive_paused, group_refs, group=group, reason=pause_reason)
+        else:
+            batch += group_refs
+    if batch:
+        yield _redrive_step(_redrive, batch)
+
+
+def _split_by_group(refs: Iterable[DeadLetterRef]) -> dict[str, list[DeadLetterRef]]:
+    by_group: dict[str, list[DeadLetterRef]] = {}
+    for ref in refs:
+        by_group.setdefault(ref.group, []).append(ref)
+    return by_group
+
+
+def _redrive_step(
+    redrive: Callable[..., Flow[int]], refs: Sequence[DeadLetterRef], **options: object
+) -> Step:
+    messages = [(ref.group, ref.message_id) for ref in refs]
+    return Step(partial(redrive, refs, **options), len(refs), messages)
+
+
+def _resume(group: GroupView, prefix: str) -> Flow[int]:
+    return int((yield calls.resume(prefix, get_stored_name(group), halted_at=group.held_since)))
+
+
+def _drop(refs: Sequence[DeadLetterRef], prefix: str) -> Flow[int]:
+    return int((yield calls.drop(prefix, [ref.entry for ref in refs])))
+
+
+def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = False) -> Flow[int]:
+    return int((yield calls.redrive(prefix, [ref.entry for ref in refs], to_tail=to_tail)))
+
+
+def _redrive_paused(
+    refs: Sequence[DeadLetterRef], prefix: str, *, group: str, reason: str
+) -> Flow[int]:
+    """Pause a group while redriving more dead letters than fit in one call."""
+    if not group:
+        return 0  # Entries without a group are malformed.
+    owns_pause = yield calls.pause(prefix, group, reason)
+    if not owns_pause:
+        # Take over the pause of an interrupted redrive, but leave an operator's in place.
+        explanation: Explanation = yield calls.explain(prefix, group, decode_explanation)
+        owns_pause = explanation.group.held_reason == reason
+    redriven = 0
+    # Each call prepends its messages, so start with the newest chunk.
+    for chunk in reversed(list(calls.chunked(refs, calls.MAX_REDRIVEN_PER_CALL))):
+        redriven += yield from _redrive(chunk, prefix)
+    if owns_pause:
+        yield calls.resume(prefix, group)
+    return redriven
