@@ -130,18 +130,6 @@ class Outgoing:
         return bool(self.options)
 
 
-@dataclass(slots=True)
-class Publication(Outgoing):
-    """The arguments of `publish()`: a message, its queue and its transaction behaviour."""
-
-    queue: str = field(kw_only=True, default="default")
-    on_commit: bool = field(kw_only=True, default=True)
-    using: str | None = field(kw_only=True, default=None)
-
-
-# This name appears in the TypeError for an unexpected argument.
-Publication.__init__.__qualname__ = "publish"
-
 # All fields but topic, payload, group, priority and headers.
 _OPTIONS = tuple(option.name for option in fields(Outgoing))[5:]
 _NO_OPTIONS = tuple(option.default for option in fields(Outgoing))[5:]
