@@ -125,7 +125,7 @@ def _query_outbox(queue: str) -> _OutboxQuery:
 
 def _serialize_queue(queue: Queue) -> dict[str, Any]:
     view = queue.partial()
-    trend = serializers.trend_document(view.trend())
+    trend = serializers.to_dict(view.trend())
     result = get_stats(view, {})
     # Monitors that only look for "error" must still notice an unavailable shard.
     return result.document | {"trend": trend} | ({"error": result.error} if view.skipped else {})

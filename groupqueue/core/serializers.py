@@ -10,28 +10,32 @@ from typing import Any
 
 from groupqueue.core.inspection.aggregation import sum_tiers
 from groupqueue.core.inspection.details import DeadLetter, Explanation, Scheduled, StoredMessage
-from groupqueue.core.inspection.search import MessageLocation
-from groupqueue.core.inspection.snapshot import GroupView, Snapshot
-from groupqueue.core.inspection.trends import Trend
-from groupqueue.core.operations.audit_log import Action
+from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.operations.bulk_jobs import JobView, encode_job
-from groupqueue.core.operations.error_summary import ErrorKind
 from groupqueue.core.operations.integrity import Fault
-from groupqueue.core.schedules import Upcoming
+
+
+def to_dict(instance: Any) -> dict[str, Any]:
+    """Serialize a dataclass, omitting any `message` field so that payloads aren't exposed."""
+    return {
+        field.name: _to_json_value(getattr(instance, field.name))
+        for field in dataclasses.fields(instance)
+        if field.name != "message"
+    }
 
 
 def snapshot_to_dict(snapshot: Snapshot) -> dict[str, Any]:
     """Serialize a snapshot's totals and workers, omitting individual groups."""
     data = snapshot_header_to_dict(snapshot) | {
-        "tiers": [_fields(tier) for tier in snapshot.tiers],
+        "tiers": [to_dict(tier) for tier in snapshot.tiers],
         "totals": sum_tiers(snapshot.tiers),
         "halted": snapshot.halted,
         "dead_letters": snapshot.dead_letters,
-        "unhandled": [_fields(topic) for topic in snapshot.unhandled],
+        "unhandled": [to_dict(topic) for topic in snapshot.unhandled],
         "clock_back_seconds": snapshot.clock_back_seconds,
         "counters": dict(sorted(snapshot.counters.items())),
         "leases_counted_fully": snapshot.leases_counted_fully,
-        "workers": [_fields(worker) for worker in snapshot.workers],
+        "workers": [to_dict(worker) for worker in snapshot.workers],
     }
     if snapshot.shards or snapshot.worker_count > len(snapshot.workers):
         data["worker_count"] = snapshot.worker_count
@@ -60,36 +64,16 @@ def _shard_to_dict(shard: Snapshot) -> dict[str, Any]:
     }
 
 
-def trend_document(trend: Trend) -> dict[str, Any]:
-    """Return what happened minute by minute, and by topic."""
-    return _fields(trend)
-
-
-def group_document(view: GroupView) -> dict[str, Any]:
-    """Return what is known of a group."""
-    return _fields(view)
-
-
-def error_kind_document(kind: ErrorKind) -> dict[str, Any]:
-    """Return a kind of error, and how many groups have it."""
-    return _fields(kind)
-
-
-def place_document(place: MessageLocation) -> dict[str, Any]:
-    """Return where a message is."""
-    return _fields(place)
-
-
 def explanation_to_dict(explanation: Explanation) -> dict[str, Any]:
     """Serialize a group's state, the reason for it and its lease holder."""
-    return group_document(explanation.group) | {
+    return to_dict(explanation.group) | {
         "state": explanation.state,
         "reason": explanation.reason,
         "groups_ahead": explanation.groups_ahead,
         "groups_above": explanation.groups_above,
         "leased_since": _to_json_value(explanation.leased_since),
         "holder_fields": dict(explanation.holder),
-        "abandoned": [_fields(worker) for worker in explanation.abandoned],
+        "abandoned": [to_dict(worker) for worker in explanation.abandoned],
         "stopped_since": _to_json_value(explanation.stopped_since),
         "stopped_reason": explanation.stopped_reason,
         **({} if explanation.shard is None else {"shard": explanation.shard}),
@@ -112,28 +96,18 @@ def message_to_dict(message: StoredMessage, *, with_payload: bool = False) -> di
 
 def dead_letter_to_dict(dead_letter: DeadLetter) -> dict[str, Any]:
     """Serialize a dead letter without its payload."""
-    return _fields(dead_letter) | {"message": message_to_dict(dead_letter.message)}
+    return to_dict(dead_letter) | {"message": message_to_dict(dead_letter.message)}
 
 
 def scheduled_to_dict(scheduled: Scheduled) -> dict[str, Any]:
     """Serialize a scheduled message. "message" is None if it was published with `hold`."""
     message = scheduled.message
-    return _fields(scheduled) | {"message": message_to_dict(message) if message else None}
-
-
-def action_document(action: Action) -> dict[str, Any]:
-    """Return what an operator has done."""
-    return _fields(action)
+    return to_dict(scheduled) | {"message": message_to_dict(message) if message else None}
 
 
 def job_to_dict(job: JobView) -> dict[str, Any]:
     """Serialize a bulk job's definition and progress."""
-    return _fields(job) | {"asked": json.loads(encode_job(job.asked)) if job.asked else None}
-
-
-def schedule_document(upcoming: Upcoming) -> dict[str, Any]:
-    """Return when a periodic message comes next."""
-    return _fields(upcoming)
+    return to_dict(job) | {"asked": json.loads(encode_job(job.asked)) if job.asked else None}
 
 
 def fault_to_dict(fault: Fault) -> dict[str, Any]:
@@ -154,17 +128,9 @@ def json_or_repr(value: Any) -> Any:
     return value
 
 
-def _fields(value: Any) -> dict[str, Any]:
-    return {
-        field.name: _to_json_value(getattr(value, field.name))
-        for field in dataclasses.fields(value)
-        if field.name != "message"
-    }
-
-
 def _to_json_value(value: Any) -> Any:
     if isinstance(value, datetime.datetime):
         return value.isoformat(timespec="milliseconds")
     if isinstance(value, tuple):
-        return [_fields(item) for item in value]
+        return [to_dict(item) for item in value]
     return dict(value) if isinstance(value, Mapping) else value

@@ -19,7 +19,7 @@ def log(queue: Queue, options: Options) -> Output:
     """List audit log entries, newest first."""
     entries = queue.actions(group=options["group"] or "", limit=options["limit"])
     return Output(
-        document={"actions": [serializers.action_document(action) for action in entries]},
+        document={"actions": [serializers.to_dict(action) for action in entries]},
         text=output.table(_COLUMNS, [_row(action) for action in entries], empty="no log entries"),
     )
 

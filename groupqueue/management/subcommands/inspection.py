@@ -56,7 +56,7 @@ def groups(queue: Queue, options: Options) -> Output:
         document={
             **serializers.snapshot_header_to_dict(snapshot),
             **rates,
-            "groups": [serializers.group_document(view) for view in views],
+            "groups": [serializers.to_dict(view) for view in views],
         },
         text="\n".join((*status_lines(snapshot, rates), table)),
     )

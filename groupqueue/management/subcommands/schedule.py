@@ -44,7 +44,7 @@ def _list_schedules(queue: Queue, _: Options) -> Output:
     if halted := [identifier(status.topic) for status in statuses if status.state == "halted"]:
         text += f"\n\nHalted: {', '.join(halted)}. {HALTED_HINT}"
     return Output(
-        document={"schedules": [serializers.schedule_document(status) for status in statuses]},
+        document={"schedules": [serializers.to_dict(status) for status in statuses]},
         text=text,
     )
 

@@ -34,8 +34,8 @@ def find(queue: Queue, options: Options) -> Output:
     return Output(
         document=result._asdict()
         | {
-            "groups": list(map(serializers.group_document, result.groups)),
-            "messages": list(map(serializers.place_document, result.messages)),
+            "groups": list(map(serializers.to_dict, result.groups)),
+            "messages": list(map(serializers.to_dict, result.messages)),
         },
         text="\n\n".join(filter(None, parts)),
         error="" if has_matches else "No matches found.",
@@ -49,8 +49,7 @@ def errors(queue: Queue, _: Options) -> Output:
     overview = queue.errors()
     table = output.table(_ERROR_COLUMNS, list(map(_error_row, overview.kinds)), empty="no errors")
     return Output(
-        document=overview._asdict()
-        | {"kinds": list(map(serializers.error_kind_document, overview.kinds))},
+        document=overview._asdict() | {"kinds": list(map(serializers.to_dict, overview.kinds))},
         text="\n".join((table, *_incomplete_scan_lines(overview))),
     )
 
