@@ -16,6 +16,7 @@ from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.keys import DEFAULT_PREFIX, shard_prefix
 from groupqueue.core.messages import Envelope
 from groupqueue.core.topology import GroupMigrating, Layout, MessagesMigrating
+from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import (
     GroupQueueError,
     ServerOutOfMemory,
@@ -157,7 +158,7 @@ class Shards:
                     return result
             raise self._resharding_error(f"message {message_id} is being moved to another shard")
 
-        calls.validate_string(message_id, "message_id")
+        validate_string("message_id", message_id)
         return self._retry_on_layout_change(attempt)
 
     def spread(self, envelopes: Sequence[Envelope]) -> Generator[Any, Any, None]:

@@ -81,7 +81,8 @@ def validate_utf8(
         raise invalid_value(name, "encodable as UTF-8", text, error) from cause
     if not 0 < size <= max_bytes:
         raise error(
-            f"{name} must be 1 to {max_bytes} bytes long, got {size} bytes: {_short_repr.repr(text)}"
+            f"{name} must be 1 to {max_bytes} bytes long, got {size} bytes:"
+            f" {_short_repr.repr(text)}"
         )
     return text
 

@@ -18,6 +18,7 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_validation import priority_to_tier, validate_group
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.retries import FAILOVER_SECONDS
+from groupqueue.core.validators import validate_integer, validate_string
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
 from groupqueue.transport import scripts, validators
 from groupqueue.transport.driver import replication
@@ -291,7 +292,7 @@ class Transport(ABC, Generic[N]):
 
     def _nack_call(self, lease: Lease, delay: float, error: str) -> ScriptCall[int]:
         validators.check_lease(lease)
-        calls.validate_string(error, "error")
+        validate_string("error", error)
         delay_ms = calls.to_milliseconds(delay, "delay")
         return calls.nack(self.prefix, lease, delay_ms=delay_ms, error=error)
 
@@ -311,7 +312,7 @@ class Transport(ABC, Generic[N]):
     ) -> Flow[Turned]:
         validators.check_worker_id(worker_id)
         validators.check_list(settlements, Settlement, "settlements")
-        validators.check_number(want, "want")
+        validate_integer("want", want, 0)
         if hands is not None:
             if options["free_threads"] is not None:
                 raise InvalidArgument("pass either free_threads or its alias hands, not both")

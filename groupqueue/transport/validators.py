@@ -9,6 +9,7 @@ from typing import Any
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import MAX_FAILOVER_SECONDS
+from groupqueue.core.validators import validate_choice, validate_integer, validate_number
 from groupqueue.exceptions import InvalidArgument
 
 ARRIVALS = ("fair", "front")
@@ -18,21 +19,15 @@ def check_shard(prefix: object, arrival: object, max_group_depth: object) -> Non
     """Raise InvalidArgument if a shard option is invalid."""
     if not isinstance(prefix, str) or not prefix:
         raise InvalidArgument(f"prefix must be a string such as 'gq:{{default:0}}', got {prefix!r}")
-    if arrival not in ARRIVALS:
-        raise InvalidArgument(f"arrival must be 'fair' or 'front', got {arrival!r}")
-    if type(max_group_depth) is not int or max_group_depth < 0:
-        raise InvalidArgument(
-            f"max_group_depth must be a non-negative integer, got {max_group_depth!r}"
-        )
+    validate_choice("arrival", arrival, ARRIVALS)
+    validate_integer("max_group_depth", max_group_depth, 0)
 
 
-def check_failover(patience: Any, confirm: object) -> None:
+def check_failover(patience: object, confirm: object) -> None:
     """Raise InvalidArgument if a failover option is invalid."""
-    if type(patience) not in (int, float) or not 0 <= patience <= MAX_FAILOVER_SECONDS:
-        raise InvalidArgument(
-            f"failover_patience must be from 0 to {MAX_FAILOVER_SECONDS} seconds, got {patience!r}"
-        )
-    check_number(confirm, "confirm")
+    expected = f"from 0 to {MAX_FAILOVER_SECONDS} seconds"
+    validate_number("failover_patience", patience, 0, MAX_FAILOVER_SECONDS, expected=expected)
+    validate_integer("confirm", confirm, 0)
 
 
 def check_worker_id(worker_id: object) -> None:
@@ -76,23 +71,16 @@ def check_list(items: object, item_type: type, name: str) -> None:
             )
 
 
-def check_number(number: object, name: str) -> None:
-    """Raise InvalidArgument if the value is not a non-negative integer."""
-    if type(number) is not int or number < 0:
-        raise InvalidArgument(f"{name} must be a non-negative integer, got {number!r}")
-
-
 def check_recovery(worker_id: object, after_token: object, upto_turn: object) -> None:
     """Raise InvalidArgument if an argument of `recover()` is invalid."""
     check_worker_id(worker_id)
-    check_number(after_token, "after_token")
-    check_number(upto_turn, "upto_turn")
+    validate_integer("after_token", after_token, 0)
+    validate_integer("upto_turn", upto_turn, 0)
 
 
 def check_timeout(seconds: object) -> None:
     """Raise InvalidArgument if the timeout is not a number. Negative values are allowed."""
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or math.isnan(seconds):
-        raise InvalidArgument(f"timeout_seconds must be a number of seconds, got {seconds!r}")
+    validate_number("timeout_seconds", seconds, -math.inf, math.inf, expected="a number of seconds")
 
 
 def _describe_type(value: Any) -> str:

@@ -7,8 +7,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
 
-from groupqueue.core import validators
-from groupqueue.core.validators import validate_integer, validate_number
+from groupqueue.core.validators import validate_integer, validate_number, validate_string
 from groupqueue.exceptions import GroupQueueError
 
 T = TypeVar("T")
@@ -123,11 +122,6 @@ def to_milliseconds(seconds: float, name: str, *, positive: bool = False) -> int
     )
 
 
-def validate_string(text: object, name: str) -> None:
-    """Raise InvalidArgument if the value is not a string."""
-    validators.validate_string(name, text)
-
-
 def truncate_for_storage(text: str) -> str:
     """Truncate text to the storage limit and replace characters that UTF-8 cannot encode."""
     return text[:MAX_ERROR_CHARACTERS].encode(errors="replace").decode()
@@ -138,7 +132,7 @@ def to_single_line(text: str) -> str:
 
     The scripts use a newline to separate a group's halt reason from its pause reason.
     """
-    validate_string(text, "reason")
+    validate_string("reason", text)
     return _CONTROL_CHARACTERS.sub(" ", truncate_for_storage(text)).strip()
 
 

@@ -20,10 +20,10 @@ from groupqueue.core.calls.base import (
     validate_batch_size,
     validate_limit,
     validate_start,
-    validate_string,
 )
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.rates import format_rate
+from groupqueue.core.validators import validate_string
 
 MAX_PURGED_PER_CALL = 100
 MAX_REDRIVEN_PER_CALL = 100
@@ -88,7 +88,7 @@ def rate(
 
 def skip(prefix: str, group: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:
     """Dead-letter a group's head. The result is "ok", "leased" or "moved"."""
-    validate_string(message_id, "message_id")
+    validate_string("message_id", message_id)
     arguments = (encode_name(group), encode_name(message_id), operation or new_id())
     return ScriptCall("skip", prefix, arguments, decode_status, repeatable=True)
 

@@ -15,10 +15,10 @@ from groupqueue.core.calls.base import (
     decode_success,
     encode_name,
     validate_batch_size,
-    validate_string,
 )
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
+from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import DedupConflict, GroupFull, InvalidMessage
 
 MAX_MESSAGES_PER_CALL = 1000
@@ -227,14 +227,14 @@ def relay(
 
 def cancel(prefix: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:
     """Cancel a scheduled message. The result is a status code, "ok" on success."""
-    validate_string(message_id, "message_id")
+    validate_string("message_id", message_id)
     arguments = (encode_name(message_id), operation or new_id())
     return ScriptCall("cancel", prefix, arguments, decode_status, repeatable=True)
 
 
 def reschedule(prefix: str, message_id: str, due: str) -> ScriptCall[bool]:
     """Change a message's due time. The result is False if the message isn't scheduled."""
-    validate_string(message_id, "message_id")
+    validate_string("message_id", message_id)
     return ScriptCall(
         "reschedule", prefix, (encode_name(message_id), due), decode_success, repeatable=True
     )

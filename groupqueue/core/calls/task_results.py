@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from groupqueue.core.calls.base import Reply, ScriptCall, encode_name, validate_string
+from groupqueue.core.calls.base import Reply, ScriptCall, encode_name
 from groupqueue.core.messages import Lease
 from groupqueue.core.task_results import TaskRecord, TaskState, decode_record
+from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import StaleLease
 
 
@@ -35,7 +36,7 @@ def record(
 
 def result(prefix: str, message_id: str) -> ScriptCall[TaskRecord | None]:
     """Read a task's record. The result is None if it doesn't exist."""
-    validate_string(message_id, "task id")
+    validate_string("task id", message_id)
 
     def decode(reply: Reply) -> TaskRecord | None:
         location, token, error, *parts = reply

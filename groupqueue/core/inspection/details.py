@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
-from groupqueue.core.calls import pairs_to_dict, validate_string
+from groupqueue.core.calls import pairs_to_dict
 from groupqueue.core.codec import Codec, Content
 from groupqueue.core.inspection.dead_letter_ids import (
     NO_ENTRY,
@@ -29,6 +29,7 @@ from groupqueue.core.inspection.snapshot import (
     heartbeat_age_seconds,
 )
 from groupqueue.core.messages import from_epoch_ms, split_element
+from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import CorruptMessage, InvalidArgument
 
 MILLISECOND = datetime.timedelta(milliseconds=1)
@@ -178,7 +179,7 @@ def validate_filter_fields(selection: object) -> None:
     for name in ("group", "topic", "reason", "error", "error_kind", "upto"):
         value = getattr(selection, name, None)
         if value is not None:
-            validate_string(value, name)
+            validate_string(name, value)
         if name == "error" and value is not None and not value.strip():  # Would match everything.
             raise InvalidArgument("error must not be empty; omit it to match any error")
     for name in ("since", "until"):
