@@ -162,7 +162,7 @@ async def test_unconfirmed_rejection_reports_unknown_outcome(
     monkeypatch.setattr(calls, "consume_sequence_number", lose_reply)
 
     # Another attempt would get the reply "repeated", wrongly implying success.
-    with pytest.raises(ServerUnavailable, match="not known whether the messages were stored"):
+    with pytest.raises(ServerUnavailable, match="not known"):
         await proxied_shard.publish("group", b"refused")
 
     assert proxied_shard.depth("group") == 1

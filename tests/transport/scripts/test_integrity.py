@@ -257,7 +257,7 @@ async def test_corrupt_element_is_reported_with_position(sync_shard: Shard):
             with row(element):
                 shard.redis.rpush(shard.keys.fifo("group"), element)
                 await assert_reported_only(shard, ("group", "bad-message"))
-                assert "entry 2 " in (await audit(shard)).faults[0].text
+                assert (await audit(shard)).faults[0].detail == "2"
             shard.redis.rpop(shard.keys.fifo("group"))
 
 
@@ -520,7 +520,7 @@ def test_approximate_count_tolerates_concurrent_changes():
     close = [(5, {5}), (5, set()), (1000, {990, 1010}), (1000, {1020, 1060})]
     apart = [(5, {6}), (1000, {1200, 1210})]
 
-    assert [row for row in close + apart if integrity._Count(*row).is_apart] == apart
+    assert [row for row in close + apart if integrity._TierCount(*row).is_inconsistent] == apart
 
 
 # Consistency of scripts, Python and documentation -----------------------------------------

@@ -70,7 +70,7 @@ async def test_invalid_message_is_rejected(shard: Shard):
 
     with_options = envelope("")._replace(options=EnvelopeOptions())
     for envelopes in ([envelope("")], [envelope("group"), envelope("")], [with_options]):
-        with pytest.raises(InvalidMessage, match="empty group"):
+        with pytest.raises(InvalidMessage, match=r"group.*empty"):
             await shard.transport.publish_envelopes(envelopes)
     for count in (0, 1001):
         with pytest.raises(InvalidArgument, match=str(count)):

@@ -524,7 +524,7 @@ async def test_failure_23_wrong_counter_and_signal_types_are_tolerated(sync_shar
                 await operation()
 
                 surveyed = await shard.transport.perform(calls.survey(shard.prefix, "keys"))
-                wrong = {fault.name for fault in surveyed.faults if fault.word == "wrong-type"}
+                wrong = {fault.name for fault in surveyed.faults if fault.code == "wrong-type"}
                 assert wrong == broken
 
 
