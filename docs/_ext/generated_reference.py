@@ -3,6 +3,7 @@
 import argparse
 import inspect
 from collections.abc import Iterator
+from typing import Any
 
 from django.core.management import BaseCommand, load_command_class
 from docutils import nodes
@@ -17,6 +18,7 @@ DJANGO_OPTIONS = {action.dest for action in BaseCommand().create_parser("", "").
 def setup(app: Sphinx) -> None:
     app.add_directive("management-command", ManagementCommand)
     app.add_directive("remaining-exports", RemainingExports)
+    app.connect("autodoc-process-docstring", remove_placeholder_docstring)
 
 
 class ManagementCommand(SphinxDirective):
@@ -50,6 +52,13 @@ class RemainingExports(SphinxDirective):
                 kind = "class" if inspect.isclass(value) else "function"
                 lines.append(f".. auto{kind}:: groupqueue.{name}")
         return self.parse_text_to_nodes("\n".join(["```{eval-rst}", *lines, "```"]))
+
+
+def remove_placeholder_docstring(*event_arguments: Any) -> None:
+    """Remove the docstring that Python generates for named tuple fields."""
+    lines = event_arguments[-1]
+    if lines and lines[0].startswith("Alias for field number"):
+        lines.clear()
 
 
 def render(parser: argparse.ArgumentParser) -> Iterator[nodes.Node]:

@@ -50,6 +50,6 @@ def test_worker_options_and_defaults():
         if action.option_strings and action.dest not in inherited
     }
     text = (DOCS / "reference/run-group-workers.md").read_text()
-    documented = re.findall(r"`(--(?!help)[\w-]+)`(?: \(default: (\d+))?", text)
+    documented = re.findall(r"`(--(?!help)[\w-]+)`(?:\s+\(default:\s+(\d+))?", text)
 
     assert {option: int(default or 0) for option, default in documented} == defaults

@@ -82,6 +82,9 @@ def _declared_signals() -> dict[str, set[str]]:
             [name] = [target.id for target in declaration.targets if isinstance(target, ast.Name)]
             if isinstance(getattr(signals, name), Signal):
                 docstrings[name] = str(ast.literal_eval(docstring.value))
+    for name, text in docstrings.items():
+        if reference := re.search(r"same arguments as `(\w+)`", text):
+            docstrings[name] = docstrings[reference[1]]
     return {
         name: set(re.findall(r"^    (\w+) \(", text, re.MULTILINE))
         for name, text in docstrings.items()
