@@ -149,13 +149,13 @@ def _expand(shard: Shard, word: str) -> str:
     return re.sub(r"\{([^}]+)\}", substitute, word)
 
 
-INVALID_UTF8 = b"\xff".decode(errors="surrogateescape")
+BYTE_FF = b"\xff".decode(errors="surrogateescape")
 LONG = "9" * 5000
 ID = "0" * 32
 NEVER = "0" * 13
 ELEMENT = f"{ID}1796007627120{NEVER}1"
 """Message 1, encoded as an element of a group's list."""
-SUBGROUP = f"group{INVALID_UTF8}{ID}"
+SUBGROUP = f"group{BYTE_FF}{ID}"
 """The name of a subgroup of the concurrent group `group`."""
 
 GROUPS = [
@@ -239,7 +239,7 @@ PAUSES = [
     Corruption(empty, "HSET doomed group '3 id'", "wrong-flag, group left-over", ""),
     Corruption(
         rate_limited,
-        f"HSET rates group '' '' often a '0 1' b '1000 0' c '-1 1' d '{'9' * 20} 1' e {INVALID_UTF8}",
+        f"HSET rates group '' '' often a '0 1' b '1000 0' c '-1 1' d '{'9' * 20} 1' e {BYTE_FF}",
         ", ".join(f"{group} bad-rate" for group in ("group", *"abcde")) + ", bad-rate",
     ),
     Corruption(rate_limited, "HSET rates group '0 1' '' '1000 0'", "group bad-rate, bad-rate"),
@@ -275,7 +275,7 @@ COUNTERS = [
     Corruption(
         waiting,
         f"SET batch:group '0 7' EX 60; SET tat:group 1 EX 60; "
-        f"SET tat:b '{'9' * 17} {'9' * 17}' EX 60; SET dedup:key {INVALID_UTF8} EX 60; "
+        f"SET tat:b '{'9' * 17} {'9' * 17}' EX 60; SET dedup:key {BYTE_FF} EX 60; "
         f"SET publisher:p {LONG} EX 60; SET turn:w x EX 60; SET clock x EX 60",
         "batch:group bad-value, tat:group bad-value, tat:b bad-value, dedup:key bad-value,"
         " publisher:p bad-value, turn:w bad-value, clock bad-value",
@@ -314,7 +314,7 @@ CONCURRENT = [
     Corruption(concurrent_parked, "ZADD places:group 2 {started}", "started no-place", "123"),
     Corruption(
         concurrent_leased,
-        f"ZADD places:group 1 x 1 group 1 other 1 other{INVALID_UTF8}{ID} 1 group{INVALID_UTF8}short 2 y",
+        f"ZADD places:group 1 x 1 group 1 other 1 other{BYTE_FF}{ID} 1 group{BYTE_FF}short 2 y",
         ", ".join(["group stray-place"] * 6),
         "123",
     ),
