@@ -18,18 +18,10 @@ from groupqueue.core.calls.base import arun_flow
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rates import NO_RATES, Rates
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.transport import validators
-from groupqueue.transport.base import Transport, eval_arguments, raw_envelope
+from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.driver.client_conversion import to_async_client
 from groupqueue.transport.driver.clients import clone_async_client, connection_limit
-from groupqueue.transport.driver.clusters import (
-    CLUSTER_SLOTS,
-    MAX_REDIRECTS,
-    TOO_MANY_REDIRECTS,
-    Address,
-    Cluster,
-    PrimarySearch,
-)
+from groupqueue.transport.driver.clusters import MAX_REDIRECTS, TOO_MANY_REDIRECTS, Address, Cluster
 from groupqueue.transport.driver.nodes import AsyncNode
 from groupqueue.transport.driver.replication import Command, Confirmation, Unconfirmed
 from groupqueue.transport.errors import (
@@ -150,11 +142,8 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         self, leases: Sequence[Lease], visibility: float, *, prefix: str = ""
     ) -> list[Lease]:
         """Async version of `RedisTransport.renew()`."""
-        return [
-            lost
-            for call in self._renew_calls(leases, visibility, prefix)
-            for lost in await self.perform(call)
-        ]
+        flow = self._renew_flow(leases, visibility, prefix)
+        return await arun_flow(flow, self.perform, asyncio.sleep)
 
     async def recover(
         self,
@@ -166,22 +155,8 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         prefix: str = "",
     ) -> int:
         """Async version of `RedisTransport.recover()`."""
-        validators.check_recovery(worker_id, after_token, upto_turn)
-        released, cursor = 0, "0"
-        while True:
-            call = calls.recover(
-                prefix or self.prefix,
-                worker_id,
-                after_token=after_token,
-                upto_turn=upto_turn,
-                cursor=cursor,
-                is_dead=is_dead,
-            )
-            step = await self.perform(call)
-            released += step.released
-            cursor = step.cursor
-            if cursor == "0":
-                return released
+        flow = self._recover_flow(worker_id, after_token, upto_turn, prefix, is_dead=is_dead)
+        return await arun_flow(flow, self.perform, asyncio.sleep)
 
     async def wait_for_hint(
         self, timeout_seconds: float, *, min_priority: int = 0, prefix: str = ""
@@ -314,15 +289,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         """Return the address of a shard's primary, refreshing the slot map if necessary."""
         if address := cluster.cached_primary(prefix, refresh=refresh):
             return address
-        search = PrimarySearch(cluster, prefix, self._health.is_frozen)
-        for address, quick in search:
-            node = self._node(cluster, address, quick=quick)
-            with self._track_query(search, address, quick=quick):
-                async with node.semaphore:
-                    cluster.update_slots(address, await node.execute(CLUSTER_SLOTS))
-        for node in self._removed_nodes(cluster):
-            await node.close_idle()
-        return search.result()
+        return await arun_flow(self._discovery_flow(cluster, prefix), call_step, asyncio.sleep)
 
     def begin_anew_after_fork(self) -> None:
         """Replace the connections inherited from the parent process."""

@@ -7,7 +7,7 @@ import time
 import weakref
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
@@ -126,10 +126,25 @@ class Transport(ABC, Generic[N]):
             )
         return self._nodes.setdefault((address, quick), node)
 
-    def _removed_nodes(self, cluster: Cluster) -> list[N]:
-        """Return the nodes that have left the cluster."""
-        nodes = self._nodes.copy()
-        return [node for (address, _), node in nodes.items() if address not in cluster.addresses]
+    def _discovery_flow(self, cluster: Cluster, prefix: str) -> Generator[Any, Any, Address]:
+        """Refresh the slot map and return a shard's primary.
+
+        The steps of this flow are node methods rather than script calls. Run it with `call_step`.
+        """
+        search = PrimarySearch(cluster, prefix, self._health.is_frozen)
+        for address, quick in search:
+            started_at = time.monotonic()
+            reply = yield self._node(cluster, address, quick=quick).read_slots
+            with search.track_query(address):
+                if isinstance(reply, Exception):
+                    if not quick:  # Missing the short timeout doesn't prove that a node is frozen.
+                        self._record_error(address, self.prefix, reply, started_at)
+                    raise reply
+                cluster.update_slots(address, reply)
+        for (address, _), node in self._nodes.copy().items():
+            if address not in cluster.addresses:
+                yield node.close_idle
+        return search.result()
 
     @contextmanager
     def _track_command(self, cluster: Cluster, address: Address, prefix: str) -> Iterator[None]:
@@ -145,20 +160,6 @@ class Transport(ABC, Generic[N]):
                 self._record_error(address, prefix, error, started_at)
                 raise
             self._health.record_success(address)
-
-    @contextmanager
-    def _track_query(
-        self, search: PrimarySearch, address: Address, *, quick: bool
-    ) -> Iterator[None]:
-        """Wrap `PrimarySearch.track_query()` to also record full-length timeouts."""
-        started_at = time.monotonic()
-        with search.track_query(address):
-            try:
-                yield
-            except DRIVER_ERRORS as error:
-                if not quick:
-                    self._record_error(address, self.prefix, error, started_at)
-                raise
 
     def _record_error(
         self, address: Address | None, prefix: str, error: Exception, started_at: float
@@ -241,15 +242,34 @@ class Transport(ABC, Generic[N]):
             if outage.waited_seconds >= limit_seconds:
                 return
 
-    def _renew_calls(
-        self, leases: Sequence[Lease], visibility: float, prefix: str = ""
-    ) -> list[ScriptCall[list[Lease]]]:
+    def _renew_flow(
+        self, leases: Sequence[Lease], visibility: float, prefix: str
+    ) -> Flow[list[Lease]]:
         validators.check_list(leases, Lease, "leases")
         visibility_ms = calls.to_milliseconds(visibility, "visibility", positive=True)
-        return [
-            calls.renew(prefix or self.prefix, chunk, visibility_ms=visibility_ms)
-            for chunk in calls.chunked(leases, calls.MAX_LEASES_PER_CALL)
-        ]
+        lost: list[Lease] = []
+        for chunk in calls.chunked(leases, calls.MAX_LEASES_PER_CALL):
+            lost += yield calls.renew(prefix or self.prefix, chunk, visibility_ms=visibility_ms)
+        return lost
+
+    def _recover_flow(
+        self, worker_id: str, after_token: int, upto_turn: int, prefix: str, *, is_dead: bool
+    ) -> Flow[int]:
+        validators.check_recovery(worker_id, after_token, upto_turn)
+        released, cursor = 0, "0"
+        while True:
+            page = yield calls.recover(
+                prefix or self.prefix,
+                worker_id,
+                after_token=after_token,
+                upto_turn=upto_turn,
+                cursor=cursor,
+                is_dead=is_dead,
+            )
+            released += page.released
+            cursor = page.cursor
+            if cursor == "0":
+                return released
 
     def _wait_command(self, timeout_seconds: float, prefix: str = "") -> tuple[str, str, str]:
         validators.check_timeout(timeout_seconds)
@@ -356,6 +376,11 @@ def eval_arguments(call: ScriptCall[Any]) -> list[str | bytes]:
     """Return the key count, keys and arguments for EVAL or EVALSHA."""
     keys = call.keys
     return [str(len(keys)), *keys, *stringify_integers(call.arguments)]
+
+
+def call_step(step: Any) -> Any:
+    """Call a node method yielded by a flow. For an async node, the result is awaitable."""
+    return step()
 
 
 @forks.after_fork

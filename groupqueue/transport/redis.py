@@ -17,17 +17,9 @@ from groupqueue.core.calls.base import run_flow
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rates import NO_RATES, Rates
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
-from groupqueue.transport import validators
-from groupqueue.transport.base import Transport, eval_arguments, raw_envelope
+from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.driver.clients import SOCKET_TIMEOUT_SECONDS, clone_client
-from groupqueue.transport.driver.clusters import (
-    CLUSTER_SLOTS,
-    MAX_REDIRECTS,
-    TOO_MANY_REDIRECTS,
-    Address,
-    Cluster,
-    PrimarySearch,
-)
+from groupqueue.transport.driver.clusters import MAX_REDIRECTS, TOO_MANY_REDIRECTS, Address, Cluster
 from groupqueue.transport.driver.nodes import Node
 from groupqueue.transport.driver.replication import Command, Unconfirmed
 from groupqueue.transport.errors import (
@@ -263,11 +255,8 @@ class RedisTransport(Transport[Node]):
         Returns:
             The leases that were lost and could not be extended.
         """
-        return [
-            lost
-            for call in self._renew_calls(leases, visibility, prefix)
-            for lost in self.perform(call)
-        ]
+        flow = self._renew_flow(leases, visibility, prefix)
+        return run_flow(flow, self.perform, time.sleep)
 
     def recover(
         self,
@@ -291,22 +280,8 @@ class RedisTransport(Transport[Node]):
         Returns:
             The number of leases released.
         """
-        validators.check_recovery(worker_id, after_token, upto_turn)
-        released, cursor = 0, "0"
-        while True:
-            call = calls.recover(
-                prefix or self.prefix,
-                worker_id,
-                after_token=after_token,
-                upto_turn=upto_turn,
-                cursor=cursor,
-                is_dead=is_dead,
-            )
-            step = self.perform(call)
-            released += step.released
-            cursor = step.cursor
-            if cursor == "0":
-                return released
+        flow = self._recover_flow(worker_id, after_token, upto_turn, prefix, is_dead=is_dead)
+        return run_flow(flow, self.perform, time.sleep)
 
     def wait_for_hint(
         self,
@@ -470,15 +445,7 @@ class RedisTransport(Transport[Node]):
         """Return the address of a shard's primary, refreshing the slot map if necessary."""
         if address := cluster.cached_primary(prefix, refresh=refresh):
             return address
-        search = PrimarySearch(cluster, prefix, self._health.is_frozen)
-        for address, quick in search:
-            with self._track_query(search, address, quick=quick):
-                cluster.update_slots(
-                    address, self._node(cluster, address, quick=quick).execute(CLUSTER_SLOTS)
-                )
-        for node in self._removed_nodes(cluster):
-            node.close_idle()
-        return search.result()
+        return run_flow(self._discovery_flow(cluster, prefix), call_step, time.sleep)
 
 
 def _raise(error: Exception) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from groupqueue.transport import scripts
 from tests.transport.operations import OPERATIONS
 from tests.transport.proxy import Proxy
-from tests.transport.shards import Shard
+from tests.transport.shards import ONE_HOUR, Shard
 from tests.transport.table_cases import collect_failures
 
 
@@ -60,3 +60,21 @@ async def test_order_holds_while_scripts_are_flushed_between_calls(shard: Shard)
         handled.append(int(lease.payload))
 
     assert handled == list(range(5))
+
+
+async def test_renew_and_recover_span_several_calls(proxied_shard: Shard, proxy: Proxy):
+    shard, leases = proxied_shard, []
+    await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(1200)])
+    while claimed := (await shard.turn(want=400)).leases:
+        leases += claimed
+    acked = [leases[0], leases[-1]]
+    for lease in acked:
+        await shard.transport.ack(lease)
+
+    proxy.commands.clear()
+    assert await shard.transport.renew(leases, ONE_HOUR) == acked
+    assert proxy.commands.count("EVALSHA") > 1
+
+    proxy.commands.clear()
+    assert await shard.transport.recover("worker", 0) == 1198
+    assert proxy.commands.count("EVALSHA") > 1

@@ -24,6 +24,7 @@ from groupqueue.transport.driver.clients import (
     is_fake,
     pools,
 )
+from groupqueue.transport.driver.clusters import CLUSTER_SLOTS
 from groupqueue.transport.driver.replication import Command, Confirmation, Unconfirmed
 from groupqueue.transport.errors import DRIVER_ERRORS, READ_ONLY, RESPONSE_ERROR
 
@@ -88,6 +89,13 @@ class Node:
             return self.execute(command)
         return self._receive(self.direct.wait, command, seconds, should_continue)
 
+    def read_slots(self) -> Any:
+        """Return the reply to CLUSTER SLOTS, or the redis-py error if the command fails."""
+        try:
+            return self.execute(CLUSTER_SLOTS)
+        except DRIVER_ERRORS as error:
+            return error
+
     def close_idle(self) -> None:
         """Close the connections that are not in use."""
         self.client.connection_pool.disconnect(inuse_connections=False)
@@ -151,6 +159,14 @@ class AsyncNode:
         except self._reconnect_errors:
             await self.close_idle()
             raise
+
+    async def read_slots(self) -> Any:
+        """Async version of `Node.read_slots()`."""
+        try:
+            async with self.semaphore:
+                return await self.execute(CLUSTER_SLOTS)
+        except DRIVER_ERRORS as error:
+            return error
 
     async def close_idle(self) -> None:
         """Close the connections that are not in use."""

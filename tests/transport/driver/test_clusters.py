@@ -367,3 +367,27 @@ async def test_cluster_over_tls(
                 await call_async(
                     open_transport(url, transport_class, patient=False).publish, "group", b"1"
                 )
+
+
+@pytest.mark.parametrize("transport_class", TRANSPORTS)
+async def test_discovery_skips_failed_node_and_disconnects_removed_node(
+    *,
+    transport_class: type,
+    cluster: Cluster,
+    spare_server: Server,
+    raw_client: redis.Redis,
+    open_transport: TransportFactory,
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr("groupqueue.transport.base.DISCOVERY_TIMEOUT_SECONDS", ONE_HOUR)
+    monkeypatch.setattr("groupqueue.transport.driver.clusters.SEARCH_TIMEOUT_SECONDS", ONE_HOUR)
+    transport = open_transport(cluster.url, transport_class, patient=False)
+    # The standalone server rejects CLUSTER SLOTS and is not in the slot map.
+    nodes = [(HOST, spare_server.port), *transport.cluster.seeds]
+    transport.cluster.discovery_order = lambda: nodes
+    raw_client.config_resetstat()
+
+    await call_async(transport.publish, "group", b"1")
+
+    assert raw_client.info("stats")["total_connections_received"] == 1
+    wait_until(lambda: len(raw_client.client_list()) == 1, "the connection to close")
