@@ -137,7 +137,7 @@ def test_expired_lease_rolls_back_transaction() -> None:
 
 
 @pytest.mark.django_db(transaction=False)
-@pytest.mark.parametrize("kind", [lambda function: function, sync_to_async], ids=["sync", "async"])
+@pytest.mark.parametrize("wrap", [lambda function: function, sync_to_async], ids=["sync", "async"])
 def test_once_handlers_run_inside_testcase(configure: Configure, wrap: Any) -> None:
     @handler("added", once=True)
     def added(delivery: Delivery) -> None:
