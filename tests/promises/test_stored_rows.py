@@ -65,7 +65,7 @@ def migrated(
 ) -> Iterator[None]:
     """Load the rows into the tables of migration 0001, then apply all later migrations."""
     database = SQLite(tmp_path) if request.param is SQLite else request.param()
-    monkeypatch.setattr(queries, "_names", {})
+    monkeypatch.setattr(queries, "_database_names", {})
     try:
         with django_db_blocker.unblock(), as_default(database):
             state = MigrationExecutor(connection).migrate([(APP, "0001_initial")])
