@@ -49,6 +49,8 @@ def populate(scale: float) -> None:
         for _ in range(11)
         for number in range(backlog)
     )
+    # Keep this group from draining before the test that uses it runs.
+    publish("stock.sync", {"seconds": 0}, group="shelf-12", delay=86_400, hold=True)
 
 
 if __name__ == "__main__":
