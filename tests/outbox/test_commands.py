@@ -11,7 +11,7 @@ from groupqueue import publish
 from groupqueue.outbox import backlog
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.queues import get_queue
-from tests.admin.conftest import admin_url, get_page
+from tests.admin.conftest import act_url, admin_url, get_page
 from tests.management.conftest import run_cli
 from tests.outbox.conftest import Configure
 from tests.servers import Server
@@ -52,6 +52,18 @@ def test_missing_table_suggests_migrate(monkeypatch: pytest.MonkeyPatch) -> None
     result = run_cli("relay")
 
     assert (result.code, "Was migrate run?" in result.error) == (3, True)
+
+
+def test_admin_purge_warns_about_outbox_rows(configure: Configure, admin_client: Client) -> None:
+    configure(MAX_GROUP_DEPTH=1)
+    for group in "aaabb":
+        publish("t", 1, group=group)
+
+    response = admin_client.post(act_url("purge"), {"queue": "default", "group": "a"}, follow=True)
+
+    success, warning = response.context["messages"]
+    assert (success.level_tag, warning.level_tag) == ("success", "warning")
+    assert "2 messages in the outbox" in str(warning)
 
 
 def test_purge_warns_about_outbox_rows(configure: Configure) -> None:
