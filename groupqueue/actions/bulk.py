@@ -50,7 +50,11 @@ def resume_halted(
 
 
 def redrive(
-    context: ActionContext, selection: LetterFilter, *, to_tail: bool = False
+    context: ActionContext,
+    selection: LetterFilter,
+    *,
+    to_tail: bool = False,
+    per_second: float | None = None,
 ) -> ActionResult:
     """Move dead letters back to their groups.
 
@@ -58,7 +62,10 @@ def redrive(
     that are dead-lettered again.
     """
     until, upto = context.queue.dead_letters(limit=1).until, get_shard_cutoff(context.queue)
-    count = context.queue.redrive(selection, to_tail=to_tail)
+    try:
+        count = context.queue.redrive(selection, to_tail=to_tail, per_second=per_second)
+    except KeyboardInterrupt:
+        return _interrupted(context, selection)
     cutoff = {}
     if until:
         cutoff["until"] = until.isoformat(timespec="milliseconds")
@@ -88,11 +95,17 @@ def submit_job(
     kind: JobKind,
     selection: HaltFilter | LetterFilter,
     *,
+    to_tail: bool = False,
     per_second: float | None = None,
 ) -> ActionResult:
     """Submit a bulk job for a worker to run."""
     job = BulkJob(
-        kind=kind, wanted=selection, per_second=per_second, who=context.user, why=context.reason
+        kind=kind,
+        wanted=selection,
+        to_tail=to_tail,
+        per_second=per_second,
+        who=context.user,
+        why=context.reason,
     )
     job_id = context.queue.submit(job)
     text = _("Submitted job %(id)s: %(job)s.") % {"id": job_id, "job": describe_job(job)}

@@ -18,6 +18,7 @@ from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
+from groupqueue.queues import Queue
 from tests.management.conftest import QueueHelper, run_cli
 from tests.table_rows import row
 
@@ -248,6 +249,35 @@ def test_cli_submits_and_stops_jobs(helper: QueueHelper) -> None:
     assert run_cli("jobs").stdout.count("redrive") == 1
     execute_job(helper, job.id)
     assert run_cli("stop-job", "unknown").code == 1
-    for invalid in (("--to-tail", "--background"), ("--per-second", 5)):
-        assert run_cli("redrive", "--all", *invalid).code == 2
     assert run_cli("resume", "a", "--background").code == 2
+
+
+def test_cli_passes_redrive_options_to_job(helper: QueueHelper) -> None:
+    run_cli("redrive", "--all", "--to-tail", "--per-second", 5, "--background")
+
+    [job] = helper.queue.jobs()
+    assert job.asked is not None
+    assert (job.asked.to_tail, job.asked.per_second) == (True, 5)
+
+
+def test_cli_throttled_redrive_to_tail_in_foreground(helper: QueueHelper) -> None:
+    helper.dead_letter("a", 1, 2)
+    helper.publish("a", 3)
+
+    assert run_cli("redrive", "--all", "--to-tail", "--per-second", 1000).code == 0
+    assert helper.waiting("a") == [3, 1, 2]
+
+
+def test_interrupted_redrive_is_recorded(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object, **options: object) -> None:
+        assert options["per_second"] == 1
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Queue, "redrive", interrupt)
+
+    result = run_cli("redrive", "--all", "--per-second", 1, "--json")
+
+    assert (result.code, result.document["outcome"]) == (1, "interrupted")
+    assert [entry.verb for entry in helper.queue.actions()] == ["redrive"]

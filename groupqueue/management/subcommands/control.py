@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from django.core.management.base import CommandError, CommandParser
+from django.core.management.base import CommandParser
 
 from groupqueue.actions import bulk, groups, queues, scheduling
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.management import arguments
-from groupqueue.management.base import EXIT_USAGE, Options, Subcommand, action_handler
+from groupqueue.management.base import Options, Subcommand, action_handler
 from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.management.subcommands.jobs import STOP_JOB
 from groupqueue.management.subcommands.publish.command import PUBLISH
@@ -94,12 +94,11 @@ def _reschedule(context: ActionContext, options: Options) -> ActionResult:
 def _redrive(context: ActionContext, options: Options) -> ActionResult:
     selection = arguments.get_dead_letter_selection(options)
     to_tail, per_second = options["to_tail"], options["per_second"]
-    if options["background"] and not to_tail:
-        return bulk.submit_job(context, "redrive", selection, per_second=per_second)
-    if options["background"] or per_second:
-        text = "--per-second requires --background, which cannot be combined with --to-tail."
-        raise CommandError(text, returncode=EXIT_USAGE)
-    result = bulk.redrive(context, selection, to_tail=to_tail)
+    if options["background"]:
+        return bulk.submit_job(
+            context, "redrive", selection, to_tail=to_tail, per_second=per_second
+        )
+    result = bulk.redrive(context, selection, to_tail=to_tail, per_second=per_second)
     for option in ("upto", "until"):
         if cutoff := result.data.get(option):
             hint = f"To delete the rest but keep any that fail again: `drop --{option} {cutoff}`"
@@ -242,7 +241,7 @@ def _add_drop_arguments(parser: CommandParser) -> None:
 
 def _add_redrive_arguments(parser: CommandParser) -> None:
     _add_drop_arguments(parser)
-    arguments.add_per_second(parser, "Redrive at most N messages per second.")
+    arguments.add_per_second(parser, "Redrive at most N messages per second on average.")
     parser.add_argument(
         "--to-tail",
         action="store_true",
