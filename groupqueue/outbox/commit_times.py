@@ -24,7 +24,7 @@ from groupqueue.outbox.queries import Row
 
 log = logging.getLogger("groupqueue")
 
-# For this long after a publish call, its time is close enough to the commit time.
+# If a commit follows the publish call within this time, the publish time is accurate enough.
 TOLERANCE_MS = 50
 # A publisher that has neither sent a row nor recorded its commit time by then is presumed dead.
 PUBLISHER_TIMEOUT_SECONDS = 0.5

@@ -126,7 +126,7 @@ def _attempt(
         except BaseException as error:
             for delivery in new:
                 delivery.take_back()
-            # The handler's own constraints may notice the other worker before ours do.
+            # A race with another worker may violate the handler's constraints before the inbox's.
             may_conflict = isinstance(error, IntegrityError) and not is_recorded
             if may_conflict and inbox_queries.read(using, deliveries) != state:
                 raise _Conflict from error

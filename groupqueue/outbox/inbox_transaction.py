@@ -79,6 +79,6 @@ def _take_write_lock(connection: BaseDatabaseWrapper, is_held: Callable[[], bool
                 or time.monotonic() > deadline
             ):
                 raise
-            time.sleep(0.01)  # That timeout may be 0.
+            time.sleep(0.01)  # Avoid a busy loop if the connection's timeout is 0.
         else:
             return

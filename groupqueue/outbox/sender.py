@@ -72,11 +72,11 @@ class Sender:
         self._own: Sequence[Envelope] = ()
         """The messages of the publisher that is waiting for this sender, if any."""
         self._own_times: dict[str, int] = {}
-        """The commit times of those that have durations and are still unsent."""
+        """Commit times of the publisher's unsent messages that have time-based options."""
         self._original_ids: dict[str, str] = {}
         """Maps the id of each skipped duplicate to the id of the original message."""
         self.cursor = cursor
-        """The row up to which all groups were blocked; a later sender can continue from there."""
+        """The id of the last row skipped as blocked. A later sender can resume from it."""
         self.sent = 0
         """The number of rows sent and deleted."""
 
@@ -130,7 +130,7 @@ class Sender:
             self._listed_at = time.monotonic()
             self._pending = self._list_own() if self._own else self._list_backlog()
         page_size = queries.get_page_size(self._pending)
-        if not self._own:  # Every row is read again, however long the listing took.
+        if not self._own:  # All rows are re-read below, so the listing's age doesn't matter.
             self._listed_at = time.monotonic()
         page = self._read(sorted(self._pending[:page_size]))
         del self._pending[:page_size]
@@ -153,7 +153,7 @@ class Sender:
         entries, overdue_groups = self._list(limit, groups - self._blocked_groups)
         if self._is_done:
             return entries
-        # Rows beyond the limit may be due earlier. The relay looks further.
+        # Rows beyond the limit may be due earlier. Leave these groups to the relay.
         self._blocked_groups |= overdue_groups
         return [row for row in entries if row.group_key not in overdue_groups]
 
@@ -177,7 +177,7 @@ class Sender:
         return entries
 
     def _list(self, limit: int, groups: set[str] | None) -> tuple[list[queries.RowInfo], set[str]]:
-        """Return rows in sending order and, if they take several calls, the overdue groups."""
+        """Return rows in send order, plus the overdue groups if the rows span several calls."""
         blocked = self._blocked_groups if groups is None else ()
         entries = queries.list_pending(
             self._using, self._queue, limit=limit, only=groups, exclude=blocked

@@ -185,7 +185,7 @@ class Transport(ABC, Generic[N]):
         outage = self._health.outage(None)
         if outage is None or not outage.is_frozen or call.script in _LEASE_SCRIPTS:
             return
-        if not self._patient:  # Pages and metrics try one shard, so they are never out of date.
+        if not self._patient:  # Admin pages and metrics still try one shard to detect recovery.
             should_reject = outage.trial_shards.setdefault(self.prefix, call.prefix) != call.prefix
         else:
             should_reject = (

@@ -30,17 +30,18 @@ def test_pending_and_rejected_rows_are_reported_and_relayed(
     publish("t", 2, group="other", dedup_key="key")
     OutgoingMessage.objects.update(published_ms=0)
 
-    assert "waiting in the database: 1, refused there: 1" in run_cli("stats").stdout
-    assert "longest wait in the database: " in run_cli("stats").stdout
+    assert "outbox: 1, rejected: 1" in run_cli("stats").stdout
+    assert "longest wait" in run_cli("stats").stdout
     findings = run_cli("doctor", "--json").document["queues"][0]["server"]
     assert {"outbox-waits", "outbox-refused"} <= {finding["id"] for finding in findings}
     page = get_page(admin_client, admin_url("now"))
-    assert "Messages waiting in the database for up to" in page.html
-    assert page.counters["In the database"] == "1"
+    assert "waiting in the outbox" in page.html
+    assert page.counters["In the outbox"] == "1"
 
     assert run_cli("relay").code == 1
     configure()
-    assert run_cli("relay", "--refused", "drop").stdout == "messages sent: 1, thrown away: 1\n"
+    assert run_cli("relay", "--refused", "drop", "--json").document["sent"] == 1
+    assert not OutgoingMessage.objects.exists()
     assert len(get_queue().peek("full").messages) == 2
 
 
@@ -51,7 +52,7 @@ def test_missing_table_suggests_migrate(monkeypatch: pytest.MonkeyPatch) -> None
 
     result = run_cli("relay")
 
-    assert (result.code, "Was migrate run?" in result.error) == (3, True)
+    assert (result.code, "migrate" in result.error) == (3, True)
 
 
 def test_admin_purge_warns_about_outbox_rows(configure: Configure, admin_client: Client) -> None:
@@ -71,8 +72,8 @@ def test_purge_warns_about_outbox_rows(configure: Configure) -> None:
     for group in "aaabb":
         publish("t", 1, group=group)
 
-    assert "not thrown away: 2 in the outbox" in run_cli("purge", "a", "--yes").stdout
-    assert "not thrown away: 2 in the outbox" in run_cli("purge", "a", "--yes").error
+    for _ in range(2):  # The second time, the group only exists in the outbox.
+        assert "2 messages in the outbox" in run_cli("purge", "a", "--yes").stderr
 
 
 @pytest.mark.usefixtures("configure")

@@ -157,7 +157,7 @@ def test_once_handlers_run_inside_testcase(configure: Configure, wrap: Any) -> N
 
 def test_once_rejects_unknown_database() -> None:
     for database in ("elsewhere", 1, None):
-        with pytest.raises(HandlerError, match=f"DATABASES.*{database!r}"):
+        with pytest.raises(HandlerError, match=f"'default'.*{database!r}"):
             handler("add", once=database)(lambda delivery: None)  # type: ignore[arg-type]
 
 

@@ -136,7 +136,7 @@ def test_captured_messages_bypass_outbox() -> None:
 
 @pytest.mark.usefixtures("configure")
 def test_unknown_database_is_rejected() -> None:
-    with pytest.raises(InvalidMessage, match="DATABASES"):
+    with pytest.raises(InvalidMessage, match=r"using.*elsewhere"):
         publish("t", 1, group=None, using="elsewhere")
 
 

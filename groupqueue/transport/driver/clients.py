@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 
-# Imported lazily on connect otherwise. A fork during that import would leave its lock held.
+# Import this eagerly: a fork during its lazy import on connect would leave the import lock held.
 import encodings.idna  # noqa: F401
 import functools
 import inspect

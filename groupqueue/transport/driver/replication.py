@@ -42,7 +42,7 @@ class Unconfirmed(NotConfirmed):
         self.result = result
 
     def __str__(self) -> str:
-        return f"CONFIRM was not satisfied: {self.reason}; the write may be lost in a failover"
+        return f"CONFIRM is not met: {self.reason}; the write may be lost in a failover"
 
     def as_publish_error(self, envelopes: Sequence[Envelope]) -> NotConfirmed:
         """Return a NotConfirmed error with the ids that the publish would have returned."""

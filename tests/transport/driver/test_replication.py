@@ -74,7 +74,7 @@ async def test_publish_waits_for_replica_or_raises_not_confirmed(
     assert send_command(replica, "LLEN", key) == 1
 
     with lagging(replica):
-        with pytest.raises(NotConfirmed, match=r"0 of 1 replicas") as new:
+        with pytest.raises(NotConfirmed, match=r"replicas acknowledged.*may be lost") as new:
             await send("topic", 2, group=group)
         with pytest.raises(NotConfirmed) as duplicate:
             await send("topic", 1, group=group, dedup_key=group)
