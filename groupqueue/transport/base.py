@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar
 from groupqueue import forks
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall, Settlement, Turned
+from groupqueue.core.calls.workers import RecoveryPage
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_validation import priority_to_tier, validate_group
 from groupqueue.core.messages import Envelope, Lease
@@ -258,7 +259,7 @@ class Transport(ABC, Generic[N]):
         validators.check_recovery(worker_id, after_token, upto_turn)
         released, cursor = 0, "0"
         while True:
-            page = yield calls.recover(
+            page: RecoveryPage = yield calls.recover(
                 prefix or self.prefix,
                 worker_id,
                 after_token=after_token,
