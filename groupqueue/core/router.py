@@ -71,7 +71,7 @@ class Shards:
         return self.command_for(self.layout.shards, allow_former=self.layout.is_changing)
 
     def command_for(self, shards: int, *, allow_former: bool = True) -> str:
-        """Return a reshard command to suggest; by default one that locks no process out."""
+        """Return a reshard command to suggest. By default, it keeps the old shard count valid."""
         command = f"manage.py group_queues reshard --to {shards}"
         return f"{command}{' --allow-former' * allow_former} --queue {self.queue}"
 

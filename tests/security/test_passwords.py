@@ -147,7 +147,7 @@ def test_output_omits_password(
 
     output = collect_output(caplog, capsys)
 
-    expected = {"none": "all is well", "wrong password": "refuses the credentials"}
+    expected = {"none": "no problems found", "wrong password": "authentication failed"}
     assert expected.get(failure, "Redis is not available") in output
     assert_no_password(output)
 
@@ -162,9 +162,9 @@ def test_worker_output_omits_password(
     harness.add_queue("refused", CONNECTION=wrong)
     worker = harness.start_worker("--verbosity", 3, queues=["guarded", "refused"])
 
-    worker.wait_for_logged("refuses the credentials")
+    worker.wait_for_logged("authentication failed")
     harness.publish("fail", queue="guarded")
-    worker.wait_for_logged("message failed")
+    worker.wait_for_logged("Message failed")
     worker_fields = [view.fields for view in get_queue("guarded").snapshot().workers]
     worker.signal()
 
@@ -237,7 +237,7 @@ def test_invalid_callable_result_error_omits_value(settings: Settings) -> None:
         settings.GROUPQUEUE = {"default": {"CONNECTION": lambda value=value: value}}
         with (
             row(value),
-            pytest.raises(ConfigurationError, match=r"must lead to a redis\.R") as exc_info,
+            pytest.raises(ConfigurationError, match=r"redis\.Redis") as exc_info,
         ):
             location("default")
 

@@ -42,7 +42,7 @@ def test_allow_former_accepts_old_shard_count(configure: Configure) -> None:
 
 
 def test_reshard_preconditions() -> None:
-    assert "add --yes" in run_cli("reshard", "--to", 2).error
+    assert "--yes" in run_cli("reshard", "--to", 2).error
     assert "from 1 to 256" in run_cli("reshard", "--to", 0, "--yes").error
     job = run_cli("redrive", "--all", "--background", "--json").document["job"]
     assert f"job {job}" in run_cli("reshard", "--to", 2, "--yes").error

@@ -158,5 +158,5 @@ def test_file_publish_is_deduplicated_after_resharding(configure: Configure, tmp
         reshard(shards)
 
         for run in runs:
-            assert "20 were published before" in run_cli(*run, "--dry-run").stdout
+            assert "20 already" in run_cli(*run, "--dry-run").stdout
             assert "published 0 messages" in run_cli(*run).stdout
