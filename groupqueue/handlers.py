@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import datetime
 import functools
 import inspect
@@ -21,6 +22,7 @@ from django.utils.timezone import get_default_timezone_name
 from groupqueue import conf, signals
 from groupqueue.core.calls import MAX_BATCH
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.message_names import name_readers, to_label
 from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.messages import DedupBy, Envelope
 from groupqueue.core.payload_types import PayloadConverter, PayloadType, get_payload_type
@@ -87,6 +89,14 @@ class Handler(Generic[R_co]):
         """The periodic schedule, if any."""
         self.once = once
         """The database alias used for exactly-once handling, or an empty string."""
+        self.label = topic
+        """The key for metrics and failure details: the topic, plus the name of a variant."""
+        self.signal_sender = self
+        """The registered handler, which also sends the signals of its variants."""
+        self.resolve: Callable[[Delivery], Handler[Any]] | None = None
+        """Returns the variant that handles a message. See `set_resolver`."""
+        self.defers_once = False
+        """Whether the function applies `once` itself. See `variant`."""
         self._policy_changes = dict(policy_changes)
         self._error_policies = dict(error_policies)
         if self.is_async:
@@ -121,6 +131,45 @@ class Handler(Generic[R_co]):
     def read_payload(self) -> PayloadConverter | None:
         """The function that converts a payload to `payload_type`, or None if it is untyped."""
         return self.payload_type.read
+
+    def set_resolver(
+        self, read_name: Callable[[Any], object], resolve: Callable[[Delivery], Handler[Any]]
+    ) -> None:
+        """Give each message of the topic its own name and options. For internal use.
+
+        Args:
+            read_name: Returns the display name for a payload, without importing anything.
+            resolve: Returns the `variant` that a worker uses instead of this handler. It runs for
+                every message and must not raise.
+        """
+        name_readers[self.topic] = read_name
+        self.resolve = resolve
+
+    def variant(self, name: str, function: Callable[..., Any], **options: Any) -> Handler[Any]:
+        """Create an unregistered copy for the messages with a given name. For internal use.
+
+        Args:
+            name: The display name of the messages.
+            function: Replaces the handler's function. With `once`, its second argument is a
+                `call_once(function, delivery)`, so that it can also act outside the transaction.
+            **options: The retry options, `on_error`, `timeout` and `once`, as in `handler`.
+
+        Returns:
+            The new handler.
+
+        Raises:
+            HandlerError: If an option is invalid.
+        """
+        variant = copy.copy(self)
+        variant.function, variant.resolve, variant.defers_once = function, None, True
+        variant.label = to_label(self.topic, name)
+        variant.once = _validate_once(name, options.pop("once", False))
+        timeout = options.pop("timeout", None)
+        variant.timeout_seconds = _validate_option(name, "timeout", "HANDLER_TIMEOUT", timeout)
+        error_policies = _parse_error_policies(name, options.pop("on_error", {}))
+        variant._error_policies = self._error_policies | error_policies
+        variant._policy_changes = _parse_policy_overrides(name, "", options)
+        return variant
 
     def policy_for(self, policy: RetryPolicy) -> RetryPolicy:
         """Apply this handler's options to a retry policy.

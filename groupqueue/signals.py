@@ -136,7 +136,7 @@ def send(signal: Signal, sender: object, **arguments: Any) -> None:
         return
     forks.check()
     try:
-        _log_errors(signal.send_robust(sender, **arguments))
+        _log_errors(signal.send_robust(_get_sender(sender), **arguments))
     except Exception as error:  # For example, an async receiver called inside an event loop.
         _log_error(None, error)
 
@@ -169,9 +169,14 @@ async def asend(signal: Signal, sender: object, **arguments: Any) -> None:
         return
     forks.check()
     try:
-        _log_errors(await signal.asend_robust(sender, **arguments))
+        _log_errors(await signal.asend_robust(_get_sender(sender), **arguments))
     except Exception as error:
         _log_error(None, error)
+
+
+def _get_sender(sender: object) -> object:
+    """Replace a handler's variant with the handler that receivers are connected to."""
+    return getattr(sender, "signal_sender", sender)
 
 
 def _log_errors(responses: Iterable[tuple[Any, Any]]) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, final
 
 from groupqueue.core.codec import Content
+from groupqueue.core.message_names import get_name
 from groupqueue.core.messages import Lease, Leased, Message, from_epoch_ms
 
 if TYPE_CHECKING:
@@ -127,6 +128,11 @@ class Delivery(Generic[P_co]):
         return self._content.topic
 
     @property
+    def name(self) -> str:
+        """The name shown to operators: a task's dotted path, otherwise the topic."""
+        return get_name(self._content.topic, self._content.payload)
+
+    @property
     def payload(self) -> P_co:
         """The message's payload, converted to the handler's annotated type if it has one."""
         payload: P_co = self._content.payload
@@ -176,8 +182,7 @@ class Delivery(Generic[P_co]):
     def __repr__(self) -> str:
         # Omit the payload so that deliveries are safe to log.
         return (
-            f"<Delivery of {self.topic!r} {self.id} in group {self.group!r},"
-            f" attempt {self.attempt}>"
+            f"<Delivery of {self.name!r} {self.id} in group {self.group!r}, attempt {self.attempt}>"
         )
 
 

@@ -85,6 +85,7 @@ def message_to_dict(message: StoredMessage, *, with_payload: bool = False) -> di
     data = {
         "id": message.id,
         "topic": message.topic,
+        "name": message.name,
         "published_at": _to_json_value(message.published_at),
         "size_bytes": message.size_bytes,
     }

@@ -14,6 +14,7 @@ from opentelemetry import context, propagate, trace
 from opentelemetry.trace import Link, SpanKind, Status, StatusCode, TracerProvider
 
 from groupqueue import __version__
+from groupqueue.core.message_names import get_name
 
 if TYPE_CHECKING:
     from groupqueue.core.delivery import Delivery
@@ -43,12 +44,13 @@ class OpenTelemetryMiddleware:
         Returns:
             Headers that carry the span's context.
         """
-        attributes = _operation_attributes("create", message.topic, queue)
+        name = get_name(message.topic, message.payload)
+        attributes = _operation_attributes("create", message.topic, name, queue)
         if message.group is not None:
             attributes["groupqueue.message.group"] = message.group
         headers: dict[str, str] = {}
         with self._tracer.start_as_current_span(
-            f"create {message.topic}", kind=SpanKind.PRODUCER, attributes=attributes
+            f"create {name}", kind=SpanKind.PRODUCER, attributes=attributes
         ):
             propagate.inject(headers)
         return headers
@@ -63,7 +65,7 @@ class OpenTelemetryMiddleware:
             call: The handler call.
         """
         first = call.deliveries[0]
-        attributes = _operation_attributes("process", first.topic, first.queue)
+        attributes = _operation_attributes("process", first.topic, first.name, first.queue)
         attributes["groupqueue.message.group"] = first.group
         if call.handler.batch is None:
             attributes |= _message_attributes(first)
@@ -74,7 +76,7 @@ class OpenTelemetryMiddleware:
         token = context.attach(parent)  # Also exposes the publisher's baggage to the handler.
         try:
             with self._tracer.start_as_current_span(
-                f"process {first.topic}",
+                f"process {first.name}",
                 kind=SpanKind.CONSUMER,
                 attributes=attributes,
                 links=[
@@ -100,7 +102,7 @@ def _record_outcome(span: trace.Span, call: Call) -> None:
         span.set_status(Status(StatusCode.ERROR, call.reason or None))
 
 
-def _operation_attributes(operation: str, topic: str, queue: str) -> Attributes:
+def _operation_attributes(operation: str, topic: str, name: str, queue: str) -> Attributes:
     return {
         "messaging.system": "groupqueue",  # Most tracing backends still use the older name.
         "messaging.system.name": "groupqueue",
@@ -108,6 +110,7 @@ def _operation_attributes(operation: str, topic: str, queue: str) -> Attributes:
         "messaging.operation.type": operation,
         "messaging.destination.name": topic,
         "groupqueue.queue": queue,
+        **({} if name == topic else {"groupqueue.message.name": name}),
     }
 
 

@@ -1,4 +1,4 @@
-"""Prometheus metrics, labelled by queue, shard, tier and topic, but never by group."""
+"""Prometheus metrics, labelled by queue, shard, tier, topic and name, but never by group."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from groupqueue.core.histogram import cumulative_buckets, total_seconds
 from groupqueue.core.inspection.aggregation import sum_tiers
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.trends import Trend
+from groupqueue.core.message_names import split_label
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
 
@@ -94,8 +95,8 @@ def worker_metrics(health: Health) -> str:
     metrics = _Metrics()
     text = "1 while all worker processes are ready to claim messages"
     metrics.gauge("worker_ready", text, not health.readiness_errors())
-    for (queue, topic), counts in list(health.metrics.items()):
-        labels = {"queue": queue, "topic": topic}
+    for (queue, label), counts in list(health.metrics.items()):
+        labels = _topic_labels(queue, *split_label(label))
         text = "Messages that this worker has handled"
         metrics.counter("worker_handled_messages", text, counts["handled"], **labels)
         text = "Failed handler calls"
@@ -106,9 +107,10 @@ def worker_metrics(health: Health) -> str:
     longest: dict[tuple[str, str], float] = {}
     for queue, topic, seconds in health.longest_running():
         longest[queue, topic] = max(seconds, longest.get((queue, topic), 0.0))
-    for (queue, topic), seconds in longest.items():
+    for (queue, label), seconds in longest.items():
+        labels = _topic_labels(queue, *split_label(label))
         text = "Elapsed time of the longest-running handler"
-        metrics.gauge("worker_longest_running_seconds", text, seconds, queue=queue, topic=topic)
+        metrics.gauge("worker_longest_running_seconds", text, seconds, **labels)
     return metrics.text
 
 
@@ -174,15 +176,22 @@ def _add_outbox(metrics: _Metrics, queue: str, backlog: Backlog) -> None:
 
 def _add_topics(metrics: _Metrics, queue: str, reading: Reading) -> None:
     minutes = (reading.snapshot.taken_at - reading.trend.minutes[0].at).total_seconds() / 60
-    for work in reading.trend.topics:
+    for work in (*reading.trend.topics, *reading.trend.names):
+        # Percentiles cannot be added up, so a topic keeps its totals in a family of their own.
+        labels = _topic_labels(queue, work.topic, work.name)
+        family = "name" if "name" in labels else "topic"
         for name, text, value in (
             ("handled_per_minute", "Recent rate of handled messages", work.handled / minutes),
             ("failed_per_minute", "Recent rate of failed attempts", work.failed / minutes),
             ("median_seconds", "Recent handler duration, median", work.median_seconds),
             ("p95_seconds", "Recent handler duration, 95th percentile", work.p95_seconds),
         ):
-            topic = work.topic or "(others)"
-            metrics.gauge(f"topic_{name}", text, value, queue=queue, topic=topic)
+            metrics.gauge(f"{family}_{name}", text, value, **labels)
+
+
+def _topic_labels(queue: str, topic: str, name: str) -> dict[str, str]:
+    labels = {"queue": queue, "topic": topic or "(others)"}
+    return labels if name in ("", topic) else labels | {"name": name}
 
 
 class _Metrics(Collector):
@@ -200,7 +209,9 @@ class _Metrics(Collector):
     def family(self, family_class: type[M], name: str, text: str, labels: Iterable[str]) -> M:
         """Get or create a metric family."""
         if name not in self._families:
-            self._families[name] = family_class(f"groupqueue_{name}", text, labels=[*labels])
+            # "name" is optional. A sample with one value fewer omits the last label.
+            keys = [*dict.fromkeys([*labels, "name"])]
+            self._families[name] = family_class(f"groupqueue_{name}", text, labels=keys)
         return cast("M", self._families[name])
 
     def collect(self) -> Iterable[Metric]:

@@ -97,6 +97,7 @@ def _tag_delivery(scope: sentry_sdk.Scope, delivery: Delivery) -> None:
         {
             "message_id": delivery.id,
             "topic": delivery.topic,
+            "name": delivery.name,
             "group": delivery.group,
             "queue": delivery.queue,
             "attempt": delivery.attempt,
@@ -122,7 +123,7 @@ def _start_span(delivery: Delivery) -> Any:
     }
     if hasattr(sdk, "start_transaction"):  # before version 3
         transaction = sdk.continue_trace(
-            headers, op=operation, name=delivery.topic, source="task", origin=origin
+            headers, op=operation, name=delivery.name, source="task", origin=origin
         )
         for name, value in attributes.items():
             transaction.set_data(name, value)
@@ -133,7 +134,7 @@ def _start_span(delivery: Delivery) -> Any:
         "sentry.origin": origin,
         "sentry.segment.name.source": "task",
     }
-    return sdk.start_span(name=delivery.topic, attributes=attributes, parent_span=None)
+    return sdk.start_span(name=delivery.name, attributes=attributes, parent_span=None)
 
 
 def _drop_duplicate_log_events(event: Any, hint: Any) -> Any:

@@ -30,6 +30,7 @@ class StructlogMiddleware:
             "message_id": delivery.id,
             "group": delivery.group,
             "topic": delivery.topic,
+            "message_name": delivery.name,
             "queue": delivery.queue,
             "attempt": delivery.attempt,
         }

@@ -166,7 +166,7 @@ def add_limit(parser: CommandParser, items: str) -> None:
 def add_dead_letter_filters(parser: CommandParser) -> None:
     """Add the options that select dead letters."""
     parser.add_argument("--group", help="Select dead letters from this group.")
-    parser.add_argument("--topic", help="Select dead letters with this topic.")
+    parser.add_argument("--topic", help="Select dead letters with this topic or task path.")
     parser.add_argument("--reason", help="Select dead letters by reason, such as max_attempts.")
     parser.add_argument(
         "--error", metavar="TEXT", help="Select dead letters whose error contains TEXT."
@@ -205,7 +205,9 @@ def add_halted_selection(parser: CommandParser) -> None:
         "--error", metavar="TEXT", help="Select halted groups whose error contains TEXT."
     )
     parser.add_argument("--reason", help="Select halted groups by reason, such as max_attempts.")
-    parser.add_argument("--topic", help="Select groups halted by a message with this topic.")
+    parser.add_argument(
+        "--topic", help="Select groups halted by a message with this topic or task path."
+    )
     parser.add_argument(
         "--since",
         type=time_or_age,

@@ -37,7 +37,7 @@ def call_once(
     using: str,
     *,
     is_held: Callable[[], bool],
-) -> None:
+) -> Any:
     """Call a handler with those of its messages that have not been handled yet.
 
     Args:
@@ -46,14 +46,15 @@ def call_once(
         using: Alias of the database.
         is_held: Returns whether the lease is still valid by the worker's clock.
 
+    Returns:
+        The return value of the call that was committed, or None if all messages were skipped.
+
     Raises:
         StaleLease: If the lease has ended. Nothing is committed.
     """
     for _ in range(MAX_TRIES):
         with contextlib.suppress(_Conflict), _attempt(argument, using, is_held) as new:
-            if new:
-                handler(new)
-            return
+            return handler(new) if new else None
     raise StaleLease(_as_list(argument)[0].lease)
 
 
@@ -63,7 +64,7 @@ async def acall_once(
     using: str,
     *,
     is_held: Callable[[], bool],
-) -> None:
+) -> Any:
     """Async version of `call_once`. The transaction is in the thread that runs the queries."""
     for _ in range(MAX_TRIES):
         attempt = _attempt(argument, using, is_held)
@@ -71,13 +72,12 @@ async def acall_once(
         end = sync_to_async(attempt.__exit__)
         with contextlib.suppress(_Conflict):
             try:
-                if new:
-                    await handler(new)
+                value = await handler(new) if new else None
             except BaseException as error:
                 await end(type(error), error, error.__traceback__)
                 raise
             await end(None, None, None)
-            return
+            return value
     raise StaleLease(_as_list(argument)[0].lease)
 
 

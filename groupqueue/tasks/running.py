@@ -11,6 +11,7 @@ from django.dispatch import Signal, receiver
 from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.message_names import name_readers
 from groupqueue.core.task_results import TaskState
 from groupqueue.exceptions import GroupQueueError, PayloadTooLarge, Reject, StaleLease, UnknownTask
 from groupqueue.handlers import handler
@@ -44,6 +45,10 @@ async def arun(delivery: Delivery) -> None:
     result = await sync_to_async(_record_start)(delivery)
     value = await result.task.acall(*_get_args(result), **result.kwargs)
     await sync_to_async(_record_success)(delivery, value)
+
+
+for _handler in (run, arun):
+    name_readers[_handler.topic] = lambda payload: payload["task"]
 
 
 def _get_args(result: TaskResult[..., Any]) -> list[Any]:

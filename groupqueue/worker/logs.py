@@ -59,6 +59,7 @@ def get_log_fields(action: str, delivery: Delivery | None, **extra: object) -> d
             "message_id": delivery.id,
             "group": delivery.group,
             "topic": delivery.topic,
+            "message_name": delivery.name,
             "queue": delivery.queue,
             "attempt": delivery.attempt,
         }

@@ -303,10 +303,11 @@ class WorkerProcess:
                 "action": "handler_overdue",
                 "group": in_flight.lease.group,
                 "topic": in_flight.handler.topic if in_flight.handler else "",
+                "message_name": in_flight.delivery.name if in_flight.delivery else "",
             },
         )
         if in_flight.handler:
-            in_flight.metrics.failed[in_flight.handler.topic].append(seconds)
+            in_flight.metrics.failed[in_flight.handler.label].append(seconds)
         self._signal_thread.send_signal(
             signals.message_failed,
             in_flight.handler,

@@ -303,10 +303,15 @@ def topics_table(snapshot: Snapshot, trend: Trend, context: PageContext) -> Tabl
     longest: dict[str, RunningDelivery] = {}
     for worker in snapshot.workers:
         for running in worker.running:
-            previous = longest.get(running.topic)
+            previous = longest.get(running.name)
             if previous is None or running.since < previous.since:
-                longest[running.topic] = running
-    summaries = {stats.topic: stats for stats in trend.topics}
+                longest[running.name] = running
+    summaries = {
+        stats.name: stats
+        for total in trend.topics
+        for stats in (total, *trend.names)
+        if stats.topic == total.topic
+    }
     rows = [
         _topic_row(topic, summaries.get(topic), longest.get(topic), snapshot, context)
         for topic in summaries | longest

@@ -123,7 +123,7 @@ def get_detail_blocks(context: PageContext) -> list[Block]:
     message = dead_letter.message
     rows = [
         (_("Group"), _group_cell(dead_letter, context)),
-        (_("Topic"), formatting.plain(message.topic)),
+        (_("Topic"), formatting.plain(message.name)),
         (_("Message"), formatting.identifier(message.id)),
         (_("Published"), formatting.timestamp(message.published_at)),
         (_("Dead-lettered"), formatting.timestamp(dead_letter.died_at)),
@@ -188,7 +188,7 @@ def _row(dead_letter: DeadLetter, context: PageContext) -> Row:
     timestamp = formatting.timestamp(dead_letter.died_at)
     link = context.url("letter", entry=dead_letter.entry)
     cells = (
-        formatting.plain(dead_letter.message.topic),
+        formatting.plain(dead_letter.message.name),
         _group_cell(dead_letter, context),
         formatting.plain(dead_letter.reason),
         formatting.long_text(dead_letter.error),

@@ -44,7 +44,7 @@ def get_blocks(context: PageContext) -> list[Block]:
 
 def _row(kind: ErrorKind, context: PageContext) -> Row:
     cells = (
-        formatting.plain(kind.topic),
+        formatting.plain(kind.name),
         formatting.count(kind.halted, warn=True),
         formatting.count(kind.retried),
         formatting.ago(kind.first_at),
@@ -79,7 +79,7 @@ def _buttons(kind: ErrorKind, context: PageContext) -> Iterator[Button]:
             % count,
             fields=[rate_field(), reason_field()],
             hidden={
-                "wanted": urlencode({"topic": kind.topic, "error_kind": kind.error}),
+                "wanted": urlencode({"topic": kind.name, "error_kind": kind.error}),
                 "back": "jobs",
             },
             is_safe=True,

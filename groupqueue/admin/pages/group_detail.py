@@ -175,7 +175,7 @@ def _messages_table(page: Peeked, start: int, context: PageContext) -> Table:
                 Cell(formatting.format_number(position), style="number"),
                 (
                     formatting.identifier(message.id),
-                    formatting.plain(message.topic),
+                    formatting.plain(message.name),
                     formatting.timestamp(message.published_at),
                     formatting.count(message.size_bytes),
                 ),

@@ -34,7 +34,7 @@ def get_blocks(context: PageContext) -> list[Block]:
 
 def _row(scheduled: Scheduled, context: PageContext) -> Row:
     group = formatting.identifier(scheduled.group, link=context.url("group", group=scheduled.group))
-    topic = formatting.plain(scheduled.message.topic if scheduled.message else "")
+    topic = formatting.plain(scheduled.message.name if scheduled.message else "")
     return Row(
         formatting.timestamp(scheduled.due_at), (formatting.identifier(scheduled.id), topic, group)
     )

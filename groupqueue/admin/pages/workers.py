@@ -76,10 +76,9 @@ def _longest_running_cell(worker: WorkerView, context: PageContext) -> Cell:
     running = worker.running[0]
     seconds = (worker.seen_at - running.since).total_seconds()
     return Cell(
-        f"{formatting.identifier(running.topic).text}, {formatting.format_duration(seconds)}",
+        f"{formatting.identifier(running.name).text}, {formatting.format_duration(seconds)}",
         "\n".join(
-            f"{printable(delivery.topic)} {printable(delivery.group)}"
-            for delivery in worker.running
+            f"{printable(delivery.name)} {printable(delivery.group)}" for delivery in worker.running
         ),
         link=context.url("group", group=running.group),
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 from groupqueue.core.calls.base import to_milliseconds, to_single_line, truncate_for_storage
+from groupqueue.core.message_names import split_label, to_label
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import InvalidArgument
 
@@ -121,9 +122,10 @@ class Settlement(NamedTuple):
         """Halt the group until an operator resumes it. See `dead()` for the arguments."""
         return cls("halt", lease, to_single_line(reason), truncate_for_storage(error), done)
 
-    def with_details(self, topic: str, traceback: str = "") -> Settlement:
-        """Return a copy with the topic and the last 4,000 characters of the traceback attached."""
-        text = f"{to_single_line(topic)}\n{traceback[-MAX_TRACEBACK_CHARACTERS:]}"
+    def with_details(self, label: str, traceback: str = "") -> Settlement:
+        """Return a copy with the label and the last 4,000 characters of the traceback attached."""
+        label = to_label(*map(to_single_line, split_label(label)))
+        text = f"{label}\n{traceback[-MAX_TRACEBACK_CHARACTERS:]}"
         return self._replace(details=text.encode(errors="replace").decode())
 
     @property

@@ -28,6 +28,7 @@ from groupqueue.core.inspection.snapshot import (
     decode_worker,
     heartbeat_age_seconds,
 )
+from groupqueue.core.message_names import get_name
 from groupqueue.core.messages import from_epoch_ms, split_element
 from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import CorruptMessage, InvalidArgument
@@ -54,6 +55,11 @@ class StoredMessage:
     headers: Mapping[str, Any] = field(repr=False)
     published_at: datetime.datetime
     size_bytes: int
+
+    @property
+    def name(self) -> str:
+        """A task's dotted path, otherwise the topic."""
+        return get_name(self.topic, self.payload)
 
 
 class Peeked(NamedTuple):
@@ -195,7 +201,7 @@ class LetterFilter:
     Attributes:
         entries: Entry ids to match.
         group: Exact group name.
-        topic: Exact topic.
+        topic: Exact topic, or a task's dotted path.
         reason: Exact reason, such as "max_attempts".
         error: Case-insensitive substring of the error message.
         since: Match messages dead-lettered at or after this aware datetime.
@@ -255,7 +261,7 @@ class LetterFilter:
         return (
             (not self.entries or dead_letter.entry in self.entries)
             and self.group in (None, dead_letter.group)
-            and self.topic in (None, dead_letter.message.topic)
+            and self.topic in (None, dead_letter.message.topic, dead_letter.message.name)
             and self.reason in (None, dead_letter.reason)
             and contains_text(dead_letter.error, self.error)
             and (self.since is None or self.since <= dead_letter.died_at)

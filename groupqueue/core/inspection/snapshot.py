@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, pairs_to_dict
+from groupqueue.core.message_names import split_label
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, from_epoch_ms, split_element, split_slot
 from groupqueue.core.rates import MAX_DIGITS, format_rate
 
@@ -67,6 +68,7 @@ class GroupView:
         last_error: The head's last error message.
         error_kind: The first line of that error, with numbers and ids replaced by `#`.
         topic: The head's topic, if a worker reported it with a failure.
+        name: A task's dotted path, otherwise the topic.
         unhandled_topic: The topic that workers had no handler for, if any.
         unhandled_since: When the group was first parked because of the missing handler.
         held_since: When the group was paused or halted.
@@ -96,6 +98,7 @@ class GroupView:
     last_error: str
     error_kind: str
     topic: str
+    name: str = ""
     unhandled_topic: str
     unhandled_since: datetime.datetime | None
     held_since: datetime.datetime | None
@@ -116,11 +119,13 @@ class RunningDelivery:
         topic: The message's topic.
         group: The message's group.
         since: When the handler started.
+        name: A task's dotted path, otherwise the topic.
     """
 
     topic: str
     group: str
     since: datetime.datetime
+    name: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -340,6 +345,7 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
     kind, held_ms, reason = (
         _decode_pause(fields["paused"]) if fields["paused"] else ("paused", 0, "")
     )
+    topic, head_name = split_label(decode_text(fields["topic"]))
     unhandled_ms, _, unhandled_topic = fields["unhandled"].partition(b" ")
     # Corrupt messages also get an id, so that an operator can skip them.
     message_id, published_ms, _, _ = split_element(fields["head"])
@@ -379,7 +385,8 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         failures=decode_int(fields["failures"]),
         last_error=decode_text(fields["error"]),
         error_kind=decode_text(fields["error_kind"]),
-        topic=decode_text(fields["topic"]),
+        topic=topic,
+        name=head_name,
         unhandled_topic=decode_text(unhandled_topic),
         unhandled_since=from_epoch_ms(decode_int(unhandled_ms)) if unhandled_topic else None,
         held_since=from_epoch_ms(held_ms) if held_ms else None,
@@ -440,8 +447,8 @@ def heartbeat_age_seconds(score: bytes, now_ms: int) -> float | None:
 
 
 def encode_running(deliveries: Iterable[tuple[str, str, float]]) -> str:
-    """Encode the topic, group and elapsed seconds of running deliveries for a heartbeat."""
-    return json.dumps([(topic, group, round(seconds, 3)) for topic, group, seconds in deliveries])
+    """Encode the label, group and elapsed seconds of running deliveries for a heartbeat."""
+    return json.dumps([(label, group, round(seconds, 3)) for label, group, seconds in deliveries])
 
 
 def _decode_running(encoded: bytes, seen_ms: int) -> tuple[RunningDelivery, ...]:
@@ -449,11 +456,12 @@ def _decode_running(encoded: bytes, seen_ms: int) -> tuple[RunningDelivery, ...]
     try:
         return tuple(
             RunningDelivery(
-                topic=_replace_surrogates(topic),
+                topic=split_label(_replace_surrogates(label))[0],
+                name=split_label(_replace_surrogates(label))[1],
                 group=_replace_surrogates(group),
                 since=from_epoch_ms(seen_ms - seconds * 1000),
             )
-            for topic, group, seconds in json.loads(encoded or b"[]")
+            for label, group, seconds in json.loads(encoded or b"[]")
         )
     except (ArithmeticError, RecursionError, TypeError, ValueError):
         return ()

@@ -13,6 +13,7 @@ from groupqueue.core.calls import Flow, pairs_to_dict
 from groupqueue.core.histogram import TopicStats, decode_stats, percentile
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
+from groupqueue.core.message_names import split_label
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.router import Shards
 from groupqueue.core.validators import validate_integer
@@ -52,6 +53,7 @@ class TopicSummary:
         failed: Number of failed attempts.
         median_seconds: Median handler duration.
         p95_seconds: 95th percentile of the handler duration.
+        name: A task's dotted path, otherwise the topic.
     """
 
     topic: str
@@ -59,6 +61,7 @@ class TopicSummary:
     failed: int
     median_seconds: float
     p95_seconds: float
+    name: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,11 +73,13 @@ class Trend:
         topics: Statistics per topic, busiest first. Workers report these every few seconds.
         drained_in_seconds: Estimated time to drain the queue at the rate of the last two minutes,
             or None if the backlog isn't shrinking.
+        names: Statistics per task, busiest first. They are also included in `topics`.
     """
 
     minutes: tuple[Minute, ...]
     topics: tuple[TopicSummary, ...]
     drained_in_seconds: float | None
+    names: tuple[TopicSummary, ...] = ()
 
 
 class _TrendPage(NamedTuple):
@@ -118,12 +123,15 @@ def _build_trend(pages: Sequence[_TrendPage]) -> Trend:
     stats: defaultdict[str, TopicStats] = defaultdict(TopicStats)
     for number, counters, topics in (minute for page in pages for minute in page.minutes):
         counters_by_minute[number].update(counters)
-        for topic, minute_stats in topics.items():
-            stats[topic].update(minute_stats)
+        for label, minute_stats in topics.items():
+            for key in {label, split_label(label)[0]}:
+                stats[key].update(minute_stats)
+    summaries = sorted(map(_summarize_topic, stats, stats.values()), key=_topic_sort_key)
     messages = sum(page.messages for page in pages)
     return Trend(
         minutes=tuple(map(_build_minute, counters_by_minute, counters_by_minute.values())),
-        topics=tuple(sorted(map(_summarize_topic, stats, stats.values()), key=_topic_sort_key)),
+        topics=tuple(summary for summary in summaries if summary.name == summary.topic),
+        names=tuple(summary for summary in summaries if summary.name != summary.topic),
         drained_in_seconds=_estimate_drain_seconds(messages, counters_by_minute, pages[0].now_ms),
     )
 
@@ -150,9 +158,11 @@ def _build_minute(number: int, counters: Mapping[str, int]) -> Minute:
     )
 
 
-def _summarize_topic(topic: str, stats: TopicStats) -> TopicSummary:
+def _summarize_topic(label: str, stats: TopicStats) -> TopicSummary:
+    topic, name = split_label(label)
     return TopicSummary(
         topic=topic,
+        name=name,
         handled=stats["handled"],
         failed=stats["failed"],
         median_seconds=percentile(stats, 0.5),
@@ -161,7 +171,7 @@ def _summarize_topic(topic: str, stats: TopicStats) -> TopicSummary:
 
 
 def _topic_sort_key(summary: TopicSummary) -> tuple[bool, int, str]:
-    return not summary.topic, -summary.handled - summary.failed, summary.topic
+    return not summary.topic, -summary.handled - summary.failed, summary.name
 
 
 def _estimate_drain_seconds(

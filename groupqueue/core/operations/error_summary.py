@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, pairs_to_dict
 from groupqueue.core.inspection.snapshot import decode_text
+from groupqueue.core.message_names import split_label
 from groupqueue.core.messages import from_epoch_ms, split_slot
 from groupqueue.core.operations.halted_groups import HaltFilter
 
@@ -31,6 +32,7 @@ class ErrorKind:
         first_at: Time of the earliest failure.
         last_at: Time of the latest failure.
         group: An example of an affected group.
+        name: A task's dotted path, otherwise the topic.
     """
 
     topic: str
@@ -40,11 +42,12 @@ class ErrorKind:
     first_at: datetime.datetime | None
     last_at: datetime.datetime | None
     group: str
+    name: str = ""
 
     @property
     def halts(self) -> HaltFilter:
         """A filter that matches exactly the groups halted by this kind of error."""
-        return HaltFilter(topic=self.topic, error_kind=self.error)
+        return HaltFilter(topic=self.name or self.topic, error_kind=self.error)
 
 
 class ErrorOverview(NamedTuple):
@@ -89,9 +92,9 @@ def merge_errors(overviews: Sequence[ErrorOverview]) -> ErrorOverview:
 
 
 def _merge_kinds(kinds: Iterable[ErrorKind]) -> tuple[ErrorKind, ...]:
-    merged: dict[tuple[str, str], ErrorKind] = {}
+    merged: dict[tuple[str, ...], ErrorKind] = {}
     for kind in kinds:
-        key = kind.topic, kind.error
+        key = kind.topic, kind.name, kind.error
         merged[key] = _combine(merged[key], kind) if key in merged else kind
     return tuple(sorted(merged.values(), key=lambda kind: -kind.retried - kind.halted))
 
@@ -108,8 +111,10 @@ def _combine(first: ErrorKind, second: ErrorKind) -> ErrorKind:
 
 def _decode_kind(fields: Mapping[str, Any]) -> ErrorKind:
     first_ms, last_ms = fields["first_ms"], fields["last_ms"]
+    topic, name = split_label(decode_text(fields["topic"]))
     return ErrorKind(
-        topic=decode_text(fields["topic"]),
+        topic=topic,
+        name=name,
         error=decode_text(fields["error"]),
         retried=fields["retried"],
         halted=fields["halted"],

@@ -16,6 +16,7 @@ from groupqueue.core.inspection.details import (
     validate_filter_type,
 )
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
+from groupqueue.core.message_names import name_readers
 from groupqueue.core.messages import SLOT_SEPARATOR
 
 GROUPS_PER_CALL = calls.MAX_GROUPS_LISTED_PER_CALL
@@ -31,7 +32,8 @@ class HaltFilter:
         error: Case-insensitive substring of the last error or its kind, such as "OperationalError".
         error_kind: Exact kind of the last error, as in `ErrorKind.error`.
         reason: Exact reason for the halt, such as "max_attempts".
-        topic: Topic of the failed message. With `error_kind`, it is compared to `ErrorKind.topic`.
+        topic: Topic of the failed message, or a task's dotted path. With `error_kind`, it is
+            compared to `ErrorKind.topic` and `ErrorKind.name`.
         since: Match groups halted at or after this aware datetime.
         until: Match groups halted before this aware datetime.
 
@@ -74,10 +76,12 @@ def find_halted(prefix: str, codec: Codec, selection: HaltFilter) -> Flow[list[G
         page: HeldGroups = yield calls.held(prefix, cursor, GROUPS_PER_CALL, decode_held_groups)
         cursor = page.cursor
         for group in filter(selection.lets_through, page.groups):
-            topic = group.topic
-            if selection.topic and not topic and selection.error_kind is None:
-                topic = yield from _read_head_topic(prefix, codec, group)
-            if selection.topic in (None, topic):
+            topic, name = group.topic, group.name
+            # Earlier releases recorded only the topic with a failure.
+            is_unnamed = not topic or name in name_readers
+            if selection.topic and is_unnamed and selection.error_kind is None:
+                topic, name = yield from _read_head_names(prefix, codec, group)
+            if selection.topic in (None, topic, name):
                 matches[group.group, group.head_id] = group  # Pages may overlap.
     return list(matches.values())
 
@@ -88,6 +92,6 @@ def get_stored_name(group: GroupView) -> str:
     return f"{group.group}{separator}{group.head_id}" if group.is_started else group.group
 
 
-def _read_head_topic(prefix: str, codec: Codec, group: GroupView) -> Flow[str]:
+def _read_head_names(prefix: str, codec: Codec, group: GroupView) -> Flow[tuple[str, str]]:
     head: Peeked = yield calls.peek(prefix, get_stored_name(group), 0, 1, peek_decoder(codec))
-    return head.messages[0].topic if head.messages else ""
+    return (head.messages[0].topic, head.messages[0].name) if head.messages else ("", "")

@@ -282,7 +282,7 @@ def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
 def _message_cells(message: StoredMessage) -> tuple[str | int, ...]:
     return (
         identifier(message.id),
-        identifier(message.topic) or EMPTY_VALUE,
+        identifier(message.name) or EMPTY_VALUE,
         format_time(message.published_at),
         message.size_bytes,
     )
@@ -297,7 +297,7 @@ def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:
     return (
         dead_letter.entry,
         identifier(dead_letter.group) or EMPTY_VALUE,
-        identifier(dead_letter.message.topic) or EMPTY_VALUE,
+        identifier(dead_letter.message.name) or EMPTY_VALUE,
         excerpt(dead_letter.reason, 30),
         format_time(dead_letter.died_at),
         dead_letter.deliveries,
@@ -306,7 +306,7 @@ def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:
 
 
 def _scheduled_row(scheduled: Scheduled) -> tuple[str, ...]:
-    topic = identifier(scheduled.message.topic) if scheduled.message else "(held in its group)"
+    topic = identifier(scheduled.message.name) if scheduled.message else "(held in its group)"
     return (
         identifier(scheduled.id),
         identifier(scheduled.group),

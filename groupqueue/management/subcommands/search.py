@@ -66,7 +66,7 @@ def _message_row(location: MessageLocation) -> tuple[str, ...]:
 
 def _error_row(kind: ErrorKind) -> tuple[str | int, ...]:
     return (
-        identifier(kind.topic) or EMPTY_VALUE,
+        identifier(kind.name) or EMPTY_VALUE,
         excerpt(kind.error) or EMPTY_VALUE,
         kind.retried,
         kind.halted,

@@ -192,7 +192,7 @@ def _worker_row(worker: WorkerView) -> tuple[str, ...]:
         first = worker.running[0]
         seconds = (worker.seen_at - first.since).total_seconds()
         longest = (
-            f"{identifier(first.topic)} in {identifier(first.group)}, {format_duration(seconds)}"
+            f"{identifier(first.name)} in {identifier(first.group)}, {format_duration(seconds)}"
         )
     return (
         identifier(worker.id),

@@ -63,19 +63,23 @@ def prepare(in_flight: InFlight) -> bool:
         in_flight.settlement = Settlement.unhandled(lease, delay_seconds, content.topic)
         return False
     policy = in_flight.handler.policy_for(config.policy)
+    # Resolving may import code. Beyond the crash limit, that import may be what crashes.
+    if in_flight.handler.resolve and not policy.is_poison(lease.crashes - 1):
+        in_flight.handler = in_flight.handler.resolve(in_flight.deliveries[0])
+        policy = in_flight.handler.policy_for(config.policy)
     if policy.is_poison(lease.crashes):
         error_text = (
             f"{lease.crashes} workers crashed, stopped responding or timed out while handling"
             " this message"
         )
         settlement = exhausted_settlement(lease, policy, "poison", error_text)
-        in_flight.settlement = settlement.with_details(content.topic)
+        in_flight.settlement = settlement.with_details(in_flight.handler.label)
         return False
     if in_flight.handler.read_payload and (
         payload_error := validate_payload(in_flight.handler, in_flight.deliveries[0])
     ):
         settlement = exhausted_settlement(lease, policy, "payload", payload_error)
-        in_flight.settlement = settlement.with_details(content.topic)
+        in_flight.settlement = settlement.with_details(in_flight.handler.label)
         return False
     in_flight.is_suspect = lease.crashes > 0 and policy.is_poison(lease.crashes + 1)
     if policy.is_poison(1):
@@ -111,6 +115,8 @@ def advance(in_flight: InFlight) -> bool:
         return False
     if next_handler.read_payload and validate_payload(next_handler, next_delivery):
         return False  # The error is reported when the message becomes the head.
+    if next_handler.resolve:
+        next_handler = next_handler.resolve(next_delivery)
     in_flight.started_at = None  # Reset first, so the new handler's timeout doesn't use it.
     in_flight.handler = next_handler
     in_flight.deliveries.append(next_delivery)
@@ -278,12 +284,15 @@ def _get_callable(in_flight: InFlight, handler: Handler[Any]) -> Callable[[Any],
         return handler
     from groupqueue.outbox.exactly_once import acall_once, call_once  # noqa: PLC0415 - optional app with models
 
-    return functools.partial(
+    once = functools.partial(
         acall_once if handler.is_async else call_once,
-        handler,
         using=handler.once,
         is_held=lambda: in_flight.expires_at > time.monotonic(),
     )
+    if handler.defers_once:
+        function: Callable[..., Any] = handler.function
+        return lambda argument: function(argument, once)
+    return functools.partial(once, handler)
 
 
 def exit_fork(error: BaseException | None) -> NoReturn:
@@ -339,7 +348,7 @@ def _mark_done(in_flight: InFlight, count: int) -> Sequence[dict[str, Any]]:
     now = time.monotonic()
     seconds = now - (in_flight.started_at or now)
     if in_flight.handler:
-        durations = in_flight.metrics.handled[in_flight.handler.topic]
+        durations = in_flight.metrics.handled[in_flight.handler.label]
         durations.append(seconds)
         if count > 1:
             durations.extend([seconds] * (count - 1))

@@ -76,9 +76,9 @@ def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] 
         settlement = Settlement.retry(
             in_flight.lease, retry_seconds, text, done=done, is_outage=is_outage
         )
-    in_flight.settlement = settlement.with_details(delivery.topic, _format_traceback(error))
+    in_flight.settlement = settlement.with_details(handler.label, _format_traceback(error))
     seconds = now - (in_flight.started_at or now)
-    in_flight.metrics.failed[handler.topic].append(seconds)
+    in_flight.metrics.failed[handler.label].append(seconds)
     return {
         "delivery": delivery,
         "error": error,

@@ -21,6 +21,7 @@ from groupqueue.conf.schema import Retention
 from groupqueue.core import calls
 from groupqueue.core.histogram import encode_stats
 from groupqueue.core.inspection.snapshot import encode_running
+from groupqueue.core.message_names import to_label
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
 from groupqueue.transport.redis import RedisTransport
@@ -168,7 +169,7 @@ class HeartbeatSender:
         fields = self._describe()
         fields["shards"] = self._shard_counts[name]
         fields["running"] = encode_running(
-            (delivery.topic, delivery.group, seconds)
+            (to_label(delivery.topic, delivery.name), delivery.group, seconds)
             for delivery, seconds in longest[:MAX_REPORTED_RUNNING]
         )
         if not shard:

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from groupqueue.core.message_names import to_label
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.leases import LeaseRenewer
 
@@ -36,7 +37,8 @@ class LivenessReporter(threading.Thread):
         while True:
             running = self._renewer.running()[:1]
             longest = [
-                (delivery.queue, delivery.topic, round(seconds, 3)) for delivery, seconds in running
+                (delivery.queue, to_label(delivery.topic, delivery.name), round(seconds, 3))
+                for delivery, seconds in running
             ]
             self._report(
                 {
