@@ -290,7 +290,7 @@ class Deliveries(State):
         """Set the next message of a doomed group aside."""
         doom = self.doomed[group.key]
         assert group.head.id == identifier == doom.ids[0], "what is set aside is not next"
-        self._set_aside(group, "group", f"it waited behind message {doom.behind}")
+        self._set_aside(group, "group", f"queued behind failed message {doom.behind}")
         self._undoom(group.key, [identifier])
         self.place(group)
 

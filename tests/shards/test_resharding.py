@@ -34,7 +34,7 @@ def test_allow_former_accepts_old_shard_count(configure: Configure) -> None:
     assert (result.code, result.stderr) == (0, "")
     with pytest.raises(WrongShards, match="is 1 in this process, but the queue has 2: set it"):
         publish("t", 3, group=STAYING)
-    with pytest.raises(WrongShards, match=r"number of shards is 2.*give this process"):
+    with pytest.raises(WrongShards, match=r"set SHARDS to 2"):
         get_transport().publish(STAYING, b"")
     configure(2)
     assert (payloads(MIGRATING), payloads(STAYING)) == ([1, 2], [])
@@ -237,7 +237,7 @@ def test_external_publisher_uses_new_count_after_migration(
         default_client.eval(exported(), 2, prefix, f"{prefix}:#2", "me", 1, "fair", 0, *message)
 
     reshard(2, until="pack")
-    with pytest.raises(redis.ResponseError, match="is 2 once reshard has ended"):
+    with pytest.raises(redis.ResponseError, match="is 2 once resharding"):
         send(SECOND)
     reshard(2)
     with pytest.raises(redis.ResponseError, match="belongs in shard 1"):

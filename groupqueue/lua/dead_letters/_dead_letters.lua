@@ -72,12 +72,12 @@ local function dead_letter_remaining(shard, group, tier)
     decrement_doomed(shard, group)
     return false
   end
-  local ok, error_text = try_read("XLEN", prefix .. ":dead"), "WRONGKEY " .. prefix .. ":dead is no stream"
+  local ok, error_text = try_read("XLEN", prefix .. ":dead"), "WRONGKEY " .. prefix .. ":dead is not a stream"
   local limit, done = math.max(1, math.min(DEAD_LETTER_CHUNK_SIZE, shard.drop_budget, tonumber(count), remaining)), 0
   shard.dead_lettered = shard.dead_lettered or {}
   while ok and done < limit do
     local id = string.sub(redis.call("LINDEX", list, 0), 1, 32)
-    ok, error_text = dead_letter(shard, group, tier, "group", "it waited behind message " .. head_id)
+    ok, error_text = dead_letter(shard, group, tier, "group", "queued behind failed message " .. head_id)
     if ok then
       done = done + 1
       table.insert(shard.dead_lettered, group)

@@ -128,7 +128,8 @@ local function dead_letter_corrupt_data(shard, state)
   local added = redis.pcall("XADD", shard.prefix .. ":dead", "*",
     "group", string.sub(state.data, 11, group_end), "tier", tier or "",
     "element", string.sub(state.data, length and group_end + 1 or 1), "reason", "data-alone",
-    "error", "it was noted as scheduled message " .. state.id .. ", for no moment", "deliveries", "0", "failures", "0")
+    "error", "scheduled message " .. state.id .. " had corrupt data and no due time",
+    "deliveries", "0", "failures", "0")
   return type(added) == "string"
 end
 
@@ -158,7 +159,7 @@ end
 --@include set_flag
 local function repair_flag(shard, state, flag)
   if flag == "stopped" and has_flag(shard, flag) then
-    redis.call("HSET", shard.prefix .. ":meta", "stopped", format_int(shard.now_ms) .. " why is not known any more")
+    redis.call("HSET", shard.prefix .. ":meta", "stopped", format_int(shard.now_ms) .. " reason unknown")
   elseif string.sub(flag, 1, 1) ~= "'" then
     set_flag(shard, flag, not has_flag(shard, flag))
   else -- The whole value is malformed. Rewrite it with the flags that has_flag finds.

@@ -57,37 +57,48 @@ end
 --@define validate_publish
 -- Validate an external client's arguments to `publish`. Return an error message, or nil if they are valid.
 --@lazy hash_group
+
+-- An error reply must be a single line, and clients may decode it as text.
+local function quote_argument(value)
+  return "'" .. string.gsub(string.sub(value, 1, 64), "[^ -~]", "?") .. (#value > 64 and "...'" or "'")
+end
+
 local function validate_publish()
-  if #KEYS < 1 or #KEYS > 2 then return "give the prefix as the key, and with shards a second key" end
+  local publisher, sequence, arrival, tiers, first_group = unpack(ARGV, 1, 5)
+  if #KEYS < 1 or #KEYS > 2 then return "expected 1 key (the prefix), or 2 for a sharded queue, got " .. #KEYS end
   if #ARGV < 7 or #ARGV > 3004 or (#ARGV - 4) % 3 ~= 0 then
-    return "give publisher, sequence, arrival and tiers, then group, id and body of 1 to 1,000 messages"
+    return "expected publisher, sequence, arrival and tiers, then group, id and body for 1 to 1,000 messages, got "
+      .. #ARGV .. " arguments"
   end
-  if ARGV[1] == "" then return "the publisher is empty" end
-  if not string.find(ARGV[2], "^%d+$") or tonumber(ARGV[2]) >= 2 ^ 53 then
-    return "the sequence must be a whole number below 2^53"
+  if publisher == "" then return "publisher must not be empty" end
+  if not string.find(sequence, "^%d+$") or tonumber(sequence) >= 2 ^ 53 then
+    return "sequence must be a non-negative integer below 2^53, got " .. quote_argument(sequence)
   end
-  if ARGV[3] ~= "fair" and ARGV[3] ~= "front" then return "the arrival must be fair or front" end
-  if ARGV[5] == "" then return "the first group is empty" end
+  if arrival ~= "fair" and arrival ~= "front" then
+    return "arrival must be 'fair' or 'front', got " .. quote_argument(arrival)
+  end
+  if first_group == "" then return "the first message's group must not be empty" end
   local groups, ids, count = {}, {}, 0
   local shard, shards = string.match(KEYS[2] or "", "(%d+)}:#([1-9]%d*)$")
   for offset = 5, #ARGV, 3 do
     local group, id = ARGV[offset], ARGV[offset + 1]
     if #id ~= 32 or string.find(id, "%X") then
-      return "an id must be 32 hexadecimal digits, without dashes"
+      return "id must be 32 hexadecimal digits without dashes, got " .. quote_argument(id)
     end
-    if ids[id] then return "an id is given twice" end
-    if #group > 512 then return "a group has more than 512 bytes" end
+    if ids[id] then return "ids must be unique, got " .. quote_argument(id) .. " twice" end
+    if #group > 512 then return "group must be at most 512 bytes, got " .. #group end
     if shard and group ~= "" and hash_group(group) % tonumber(shards) ~= tonumber(shard) then
-      return "a group belongs in shard " .. hash_group(group) % tonumber(shards)
+      return "group " .. quote_argument(group) .. " belongs in shard " .. hash_group(group) % tonumber(shards)
     end
     if groups[group] then
-      return "a group is named twice: its further messages follow it with an empty text"
+      return "group " .. quote_argument(group)
+        .. " appears twice; list its messages together, with an empty group for all but the first"
     end
     if group ~= "" then groups[group], count = true, count + 1 end
     ids[id] = true
   end
-  if #ARGV[4] ~= count or string.find(ARGV[4], "[^0-4]") then
-    return "the tiers must be one digit from 0 to 4 for each group"
+  if #tiers ~= count or string.find(tiers, "[^0-4]") then
+    return "tiers must have one digit from 0 to 4 per group, got " .. quote_argument(tiers)
   end
 end
 

@@ -15,7 +15,7 @@ local function check_route(shard)
     return
   end
   if location ~= "here" then
-    reject_call(shard, "GROUPMOVES", location, "the group moves to another shard")
+    reject_call(shard, "GROUPMOVES", location, "the group is migrating to another shard")
   end
 end
 
@@ -54,7 +54,7 @@ local function check_message_routes(shard, messages, database)
     is_closed = is_closed or location == "closed"
   end
   if migrated_ids[1] or is_closed then
-    reject_call(shard, "MESSAGESMOVE", table.concat(migrated_ids, " "), "groups of these messages move to other shards")
+    reject_call(shard, "MESSAGESMOVE", table.concat(migrated_ids, " "), "these messages are migrating to other shards")
   end
   for _, message in ipairs(messages) do
     mark_for_migration(shard, message.routing_group, message.key and "copy " .. message.key)
@@ -78,7 +78,7 @@ local function check_id_route(shard, id)
   local location = locate_group(shard, group)
   local is_packed = #id == 32 and string.find(redis.call("HGET", prefix .. ":move", "ids") or "", id, 1, true)
   if is_packed or location == "between" or location == "closed" then
-    reject_call(shard, "GROUPMOVES", "between", "the message moves to another shard")
+    reject_call(shard, "GROUPMOVES", "between", "the message is migrating to another shard")
   end
 end
 
@@ -98,10 +98,13 @@ local function check_layout(shard, stored)
   -- A publisher need not know about resharding if the shard count alone routes it correctly.
   if caller_layout ~= layout
     and not (caller_layout == shards and not KEYS[3] and (phase == "moved" or previous == shards)) then
-    reject_call(shard, "SHARDS", stored or "", not stored and "the queue has one shard, or no worker has served it yet"
-      or "the queue's number of shards is " .. shards
-        .. (string.find(phase, "ing$") and " once reshard has ended" or "")
-      .. ": give this process that number, and start it anew")
+    local advice = "the queue has one shard, or no worker has served it yet"
+    if stored then
+      advice = "the queue's shard count is " .. shards
+        .. (string.find(phase, "ing$") and " once resharding finishes" or "")
+        .. "; set SHARDS to " .. shards .. " and restart this process"
+    end
+    reject_call(shard, "SHARDS", stored or "", advice)
   end
   if phase == "listing" or phase == "moving" then
     -- The phase may not be replicated yet, so groups are only rerouted once the list is sealed.
@@ -145,7 +148,7 @@ local function hash_group(group)
 end
 
 --@define reject_call
--- Abort a misrouted call before its first write. core/topology.py parses the error.
+-- Abort a misrouted call before its first write. core/topology.py parses the error up to the first full stop.
 local function reject_call(shard, code, detail, advice)
   error(string.format("%s %d [", code, shard.number) .. detail .. "] " .. advice .. ".", 0)
 end

@@ -97,7 +97,7 @@ local function handle_damaged_group(shard, group, tier, element)
     return
   end
   if type(element) == "table" then
-    redis.call("HSET", prefix .. ":errors", group, "WRONGKEY " .. prefix .. ":q:" .. group .. " is no list")
+    redis.call("HSET", prefix .. ":errors", group, "WRONGKEY " .. prefix .. ":q:" .. group .. " is not a list")
   end
   local ttl_ms = redis.call("PTTL", prefix .. ":lock:" .. group)
   redis.call("ZADD", prefix .. ":ready:" .. tier, "XX",

@@ -71,7 +71,7 @@ async def test_group_is_dead_lettered_in_order(shard: Shard):
         RemovedMessage("group", identifier) for identifier in ids[1:]
     ]
 
-    error = f"it waited behind message {ids[0]}"
+    error = f"queued behind failed message {ids[0]}"
     assert get_dead_letters(shard) == [
         (ids[0], "max_attempts", "boom", "1"),
         *[(identifier, "group", error, "0") for identifier in ids[1:]],
@@ -122,7 +122,7 @@ async def test_batch_messages_before_failure_are_acked(shard: Shard):
     await finish_dead_lettering(shard)
 
     assert [row[0] for row in get_dead_letters(shard)] == ids[1:]
-    assert get_dead_letters(shard)[1][2] == f"it waited behind message {ids[1]}"
+    assert get_dead_letters(shard)[1][2] == f"queued behind failed message {ids[1]}"
     assert stat(shard, "acked") == 1
     check(shard)
 
