@@ -7,7 +7,8 @@
 -- Invariants: missing entries are ignored.
 --@include open_shard
 --@include increment_stat
+local count = tonumber(ARGV[1])
 local shard = open_shard(KEYS[1], { "dead" })
-local dropped = redis.call("XDEL", shard.prefix .. ":dead", unpack(ARGV, 2, 1 + tonumber(ARGV[1])))
+local dropped = redis.call("XDEL", shard.prefix .. ":dead", unpack(ARGV, 2, 1 + count))
 increment_stat(shard, "dropped", dropped)
 return { dropped }

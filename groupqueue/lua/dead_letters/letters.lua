@@ -10,10 +10,12 @@
 --   entry ids; their `died` field has the original time.
 -- Invariants: read-only.
 --@include open_shard
+local from, to = ARGV[1], ARGV[2]
+local limit, order = ARGV[3], ARGV[4]
 local shard = open_shard(KEYS[1], { "dead" })
 local dead = shard.prefix .. ":dead"
-local entries = ARGV[4] == "newest"
-  and redis.call("XREVRANGE", dead, ARGV[1], ARGV[2], "COUNT", ARGV[3])
-  or redis.call("XRANGE", dead, ARGV[1], ARGV[2], "COUNT", ARGV[3])
+local entries = order == "newest"
+  and redis.call("XREVRANGE", dead, from, to, "COUNT", limit)
+  or redis.call("XRANGE", dead, from, to, "COUNT", limit)
 local was_resharded = KEYS[3] and not string.match(redis.call("GET", shard.prefix .. ":layout") or "1 1", "^1 %d+$")
 return { shard.size.dead, entries, was_resharded and "moved" or nil }

@@ -22,6 +22,7 @@
 --@include get_batch_size
 --@include decrement_doomed
 --@include wake_worker
+local place, count = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused", "dead",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -38,7 +39,7 @@ end
 -- Return the dead letters by group, and their entry ids. All type checks happen here, before the first write.
 local function collect_dead_letters()
   local groups, entries, seen = {}, {}, {}
-  for number = 1, tonumber(ARGV[2]) do
+  for number = 1, count do
     local entry = ARGV[number + 2]
     local dead_letter = not seen[entry] and read_dead_letter(entry)
     seen[entry] = true
@@ -53,9 +54,9 @@ local function collect_dead_letters()
         table.insert(groups, group)
       end
       table.insert(group.elements, dead_letter.element)
-      local count, first_ms = string.match(dead_letter.redriven or "", "^(%d+) (%d+)$")
+      local redrives, first_ms = string.match(dead_letter.redriven or "", "^(%d+) (%d+)$")
       redriven[string.sub(dead_letter.element, 1, 32)] =
-        format_int((tonumber(count) or 0) + 1) .. " " .. (first_ms or string.match(entry, "^%d+"))
+        format_int((tonumber(redrives) or 0) + 1) .. " " .. (first_ms or string.match(entry, "^%d+"))
       group.width = group.width or string.match(dead_letter.width or "", "^%d+$")
       if group.width then read("HLEN", prefix .. ":wide") end
       table.insert(entries, entry)
@@ -81,7 +82,7 @@ for index, group in ipairs(groups) do
     tier = get_tier(shard, group.name, is_new and group.tier)
     redis.call("HSET", prefix .. ":prio", group.name, tier)
   end
-  if ARGV[1] == "front" then
+  if place == "front" then
     prepend(group)
     decrement_doomed(shard, group.name) -- The head that caused the dead-lettering is back.
   else
@@ -90,7 +91,7 @@ for index, group in ipairs(groups) do
   if not group.is_leased then
     local is_paused = shard.size.paused > 0 and redis.call("HEXISTS", prefix .. ":paused", group.name) == 1
     local due = is_paused and "+inf" or format_score(shard.now - (#groups - index) / 1000)
-    if ARGV[1] == "front" and group.depth > 0 then
+    if place == "front" and group.depth > 0 then
       -- The new head does not inherit the previous head's delay.
       redis.call("ZADD", prefix .. ":ready:" .. tier, "XX", "LT", due, group.name)
     else

@@ -21,16 +21,17 @@
 --@include read
 --@include is_repeated
 --@include record_call
+local group, id, operation = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "dead", "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, group = shard.prefix, ARGV[1]
-if is_repeated(shard, ARGV[3], "1") then return { "repeated" } end
+local prefix = shard.prefix
+if is_repeated(shard, operation, "1") then return { "repeated" } end
 -- In a concurrent group, the message may have moved to a subgroup.
-local subgroup = get_subgroup_name(group, ARGV[2])
+local subgroup = get_subgroup_name(group, id)
 if redis.call("EXISTS", prefix .. ":q:" .. subgroup) == 1 then group = subgroup end
 if redis.call("EXISTS", prefix .. ":lock:" .. group) == 1 then return { "leased" } end
 local head = read("LINDEX", prefix .. ":q:" .. group, 0)
-if not head or string.sub(head, 1, 32) ~= ARGV[2] then return { "moved" } end
+if not head or string.sub(head, 1, 32) ~= id then return { "moved" } end
 
 local tier = get_tier(shard, group)
 local last_error = shard.size.errors > 0 and redis.call("HGET", prefix .. ":errors", group)
@@ -44,6 +45,6 @@ local remaining = redis.call("LLEN", prefix .. ":q:" .. group)
 place_groups(shard, { { group, tier, format_score(shard.now), remaining } })
 increment(prefix .. ":backlog", tier, "-1")
 increment_stat(shard, "dead", 1)
-record_call(shard, ARGV[3], "1")
+record_call(shard, operation, "1")
 if remaining > 0 or shard.has_free_slot then wake_worker(shard) end
 return { "ok", remaining }

@@ -10,13 +10,14 @@
 --@include increment_stat
 local MAX_TRIMMED = 500
 
+local max_age_ms, max_count = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "dead" })
 local dead, size, trimmed = shard.prefix .. ":dead", shard.size.dead, 0
-local excess = ARGV[2] ~= "" and size - tonumber(ARGV[2]) or 0
+local excess = max_count ~= "" and size - tonumber(max_count) or 0
 if excess > 0 then
   trimmed = redis.call("XTRIM", dead, "MAXLEN", "=", format_int(size - math.min(excess, MAX_TRIMMED)))
-elseif ARGV[1] ~= "" and size > 0 then
-  local oldest = format_int(math.max(0, shard.now_ms - tonumber(ARGV[1])))
+elseif max_age_ms ~= "" and size > 0 then
+  local oldest = format_int(math.max(0, shard.now_ms - tonumber(max_age_ms)))
   -- Redis stores streams in blocks and only accepts LIMIT when trimming whole blocks ("~"). Trim those first,
   -- then the old entries in the remaining block.
   trimmed = redis.call("XTRIM", dead, "MINID", "~", oldest, "LIMIT", format_int(MAX_TRIMMED))

@@ -9,8 +9,9 @@
 --@include open_shard
 --@include describe_group
 --@include flatten
+local count = tonumber(ARGV[1])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local rows = {}
-for number = 1, tonumber(ARGV[1]) do rows[number] = flatten(describe_group(shard, ARGV[number + 1])) end
+for number = 1, count do rows[number] = flatten(describe_group(shard, ARGV[number + 1])) end
 return { shard.now_ms, rows }

@@ -11,8 +11,10 @@
 --@include normalize_error
 --@include flatten
 local CHUNK_SIZE, MAX_KINDS = 500, 200
+
+local cursor, limit = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "errors", "details", "unhandled", "failures", "paused" })
-local page = redis.call("HSCAN", shard.prefix .. ":errors", ARGV[1], "COUNT", ARGV[2])
+local page = redis.call("HSCAN", shard.prefix .. ":errors", cursor, "COUNT", limit)
 local names, texts, kinds_by_key, kinds = {}, {}, {}, {}
 
 local function count_error(group, text, details, failures, paused)

@@ -23,9 +23,10 @@
 --@include has_flag
 --@include get_next_allowed_us
 --@include flatten
+local group, remote_holder = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled", "details", "workers", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, group = shard.prefix, ARGV[1]
+local prefix = shard.prefix
 local row = describe_group(shard, group)
 local tier, due = row.tier, row.due
 local ahead, above = 0, 0
@@ -38,7 +39,7 @@ if row.token == "" and tonumber(due) and tonumber(due) <= shard.now then
     end
   end
 end
-local holder = ARGV[2] ~= "" and ARGV[2] or row.holder
+local holder = remote_holder ~= "" and remote_holder or row.holder
 local busy_workers = {}
 local workers = redis.call("ZRANGE", prefix .. ":workers", 0, 199, "WITHSCORES")
 for index = 1, #workers, 2 do
@@ -53,7 +54,7 @@ end
 return flatten({
   at_it = busy_workers, now_ms = shard.now_ms, group = flatten(row), ahead = ahead, above = above,
   holder = holder ~= "" and read("HGETALL", prefix .. ":worker:" .. holder) or {},
-  heard_ms = ARGV[2] ~= "" and redis.call("ZSCORE", prefix .. ":workers", holder) or "",
+  heard_ms = remote_holder ~= "" and redis.call("ZSCORE", prefix .. ":workers", holder) or "",
   stopped = has_flag(shard, "stopped") and redis.call("HGET", prefix .. ":meta", "stopped") or "",
   queue_free_us = get_next_allowed_us(shard, ""), details = redis.call("HGET", prefix .. ":details", group) or "",
   doomed = has_flag(shard, "doomed") and redis.call("HGET", prefix .. ":doomed", group) or "",

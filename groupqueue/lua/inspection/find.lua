@@ -15,15 +15,16 @@
 --@include describe_group
 --@include flatten
 --@include get_parent_group
+local source, cursor, page_size = ARGV[1], ARGV[2], ARGV[3]
+local pattern, text, limit = ARGV[4], ARGV[5], tonumber(ARGV[6])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local source, text, limit = ARGV[1], ARGV[5], tonumber(ARGV[6])
 local prefix_matches, other_matches, rows, omitted, lowered = {}, {}, {}, 0, string.lower(text)
-local page = redis.call("HSCAN", shard.prefix .. ":" .. source, ARGV[2], "MATCH", ARGV[4], "COUNT", ARGV[3])
+local page = redis.call("HSCAN", shard.prefix .. ":" .. source, cursor, "MATCH", pattern, "COUNT", page_size)
 
 local function add(group) rows[#rows + 1] = flatten(describe_group(shard, group)) end
 
-if source == "prio" and ARGV[2] == "0" then
+if source == "prio" and cursor == "0" then
   add(text)
   if lowered ~= text then add(lowered) end
 end

@@ -9,9 +9,10 @@
 --@include open_shard
 --@include describe_group
 --@include flatten
+local cursor, limit = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled",  "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local page = redis.call("HSCAN", shard.prefix .. ":paused", ARGV[1], "COUNT", ARGV[2])
+local page = redis.call("HSCAN", shard.prefix .. ":paused", cursor, "COUNT", limit)
 local rows = {}
 for index = 1, #page[2], 2 do
   -- The empty field holds the queue's flags.

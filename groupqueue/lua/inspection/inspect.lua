@@ -33,10 +33,12 @@
 --@include get_tier
 --@lazy get_unhandled_topics
 local MAX_SCANNED, MAX_IN_FRONT, HEARTBEAT_TIMEOUT_MS = 2000, 100, 15000
+
+local limit, max_workers = tonumber(ARGV[1]), ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "backlog", "stats", "workers", "dead", "scheduled", "unhandled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, limit = shard.prefix, tonumber(ARGV[1])
+local prefix = shard.prefix
 local now = string.format("%.3f", shard.now)
 local TIER_NAMES = { [0] = "0", "1", "2", "3", "4" }
 
@@ -130,7 +132,7 @@ for index = 1, math.min(limit, #halted + #paused) do
 end
 
 local workers = {}
-local registered = redis.call("ZRANGE", prefix .. ":workers", "-inf", "+inf", "BYSCORE", "LIMIT", "0", ARGV[2],
+local registered = redis.call("ZRANGE", prefix .. ":workers", "-inf", "+inf", "BYSCORE", "LIMIT", "0", max_workers,
   "WITHSCORES")
 for index = 1, #registered, 2 do
   table.insert(workers, flatten({ id = registered[index], seen_ms = registered[index + 1],

@@ -18,10 +18,13 @@
 --@include parse_scheduled_group
 -- Ids use the publisher's clock.
 local MAX_BYTES, CHUNK_SIZE, MAX_RECENT_GROUPS, CLOCK_SKEW_MS = 4194304, 100, "100", 20
+
+local source, cursor, remaining = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local id, since_ms = ARGV[4], tonumber(ARGV[5])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "dead", "scheduled", "scheduled:data", "scheduled:held",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, source, cursor, remaining, id = shard.prefix, ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
-local since = format_int(math.max(0, tonumber(ARGV[5]) - CLOCK_SKEW_MS))
+local prefix = shard.prefix
+local since = format_int(math.max(0, since_ms - CLOCK_SKEW_MS))
 local matches, groups, bytes = {}, 0, 0
 
 local function matches_id(element) return string.sub(element, 1, #id) == id end

@@ -11,9 +11,10 @@
 --@include read
 --@include try_read
 --@include get_width
+local group, start, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "paused" })
-local prefix, group, start = shard.prefix, ARGV[1], tonumber(ARGV[2])
-local list, slots_key, stop = prefix .. ":q:" .. group, prefix .. ":places:" .. group, start + tonumber(ARGV[3]) - 1
+local prefix = shard.prefix
+local list, slots_key, stop = prefix .. ":q:" .. group, prefix .. ":places:" .. group, start + limit - 1
 local depth, started, elements = read("LLEN", list), 0, {}
 if get_width(shard, group) then started = try_read("ZCARD", slots_key) or 0 end
 if start < started then

@@ -12,8 +12,10 @@
 -- Invariants: read-only. Ties keep their hash order.
 --@include open_shard
 --@include format_int
+local order, cursor = ARGV[1], ARGV[2]
+local page_size, limit = ARGV[3], tonumber(ARGV[4])
 local shard = open_shard(KEYS[1], { "prio", "paused", "deep", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, order, limit = shard.prefix, ARGV[1], tonumber(ARGV[4])
+local prefix = shard.prefix
 local top, cutoff, count = {}, -math.huge, 0
 
 local function comes_first(a, b)
@@ -44,7 +46,7 @@ if order == "waiting" then
     total = total + redis.call("ZCOUNT", ready, "-inf", now)
   end
 elseif order == "held" then
-  local page = redis.call("HSCAN", prefix .. ":paused", ARGV[2], "COUNT", ARGV[3])
+  local page = redis.call("HSCAN", prefix .. ":paused", cursor, "COUNT", page_size)
   for index = 1, #page[2], 2 do
     local group, record = page[2][index], page[2][index + 1]
     if string.sub(record, 1, 6) == "halted" then halted = halted + 1 end
@@ -59,14 +61,14 @@ else
     local depth = not seen[group] and redis.pcall("LLEN", list .. group)
     if type(depth) == "number" and depth > 0 then consider(group, depth) end
   end
-  if ARGV[2] == "0" then
+  if cursor == "0" then
     local deep = redis.call("ZRANGE", prefix .. ":deep", 0, format_int(limit - 1), "REV")
     for _, group in ipairs(deep) do
       measure(group)
       seen[group] = true
     end
   end
-  local page = redis.call("HSCAN", prefix .. ":prio", ARGV[2], "COUNT", ARGV[3])
+  local page = redis.call("HSCAN", prefix .. ":prio", cursor, "COUNT", page_size)
   for index = 1, #page[2], 2 do measure(page[2][index]) end
   total, next_cursor = shard.size.prio, page[1]
 end

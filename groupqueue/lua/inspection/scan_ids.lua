@@ -18,6 +18,7 @@
 --@include get_lease_name
 local PAGE_SIZE = 32
 
+local source, count = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "paused", "dead", "scheduled:data" })
 local prefix, ids = shard.prefix, {}
 reset_read_budget(shard)
@@ -59,7 +60,7 @@ function readers.dead(_, cursor)
   return #entries == PAGE_SIZE and entries[#entries][1] or nil
 end
 
-local reader, count = readers[ARGV[1]], tonumber(ARGV[2])
+local reader = readers[source]
 local finished, cursor = 0, nil
 while finished < count and shard.read_budget > 0 and shard.read_budget_bytes > 0 do
   cursor = reader(ARGV[3 + 2 * finished], cursor or ARGV[4 + 2 * finished])

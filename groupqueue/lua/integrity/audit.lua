@@ -17,6 +17,7 @@
 --@include is_dead_letter
 --@include get_subgroup_name
 --@include format_int
+local kind, count = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "doomed", "wide",
   "rates", "backlog", "stats", "meta", "fence", "dead", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup", "workers", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
@@ -59,8 +60,8 @@ local function check_dead_letter(entry)
   return faults
 end
 
-local kind, checked, rows = ARGV[1], 0, {}
-for number = 1, tonumber(ARGV[2]) do
+local checked, rows = 0, {}
+for number = 1, count do
   if shard.read_budget <= 0 or shard.read_budget_bytes <= 0 then break end
   local name, faults = ARGV[number + 2], nil
   if kind == "list" then

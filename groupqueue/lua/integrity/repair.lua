@@ -21,6 +21,7 @@
 --@include wake_worker
 local DEFAULT_TTL_MS = "3600000"
 
+local qualified_kind, count = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "doomed", "wide",
   "rates", "backlog", "stats", "meta", "fence", "wake", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup", "workers", "dead", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
@@ -112,8 +113,8 @@ function repairers.key(name)
 end
 
 local checked, repaired = 0, {}
-local kind, parent = string.match(ARGV[1], "^(%a+):?(.*)$")
-for number = 1, tonumber(ARGV[2]) do
+local kind, parent = string.match(qualified_kind, "^(%a+):?(.*)$")
+for number = 1, count do
   if shard.read_budget <= 0 or shard.read_budget_bytes <= 0 then break end
   local name = ARGV[number + 2]
   for _, fault in ipairs(repairers[kind](name, parent)) do

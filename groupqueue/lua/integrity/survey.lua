@@ -26,8 +26,9 @@
 -- messages.
 local UNFILTERED_SOURCES = { scheduled = true, workers = true, places = true }
 
+local source, cursor, limit = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], {})
-local prefix, source, cursor, limit = shard.prefix, ARGV[1], ARGV[2], ARGV[3]
+local prefix = shard.prefix
 local faults, names, concurrent_groups, messages = {}, {}, {}, 0
 
 local function collect_group(group)

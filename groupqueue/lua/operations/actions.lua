@@ -9,18 +9,19 @@
 --@include open_shard
 local MAX_SEARCHED = 1000
 
+local target, from, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "log" })
-local function has_target(fields, target)
+local function has_target(fields)
   for index = 1, #fields, 2 do
     if fields[index] == "target" then return fields[index + 1] == target end
   end
   return false
 end
 
-local matches, limit = {}, ARGV[1] == "" and tonumber(ARGV[3]) or MAX_SEARCHED
-local page = redis.call("XREVRANGE", shard.prefix .. ":log", ARGV[2], "-", "COUNT", limit)
+local matches, page_size = {}, target == "" and limit or MAX_SEARCHED
+local page = redis.call("XREVRANGE", shard.prefix .. ":log", from, "-", "COUNT", page_size)
 for _, entry in ipairs(page) do
-  if ARGV[1] == "" or has_target(entry[2], ARGV[1]) then matches[#matches + 1] = entry end
-  if #matches == tonumber(ARGV[3]) then return { "(" .. entry[1], matches } end
+  if target == "" or has_target(entry[2]) then matches[#matches + 1] = entry end
+  if #matches == limit then return { "(" .. entry[1], matches } end
 end
-return { #page == limit and "(" .. page[#page][1] or "", matches }
+return { #page == page_size and "(" .. page[#page][1] or "", matches }

@@ -15,8 +15,10 @@
 --@include is_job_claimed
 local FINAL_STATES, FOLLOWED_TTL_SECONDS = { stopped = true, done = true, failed = true }, "2592000"
 
+local id, worker, state = ARGV[1], ARGV[2], ARGV[3]
+local progress, error_text = ARGV[4], ARGV[5]
 local shard = open_shard(KEYS[1], { "jobs", "workers" })
-local prefix, id, worker, state = shard.prefix, ARGV[1], ARGV[2], ARGV[3]
+local prefix = shard.prefix
 local job, followed = prefix .. ":job:" .. id, prefix .. ":followed:" .. id
 read("HLEN", followed)
 local stored_state, holder = unpack(read("HMGET", job, "state", "worker"))
@@ -26,8 +28,8 @@ if not stored_state then
 end
 if worker ~= "" and worker ~= holder and is_job_claimed(shard, id) then return { "taken" } end
 -- Keep the progress that the worker made before it noticed the stop.
-if ARGV[4] ~= "" and (worker == holder or not FINAL_STATES[stored_state]) then
-  redis.call("HSET", job, "progress", ARGV[4], "error", ARGV[5])
+if progress ~= "" and (worker == holder or not FINAL_STATES[stored_state]) then
+  redis.call("HSET", job, "progress", progress, "error", error_text)
 end
 if FINAL_STATES[stored_state] then return { "ended", stored_state } end
 if worker ~= "" then redis.call("HSET", job, "worker", worker) end

@@ -9,13 +9,14 @@
 --@include read_hash
 --@include flatten
 --@include read
+local job_id, cursor = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "jobs" })
 local prefix, page, rows = shard.prefix, { "0", {} }, {}
-local ids = { ARGV[1] }
-if ARGV[1] == "" then
+local ids = { job_id }
+if job_id == "" then
   ids = redis.call("ZRANGE", prefix .. ":jobs", "0", "99")
 else
-  page = read("HSCAN", prefix .. ":followed:" .. ARGV[1], ARGV[2], "COUNT", "500")
+  page = read("HSCAN", prefix .. ":followed:" .. job_id, cursor, "COUNT", "500")
 end
 for _, id in ipairs(ids) do
   if read("HLEN", prefix .. ":job:" .. id) > 0 then

@@ -10,8 +10,9 @@
 --@include record_call
 local MAX_LOG_ENTRIES = "5000"
 
+local operation = ARGV[1]
 local shard = open_shard(KEYS[1], { "log" })
-if is_repeated(shard, ARGV[1], "1") then return { "repeated" } end
+if is_repeated(shard, operation, "1") then return { "repeated" } end
 redis.call("XADD", shard.prefix .. ":log", "MAXLEN", "~", MAX_LOG_ENTRIES, "*", unpack(ARGV, 2))
-record_call(shard, ARGV[1], "1")
+record_call(shard, operation, "1")
 return { "ok" }

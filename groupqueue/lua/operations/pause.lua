@@ -12,13 +12,14 @@
 --@include get_tier
 --@include is_repeated
 --@include record_call
+local group, reason, operation = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "paused",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, group = shard.prefix, ARGV[1]
-if is_repeated(shard, ARGV[3], "1") then return { "repeated" } end
+local prefix = shard.prefix
+if is_repeated(shard, operation, "1") then return { "repeated" } end
 if redis.call("HEXISTS", prefix .. ":paused", group) == 1 then return { "already" } end
-redis.call("HSET", prefix .. ":paused", group, "paused " .. format_int(shard.now_ms) .. " " .. ARGV[2])
+redis.call("HSET", prefix .. ":paused", group, "paused " .. format_int(shard.now_ms) .. " " .. reason)
 redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), "XX", "+inf", group)
 if shard.move then mark_for_migration(shard, group) end
-record_call(shard, ARGV[3], "1")
+record_call(shard, operation, "1")
 return { "ok" }

@@ -21,9 +21,10 @@
 --@include delete_scheduled
 local MAX_SCANNED = 1000
 
+local count = tonumber(ARGV[1])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, count, groups, messages = shard.prefix, tonumber(ARGV[1]), 0, 0
+local prefix, groups, messages = shard.prefix, 0, 0
 for number = 1, count do read("LLEN", prefix .. ":q:" .. ARGV[number + 1]) end
 
 -- Delete the scheduling records of held messages in purged groups.

@@ -23,26 +23,28 @@
 --@include set_flag
 --@include record_call
 --@include wake_worker
+local group, rate = ARGV[1], ARGV[2]
+local cursor, operation = ARGV[3], ARGV[4]
 local shard = open_shard(KEYS[1], { "prio", "paused", "rates", "scheduled", "ready:0", "ready:1",
   "ready:2", "ready:3", "ready:4" })
-local prefix, group, cursor = shard.prefix, ARGV[1], ARGV[3]
+local prefix = shard.prefix
 local previous = redis.call("HGET", prefix .. ":rates", group) or ""
-local is_new = cursor == "0" and previous ~= ARGV[2]
+local is_new = cursor == "0" and previous ~= rate
 local deferred_until_us -- When groups deferred by the previous rate would have been due.
 
 if is_new then
   if shard.move then mark_for_migration(shard, group) end
-  if ARGV[2] == "" then
+  if rate == "" then
     redis.call("HDEL", prefix .. ":rates", group)
   else
-    redis.call("HSET", prefix .. ":rates", group, ARGV[2])
+    redis.call("HSET", prefix .. ":rates", group, rate)
   end
   set_flag(shard, "rates", redis.call("HLEN", prefix .. ":rates") > 0)
   -- The new rate starts with a full burst.
   deferred_until_us = tonumber(get_next_allowed_us(shard, group))
   redis.call("DEL", prefix .. ":tat:" .. group)
 else
-  deferred_until_us = tonumber(try_read("GET", prefix .. ":publisher:" .. ARGV[4]) or "")
+  deferred_until_us = tonumber(try_read("GET", prefix .. ":publisher:" .. operation) or "")
 end
 if not (is_new or deferred_until_us) then return { previous, "0" } end
 
@@ -64,7 +66,7 @@ if deferred_until_us then
     end
   end
   -- Store the time for later pages and for retries of this call.
-  if is_new and next_cursor ~= "0" then record_call(shard, ARGV[4], format_int(deferred_until_us)) end
+  if is_new and next_cursor ~= "0" then record_call(shard, operation, format_int(deferred_until_us)) end
 end
 wake_worker(shard)
 return { previous, next_cursor }

@@ -16,14 +16,15 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
+local group, expected_token, operation = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, group = shard.prefix, ARGV[1]
-if is_repeated(shard, ARGV[3], "1") then return { "repeated" } end
+local prefix = shard.prefix
+if is_repeated(shard, operation, "1") then return { "repeated" } end
 local rows, released_token = {}, ""
 local function find_lease(name)
   local token = read("GET", prefix .. ":lock:" .. name)
-  if not token or (ARGV[2] ~= "" and ARGV[2] ~= token) then return end
+  if not token or (expected_token ~= "" and expected_token ~= token) then return end
   released_token = token
   local depth = read("LLEN", prefix .. ":q:" .. name)
   table.insert(rows, { name, get_tier(shard, name), format_score(shard.now - 0.001), depth })
@@ -32,6 +33,6 @@ find_lease(group)
 for _, subgroup in ipairs(get_subgroups(shard, group, "1")) do find_lease(subgroup) end
 if #rows == 0 then return { "not leased" } end
 release_leases(shard, rows)
-record_call(shard, ARGV[3], "1")
+record_call(shard, operation, "1")
 wake_worker(shard)
 return { "ok", released_token }

@@ -20,10 +20,11 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
+local group, halted_ms, operation = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, group = shard.prefix, ARGV[1]
-if is_repeated(shard, ARGV[3], "1") then return { "repeated" } end
+local prefix = shard.prefix
+if is_repeated(shard, operation, "1") then return { "repeated" } end
 local previous_state
 local function resume_group(name, now)
   local record = redis.call("HGET", prefix .. ":paused", name)
@@ -36,8 +37,8 @@ local function resume_group(name, now)
   redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, name), "XX", due, name)
   previous_state = previous_state or kind or "paused" -- A manually edited record may have no kind.
 end
-local stored = ARGV[2] ~= "" and redis.call("HGET", prefix .. ":paused", group)
-if ARGV[2] ~= "" and string.match(stored or "", "^halted (%d+)") ~= ARGV[2] then return { "not paused" } end
+local stored = halted_ms ~= "" and redis.call("HGET", prefix .. ":paused", group)
+if halted_ms ~= "" and string.match(stored or "", "^halted (%d+)") ~= halted_ms then return { "not paused" } end
 resume_group(group, shard.now)
 for _, halted in ipairs(get_subgroups(shard, group, "3")) do
   resume_group(halted, shard.now - 0.001)
@@ -49,6 +50,6 @@ if not previous_state then return { "not paused" } end
 for _ = 1, get_width(shard, parent or group) or 0 do
   if not offer_slot(shard, parent or group) then break end
 end
-record_call(shard, ARGV[3], "1")
+record_call(shard, operation, "1")
 wake_worker(shard)
 return { "ok", previous_state }

@@ -16,9 +16,10 @@
 --@include has_flag
 --@include get_parent_group
 --@include wake_worker
+local group, tier, cursor = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "paused", "ready:0", "ready:1", "ready:2", "ready:3",
   "ready:4" })
-local prefix, group, tier = shard.prefix, ARGV[1], ARGV[2]
+local prefix = shard.prefix
 local exists, has_moved
 local function move(name)
   local depth = try_read("LLEN", prefix .. ":q:" .. name) or 0
@@ -39,13 +40,13 @@ local function move(name)
 end
 read("LLEN", prefix .. ":q:" .. group)
 move(group)
-local cursor, slots_key = "0", prefix .. ":places:" .. group
+local next_cursor, slots_key = "0", prefix .. ":places:" .. group
 if has_flag(shard, "wide") and try_read("ZCARD", slots_key) then
-  local page = redis.call("ZSCAN", slots_key, ARGV[3], "COUNT", "500")
-  cursor = page[1]
+  local page = redis.call("ZSCAN", slots_key, cursor, "COUNT", "500")
+  next_cursor = page[1]
   for index = 1, #page[2], 2 do
     if get_parent_group(page[2][index]) == group then move(page[2][index]) end
   end
 end
 if has_moved then wake_worker(shard) end
-return { exists and "ok" or "empty", cursor }
+return { exists and "ok" or "empty", next_cursor }

@@ -10,11 +10,12 @@
 --@include is_repeated
 --@include record_call
 --@include wake_worker
+local operation = ARGV[1]
 local shard = open_shard(KEYS[1], { "paused", "meta" })
-if is_repeated(shard, ARGV[1], "1") then return { "repeated" } end
+if is_repeated(shard, operation, "1") then return { "repeated" } end
 if not has_flag(shard, "stopped") then return { "not stopped" } end
 redis.call("HDEL", shard.prefix .. ":meta", "stopped")
 set_flag(shard, "stopped", false)
-record_call(shard, ARGV[1], "1")
+record_call(shard, operation, "1")
 wake_worker(shard)
 return { "ok" }

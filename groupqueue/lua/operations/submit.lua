@@ -13,10 +13,11 @@
 --@include read
 local MAX_JOBS, JOB_TTL_SECONDS = 100, "2592000"
 
+local id, request, cutoff = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "jobs", "dead" })
-local prefix, job = shard.prefix, shard.prefix .. ":job:" .. ARGV[1]
+local prefix, job = shard.prefix, shard.prefix .. ":job:" .. id
 read("HLEN", job)
-if redis.call("ZSCORE", prefix .. ":jobs", ARGV[1]) then return { "ok" } end
+if redis.call("ZSCORE", prefix .. ":jobs", id) then return { "ok" } end
 if shard.size.jobs >= MAX_JOBS then
   local oldest = redis.call("ZRANGE", prefix .. ":jobs", "(0", "+inf", "BYSCORE", "LIMIT", "0", "1")[1]
   if not oldest then return { "full" } end
@@ -24,8 +25,8 @@ if shard.size.jobs >= MAX_JOBS then
   redis.call("DEL", prefix .. ":job:" .. oldest)
 end
 local newest = redis.call("XREVRANGE", prefix .. ":dead", "+", "-", "COUNT", "1")[1]
-redis.call("HSET", job, "asked", ARGV[2], "state", "waiting", "since", format_int(shard.now_ms),
-  "upto", ARGV[3] ~= "" and ARGV[3] or newest and newest[1] or "0-0")
+redis.call("HSET", job, "asked", request, "state", "waiting", "since", format_int(shard.now_ms),
+  "upto", cutoff ~= "" and cutoff or newest and newest[1] or "0-0")
 redis.call("EXPIRE", job, JOB_TTL_SECONDS)
-redis.call("ZADD", prefix .. ":jobs", "0", ARGV[1])
+redis.call("ZADD", prefix .. ":jobs", "0", id)
 return { "ok" }

@@ -27,8 +27,10 @@
 --@lazy check_publish_route
 local NO_EXPIRY = "0000000000000"
 
+local publisher, sequence = ARGV[1], ARGV[2]
+local arrival, tiers = ARGV[3], ARGV[4]
 local shard = init_shard(KEYS[1])
-local is_retry, layout = is_repeated(shard, ARGV[1], ARGV[2])
+local is_retry, layout = is_repeated(shard, publisher, sequence)
 if is_retry then return { "repeated" } end
 if (layout or #KEYS > 1) and #ARGV > 4 then check_publish_route(shard, layout) end
 
@@ -42,13 +44,13 @@ for offset = 5, #ARGV, 3 do
     groups[number], elements[number] = ARGV[offset], element
   end
 end
-local staged, claimable = { groups = groups, tiers = ARGV[4], elements = elements }, 0
+local staged, claimable = { groups = groups, tiers = tiers, elements = elements }, 0
 if number > 0 and is_scheduled_due(shard) and promote_before_publish(shard) then
   defer_messages(shard, staged)
 else
-  claimable = append(shard, staged, ARGV[3])
+  claimable = append(shard, staged, arrival)
 end
-record_call(shard, ARGV[1], ARGV[2])
+record_call(shard, publisher, sequence)
 increment_stat(shard, "published", (#ARGV - 4) / 3)
 if claimable > 0 then wake_worker(shard) end
 return { "ok", claimable }

@@ -47,18 +47,20 @@
 --@lazy check_layout
 --@lazy check_message_routes
 --@lazy mark_for_migration
+local publisher, sequence, arrival = ARGV[1], ARGV[2], ARGV[3]
+local max_depth, count = tonumber(ARGV[4]), tonumber(ARGV[5])
 local shard = open_shard(KEYS[1], { "paused", "scheduled", "scheduled:data", "scheduled:held",
   "scheduled:dedup" })
-local ARGV = expand_arguments(ARGV)
-local prefix, count = shard.prefix, tonumber(ARGV[5])
-local database = string.match(ARGV[1], "^@(%S+)")
+local args = expand_arguments(ARGV)
+local prefix = shard.prefix
+local database = string.match(publisher, "^@(%S+)")
 local is_retry, layout = false, database and read("GET", prefix .. ":layout")
-if not database then is_retry, layout = is_repeated(shard, ARGV[1], ARGV[2]) end
+if not database then is_retry, layout = is_repeated(shard, publisher, sequence) end
 if (layout or #KEYS > 1) and not is_retry then check_layout(shard, layout) end
 local messages, relayed = {}, {}
-for index = 1, count do messages[index] = parse_message(shard, ARGV, index - 1, layout) end
+for index = 1, count do messages[index] = parse_message(shard, args, index - 1, layout) end
 if shard.move then check_message_routes(shard, messages, database) end
-if database then relayed = find_relayed(shard, database, ARGV) end
+if database then relayed = find_relayed(shard, database, args) end
 if not relayed then return { "late", 0, {} } end
 
 -- Return the id of the original message with the same dedup key, and whether they conflict. They conflict if
@@ -114,7 +116,6 @@ if has_width then
   for tier = 0, 4 do read("ZCARD", prefix .. ":ready:" .. format_int(tier)) end
 end
 local has_due_backlog = shard.size.scheduled > 0 and is_scheduled_due(shard) and promote_before_publish(shard)
-local max_depth = tonumber(ARGV[4])
 if database and max_depth > 0 then new_messages, full = split_by_capacity(shard, new_messages, max_depth) end
 for index, message in ipairs(new_messages) do
   -- Queue it after the due messages that are still awaiting promotion; see defer_messages.
@@ -133,7 +134,7 @@ for group_index, group in ipairs(max_depth > 0 and staged.groups or {}) do
   if depth + added > max_depth then return { "full", first_numbers[group_index], depth } end
 end
 
-local claimable, earliest, is_earliest = append(shard, staged, ARGV[3]), nil, false
+local claimable, earliest, is_earliest = append(shard, staged, arrival), nil, false
 if shard.size.scheduled > 0 then
   earliest = redis.call("ZRANGE", prefix .. ":scheduled", 0, 0, "WITHSCORES")[2]
 end
@@ -164,9 +165,9 @@ if database then
   for member, expires_ms in pairs(commit_scores) do
     redis.call("ZADD", prefix .. ":relayed:" .. database, format_score(expires_ms), member)
   end
-  record_relayed(shard, database, relayed, new_messages, duplicates, ARGV, string.sub(ARGV[1], #database + 2))
+  record_relayed(shard, database, relayed, new_messages, duplicates, args, string.sub(publisher, #database + 2))
 else
-  record_call(shard, ARGV[1], ARGV[2])
+  record_call(shard, publisher, sequence)
 end
 increment_stat(shard, "published", #new_messages)
 increment_stat(shard, "duplicates", #duplicates / 2)

@@ -13,18 +13,21 @@
 --@include read
 --@include expire_relayed
 local LEADER_TTL_MS, STALE_AFTER_MS, MAX_STALE_IDS = "3000", 60000, "500"
+
+local database, worker = ARGV[1], ARGV[2]
+local deleted, resign = ARGV[3], ARGV[4]
 local shard = init_shard(KEYS[1])
-if ARGV[1] == "" then return { shard.now_ms, 0, {} } end
-local leader_key, relayed = shard.prefix .. ":relay:" .. ARGV[1], shard.prefix .. ":relayed:" .. ARGV[1]
+if database == "" then return { shard.now_ms, 0, {} } end
+local leader_key, relayed = shard.prefix .. ":relay:" .. database, shard.prefix .. ":relayed:" .. database
 local size, leader = read("ZCARD", relayed), read("GET", leader_key)
-if leader and leader ~= ARGV[2] then return { shard.now_ms, 0, {} } end
-if ARGV[4] == "1" then
+if leader and leader ~= worker then return { shard.now_ms, 0, {} } end
+if resign == "1" then
   redis.call("DEL", leader_key)
   return { shard.now_ms, 0, {} }
 end
-redis.call("SET", leader_key, ARGV[2], "PX", LEADER_TTL_MS)
+redis.call("SET", leader_key, worker, "PX", LEADER_TTL_MS)
 if size == 0 then return { shard.now_ms, 1, {} } end
-expire_relayed(shard, relayed, string.gmatch(ARGV[3], "%S+"))
+expire_relayed(shard, relayed, string.gmatch(deleted, "%S+"))
 local stale_ids = redis.call("ZRANGE", relayed, format_int(STALE_AFTER_MS - shard.now_ms), "(0", "BYSCORE",
   "LIMIT", "0", MAX_STALE_IDS)
 return { shard.now_ms, 1, stale_ids }

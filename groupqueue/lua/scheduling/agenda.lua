@@ -9,10 +9,11 @@
 -- Invariants: read-only.
 --@include open_shard
 --@include format_int
+local start, limit = tonumber(ARGV[1]), tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "scheduled", "scheduled:data", "scheduled:held" })
-local prefix, start, rows = shard.prefix, tonumber(ARGV[1]), {}
+local prefix, rows = shard.prefix, {}
 local entries = redis.call("ZRANGE", prefix .. ":scheduled", format_int(start),
-  format_int(start + tonumber(ARGV[2]) - 1), "WITHSCORES")
+  format_int(start + limit - 1), "WITHSCORES")
 for index = 1, #entries, 2 do
   local id = entries[index]
   local group = shard.size.held > 0 and redis.call("HGET", prefix .. ":scheduled:held", id)

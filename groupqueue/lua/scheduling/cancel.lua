@@ -23,11 +23,12 @@
 --@include parse_scheduled_group
 local MAX_SEARCHED, SEARCH_CHUNK_SIZE = 1000, 50 -- Small chunks, because messages can be large.
 
+local id, operation = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "scheduled:data", "scheduled:held", "scheduled:dedup", "ready:0", "ready:1",
   "ready:2", "ready:3", "ready:4" })
-local prefix, id = shard.prefix, ARGV[1]
-if is_repeated(shard, ARGV[2], "1") then return { "repeated" } end
+local prefix = shard.prefix
+if is_repeated(shard, operation, "1") then return { "repeated" } end
 if shard.move then check_id_route(shard, id) end
 local data = redis.call("HGET", prefix .. ":scheduled:data", id)
 local group = redis.call("HGET", prefix .. ":scheduled:held", id)
@@ -43,7 +44,7 @@ local function finish_cancellation()
     redis.call("DEL", prefix .. ":dedup:" .. dedup_key)
   end
   increment_stat(shard, "cancelled", 1)
-  record_call(shard, ARGV[2], "1")
+  record_call(shard, operation, "1")
 end
 
 if data then

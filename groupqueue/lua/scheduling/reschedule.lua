@@ -15,16 +15,17 @@
 --@include place_groups
 --@include wake_worker
 --@include parse_scheduled_group
+local id, requested_due = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "paused", "scheduled", "scheduled:data",
   "scheduled:held", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
-local prefix, id = shard.prefix, ARGV[1]
+local prefix = shard.prefix
 if shard.move then check_id_route(shard, id) end
 local group = redis.call("HGET", prefix .. ":scheduled:held", id)
 local previous = redis.call("ZSCORE", prefix .. ":scheduled", id)
 local exists = group or redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1
 if not previous or not exists then return { "not scheduled" } end
 
-local due = tonumber(ARGV[2]) + (string.sub(ARGV[2], 1, 1) == "+" and shard.now_ms or 0)
+local due = tonumber(requested_due) + (string.sub(requested_due, 1, 1) == "+" and shard.now_ms or 0)
 local depth = group and read("LLEN", prefix .. ":q:" .. group)
 -- A held message is no longer scheduled once it is due or its group has been purged.
 if group and (depth == 0 or tonumber(previous) <= shard.now_ms) then return { "not scheduled" } end

@@ -34,9 +34,13 @@
 --@include read
 local SCHEDULE_TTL_MS = "2592000000" -- 30 days after the last call.
 local MAX_SKEW_MS = 60000 -- After a failover or resharding, a slower clock must not repeat ticks.
+
+local topic, expression, tick_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local since_ms, late_ms, overlap = tonumber(ARGV[4]), ARGV[5], ARGV[6]
+local arrival, max_depth, group = ARGV[7], tonumber(ARGV[8]), ARGV[9]
+local tier, id, body = ARGV[10], ARGV[11], ARGV[12]
 local shard = open_shard(KEYS[1], { "paused" })
-local prefix, now_ms, key = shard.prefix, shard.now_ms, shard.prefix .. ":schedule:" .. ARGV[1]
-local group, id, tick_ms = ARGV[9], ARGV[11], tonumber(ARGV[3])
+local prefix, now_ms, key = shard.prefix, shard.now_ms, shard.prefix .. ":schedule:" .. topic
 local times, last_ms, last_id, last_group = unpack(read("HMGET", key, "times", "tick", "id", "group"))
 last_ms = tonumber(last_ms or "") or 0
 if last_id == id then return { "published", now_ms } end -- A retry after a lost reply.
@@ -57,21 +61,21 @@ local function get_tick_status()
   if tick_ms > now_ms then return "early" end
   if tick_ms <= last_ms and last_ms <= now_ms + MAX_SKEW_MS then return "known" end
   -- A last tick far in the future means that the clock moved backwards. Restart the schedule from now.
-  if last_ms > now_ms or times ~= ARGV[2] and tick_ms < tonumber(ARGV[4]) then return "new" end
-  if ARGV[5] ~= "" and tick_ms < now_ms - tonumber(ARGV[5]) then return "late" end
-  return ARGV[6] == "skip" and is_unfinished() and "running" or "published"
+  if last_ms > now_ms or times ~= expression and tick_ms < since_ms then return "new" end
+  if late_ms ~= "" and tick_ms < now_ms - tonumber(late_ms) then return "late" end
+  return overlap == "skip" and is_unfinished() and "running" or "published"
 end
 
 local function publish()
-  local list, max_depth = prefix .. ":q:" .. group, tonumber(ARGV[8])
+  local list = prefix .. ":q:" .. group
   read("LLEN", list) -- Type check before the first write.
-  local staged, claimable = { groups = { group }, tiers = ARGV[10] }, 0
-  staged.elements = { id .. format_int(now_ms) .. "0000000000000" .. ARGV[12] }
+  local staged, claimable = { groups = { group }, tiers = tier }, 0
+  staged.elements = { id .. format_int(now_ms) .. "0000000000000" .. body }
   if is_scheduled_due(shard) and promote_before_publish(shard) then
     defer_messages(shard, staged)
   else
     if max_depth > 0 and redis.call("LLEN", list) >= max_depth then return "full" end
-    claimable = append(shard, staged, ARGV[7])
+    claimable = append(shard, staged, arrival)
   end
   redis.call("HSET", key, "id", id, "group", group)
   increment_stat(shard, "published", 1)
@@ -79,11 +83,11 @@ local function publish()
   return "published"
 end
 
-if shard.move then mark_for_migration(shard, group, "key schedule:" .. ARGV[1]) end
+if shard.move then mark_for_migration(shard, group, "key schedule:" .. topic) end
 local status = get_tick_status()
 if status == "published" then status = publish() end
 if tick_ms and status ~= "early" then
-  redis.call("HSET", key, "times", ARGV[2])
+  redis.call("HSET", key, "times", expression)
   redis.call("HSETNX", key, "group", group) -- Resharding moves the schedule with this group.
   if status ~= "known" then redis.call("HSET", key, "tick", format_int(tick_ms), "became", status) end
 end

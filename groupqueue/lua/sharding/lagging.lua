@@ -7,6 +7,8 @@
 --@include open_shard
 --@include read
 local HEARTBEAT_TIMEOUT_MS = 15000 -- Three heartbeat intervals.
+
+local required_shards = tonumber(ARGV[1])
 local shard, lagging = open_shard(KEYS[1], { "workers" }), {}
 local workers = redis.call("ZRANGE", shard.prefix .. ":workers", "0", "9999", "REV", "WITHSCORES")
 for offset = 1, #workers, 2 do
@@ -14,7 +16,7 @@ for offset = 1, #workers, 2 do
   -- A worker without sharding support could claim a migrating group, so it counts until its registration
   -- expires.
   local is_behind = not shards
-    or (tonumber(shards) or 0) < tonumber(ARGV[1])
+    or (tonumber(shards) or 0) < required_shards
       and tonumber(workers[offset + 1]) > shard.now_ms - HEARTBEAT_TIMEOUT_MS
   if pid and is_behind then lagging[#lagging + 1] = workers[offset] end
 end

@@ -10,13 +10,14 @@
 --@include open_shard
 --@include read
 --@include set_flag
+local proposed, if_unused = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "meta", "stats", "prio", "paused", "workers" })
 local key, size = shard.prefix .. ":layout", shard.size
-local stored, proposed = read("GET", key) or "", ARGV[1]
+local stored = read("GET", key) or ""
 local function parse_version(layout) return tonumber(string.match(layout, "^%d+") or "0") end
 
 local is_unused = stored == "" and size.stats + size.prio + size.paused + size.workers == 0
-if proposed == "" and is_unused then proposed = ARGV[2] end
+if proposed == "" and is_unused then proposed = if_unused end
 if parse_version(proposed) <= parse_version(stored) then return { stored } end
 redis.call("SET", key, proposed)
 if not string.find(proposed, "moving$") then

@@ -19,11 +19,13 @@
 --@include parse_scheduled_group
 -- The order matters: messages move from earlier sources to later ones.
 local SOURCES, PAGE_SIZE = " scheduled:data prio paused rates dead keys", "1000"
+
+local delivered_cursor = ARGV[1]
 local shard = open_shard(KEYS[1], { "fence", "meta", "leaving", "move", "dead", "scheduled" })
 local prefix, rows = shard.prefix, {}
 local last_token = is_token(shard, shard.size.fence or "") and shard.size.fence or "0"
 local listed, next_cursor = unpack(redis.call("HMGET", prefix .. ":move", "listed", "following"))
-if ARGV[1] == next_cursor and not is_listed(listed) then
+if delivered_cursor == next_cursor and not is_listed(listed) then
   listed = next_cursor == "all" and "complete" or next_cursor
   redis.call("HSET", prefix .. ":move", "listed", listed)
 elseif listed == "all" and shard.move.phase == "listing" then

@@ -23,11 +23,14 @@
 --@include pack_group
 --@include get_primary_id
 local CHUNK_SIZE, CLOSED_MS, MAX_VALUES, MAX_BYTES = 100, 1000, 3000, 4194304
+
+local delivered, start = ARGV[1], ARGV[2]
+local pause_leased, replicated = ARGV[3], ARGV[4]
 local shard = open_shard(KEYS[1], { "prio", "holders", "paused", "fence", "dead", "scheduled", "scheduled:data",
   "leaving", "moving", "move", "parcel", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, leased = shard.prefix, 0
 local leaving, moving, move, key = prefix .. ":leaving", prefix .. ":moving", prefix .. ":move", prefix .. ":parcel"
-local primary = ARGV[4] == "1" and get_primary_id()
+local primary = replicated == "1" and get_primary_id()
 local number, target = unpack(redis.call("HMGET", move, "parcel", "target"))
 if shard.move.is_listing then return { -1, 0, "0", "0", {} } end
 
@@ -49,7 +52,7 @@ end
 local function migrate_group(group)
   if is_in_flight(group) then
     leased = leased + 1
-    return ARGV[3] == "1" and redis.call("HSET", moving, group, "leased")
+    return pause_leased == "1" and redis.call("HSET", moving, group, "leased")
   end
   local has_started = tonumber(redis.call("HGET", moving, group) or "")
   redis.call("HSET", moving, group, "0")
@@ -70,7 +73,7 @@ local function migrate_group(group)
 end
 
 local function fill_batch()
-  local entries = redis.call("ZRANGE", leaving, ARGV[2], format_int(tonumber(ARGV[2]) + CHUNK_SIZE - 1), "WITHSCORES")
+  local entries = redis.call("ZRANGE", leaving, start, format_int(tonumber(start) + CHUNK_SIZE - 1), "WITHSCORES")
   if #entries == 0 or (is_scheduled_due(shard) and promote_before_publish(shard)) or not mark_dead_letters(shard) then
     return
   end
@@ -85,7 +88,7 @@ local function fill_batch()
   set_flag(shard, "moving", redis.call("HLEN", moving) > 0)
 end
 
-if shard.size.parcel == 0 or number == ARGV[1] then
+if shard.size.parcel == 0 or number == delivered then
   redis.call("DEL", key)
   fill_batch()
   redis.call("HSET", move, "ids", table.concat(batch.ids, " "))

@@ -9,6 +9,7 @@
 -- Invariants: a batch is applied once. A group is not claimed until it has fully arrived. Fencing tokens only
 -- increase.
 --@include open_shard
+--@include format_int
 --@include read
 --@include set_flag
 --@include get_tier
@@ -17,12 +18,13 @@
 --@include is_scheduled_due
 --@lazy promote_before_publish
 --@include unpack_row
+local sender, number = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "outages", "errors", "unhandled",
   "details", "paused", "rates", "doomed", "wide", "meta", "fence", "dead", "scheduled", "scheduled:data",
   "scheduled:held", "scheduled:dedup", "moving", "move", "ready:0", "ready:1", "ready:2", "ready:3",
   "ready:4" })
-local prefix, number = shard.prefix, tonumber(ARGV[2])
-if number > 0 and number <= tonumber(redis.call("HGET", prefix .. ":move", ARGV[1]) or "0") then
+local prefix = shard.prefix
+if number > 0 and number <= tonumber(redis.call("HGET", prefix .. ":move", sender) or "0") then
   return { "repeated" }
 end
 
@@ -50,7 +52,7 @@ for group, due in pairs(shard.due) do
   end
 end
 if number > 0 then
-  redis.call("HSET", prefix .. ":move", ARGV[1], ARGV[2])
+  redis.call("HSET", prefix .. ":move", sender, format_int(number))
   wake_worker(shard)
 end
 return { "ok" }

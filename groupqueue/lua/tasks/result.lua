@@ -12,8 +12,9 @@
 --@include get_lease_name
 --@include find_position
 --@include read_task_record
+local id = ARGV[1]
 local shard = open_shard(KEYS[1], { "paused", "errors", "scheduled:data" })
-local prefix, id = shard.prefix, ARGV[1]
+local prefix = shard.prefix
 if shard.move then check_id_route(shard, id) end
 reset_read_budget(shard)
 local record = read_task_record(shard, id)

@@ -11,11 +11,12 @@
 --@include get_tier
 --@include format_int
 --@include wake_worker
+local cursor, count = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "paused", "unhandled", "ready:0", "ready:1", "ready:2",
   "ready:3", "ready:4" })
 local prefix, has_handler, adopted = shard.prefix, {}, 0
-for number = 1, tonumber(ARGV[2]) do has_handler[ARGV[number + 2]] = true end
-local page = redis.call("HSCAN", prefix .. ":unhandled", ARGV[1], "COUNT", "400")
+for number = 1, count do has_handler[ARGV[number + 2]] = true end
+local page = redis.call("HSCAN", prefix .. ":unhandled", cursor, "COUNT", "400")
 for index = 1, #page[2], 2 do
   local group = page[2][index]
   local since_ms, topic = string.match(page[2][index + 1], "^(%d+) (.*)$")

@@ -5,7 +5,8 @@
 -- Reply {"ok"}
 -- Invariants: both the registry entry and the worker's hash are deleted.
 --@include read
+local worker = ARGV[1]
 read("ZCARD", KEYS[1] .. ":workers")
-redis.call("ZREM", KEYS[1] .. ":workers", ARGV[1])
-redis.call("DEL", KEYS[1] .. ":worker:" .. ARGV[1])
+redis.call("ZREM", KEYS[1] .. ":workers", worker)
+redis.call("DEL", KEYS[1] .. ":worker:" .. worker)
 return { "ok" }

@@ -22,11 +22,13 @@
 local MAX_CLOCK_JUMP_MS = 3660 * 86400000 -- Anything further ahead is a manual edit.
 local ALL_FETCHES = "9007199254740992" -- Stored by `recover` when a worker has exited.
 
+local worker, ttl_ms = ARGV[1], ARGV[2]
+local schema, field_count = ARGV[3], tonumber(ARGV[4])
 local shard = open_shard(KEYS[1], { "workers", "meta", "fence" })
-local prefix, worker_key = shard.prefix, shard.prefix .. ":worker:" .. ARGV[1]
+local prefix, worker_key = shard.prefix, shard.prefix .. ":worker:" .. worker
 read("HLEN", worker_key)
-redis.call("HSETNX", prefix .. ":meta", "schema", ARGV[3])
-redis.call("ZREMRANGEBYSCORE", prefix .. ":workers", "-inf", format_int(shard.now_ms - tonumber(ARGV[2])))
+redis.call("HSETNX", prefix .. ":meta", "schema", schema)
+redis.call("ZREMRANGEBYSCORE", prefix .. ":workers", "-inf", format_int(shard.now_ms - tonumber(ttl_ms)))
 local latest = redis.call("ZRANGE", prefix .. ":workers", 0, 0, "REV", "WITHSCORES")[2]
 if latest and tonumber(latest) > shard.now_ms then
   -- The clock has moved backwards. Claims detect this from the last token, which may be too old, so advance
@@ -37,15 +39,15 @@ if latest and tonumber(latest) > shard.now_ms then
   end
   redis.call("ZREMRANGEBYSCORE", prefix .. ":workers", "(" .. format_int(shard.now_ms), "+inf")
 end
-if try_read("GET", prefix .. ":turn:" .. ARGV[1]) ~= ALL_FETCHES then
-  redis.call("ZADD", prefix .. ":workers", format_int(shard.now_ms), ARGV[1])
-  redis.call("HSET", worker_key, unpack(ARGV, 5, 4 + tonumber(ARGV[4]) * 2))
-  redis.call("PEXPIRE", worker_key, ARGV[2])
+if try_read("GET", prefix .. ":turn:" .. worker) ~= ALL_FETCHES then
+  redis.call("ZADD", prefix .. ":workers", format_int(shard.now_ms), worker)
+  redis.call("HSET", worker_key, unpack(ARGV, 5, 4 + field_count * 2))
+  redis.call("PEXPIRE", worker_key, ttl_ms)
 end
 local jump_ms = string.match(try_read("GET", prefix .. ":clock") or "", "^%d+ (%d+) ")
 local peers, behind
 for offset = 5, #ARGV, 2 do
-  if ARGV[offset] == "peer" then peers, behind = sample_peers(shard, ARGV[1]) end
+  if ARGV[offset] == "peer" then peers, behind = sample_peers(shard, worker) end
 end
 return { "ok", redis.call("HGET", prefix .. ":meta", "schema"), redis.call("ZCARD", prefix .. ":workers"),
   try_read("HLEN", prefix .. ":unhandled") or 0, tonumber(jump_ms or "0"), get_unclaimed_jobs(shard), peers, behind }

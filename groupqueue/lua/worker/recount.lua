@@ -13,12 +13,14 @@
 --@include read
 --@include increment
 --@include decrement_deliveries
+local group, token = ARGV[1], ARGV[2]
+local id, change = ARGV[3], ARGV[4]
 local shard = open_shard(KEYS[1], { "attempts" })
-local prefix, group = shard.prefix, ARGV[1]
-if read("GET", prefix .. ":lock:" .. group) ~= ARGV[2] then return { "stale" } end
+local prefix = shard.prefix
+if read("GET", prefix .. ":lock:" .. group) ~= token then return { "stale" } end
 local head = read("LINDEX", prefix .. ":q:" .. group, 0)
-if not head or string.sub(head, 1, 32) ~= ARGV[3] then return { "moved" } end
-if ARGV[4] == "1" then
+if not head or string.sub(head, 1, 32) ~= id then return { "moved" } end
+if change == "1" then
   increment(prefix .. ":attempts", group, "1")
 else
   decrement_deliveries(shard, group)

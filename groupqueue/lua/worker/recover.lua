@@ -19,24 +19,26 @@
 --@include try_read
 local ABANDONED_FETCH_TTL_MS = "600000" -- Much longer than a command can be in transit.
 
+local worker, after_token, last_fetch = ARGV[1], tonumber(ARGV[2]), ARGV[3]
+local cursor, is_dead = ARGV[4], ARGV[5]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix, rows = shard.prefix, {}
-local page = redis.call("HSCAN", prefix .. ":holders", ARGV[4], "COUNT", "400")
+local page = redis.call("HSCAN", prefix .. ":holders", cursor, "COUNT", "400")
 for index = 1, #page[2], 2 do
-  local group, worker = page[2][index], page[2][index + 1]
-  local token = worker == ARGV[1] and try_read("GET", prefix .. ":lock:" .. group)
-  if token and (tonumber(token) or 0) > tonumber(ARGV[2]) then
+  local group, holder = page[2][index], page[2][index + 1]
+  local token = holder == worker and try_read("GET", prefix .. ":lock:" .. group)
+  if token and (tonumber(token) or 0) > after_token then
     local depth = try_read("LLEN", prefix .. ":q:" .. group)
     if depth then
       table.insert(rows, { group, get_tier(shard, group), format_score(shard.now - 0.001), depth })
     end
   end
 end
-if ARGV[3] ~= "0" then
-  redis.call("SET", prefix .. ":turn:" .. ARGV[1], ARGV[3], "PX", ABANDONED_FETCH_TTL_MS)
+if last_fetch ~= "0" then
+  redis.call("SET", prefix .. ":turn:" .. worker, last_fetch, "PX", ABANDONED_FETCH_TTL_MS)
 end
-if ARGV[5] == "1" then
+if is_dead == "1" then
   end_leases(shard, rows)
 else
   release_leases(shard, rows)

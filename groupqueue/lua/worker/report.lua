@@ -11,6 +11,8 @@
 --@include try_read
 local MAX_TOPICS, METRICS_TTL_SECONDS = 100, "172800"
 
+local count = tonumber(ARGV[1])
+
 local function merge_metrics(stored, reported)
   local totals, metrics = {}, {}
   for name, number in string.gmatch((stored or "") .. " " .. reported, "(%w+)=(%d+)") do
@@ -24,7 +26,7 @@ local shard = init_shard(KEYS[1])
 local minute_key = shard.prefix .. ":work:" .. format_int(math.floor(shard.now_ms / 60000))
 local topics = try_read("HLEN", minute_key)
 -- Ignore a key of the wrong type: metrics must not interrupt the worker.
-for number = 1, topics and tonumber(ARGV[1]) or 0 do
+for number = 1, topics and count or 0 do
   local topic, reported = ARGV[number * 2], ARGV[number * 2 + 1]
   local stored = redis.call("HGET", minute_key, topic)
   if not stored and topics >= MAX_TOPICS then

@@ -32,11 +32,15 @@
 --@include wake_worker
 --@lazy is_lower_tier_due
 --@include is_fetch_abandoned
+local worker, fetch_number, visibility_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local max_groups, free_threads, batch = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])
+local min_tier, preferred, threshold = tonumber(ARGV[7]), tonumber(ARGV[8]), tonumber(ARGV[9])
+local queue_rate, group_rate, settlement_count = ARGV[10], ARGV[11], tonumber(ARGV[12])
 local shard = open_shard(KEYS[1], { "attempts", "failures", "errors", "holders", "paused", "fence",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 
 local settlements, offset = {}, 13
-for number = 1, tonumber(ARGV[12]) do
+for number = 1, settlement_count do
   local settlement = { outcome = ARGV[offset], group = ARGV[offset + 1], token = ARGV[offset + 2],
     id = ARGV[offset + 3],
     -- Preallocate the fields that `settle` sets.
@@ -53,8 +57,7 @@ for number = 1, tonumber(ARGV[12]) do
   end
   settlements[number] = settlement
 end
-local max_groups = tonumber(ARGV[4])
-if max_groups > 0 and is_fetch_abandoned(shard, ARGV[1], ARGV[2]) then max_groups = 0 end
+if max_groups > 0 and is_fetch_abandoned(shard, worker, fetch_number) then max_groups = 0 end
 -- Settle before any other write, because it raises an error if `dead` has the wrong type.
 local results = settle(shard, settlements, false)
 -- Nothing was settled.
@@ -62,11 +65,10 @@ if max_groups > 0 and not shard.tiers_checked then read("HLEN", KEYS[1] .. ":pri
 local scheduled_ms = shard.size.scheduled > 0 and promote(shard) or -1
 local is_promoting = max_groups > 0 and scheduled_ms == 0
 if is_promoting then max_groups = 0 end -- Priorities are only known once all due messages are promoted.
-local min_tier = tonumber(ARGV[7])
 local leases, wait_ms = claim(shard, {
-  worker = ARGV[1], visibility_ms = tonumber(ARGV[3]), max_groups = max_groups, free_threads = tonumber(ARGV[5]),
-  batch = tonumber(ARGV[6]), min_tier = min_tier, preferred = tonumber(ARGV[8]),
-  threshold = tonumber(ARGV[9]), queue_rate = ARGV[10], group_rate = ARGV[11],
+  worker = worker, visibility_ms = visibility_ms, max_groups = max_groups, free_threads = free_threads,
+  batch = batch, min_tier = min_tier, preferred = preferred,
+  threshold = threshold, queue_rate = queue_rate, group_rate = group_rate,
 })
 wait_ms = min_wait(wait_ms, scheduled_ms)
 if wait_ms == 0 then
