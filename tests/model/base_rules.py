@@ -1,4 +1,4 @@
-"""What do all steps need, and what happens by itself, in time?"""
+"""Base state machine: step selection, checks after each step, and simulated time."""
 
 from __future__ import annotations
 
@@ -18,300 +18,306 @@ from groupqueue.core import calls
 from groupqueue.core.calls import ScriptCall
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import DedupConflict, GroupFull
-from tests.model.claim_checks import Request, may_go
+from tests.model.claim_checks import FetchRequest, is_claimable
 from tests.model.comparison import compare
-from tests.model.invariants import Found, check_expiries, check_rules, read_all
+from tests.model.invariants import Snapshot, check_expiries, check_invariants, take_snapshot
 from tests.model.lossy_transport import LossyTransport
-from tests.model.queue_model import Model
-from tests.model.state import DAY_MS, LONG_AGO, Group, Letter, Message
+from tests.model.queue_model import QueueModel
+from tests.model.state import DAY_MS, OVERDUE, DeadLetter, Group, Message
 
-NAMES = ("one", "two", "Ärger: ein Konto")
-WIDE = ("wide", "w:i d\ne")
+GROUPS = ("one", "two", "Ärger: ein Konto")
+CONCURRENT_GROUPS = ("wide", "w:i d\ne")
 WORKERS = ("anna", "bert")
 DAY_SECONDS = DAY_MS // 1000
 NO_TIER = 5
-"""More than any tier."""
-# An index into whatever there is to choose from.
+"""Above every real tier; disables the wake-up check for one step."""
+# An index for pick() and _pick_uniformly().
 choices = st.integers(0, 59)
 tiers = st.integers(0, 4)
 
 
 @dataclass(frozen=True)
-class How:
-    """How often a step is taken, when it is possible, and what is chosen for it."""
+class StepSpec:
+    """A step's weight, precondition and argument strategy."""
 
     name: str
     weight: int
     when: Callable[[Any], Any] | None
-    asked: st.SearchStrategy[dict[str, Any]]
+    strategies: st.SearchStrategy[dict[str, Any]]
 
     def __repr__(self) -> str:
         return self.name
 
 
 def step(
-    *, weight: int = 1, when: Callable[[Any], Any] | None = None, **asked: st.SearchStrategy[Any]
+    *,
+    weight: int = 1,
+    when: Callable[[Any], Any] | None = None,
+    **strategies: st.SearchStrategy[Any],
 ) -> Callable[[Any], Any]:
-    """Declare that a method is a step."""
+    """Register a method as a step of the state machine."""
 
-    def declare(method: Any) -> Any:
-        method.how = How(method.__name__, weight, when, st.fixed_dictionaries(asked))
+    def decorator(method: Any) -> Any:
+        method.spec = StepSpec(method.__name__, weight, when, st.fixed_dictionaries(strategies))
         return method
 
-    return declare
+    return decorator
 
 
-class Steps(RuleBasedStateMachine):
-    """The queue, the model, and how both are reached."""
+class BaseRules(RuleBasedStateMachine):
+    """Shared state and helpers for running steps against both Redis and the model."""
 
     def __init__(self, client: redis.Redis, transport: LossyTransport) -> None:
         super().__init__()
-        self.raised_before = sys.exception()
+        self.initial_exception = sys.exception()
         self.redis, self.transport, self.prefix = client, transport, transport.prefix
         self.redis.flushdb()
-        self.model = Model()
+        self.model = QueueModel()
         self.leases: list[Lease] = []
-        self.answered: list[ScriptCall[Any]] = []
-        """Calls that took effect, and do nothing when they arrive once more."""
-        self.numbers: dict[str, int] = dict.fromkeys((*WORKERS, "publisher", "body", "tick"), 0)
+        self.completed_calls: list[ScriptCall[Any]] = []
+        """Recent successful calls, which must have no effect if they are replayed."""
+        self.sequences: dict[str, int] = dict.fromkeys((*WORKERS, "publisher", "body", "tick"), 0)
         self.steps = [
-            getattr(type(self), name).how
+            getattr(type(self), name).spec
             for name in dir(type(self))
-            if hasattr(getattr(type(self), name), "how")
+            if hasattr(getattr(type(self), name), "spec")
         ]
         self.features: frozenset[str] = frozenset()
         self.bursts: tuple[int | None, int | None] = (None, None)
-        """What the settings say of the rates of the queue and of its groups."""
+        """Configured burst sizes of the queue and group rate limits."""
         self.max_depth = 0
-        """What they say of how many messages may wait in a group; 0 for any number."""
+        """Configured maximum group depth; 0 for no limit."""
         self.due: set[str] = set()
-        """The groups that a claim could have taken after the last step."""
-        self.found: Found | None = None
-        """What the server held after the last step."""
-        self.earliest = math.inf
-        """The next moment at which a scheduled message was due then."""
-        self.chance = random.Random(0)
-        self.told_tier = 0
-        """The lowest tier of which idle workers are told when the step lets a group be due."""
-        """The lowest of which idle workers are told, too, that leave low tiers alone."""
+        """Groups that were claimable after the previous step."""
+        self.snapshot: Snapshot | None = None
+        """Server state after the previous step."""
+        self.earliest_due_ms = math.inf
+        """Earliest due time of a scheduled message after the previous step."""
+        self.rng = random.Random(0)
+        self.min_wakeup_tier = 0
+        """Lowest tier in which a newly due group must trigger a wake-up signal."""
 
     @rule(data=st.data())
-    def take_a_step(self, data: st.DataObject) -> None:
-        """Take any step that is possible."""
-        # One rule for all: of several, most would be left out of each life.
-        steps = [how for how in self.steps if how.when is None or how.when(self)]
-        how = data.draw(st.sampled_from([how for how in steps for _ in range(how.weight)]))
-        getattr(self, how.name)(**data.draw(how.asked, how.name))
+    def run_step(self, data: st.DataObject) -> None:
+        """Run a random step whose precondition is met."""
+        # Hypothesis disables a random subset of rules in each example, so use only one rule.
+        steps = [spec for spec in self.steps if spec.when is None or spec.when(self)]
+        spec = data.draw(st.sampled_from([spec for spec in steps for _ in range(spec.weight)]))
+        getattr(self, spec.name)(**data.draw(spec.strategies, spec.name))
 
     @invariant()
-    def audit(self) -> None:
-        """Read every key after every step."""
-        found = read_all(self.redis, self.prefix)
-        check_rules(found)
-        compare(self.model, found)
-        check_expiries(self.found or found, found)
-        self._check_hints(found)
-        self.found = found
+    def check_state(self) -> None:
+        """Check every key against the invariants and the model."""
+        snapshot = take_snapshot(self.redis, self.prefix)
+        check_invariants(snapshot)
+        compare(self.model, snapshot)
+        check_expiries(self.snapshot or snapshot, snapshot)
+        self._check_wakeups(snapshot)
+        self.snapshot = snapshot
         self.model.step += 1
 
-    def _check_hints(self, found: Found) -> None:
-        """Fail without a hint at what has become due; take the hints, as idle workers do."""
-        hints = found.values.get("wake")
-        due = self._groups_due(found)
-        news = {key for key in due - self.due if self.model.groups[key].tier >= self.told_tier}
-        assert hints or not news, f"no worker is told that {news} are due"
-        earliest = min(found.zset("scheduled").values(), default=math.inf)
-        is_sooner = earliest < self.earliest and self.told_tier < NO_TIER
-        assert hints or not is_sooner, "no worker is told of a moment before all others"
-        self.earliest = earliest
-        self.due, self.told_tier = due, 0
+    def _check_wakeups(self, snapshot: Snapshot) -> None:
+        """Assert that newly due work sent a wake-up signal, then consume the signals."""
+        wakeups = snapshot.values.get("wake")
+        due = self._get_claimable_groups(snapshot)
+        newly_due = {
+            key for key in due - self.due if self.model.groups[key].tier >= self.min_wakeup_tier
+        }
+        assert wakeups or not newly_due, f"no wake-up signal for due groups {newly_due}"
+        earliest_due_ms = min(snapshot.zset("scheduled").values(), default=math.inf)
+        is_sooner = earliest_due_ms < self.earliest_due_ms and self.min_wakeup_tier < NO_TIER
+        assert wakeups or not is_sooner, "no wake-up signal for a new earliest due time"
+        self.earliest_due_ms = earliest_due_ms
+        self.due, self.min_wakeup_tier = due, 0
         self.redis.delete(self._key("wake"))
 
-    def _groups_due(self, found: Found) -> set[str]:
+    def _get_claimable_groups(self, snapshot: Snapshot) -> set[str]:
         model = self.model
-        request = Request("", 1, queue_burst=self.bursts[0], group_burst=self.bursts[1])
-        if model.is_stopped or not model.allowed("", self.bursts[0]):
+        request = FetchRequest("", 1, queue_burst=self.bursts[0], group_burst=self.bursts[1])
+        if model.is_stopped or not model.get_allowance("", self.bursts[0]):
             return set()
-        # What a wide group waits for may be over before its moment has come.
-        due = {key for key, group in model.groups.items() if may_go(model, request, group)}
-        return {key for key in due if found.places(key)[0][1] <= found.now_ms}
+        # A concurrent group can be unblocked while its score is still in the future.
+        due = {key for key, group in model.groups.items() if is_claimable(model, request, group)}
+        return {key for key in due if snapshot.get_ready_entries(key)[0][1] <= snapshot.now_ms}
 
-    # Time ------------------------------------------------------------------------------
+    # Time
 
-    @step(weight=4, what=choices, which=choices)
-    def time_passes(self, *, what: int, which: int) -> None:
-        """Let one of the things happen that happen by themselves."""
-        possible = [(do, of) for do, of in self._what_time_does() if of]
-        happen, to_what = self._one_of(possible, what)
-        happen(one_of(to_what, which))
-        self.told_tier = NO_TIER
+    @step(weight=4, action_index=choices, target_index=choices)
+    def advance_time(self, *, action_index: int, target_index: int) -> None:
+        """Simulate an event that no client causes, such as a lease expiring."""
+        candidates = [(event, targets) for event, targets in self._get_events() if targets]
+        event, targets = self._pick_uniformly(candidates, action_index)
+        event(pick(targets, target_index))
+        self.min_wakeup_tier = NO_TIER
 
-    def _what_time_does(self) -> list[tuple[Callable[[Any], None], list[Any]]]:
-        """Return what can happen, and to what each."""
+    def _get_events(self) -> list[tuple[Callable[[Any], None], list[Any]]]:
+        """Return (event, possible targets) pairs, repeated according to their weight."""
         model = self.model
         groups = list(model.groups.values())
-        to_come = [message for message in self._for_later() if not message.has_come]
-        aging = [(g, m) for g in groups for m in g.messages if m.expires == "later"]
+        not_due = [message for message in self._get_delayed_messages() if not message.is_due]
+        expiring = [(g, m) for g in groups for m in g.messages if m.expires == "later"]
         leased = [group for group in groups if group.lease]
         return [
             (self._set_clock_back, [None]),
-            (self._forget_scripts, [None]),
-            (self._fall_silent, [name for name, fields in model.workers.items() if fields]),
-            (self._age, model.dead),
-            (self._forget_key, sorted(model.dedup)),
-            (self._refill, sorted(name for name, count in model.used.items() if count)),
-            (self._expire, aging),
-            *[(self._expire, [(g, m) for g, m in aging if g.deliveries and m is g.head])] * 3,
-            (self._come, to_come),
-            (self._come_together, [to_come] if len(to_come) > 1 else []),
-            *[(self._end_wait, self._parked())] * 2,
-            *[(self._run_out, leased)] * 4,
-            *[(self._run_out, [group for group in leased if group.head.expires == "passed"])] * 3,
+            (self._flush_scripts, [None]),
+            (self._time_out_worker, [name for name, fields in model.workers.items() if fields]),
+            (self._age_dead_letters, model.dead),
+            (self._expire_dedup_key, sorted(model.dedup)),
+            (self._refill_rate, sorted(name for name, count in model.rate_usage.items() if count)),
+            (self._expire_message, expiring),
+            *[(self._expire_message, [(g, m) for g, m in expiring if g.deliveries and m is g.head])]
+            * 3,
+            (self._make_due, not_due),
+            (self._make_all_due, [not_due] if len(not_due) > 1 else []),
+            *[(self._unpark, self._get_parked_groups())] * 2,
+            *[(self._expire_lease, leased)] * 4,
+            *[(self._expire_lease, [group for group in leased if group.head.expires == "passed"])]
+            * 3,
         ]
 
-    def _forget_scripts(self, _: None) -> None:
-        """The server restarts, or another one that has never seen the scripts takes over."""
+    def _flush_scripts(self, _: None) -> None:
+        """Empty the script cache, as a restart or failover does."""
         self.redis.script_flush()
 
     def _set_clock_back(self, _: None) -> None:
-        """The server's clock was ahead by a day when it gave the last lease."""
+        """Simulate a clock that was a day ahead when the last token was issued."""
         ahead = int(self._now_ms() + DAY_MS) * 1000
         self.model.last_token = max(ahead, self.model.last_token)
         self.redis.set(self._key("fence"), self.model.last_token)
 
-    def _fall_silent(self, worker: str) -> None:
-        """A worker is not heard of any more."""
+    def _time_out_worker(self, worker: str) -> None:
         self.redis.zadd(self._key("workers"), {worker: 1})
         self.redis.delete(self._key("worker:", worker))
         self.model.workers[worker] = {}
 
-    def _age(self, youngest: Letter) -> None:
-        """A dead letter, and with it all that are older, gets older by a day."""
-        letters = self.redis.xrange(self._key("dead"))
+    def _age_dead_letters(self, youngest: DeadLetter) -> None:
+        """Age the dead letters up to and including `youngest` by one day."""
+        entries = self.redis.xrange(self._key("dead"))
         self.redis.delete(self._key("dead"))
         is_aged = True
-        for (entry, fields), letter in zip(letters, self.model.dead, strict=True):
-            moment, number = entry.decode().split("-")
-            aged = f"{int(moment) - DAY_MS * is_aged}-{number}"
+        for (entry, fields), dead_letter in zip(entries, self.model.dead, strict=True):
+            timestamp_ms, sequence = entry.decode().split("-")
+            aged = f"{int(timestamp_ms) - DAY_MS * is_aged}-{sequence}"
             self.redis.xadd(self._key("dead"), fields, aged)
-            letter.days += is_aged
-            is_aged = is_aged and letter is not youngest
+            dead_letter.age_days += is_aged
+            is_aged = is_aged and dead_letter is not youngest
 
-    def _come(self, message: Message) -> None:
-        """A scheduled message's moment passes, and that of the group it holds."""
+    def _make_due(self, message: Message) -> None:
+        """Make a scheduled message due, along with the group that it blocks."""
         due = int(self._now_ms()) - DAY_MS + self.model.step
         self.redis.zadd(self._key("scheduled"), {message.id: due})
-        message.has_come, self.model.moments[message.id] = True, due
+        message.is_due, self.model.due_times[message.id] = True, due
         group = self.model.groups.get(message.group) if message.hold else None
         model = self.model
-        if not group or group.head is not message or group.lease or group.key in model.holds:
+        if not group or group.head is not message or group.lease or group.key in model.suspensions:
             return
-        if group.key not in model.doomed:
-            self._move(group, due)
-            group.since = LONG_AGO
+        if group.key not in model.failed_groups:
+            self._set_score(group, due)
+            group.due_step = OVERDUE
 
-    def _come_together(self, messages: list[Message]) -> None:
-        """The moments of several messages pass between two turns."""
+    def _make_all_due(self, messages: list[Message]) -> None:
         for message in messages:
-            self._come(message)
+            self._make_due(message)
 
-    def _expire(self, where: tuple[Group, Message]) -> None:
-        """A message becomes too old to be delivered."""
-        group, message = where
+    def _expire_message(self, location: tuple[Group, Message]) -> None:
+        group, message = location
         index, key = group.messages.index(message), self._key("q:", group.key)
         element = self.redis.lindex(key, index)
         self.redis.lset(key, index, element[:45] + b"0000000000001" + element[58:])
         message.expires = "passed"
 
-    def _forget_key(self, key: str) -> None:
-        """The window of a dedup key ends."""
+    def _expire_dedup_key(self, key: str) -> None:
         self.redis.delete(self._key("dedup:", key))
         del self.model.dedup[key]
 
-    def _refill(self, name: str) -> None:
-        """A day passes for a rate: one message more may go, and what was put off as well."""
+    def _refill_rate(self, name: str) -> None:
+        """Advance a rate limit by one day, allowing one more delivery and unparking its groups."""
         key = self._key("tat:", name)
         arrival_us, free_us = map(int, self.redis.get(key).split())
-        for group in self.model.whole(name):
+        for group in self.model.with_subgroups(name):
             score = self.redis.zscore(self._key(f"ready:{group.tier}"), self._member(group))
             if abs(score * 1000 - free_us) < 1:
-                self._end_wait(group)
-        left_ms = arrival_us // 1000 - DAY_MS - int(self._now_ms())
-        self.model.used[name] -= 1
-        if left_ms <= 0:
+                self._unpark(group)
+        remaining_ms = arrival_us // 1000 - DAY_MS - int(self._now_ms())
+        self.model.rate_usage[name] -= 1
+        if remaining_ms <= 0:
             self.redis.delete(key)
         else:
-            noted = f"{arrival_us - DAY_MS * 1000} {free_us - DAY_MS * 1000}"
-            self.redis.set(key, noted, px=left_ms)
+            record = f"{arrival_us - DAY_MS * 1000} {free_us - DAY_MS * 1000}"
+            self.redis.set(key, record, px=remaining_ms)
 
-    def _run_out(self, group: Group) -> None:
-        """A lease ends without a word from its worker."""
+    def _expire_lease(self, group: Group) -> None:
         self.redis.delete(self._key("lock:", group.key))
-        if group.key not in self.model.holds:
-            self._move(group, self._now_ms())
-        self.model.run_out(group)
+        if group.key not in self.model.suspensions:
+            self._set_score(group, self._now_ms())
+        self.model.expire_lease(group)
 
-    def _end_wait(self, group: Group) -> None:
-        """A parked group is due."""
-        self._move(group, self._now_ms())
-        self.model.place(group)
+    def _unpark(self, group: Group) -> None:
+        self._set_score(group, self._now_ms())
+        self.model.requeue(group)
 
-    def _parked(self) -> list[Group]:
+    def _get_parked_groups(self) -> list[Group]:
         return [
             group
             for group in self.model.groups.values()
-            if group.is_parked and not group.lease and group.key not in self.model.holds
+            if group.is_parked and not group.lease and group.key not in self.model.suspensions
         ]
 
-    def _for_later(self) -> list[Message]:
-        return [*self.model.scheduled.values(), *self.model.holding.values()]
+    def _get_delayed_messages(self) -> list[Message]:
+        return [*self.model.scheduled.values(), *self.model.held_messages.values()]
 
-    def _name(self, which: int, rather: Iterable[str] = ()) -> str:
-        """Return the name of a group, rather one of those given by their keys."""
-        keys = [*NAMES, *WIDE, *self.model.groups, *([*rather] * 3)]
-        return str(one_of(keys, which)).split("\udcff")[0]
+    def _pick_group(self, target_index: int, preferred: Iterable[str] = ()) -> str:
+        """Pick a group name, favouring the keys in `preferred`."""
+        keys = [*GROUPS, *CONCURRENT_GROUPS, *self.model.groups, *([*preferred] * 3)]
+        return str(pick(keys, target_index)).split("\udcff")[0]
 
-    def _one_of(self, items: Any, which: int) -> Any:
-        """Return one of what there is, any as likely as another.
+    def _pick_uniformly(self, items: Any, target_index: int) -> Any:
+        """Pick an item with uniform probability.
 
-        Many choices are drawn alike, and those of one life as those of another: what has been
-        done so far tells them apart.
+        Hypothesis often repeats values within and across examples, so the drawn index is hashed
+        together with the current state.
         """
-        done = f"{self.model.step} {self.numbers} {which} {self.chance.random()}"
-        return one_of(items, zlib.crc32(done.encode()))
+        state = f"{self.model.step} {self.sequences} {target_index} {self.rng.random()}"
+        return pick(items, zlib.crc32(state.encode()))
 
-    # Calls -------------------------------------------------------------------------------
+    # Calls
 
-    def _note(self, call: ScriptCall[Any]) -> None:
-        self.answered = [*self.answered[-9:], call]
+    def _record_call(self, call: ScriptCall[Any]) -> None:
+        self.completed_calls = [*self.completed_calls[-9:], call]
 
-    def _operate(self, call: ScriptCall[Any], expected: Any, *, is_lost: bool) -> None:
-        """Perform an operation that has a name: it has one effect, however often it is sent."""
-        assert self._perform(call, is_lost=is_lost) == expected
+    def _assert_applied_once(
+        self, call: ScriptCall[Any], expected: Any, *, lose_reply: bool
+    ) -> None:
+        """Check an operation that takes effect only once, however often it is sent."""
+        assert self._perform(call, lose_reply=lose_reply) == expected
         if expected in (True, "ok"):
-            self._note(call)
+            self._record_call(call)
 
-    def _pause_group(self, name: str, *, is_lost: bool = False) -> None:
-        call = calls.pause(self.prefix, name, "why")
-        self._operate(call, self.model.pause(name), is_lost=is_lost)
+    def _pause_group(self, name: str, *, lose_reply: bool = False) -> None:
+        call = calls.pause(self.prefix, name, "maintenance")
+        self._assert_applied_once(call, self.model.pause(name), lose_reply=lose_reply)
 
-    def _act(self, call: ScriptCall[Any], act: Callable[[], Any], *, is_lost: bool) -> None:
-        """Perform an operation that is done again when it is sent again."""
-        for _ in range(1 + is_lost):
-            expected = act()
-        assert self._perform(call, is_lost=is_lost) == expected
+    def _assert_applied_per_send(
+        self, call: ScriptCall[Any], update_model: Callable[[], Any], *, lose_reply: bool
+    ) -> None:
+        """Check an operation that runs again when it is resent."""
+        for _ in range(1 + lose_reply):
+            expected = update_model()
+        assert self._perform(call, lose_reply=lose_reply) == expected
 
-    def _perform(self, call: ScriptCall[Any], *, is_lost: bool) -> Any:
-        return self.transport.perform_unheard(call) if is_lost else self.transport.perform(call)
+    def _perform(self, call: ScriptCall[Any], *, lose_reply: bool) -> Any:
+        return (
+            self.transport.perform_with_retry(call) if lose_reply else self.transport.perform(call)
+        )
 
     @staticmethod
-    def _tried(attempt: Callable[[], Any]) -> Any:
+    def _result_or_error(operation: Callable[[], Any]) -> Any:
         try:
-            return attempt()
-        except (DedupConflict, GroupFull) as refusal:
-            return str(refusal)
+            return operation()
+        except (DedupConflict, GroupFull) as error:
+            return str(error)
 
-    # Reaching inside ---------------------------------------------------------------------
+    # Direct access to Redis
 
     def _key(self, name: str, rest: str = "") -> bytes:
         return f"{self.prefix}:{name}{rest}".encode(errors="surrogateescape")
@@ -320,14 +326,14 @@ class Steps(RuleBasedStateMachine):
     def _member(group: Group) -> bytes:
         return group.key.encode(errors="surrogateescape")
 
-    def _move(self, group: Group, moment: float) -> None:
-        self.redis.zadd(self._key(f"ready:{group.tier}"), {self._member(group): moment}, xx=True)
+    def _set_score(self, group: Group, score: float) -> None:
+        self.redis.zadd(self._key(f"ready:{group.tier}"), {self._member(group): score}, xx=True)
 
     def _now_ms(self) -> float:
         seconds, microseconds = self.redis.time()
         return float(seconds * 1000 + microseconds / 1000)
 
 
-def one_of(items: Any, which: int) -> Any:
-    """Return one of what there is; the last ones first, since they are the liveliest."""
-    return items[-1 - which % len(items)]
+def pick(items: Any, target_index: int) -> Any:
+    """Pick an item, counting from the end because recent items are more likely to be active."""
+    return items[-1 - target_index % len(items)]

@@ -1,4 +1,4 @@
-"""Was the server free to do what a turn or a claim did? If so, the model does it too."""
+"""Validate the result of a fetch or claim, and apply it to the model."""
 
 from __future__ import annotations
 
@@ -6,213 +6,222 @@ from dataclasses import dataclass
 
 from groupqueue.core.calls import Preference, RemovedMessage, Turned
 from groupqueue.core.messages import Lease
-from tests.model.queue_model import Model
-from tests.model.state import DAY_MS, Group, InFlight, Message, key_of
+from tests.model.queue_model import QueueModel
+from tests.model.state import DAY_MS, ActiveLease, Group, Message, get_lease_key
 
-EVEN = Preference()
-"""No group is preferred."""
+NO_PREFERENCE = Preference()
 
 
 @dataclass(frozen=True)
-class Request:
-    """What a worker asked for."""
+class FetchRequest:
+    """The parameters of a worker's fetch."""
 
     worker: str
-    want: int
+    max_groups: int
     batch: int = 1
-    preference: Preference = EVEN
+    preference: Preference = NO_PREFERENCE
     queue_burst: int | None = None
     group_burst: int | None = None
     visibility_ms: int = DAY_MS
     free_threads: int = 0
-    has_hint: bool = True
-    """Whether a hint lies there that no worker has taken, as none waits."""
+    has_wakeup: bool = True
+    """Whether a wake-up signal is pending, which means that no other worker is idle."""
 
 
-def follow(model: Model, request: Request, turned: Turned) -> None:
-    """Do what the server did, or fail when it should have done something else."""
-    still_to_join = model.still_to_join()
-    assert turned.wait_ms == 0 or not still_to_join, f"it does not say that {still_to_join} is due"
-    if turned.is_joining:
-        assert still_to_join, "it claims nothing, and all have joined"
-        assert not turned.leases, "it claims before all have joined"
+def apply_fetch(model: QueueModel, request: FetchRequest, result: Turned) -> None:
+    """Assert that a fetch result is valid and apply it to the model."""
+    unpromoted = model.get_due_messages()
+    assert result.wait_ms == 0 or not unpromoted, f"wait_ms must be 0 while {unpromoted} are due"
+    if result.is_joining:
+        assert unpromoted, "promotion was reported, but no messages are due"
+        assert not result.leases, "groups were claimed before promotion finished"
         return
-    left = model.allowed("", request.queue_burst)
-    if model.is_stopped or left == 0:
-        done = [*turned.leases, *turned.expired, *turned.dead_lettered]
-        assert not done, "nothing may be claimed"
+    allowance = model.get_allowance("", request.queue_burst)
+    if model.is_stopped or allowance == 0:
+        processed = [*result.leases, *result.expired, *result.dead_lettered]
+        assert not processed, "claimed from a stopped or rate-limited queue"
         return
-    most = _share(model, request)
-    assert len(turned.leases) <= most, "nothing is left for others"
-    # What is started of a wide group takes places from what is not.
-    can_go = sum(may_go(model, request, group) for group in model.groups.values())
-    least = 0 if model.widths else min(most, can_go)
-    for gone in turned.dead_lettered:
-        group = _group_of_head(model, gone)
-        assert group, f"{gone} was no head"
-        assert is_due(model, request, group), f"{gone} was not to be set aside"
-        model.bury(group, gone.id)
-    expired = list(turned.expired)
-    orderly = not (turned.dead_lettered or turned.expired)
+    limit = _get_fair_share(model, request)
+    assert len(result.leases) <= limit, "the worker claimed more than its fair share"
+    # Subgroups compete with their parent for slots, so concurrent groups have no lower bound.
+    claimable = sum(is_claimable(model, request, group) for group in model.groups.values())
+    minimum = 0 if model.widths else min(limit, claimable)
+    for removed in result.dead_lettered:
+        group = _find_group_by_head(model, removed)
+        assert group, f"{removed} was not the head of a group"
+        assert is_due(model, request, group), f"{removed} was dead-lettered before it was due"
+        model.dead_letter_next(group, removed.id)
+    expired = list(result.expired)
+    is_ordered = not (result.dead_lettered or result.expired)
     delivered = 0
-    for number, lease in enumerate(turned.leases):
-        _drop(model, request, expired)
-        # A wide group may get full on the way, and what is started of it waits then.
-        orderly = orderly and not _has_detours(model, request)
-        if orderly:
+    for number, lease in enumerate(result.leases):
+        _drop_expired(model, request, expired)
+        # A concurrent group can run out of slots during the fetch, which blocks its subgroups.
+        is_ordered = is_ordered and not _has_blocked_groups(model, request)
+        if is_ordered:
             _check_order(model, request, lease, is_urgent=number < request.preference.preferred)
-        _take(model, request, lease, left - delivered)
+        _apply_lease(model, request, lease, allowance - delivered)
         delivered += 1 + len(lease.rest)
-    _drop(model, request, expired)
-    assert not expired, f"{expired} were not to be dropped"
-    assert delivered <= left, "the queue's rate lets fewer go"
-    model.use("", request.queue_burst, delivered)
+    _drop_expired(model, request, expired)
+    assert not expired, f"{expired} should not have been dropped"
+    assert delivered <= allowance, "the queue's rate limit was exceeded"
+    model.consume_rate("", request.queue_burst, delivered)
     model.counts["delivered"] += delivered
-    if delivered < left:
-        assert not orderly or len(turned.leases) >= least, "it claimed too few"
-        _check_nothing_is_left(model, request, turned)
+    if delivered < allowance:
+        assert not is_ordered or len(result.leases) >= minimum, "too few groups were claimed"
+        _check_remaining_work(model, request, result)
 
 
-def _share(model: Model, request: Request) -> int:
-    """Return how many groups may be claimed, with others that may be waiting."""
+def _get_fair_share(model: QueueModel, request: FetchRequest) -> int:
+    """Return how many groups a worker may claim while leaving work for idle workers."""
     due = [group for group in model.groups.values() if is_due(model, request, group)]
-    if request.has_hint or len(due) > request.want:
-        return request.want
-    return min(request.want, max(request.free_threads, len(due) // 2))
+    if request.has_wakeup or len(due) > request.max_groups:
+        return request.max_groups
+    return min(request.max_groups, max(request.free_threads, len(due) // 2))
 
 
-def _group_of_head(model: Model, gone: RemovedMessage) -> Group | None:
-    heads = [group for group in model.whole(gone.group) if group.head.id == gone.id]
+def _find_group_by_head(model: QueueModel, removed: RemovedMessage) -> Group | None:
+    heads = [group for group in model.with_subgroups(removed.group) if group.head.id == removed.id]
     return heads[0] if heads else None
 
 
-def _drop(model: Model, request: Request, expired: list[RemovedMessage]) -> None:
-    """Drop those of the expired messages that are heads by now."""
-    for gone in list(expired):
-        group = _group_of_head(model, gone)
+def _drop_expired(model: QueueModel, request: FetchRequest, expired: list[RemovedMessage]) -> None:
+    """Drop the expired messages that have reached the head of their group."""
+    for removed in list(expired):
+        group = _find_group_by_head(model, removed)
         if group and is_due(model, request, group):
-            model.drop_expired(group, gone.id)
-            expired.remove(gone)
+            model.drop_expired(group, removed.id)
+            expired.remove(removed)
 
 
-def is_due(model: Model, request: Request, group: Group) -> bool:
-    """Tell whether a group is next in line, be it to be leased, or to be set aside."""
+def is_due(model: QueueModel, request: FetchRequest, group: Group) -> bool:
+    """Return whether a group is due to be leased or dead-lettered."""
     return (
         group.tier >= request.preference.min_tier
         and not group.lease
-        # A place that comes free, or a rate that is lifted, ends what a wide group waits for.
+        # A freed slot or a lifted rate limit can unpark a concurrent group early.
         and (not group.is_parked or group.key in model.widths)
-        and group.key not in model.holds
-        and not model.waits_for_its_head(group)
+        and group.key not in model.suspensions
+        and not model.is_blocked_by_head(group)
     )
 
 
-def may_go(model: Model, request: Request, group: Group) -> bool:
-    """Tell whether a group's head may be leased now."""
-    if not is_due(model, request, group) or model.allowed(group.name, request.group_burst) == 0:
+def is_claimable(model: QueueModel, request: FetchRequest, group: Group) -> bool:
+    """Return whether a group's head can be leased now."""
+    if (
+        not is_due(model, request, group)
+        or model.get_allowance(group.name, request.group_burst) == 0
+    ):
         return False
-    if group.key in model.doomed or group.name in model.holds:
+    if group.key in model.failed_groups or group.name in model.suspensions:
         return False
     width = model.widths.get(group.name)
-    if width is None or group.has_lane:
+    if width is None or group.has_slot:
         return True
-    return sum(started.has_lane for started in model.started(group.name)) < width
+    return sum(subgroup.has_slot for subgroup in model.get_subgroups(group.name)) < width
 
 
-def _take(model: Model, request: Request, lease: Lease, left: int) -> None:
-    """Lease a group as the server did."""
-    group = model.groups.get(key_of(lease)) or _start(model, request, lease)
-    assert may_go(model, request, group), f"{group} was not to be leased"
-    assert lease.token > model.last_token, "tokens only grow"
-    most = min(request.batch, model.allowed(group.name, request.group_burst), left)
-    is_alone = most > 1 and group.key in model.together
-    expected = _batch(model, group, 1 if is_alone else most)
+def _apply_lease(model: QueueModel, request: FetchRequest, lease: Lease, allowance: int) -> None:
+    """Validate a lease and record it in the model."""
+    group = model.groups.get(get_lease_key(lease)) or _create_subgroup(model, request, lease)
+    assert is_claimable(model, request, group), f"{group} was not claimable"
+    assert lease.token > model.last_token, "fencing tokens must increase"
+    limit = min(request.batch, model.get_allowance(group.name, request.group_burst), allowance)
+    is_alone = limit > 1 and group.key in model.batches
+    expected = _get_expected_batch(model, group, 1 if is_alone else limit)
     head, *rest = expected
     assert head.expires != "passed", "an expired message was delivered"
     assert [message.id for message in lease.rest] == [message.id for message in rest]
     assert [message.payload for message in lease.rest] == [message.body for message in rest]
     assert (lease.id, lease.payload) == (head.id, head.body)
-    assert lease.is_alone == is_alone, f"{group} {model.together.get(group.key)} {most} {lease}"
+    assert lease.is_alone == is_alone, f"{group} {model.batches.get(group.key)} {limit} {lease}"
     group.deliveries += 1
-    told = (lease.priority, lease.deliveries, lease.failures)
-    # What was not delivered before has not failed.
+    actual = (lease.priority, lease.deliveries, lease.failures)
+    # A first delivery always reports zero failures.
     failures = group.failures if group.deliveries > 1 else 0
-    assert told == (group.tier, group.deliveries, failures)
+    assert actual == (group.tier, group.deliveries, failures)
     assert bool(lease.expires_ms) == bool(head.expires)
     model.last_token = lease.token
-    model.use(group.name, request.group_burst, len(expected))
-    group.lease = InFlight(lease.token, request.worker, len(expected), request.visibility_ms)
-    group.has_lane = group.is_started
+    model.consume_rate(group.name, request.group_burst, len(expected))
+    group.lease = ActiveLease(lease.token, request.worker, len(expected), request.visibility_ms)
+    group.has_slot = group.is_subgroup
     if rest:
-        model.together[group.key] = len(expected)
+        model.batches[group.key] = len(expected)
     elif is_alone:
-        model.together[group.key] = -abs(model.together[group.key])
+        model.batches[group.key] = -abs(model.batches[group.key])
 
 
-def _batch(model: Model, group: Group, most: int) -> list[Message]:
-    """Return the messages that a lease takes: what was tried before goes alone."""
+def _get_expected_batch(model: QueueModel, group: Group, limit: int) -> list[Message]:
+    """Return the messages that a lease should contain. Redeliveries are never batched."""
     expected = group.messages[:1]
-    for message in group.messages[1 : most if group.deliveries == 0 else 1]:
-        if message.expires == "passed" or model.is_holding(message):
+    for message in group.messages[1 : limit if group.deliveries == 0 else 1]:
+        if message.expires == "passed" or model.is_held(message):
             break
         expected.append(message)
     return expected
 
 
-def _start(model: Model, request: Request, lease: Lease) -> Group:
-    """Make the head of a wide group a group of its own."""
-    assert lease.lane, f"a group without messages was leased: {lease}"
-    whole = model.groups[lease.group]
-    assert lease.group in model.widths, "the group is not wide"
-    assert whole.head.id == lease.lane, "it is not the next one"
-    assert may_go(model, request, whole), f"{whole} was not to be started"
-    group = Group(key_of(lease), whole.name, whole.tier, [whole.messages.pop(0)], whole.since)
-    group.deliveries, group.failures, group.error = whole.deliveries, whole.failures, whole.error
-    group.unhandled, group.unhandled_since = whole.unhandled, whole.unhandled_since
-    if whole.deliveries or whole.failures or whole.error is not None:
-        # It was tried before the group was wide, perhaps with others that go alone from now on.
-        model.together.pop(whole.key, None)
-    whole.forget_head()
+def _create_subgroup(model: QueueModel, request: FetchRequest, lease: Lease) -> Group:
+    """Move the head of a concurrent group into a new subgroup."""
+    assert lease.lane, f"an empty group was leased: {lease}"
+    parent = model.groups[lease.group]
+    assert lease.group in model.widths, "the group is not concurrent"
+    assert parent.head.id == lease.lane, "the leased message is not the head"
+    assert is_claimable(model, request, parent), f"{parent} was not claimable"
+    group = Group(
+        get_lease_key(lease), parent.name, parent.tier, [parent.messages.pop(0)], parent.due_step
+    )
+    group.deliveries, group.failures, group.error = parent.deliveries, parent.failures, parent.error
+    group.unhandled, group.unhandled_since = parent.unhandled, parent.unhandled_since
+    if parent.deliveries or parent.failures or parent.error is not None:
+        # The head was delivered before the group became concurrent, so discard its batch record.
+        model.batches.pop(parent.key, None)
+    parent.reset_head_state()
     model.groups[group.key] = group
-    if not whole.messages:
-        model.forget(whole)
+    if not parent.messages:
+        model.remove_group(parent)
     return group
 
 
-def _has_detours(model: Model, request: Request) -> bool:
-    """Tell whether the server may come upon groups that it has to put off: it sees only so many."""
+def _has_blocked_groups(model: QueueModel, request: FetchRequest) -> bool:
+    """Return whether any due group is blocked. These use up part of a claim's scan limit."""
     groups = model.groups.values()
-    return any(is_due(model, request, one) and not may_go(model, request, one) for one in groups)
+    return any(
+        is_due(model, request, group) and not is_claimable(model, request, group)
+        for group in groups
+    )
 
 
-def _check_order(model: Model, request: Request, lease: Lease, *, is_urgent: bool) -> None:
-    """Fail unless the group is the one whose turn it is; that of a wide one is not known."""
+def _check_order(
+    model: QueueModel, request: FetchRequest, lease: Lease, *, is_urgent: bool
+) -> None:
+    """Assert that the leased group was next in order. Concurrent groups are not checked."""
     if lease.group in model.widths:
         return
     groups = [group for group in model.groups.values() if group.name not in model.widths]
-    waiting = [group for group in groups if may_go(model, request, group)]
+    waiting = [group for group in groups if is_claimable(model, request, group)]
     threshold = request.preference.threshold
     if is_urgent and threshold < 0:
         highest = max(group.tier for group in waiting)
         waiting = [group for group in waiting if group.tier == highest]
     elif is_urgent:
         waiting = [group for group in waiting if group.tier >= threshold] or waiting
-    longest = min(group.since for group in waiting)
-    first = {group.key for group in waiting if group.since == longest}
-    assert lease.group in first, f"it is the turn of {first}, not of {lease.group}"
+    oldest = min(group.due_step for group in waiting)
+    first = {group.key for group in waiting if group.due_step == oldest}
+    assert lease.group in first, f"expected one of {first}, got {lease.group}"
 
 
-def _check_nothing_is_left(model: Model, request: Request, turned: Turned) -> None:
-    """Fail when a turn stopped short of what it was asked for, without saying so."""
-    if turned.wait_ms == 0 or len(turned.leases) == request.want:
+def _check_remaining_work(model: QueueModel, request: FetchRequest, result: Turned) -> None:
+    """Assert that a partial fetch reports any remaining work through `wait_ms`."""
+    if result.wait_ms == 0 or len(result.leases) == request.max_groups:
         return
     waiting = [group for group in model.groups.values() if not group.is_parked]
-    left = [group for group in waiting if may_go(model, request, group)]
-    assert not left, f"due and not claimed: {left}"
-    if turned.wait_ms < 0:
-        assert not model.scheduled, "it does not say when the next scheduled message is due"
-        taken = {key_of(lease) for lease in turned.leases}
+    unclaimed = [group for group in waiting if is_claimable(model, request, group)]
+    assert not unclaimed, f"due groups were not claimed: {unclaimed}"
+    if result.wait_ms < 0:
+        assert not model.scheduled, "wait_ms ignores the next scheduled message"
+        claimed = {get_lease_key(lease) for lease in result.leases}
         for group in model.groups.values():
             is_low = group.tier < request.preference.min_tier
-            is_out_of_sight = is_low or group.key in model.holds or group.key in taken
-            assert is_out_of_sight, f"it does not say when {group} is due"
+            is_excluded = is_low or group.key in model.suspensions or group.key in claimed
+            assert is_excluded, f"wait_ms ignores {group}"

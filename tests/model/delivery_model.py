@@ -1,7 +1,7 @@
-"""What becomes of messages? A plain description of what the documentation promises.
+"""Reference model of the documented publishing, delivery and settlement behaviour.
 
-Where the server may choose, the model is told what it chose; `tests.model.claim_checks` says
-whether it was free to.
+Where several outcomes are valid, `tests.model.claim_checks` validates the server's choice and
+applies it to the model.
 """
 
 from __future__ import annotations
@@ -12,216 +12,225 @@ from dataclasses import dataclass
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import DedupConflict, GroupFull
-from tests.model.state import AT_THE_FRONT, FAR, Doom, Group, Hold, Letter, Message, State, key_of
+from tests.model.state import (
+    FRONT,
+    FUTURE,
+    DeadLetter,
+    Group,
+    GroupFailure,
+    Message,
+    State,
+    Suspension,
+    get_lease_key,
+)
 
-# What counts as dead is counted where it is set aside.
+# The "dead" counter is incremented by _dead_letter_head().
 COUNTERS = {"retry": "retried", "release": "released", "halt": "halted"}
 
 
 @dataclass
-class Deliveries(State):
-    """How messages are published, delivered and settled."""
+class DeliveryModel(State):
+    """State transitions for publishing, delivering and settling messages."""
 
-    # Publishing ------------------------------------------------------------------------
+    # Publishing
 
     def publish(
         self, messages: Sequence[Message], *, max_depth: int = 0, arrival: str = "fair"
     ) -> dict[int, str]:
-        """Store messages, all or none; return the first ids of duplicates, by number.
+        """Store messages atomically. Return each duplicate's index mapped to the original id.
 
         Raises DedupConflict and GroupFull.
         """
-        dedup, duplicates, fresh = dict(self.dedup), {}, []
-        for number, message in enumerate(messages):
+        dedup, duplicates, new_messages = dict(self.dedup), {}, []
+        for index, message in enumerate(messages):
             if message.dedup_key:
-                noted = (message.id, message.digest)
-                first = dedup.setdefault(message.dedup_key, noted)
-                if first[1] != message.digest and not message.by_key:
-                    raise DedupConflict(message.dedup_key, first[0])
-                if first != noted:
-                    duplicates[number] = first[0]
+                record = (message.id, message.digest)
+                original = dedup.setdefault(message.dedup_key, record)
+                if original[1] != message.digest and not message.by_key:
+                    raise DedupConflict(message.dedup_key, original[0])
+                if original != record:
+                    duplicates[index] = original[0]
                     continue
-            fresh.append(message)
+            new_messages.append(message)
         self.promote()
-        # Behind what is still to join, messages wait as if they were scheduled for now.
-        late = [m for m in fresh if self.still_to_join() and not (m.is_for_later or m.hold)]
-        joining = [m for m in fresh if m.hold or not (m.is_for_later or late)]
-        for name in dict.fromkeys(message.group for message in joining):
+        # To preserve order, new messages are deferred behind due messages that await promotion.
+        deferred = [
+            m for m in new_messages if self.get_due_messages() and not (m.is_delayed or m.hold)
+        ]
+        immediate = [m for m in new_messages if m.hold or not (m.is_delayed or deferred)]
+        for name in dict.fromkeys(message.group for message in immediate):
             depth = len(self.groups[name].messages) if name in self.groups else 0
-            more = sum(message.group == name for message in joining)
-            if max_depth and depth + more > max_depth:
+            added = sum(message.group == name for message in immediate)
+            if max_depth and depth + added > max_depth:
                 raise GroupFull(name, depth, max_depth)
         self.dedup = dedup
-        self.counts.update(published=len(fresh), duplicates=len(duplicates))
-        self.join(joining, arrival)
-        for message in fresh:
-            if message.is_for_later:
-                (self.holding if message.hold else self.scheduled)[message.id] = message
-        for message in late:
-            self.scheduled[message.id], message.has_come = message, True
+        self.counts.update(published=len(new_messages), duplicates=len(duplicates))
+        self.enqueue(immediate, arrival)
+        for message in new_messages:
+            if message.is_delayed:
+                (self.held_messages if message.hold else self.scheduled)[message.id] = message
+        for message in deferred:
+            self.scheduled[message.id], message.is_due = message, True
         return duplicates
 
-    def join(self, messages: Sequence[Message], arrival: str = "fair") -> None:
+    def enqueue(self, messages: Sequence[Message], arrival: str = "fair") -> None:
         """Append messages to their groups."""
-        since = AT_THE_FRONT if arrival == "front" else self.step
+        since = FRONT if arrival == "front" else self.step
         for message in messages:
             name = message.group
             if message.width and (message.width > 1 or name in self.widths):
                 self.widths[name] = message.width
             group = self.groups.get(name)
             if group is None:
-                tiers = [started.tier for started in self.started(name)]
+                tiers = [subgroup.tier for subgroup in self.get_subgroups(name)]
                 tier = tiers[0] if tiers else message.tier
                 self.groups[name] = Group(name, name, tier, [message], since)
             else:
                 group.messages.append(message)
 
     def promote(self) -> None:
-        """Let scheduled messages that are due join their groups, in the order of their moments.
-
-        No more than so many: the next call goes on.
-        """
-        due = self.still_to_join()
-        due.sort(key=lambda message: (self.moments[message.id], message.id))
-        due = due[: self.most_promoted]
-        self.join([message for message in due if message.id in self.scheduled])
+        """Move up to `max_promoted` due messages to their groups, earliest first."""
+        due = self.get_due_messages()
+        due.sort(key=lambda message: (self.due_times[message.id], message.id))
+        due = due[: self.max_promoted]
+        self.enqueue([message for message in due if message.id in self.scheduled])
         for message in due:
-            self.forget_moment(message)
+            self.unschedule(message)
 
-    def still_to_join(self) -> list[Message]:
-        """Return the scheduled messages whose moment has passed."""
-        return [m for m in (*self.scheduled.values(), *self.holding.values()) if m.has_come]
+    def get_due_messages(self) -> list[Message]:
+        """Return the scheduled and held messages that are due."""
+        return [m for m in (*self.scheduled.values(), *self.held_messages.values()) if m.is_due]
 
-    def cancel(self, identifier: str) -> str:
-        """Take a scheduled message back."""
-        message = self.scheduled.get(identifier) or self.holding.get(identifier)
-        if message is None or (message.hold and message.has_come):
+    def cancel(self, message_id: str) -> str:
+        """Cancel a scheduled or held message."""
+        message = self.scheduled.get(message_id) or self.held_messages.get(message_id)
+        if message is None or (message.hold and message.is_due):
             return "not scheduled"
         if message.hold:
             group = self.groups[message.group]
             is_head = group.head is message
             group.messages.remove(message)
-            self._undoom(group.name, [identifier])
+            self._remove_from_failure(group.name, [message_id])
             if is_head:
-                group.forget_head()
-                self.place(group)
-        self.forget_moment(message)
-        self.gone.add(identifier)
+                group.reset_head_state()
+                self.requeue(group)
+        self.unschedule(message)
+        self.removed_ids.add(message_id)
         self.counts["cancelled"] += 1
-        if self.dedup.get(message.dedup_key, ("",))[0] == identifier:
+        if self.dedup.get(message.dedup_key, ("",))[0] == message_id:
             del self.dedup[message.dedup_key]
         return "ok"
 
-    def reschedule(self, identifier: str, due: str) -> bool:
+    def reschedule(self, message_id: str, due: str) -> bool:
         """Change when a scheduled message is due."""
-        message = self.scheduled.get(identifier) or self.holding.get(identifier)
-        if message is None or (message.hold and message.has_come):
+        message = self.scheduled.get(message_id) or self.held_messages.get(message_id)
+        if message is None or (message.hold and message.is_due):
             return False
-        message.has_come = due != FAR
+        message.is_due = due != FUTURE
         group = self.groups[message.group] if message.hold else None
         if group and group.head is message and not group.lease:
-            self.place(group)
+            self.requeue(group)
         return True
 
-    def forget_moment(self, message: Message) -> None:
-        """Drop what is noted of a message that is due, or not in its place any more."""
-        for noted in (self.scheduled, self.holding, self.moments):
-            noted.pop(message.id, None)
-        message.has_come = False
+    def unschedule(self, message: Message) -> None:
+        """Delete a message's scheduling records."""
+        for records in (self.scheduled, self.held_messages, self.due_times):
+            records.pop(message.id, None)
+        message.is_due = False
 
-    # Delivering ------------------------------------------------------------------------
+    # Delivering
 
     def settle(self, settlements: Sequence[Settlement]) -> list[tuple[str, int]]:
-        """End deliveries whose lease holds; return a word and the messages left for each."""
-        words, seen = [], set[str]()
+        """Apply settlements. Return the status and remaining group depth for each."""
+        results, seen = [], set[str]()
         for settlement in settlements:
-            key, group = key_of(settlement.lease), self.held(settlement.lease)
+            key, group = get_lease_key(settlement.lease), self.get_leased_group(settlement.lease)
             if key in seen or not group:
-                words.append(("stale", 0))
+                results.append(("stale", 0))
             elif group.head.id != settlement.lease.id:
-                words.append(("moved", 0))
+                results.append(("moved", 0))
             else:
                 seen.add(key)
-                self._end(group, settlement)
-                words.append(("ok", len(group.messages)))
-        return words
+                self._apply_settlement(group, settlement)
+                results.append(("ok", len(group.messages)))
+        return results
 
-    def _end(self, group: Group, settlement: Settlement) -> None:
-        outcome, lease, value, error, done, note, _ = settlement
-        self._count_end(settlement)
+    def _apply_settlement(self, group: Group, settlement: Settlement) -> None:
+        outcome, lease, value, error, done, topic, _ = settlement
+        self._count_settlement(settlement)
         if lease.rest or lease.is_alone:
-            self._note_end(group.key, settlement)
+            self._update_batch(group.key, settlement)
         if outcome != "ack" and done:
-            self._finish(group, done)
+            self._remove_messages(group, done)
             group.deliveries = 1
         if outcome == "ack":
-            self._finish(group, done)
+            self._remove_messages(group, done)
         elif outcome == "release":
-            group.uncount()
+            group.decrement_deliveries()
             if error:
                 group.error = error
-                self._note_unhandled(group, note or None)
+                self._record_unhandled(group, topic or None)
         else:
             group.failures += value != "poison"
             group.error = error
-            self._note_unhandled(group, None)
+            self._record_unhandled(group, None)
         if outcome == "halt":
-            self.holds.setdefault(group.key, Hold()).halted = value
+            self.suspensions.setdefault(group.key, Suspension()).halted = value
         failed = group.head.id if group.messages else ""
         if outcome in ("dead", "dead_group"):
-            self._set_aside(group, value, error)
-        whole = self.groups.get(group.name)
-        if outcome == "dead_group" and whole and whole.messages:
-            ids = [message.id for message in whole.messages]
-            self.doomed[group.name] = Doom(ids, failed)
+            self._dead_letter_head(group, value, error)
+        parent = self.groups.get(group.name)
+        if outcome == "dead_group" and parent and parent.messages:
+            ids = [message.id for message in parent.messages]
+            self.failed_groups[group.name] = GroupFailure(ids, failed)
         self.end_lease(group, is_parked=outcome in ("retry", "release") and value != "0")
 
-    def _note_unhandled(self, group: Group, topic: str | None) -> None:
+    def _record_unhandled(self, group: Group, topic: str | None) -> None:
         if not group.unhandled:
             group.unhandled_since = self.step
         group.unhandled = topic
 
     def adopt(self, topic: str) -> int:
-        """Let groups go on whose head waits for a worker with a handler; count them."""
+        """Resume the groups that lacked a handler for `topic`, and return their number."""
         waiting = [g for g in self.groups.values() if g.unhandled == topic and not g.lease]
         for group in waiting:
             group.unhandled = None
-        adopted = [group for group in waiting if group.key not in self.holds]
+        adopted = [group for group in waiting if group.key not in self.suspensions]
         for group in adopted:
-            group.is_parked = group.is_put_off = False
-            group.since = min(group.since, group.unhandled_since)
+            group.is_parked = group.is_throttled = False
+            group.due_step = min(group.due_step, group.unhandled_since)
         return len(adopted)
 
-    def _count_end(self, settlement: Settlement) -> None:
+    def _count_settlement(self, settlement: Settlement) -> None:
         outcome, lease, _, _, done, *_ = settlement
         self.counts["acked"] += done
         if outcome in COUNTERS:
             self.counts[COUNTERS[outcome]] += 1
         self.counts["released"] += max(0, 1 + len(lease.rest) - done - (outcome != "ack"))
 
-    def _note_end(self, key: str, settlement: Settlement) -> None:
-        # Alone after a crash: with each that ends well, one less of those that were together.
-        left = -self.together.pop(key, 0) if settlement.lease.is_alone else 0
-        left -= settlement.outcome == "ack"
-        self.together.pop(key, None)
-        if left > 0 and settlement.outcome not in ("dead", "dead_group"):
-            self.together[key] = -left
+    def _update_batch(self, key: str, settlement: Settlement) -> None:
+        # After a crash, a batch is retried one message at a time. Each ack reduces the remainder.
+        remaining = -self.batches.pop(key, 0) if settlement.lease.is_alone else 0
+        remaining -= settlement.outcome == "ack"
+        self.batches.pop(key, None)
+        if remaining > 0 and settlement.outcome not in ("dead", "dead_group"):
+            self.batches[key] = -remaining
 
-    def _finish(self, group: Group, count: int) -> None:
-        self.gone |= {message.id for message in group.messages[:count]}
+    def _remove_messages(self, group: Group, count: int) -> None:
+        self.removed_ids |= {message.id for message in group.messages[:count]}
         del group.messages[:count]
-        group.forget_head()
+        group.reset_head_state()
 
     def end_lease(self, group: Group, *, is_parked: bool = False) -> None:
         """End the lease of a group."""
-        group.lease, group.has_lane = None, False
-        self.place(group, is_parked=is_parked)
+        group.lease, group.has_slot = None, False
+        self.requeue(group, is_parked=is_parked)
 
     def renew(self, leases: Sequence[Lease], visibility_ms: int) -> list[Lease]:
-        """Let leases last from now on; return those that do not hold any more."""
+        """Renew active leases and return the stale ones."""
         lost = []
         for lease in leases:
-            group = self.held(lease)
+            group = self.get_leased_group(lease)
             if group and group.lease:
                 group.lease.visibility_ms = visibility_ms
             else:
@@ -229,8 +238,8 @@ class Deliveries(State):
         return lost
 
     def recount(self, lease: Lease, change: int) -> str:
-        """Count a leased message as not handed over yet, or as handed over after all."""
-        group = self.held(lease)
+        """Adjust the delivery count of a leased head."""
+        group = self.get_leased_group(lease)
         if not group or not group.lease:
             return "stale"
         if group.head.id != lease.id:
@@ -239,73 +248,81 @@ class Deliveries(State):
         group.deliveries = max(0, group.deliveries + change)
         return "ok"
 
-    def hand_back(self, group: Group) -> None:
-        """End a lease as if its message had never been delivered."""
+    def release_lease(self, group: Group) -> None:
+        """Release a lease without counting its delivery."""
         assert group.lease
-        group.uncount()
-        self.counts["released"] += group.lease.together
-        if group.lease.together > 1:
-            del self.together[group.key]
+        group.decrement_deliveries()
+        self.counts["released"] += group.lease.size
+        if group.lease.size > 1:
+            del self.batches[group.key]
         self.end_lease(group)
 
-    def run_out(self, group: Group) -> None:
-        """Let a lease end without a word: its message stays in flight, as far as one knows."""
+    def expire_lease(self, group: Group) -> None:
+        """Expire a lease. A subgroup keeps its slot."""
         group.lease = None
-        self.place(group)
+        self.requeue(group)
 
-    def place(self, group: Group, *, is_parked: bool = False) -> None:
-        """Let a group be due, or parked, from this step on; a drained one is forgotten."""
+    def requeue(self, group: Group, *, is_parked: bool = False) -> None:
+        """Make a group due or parked as of this step, or remove it if it is empty."""
         if not group.messages:
-            self.forget(group)
+            self.remove_group(group)
             return
-        group.since, group.is_put_off = self.step, False
-        group.is_parked = is_parked and group.key not in self.holds
+        group.due_step, group.is_throttled = self.step, False
+        group.is_parked = is_parked and group.key not in self.suspensions
 
-    def forget(self, group: Group) -> None:
-        """Drop what is known of a group without messages; an operator's pause stays."""
+    def remove_group(self, group: Group) -> None:
+        """Remove an empty group's state, except for an operator's pause."""
         self.groups.pop(group.key, None)
-        self.doomed.pop(group.key, None)
-        self.end_halt(group.key)
-        if group.name not in self.groups and not self.started(group.name):
+        self.failed_groups.pop(group.key, None)
+        self.clear_halt(group.key)
+        if group.name not in self.groups and not self.get_subgroups(group.name):
             self.widths.pop(group.name, None)
 
-    def end_halt(self, key: str) -> None:
-        """Lift a halt whose head is gone."""
-        hold = self.holds.get(key)
-        if hold and hold.halted is not None:
-            hold.halted = None
-            if not hold.is_paused:
-                del self.holds[key]
+    def clear_halt(self, key: str) -> None:
+        """Clear a group's halt after its head has been removed."""
+        suspension = self.suspensions.get(key)
+        if suspension and suspension.halted is not None:
+            suspension.halted = None
+            if not suspension.is_paused:
+                del self.suspensions[key]
 
-    def _set_aside(self, group: Group, reason: str, error: str) -> None:
+    def _dead_letter_head(self, group: Group, reason: str, error: str) -> None:
         message = group.messages.pop(0)
-        letter = Letter(message, group.name, group.tier, reason, error, group.deliveries,
-            group.failures, self.widths.get(group.name))  # fmt: skip
-        self.dead.append(letter)
+        dead_letter = DeadLetter(
+            message,
+            group.name,
+            group.tier,
+            reason,
+            error,
+            group.deliveries,
+            group.failures,
+            self.widths.get(group.name),
+        )
+        self.dead.append(dead_letter)
         self.counts["dead"] += 1
-        self.forget_moment(message)
-        group.forget_head()
+        self.unschedule(message)
+        group.reset_head_state()
 
-    def bury(self, group: Group, identifier: str) -> None:
-        """Set the next message of a doomed group aside."""
-        doom = self.doomed[group.key]
-        assert group.head.id == identifier == doom.ids[0], "what is set aside is not next"
-        self._set_aside(group, "group", f"queued behind failed message {doom.behind}")
-        self._undoom(group.key, [identifier])
-        self.place(group)
+    def dead_letter_next(self, group: Group, message_id: str) -> None:
+        """Dead-letter the next message that was queued behind a failed head."""
+        failure = self.failed_groups[group.key]
+        assert group.head.id == message_id == failure.ids[0], "dead-lettered out of order"
+        self._dead_letter_head(group, "group", f"queued behind failed message {failure.head_id}")
+        self._remove_from_failure(group.key, [message_id])
+        self.requeue(group)
 
-    def drop_expired(self, group: Group, identifier: str) -> None:
+    def drop_expired(self, group: Group, message_id: str) -> None:
         """Drop the expired head of a group."""
-        assert group.head.id == identifier, f"{identifier} was dropped, and is not the head"
-        assert group.head.expires == "passed", f"{identifier} has not expired"
-        self._finish(group, 1)
+        assert group.head.id == message_id, f"{message_id} was dropped but is not the head"
+        assert group.head.expires == "passed", f"{message_id} has not expired"
+        self._remove_messages(group, 1)
         self.counts["expired"] += 1
-        group.has_lane = False
-        self.place(group)
+        group.has_slot = False
+        self.requeue(group)
 
-    def _undoom(self, name: str, ids: Sequence[str]) -> None:
-        doom = self.doomed.get(name)
-        if doom:
-            doom.ids = [identifier for identifier in doom.ids if identifier not in ids]
-            if not doom.ids:
-                del self.doomed[name]
+    def _remove_from_failure(self, name: str, ids: Sequence[str]) -> None:
+        failure = self.failed_groups.get(name)
+        if failure:
+            failure.ids = [message_id for message_id in failure.ids if message_id not in ids]
+            if not failure.ids:
+                del self.failed_groups[name]

@@ -1,4 +1,4 @@
-"""Which steps only look? What people are told is held against the model, page by page."""
+"""Steps that compare the results of inspection scripts with the model."""
 
 from __future__ import annotations
 
@@ -12,251 +12,283 @@ from groupqueue.core.inspection.ranking import rank_groups
 from groupqueue.core.inspection.search import find
 from groupqueue.core.operations.integrity import audit_queue, repair_queue
 from groupqueue.core.router import Shards
-from tests.model.base_rules import Steps, choices, step
-from tests.model.invariants import id_of, text
+from tests.model.base_rules import BaseRules, choices, step
+from tests.model.invariants import get_message_id, to_text
 from tests.model.state import Group
 
 T = TypeVar("T")
 
-ALL = (
+INSPECTIONS = (
     *("peek", "explain", "follow", "agenda", "letters", "actions", "jobs", "held", "survey"),
     *("inspect", "audit", "repair", "errors", "trend", "find", "rank", "scan_ids"),
 )
 
 
-class Looking(Steps):
-    """Look at a group, at lists of things, at everything; nothing may change by that."""
+class InspectionRules(BaseRules):
+    """Steps that query the queue and must not change it."""
 
-    @step(what=choices, which=choices, page=st.integers(1, 3))
-    def look(self, *, what: int, which: int, page: int) -> None:
-        """Look at something."""
-        self._look_by(self._one_of(ALL, what), self._name(which), page)
+    @step(action_index=choices, target_index=choices, page_size=st.integers(1, 3))
+    def inspect(self, *, action_index: int, target_index: int, page_size: int) -> None:
+        """Run one inspection, using a small page size to exercise pagination."""
+        self._run_inspection(
+            self._pick_uniformly(INSPECTIONS, action_index),
+            self._pick_group(target_index),
+            page_size,
+        )
 
-    def _look_by(self, script: str, name: str, page: int) -> None:
-        getattr(self, f"_look_by_{script}")(name, page)
+    def _run_inspection(self, script: str, name: str, page_size: int) -> None:
+        getattr(self, f"_check_{script}")(name, page_size)
 
-    def _look_by_peek(self, name: str, page: int) -> None:
+    def _check_peek(self, name: str, page_size: int) -> None:
         model = self.model
-        depth, found = model.depth(name), list[str]()
-        for start in range(0, depth + 1, page):
-            call = calls.peek(self.prefix, name, start, page, _as_it_is)
-            told, elements = self.transport.perform(call)
-            assert told == depth
-            assert len(elements) == min(page, depth - start)
-            found += map(id_of, elements)
-        started = [group.head.id for group in model.started(name)]
+        depth, ids = model.depth(name), list[str]()
+        for start in range(0, depth + 1, page_size):
+            call = calls.peek(self.prefix, name, start, page_size, _raw_reply)
+            total, elements = self.transport.perform(call)
+            assert total == depth
+            assert len(elements) == min(page_size, depth - start)
+            ids += map(get_message_id, elements)
+        subgroup_ids = [group.head.id for group in model.get_subgroups(name)]
         waiting = [m.id for m in model.groups[name].messages] if name in model.groups else []
-        assert sorted(found[: len(started)]) == sorted(started)
-        assert found[len(started) :] == waiting
+        assert sorted(ids[: len(subgroup_ids)]) == sorted(subgroup_ids)
+        assert ids[len(subgroup_ids) :] == waiting
 
-    def _look_by_explain(self, name: str, page: int) -> None:
-        told = self.transport.perform(calls.explain(self.prefix, name, calls.pairs_to_dict))
-        self._check_row(told["group"], name)
-        assert bool(told["stopped"]) == self.model.is_stopped
-        doom = self.model.doomed.get(name)
-        assert text(told["doomed"]) == (f"{len(doom.ids)} {doom.behind}" if doom else "")
+    def _check_explain(self, name: str, page_size: int) -> None:
+        actual = self.transport.perform(calls.explain(self.prefix, name, calls.pairs_to_dict))
+        self._check_row(actual["group"], name)
+        assert bool(actual["stopped"]) == self.model.is_stopped
+        failure = self.model.failed_groups.get(name)
+        assert to_text(actual["doomed"]) == (
+            f"{len(failure.ids)} {failure.head_id}" if failure else ""
+        )
 
     def _check_row(self, row: list[Any], name: str) -> None:
-        """Hold what is told of a group against the model; see describe_group in inspection/_rows.lua."""
+        """Compare a group summary with the model; see describe_group in inspection/_rows.lua."""
         model = self.model
         group = model.groups.get(name) or Group(name, name, 0, [], 0)
-        started = model.started(name)
-        told = {
-            key: value if isinstance(value, int) else text(value)
+        subgroups = model.get_subgroups(name)
+        actual = {
+            key: value if isinstance(value, int) else to_text(value)
             for key, value in calls.pairs_to_dict(row).items()
         }
-        lease, holds = group.lease, model.holds
-        assert (told["group"], told["depth"]) == (name, len(group.messages))
+        lease, suspensions = group.lease, model.suspensions
+        assert (actual["group"], actual["depth"]) == (name, len(group.messages))
         if group.messages:
-            assert (told["tier"], told["head"][:32]) == (str(group.tier), group.head.id)
-            assert told["is_holding"] == (group.head.id in model.holding)
-        assert told["token"] == (str(lease.token) if lease else "")
-        assert (told["left_ms"] > 0) == bool(lease)
-        assert told["holder"] == (lease.worker if lease else "")
-        assert told["deliveries"] == str(group.deliveries or "")
-        assert told["failures"] == str(group.failures)
-        assert told["error"] == (group.error or "")
-        assert bool(told["paused"]) == (name in holds)
-        in_flight = sum(one.has_lane for one in started)
-        halted = sum(one.key in holds for one in started)
-        counts = (model.widths.get(name, 0), in_flight, len(started), halted)
-        assert tuple(told[key] for key in ("width", "in_flight", "started", "halted")) == counts
+            assert (actual["tier"], actual["head"][:32]) == (str(group.tier), group.head.id)
+            assert actual["is_holding"] == (group.head.id in model.held_messages)
+        assert actual["token"] == (str(lease.token) if lease else "")
+        assert (actual["left_ms"] > 0) == bool(lease)
+        assert actual["holder"] == (lease.worker if lease else "")
+        assert actual["deliveries"] == str(group.deliveries or "")
+        assert actual["failures"] == str(group.failures)
+        assert actual["error"] == (group.error or "")
+        assert bool(actual["paused"]) == (name in suspensions)
+        in_flight = sum(subgroup.has_slot for subgroup in subgroups)
+        halted = sum(subgroup.key in suspensions for subgroup in subgroups)
+        counts = (model.widths.get(name, 0), in_flight, len(subgroups), halted)
+        assert tuple(actual[key] for key in ("width", "in_flight", "started", "halted")) == counts
 
-    def _look_by_follow(self, name: str, _: int) -> None:
+    def _check_follow(self, name: str, _: int) -> None:
         model = self.model
         expected = [
-            (message.id, self._fate_in(group, position))
-            for group in model.whole(name)
+            (message.id, self._get_expected_status(group, position))
+            for group in model.with_subgroups(name)
             for position, message in enumerate(group.messages)
         ]
-        expected += [(one.id, "waiting") for one in model.scheduled.values() if one.group == name]
-        expected += [(one.message.id, "gone") for one in model.dead if one.group == name]
+        expected += [
+            (message.id, "waiting") for message in model.scheduled.values() if message.group == name
+        ]
+        expected += [
+            (dead_letter.message.id, "gone")
+            for dead_letter in model.dead
+            if dead_letter.group == name
+        ]
         expected.append(("0" * 32, "gone"))
-        asked = [(name, identifier) for identifier, _ in expected]
-        rows = self.transport.perform(calls.follow(self.prefix, asked, _as_it_is))
-        assert [text(word) for word, _ in rows] == [fate for _, fate in expected]
+        messages = [(name, message_id) for message_id, _ in expected]
+        rows = self.transport.perform(calls.follow(self.prefix, messages, _raw_reply))
+        assert [to_text(status) for status, _ in rows] == [status for _, status in expected]
 
-    def _fate_in(self, group: Group, position: int) -> str:
-        """Return what a group tells of one of its messages."""
-        if group.lease and position < group.lease.together:
+    def _get_expected_status(self, group: Group, position: int) -> str:
+        """Return the status that `follow` should report for the message at `position`."""
+        if group.lease and position < group.lease.size:
             return "trying"
-        hold = self.model.holds.get(group.key)
+        suspension = self.model.suspensions.get(group.key)
         if position or group.lease:
             return "waiting"
-        return "halted" if hold and hold.halted else "retried" if group.failures else "waiting"
+        return (
+            "halted"
+            if suspension and suspension.halted
+            else "retried"
+            if group.failures
+            else "waiting"
+        )
 
-    def _look_by_agenda(self, _: str, page: int) -> None:
-        moments, found = self.model.moments, list[str]()
-        for start in range(0, len(moments) + 1, page):
-            call = calls.agenda(self.prefix, start, page, _as_it_is)
+    def _check_agenda(self, _: str, page_size: int) -> None:
+        due_times, ids = self.model.due_times, list[str]()
+        for start in range(0, len(due_times) + 1, page_size):
+            call = calls.agenda(self.prefix, start, page_size, _raw_reply)
             total, rows = self.transport.perform(call)
-            assert total == len(moments)
-            for identifier, due, noted in rows:
-                found.append(text(identifier))
-                assert float(due) == moments[found[-1]]
-                held = self.model.holding.get(found[-1])
-                assert text(noted[:1]) == ("H" if held else "M")
-        assert found == sorted(moments, key=lambda identifier: (moments[identifier], identifier))
+            assert total == len(due_times)
+            for message_id, due, record in rows:
+                ids.append(to_text(message_id))
+                assert float(due) == due_times[ids[-1]]
+                held = self.model.held_messages.get(ids[-1])
+                assert to_text(record[:1]) == ("H" if held else "M")
+        assert ids == sorted(due_times, key=lambda message_id: (due_times[message_id], message_id))
 
-    def _look_by_letters(self, _: str, page: int) -> None:
-        entries = [letter.entry for letter in self.model.dead]
+    def _check_letters(self, _: str, page_size: int) -> None:
+        entries = [dead_letter.entry for dead_letter in self.model.dead]
         for newest_first in (False, True):
             first, last = ("+", "-") if newest_first else ("-", "+")
-            found: list[str] = []
-            for _ in range(0, len(entries) + 1, page):
-                start = f"({found[-1]}" if found else first
+            ids: list[str] = []
+            for _ in range(0, len(entries) + 1, page_size):
+                start = f"({ids[-1]}" if ids else first
                 call = calls.letters(
-                    self.prefix, start, last, page, newest_first=newest_first, decode=_as_it_is
+                    self.prefix,
+                    start,
+                    last,
+                    page_size,
+                    newest_first=newest_first,
+                    decode=_raw_reply,
                 )
                 total, rows = self.transport.perform(call)
                 assert total == len(entries)
-                found += [text(entry) for entry, _ in rows]
-            assert found == (entries[::-1] if newest_first else entries)
+                ids += [to_text(entry) for entry, _ in rows]
+            assert ids == (entries[::-1] if newest_first else entries)
 
-    def _look_by_actions(self, name: str, page: int) -> None:
+    def _check_actions(self, name: str, page_size: int) -> None:
         for target, expected in (("", self.model.log), (name, [name] * self.model.log.count(name))):
-            found, start = list[str](), "+"
+            targets, start = list[str](), "+"
             while start:
-                call = calls.actions(self.prefix, target, start, page, _as_it_is)
-                following, rows = self.transport.perform(call)
-                found += [text(calls.pairs_to_dict(fields)["target"]) for _, fields in rows]
-                start = text(following)
-            assert found == expected[::-1]
+                call = calls.actions(self.prefix, target, start, page_size, _raw_reply)
+                next_cursor, rows = self.transport.perform(call)
+                targets += [to_text(calls.pairs_to_dict(fields)["target"]) for _, fields in rows]
+                start = to_text(next_cursor)
+            assert targets == expected[::-1]
 
-    def _look_by_jobs(self, _: str, __: int) -> None:
+    def _check_jobs(self, _: str, __: int) -> None:
         jobs = self.model.jobs
-        rows = self.transport.perform(calls.jobs(self.prefix, "", "0", _as_it_is))[1]
-        told = {text(name): text(calls.pairs_to_dict(fields)["state"]) for name, fields in rows}
-        assert told == {name: job.state for name, job in jobs.items()}
+        rows = self.transport.perform(calls.jobs(self.prefix, "", "0", _raw_reply))[1]
+        actual = {
+            to_text(name): to_text(calls.pairs_to_dict(fields)["state"]) for name, fields in rows
+        }
+        assert actual == {name: job.state for name, job in jobs.items()}
         for name, job in jobs.items():
-            _, _, pairs = self.transport.perform(calls.jobs(self.prefix, name, "0", _as_it_is))
-            followed = dict(zip(map(text, pairs[::2]), map(text, pairs[1::2]), strict=True))
+            _, _, pairs = self.transport.perform(calls.jobs(self.prefix, name, "0", _raw_reply))
+            followed = dict(zip(map(to_text, pairs[::2]), map(to_text, pairs[1::2]), strict=True))
             assert followed == job.followed
 
-    def _look_by_held(self, _: str, page: int) -> None:
-        found, cursor = set[str](), ""
+    def _check_held(self, _: str, page_size: int) -> None:
+        names, cursor = set[str](), ""
         while cursor != "0":
-            call = calls.held(self.prefix, cursor or "0", page, _as_it_is)
-            _, total, following, rows = self.transport.perform(call)
-            assert total == len(self.model.holds)
+            call = calls.held(self.prefix, cursor or "0", page_size, _raw_reply)
+            _, total, next_cursor, rows = self.transport.perform(call)
+            assert total == len(self.model.suspensions)
             for row in rows:
-                found.add(group := text(calls.pairs_to_dict(row)["group"]))
+                names.add(group := to_text(calls.pairs_to_dict(row)["group"]))
                 self._check_row(row, group)
-            cursor = text(following)
-        assert found == set(self.model.holds)
+            cursor = to_text(next_cursor)
+        assert names == set(self.model.suspensions)
 
-    def _look_by_survey(self, _: str, page: int) -> None:
-        found, cursor = set[str](), ""
+    def _check_survey(self, _: str, page_size: int) -> None:
+        names, cursor = set[str](), ""
         while cursor != "0":
-            told = self.transport.perform(
-                calls.survey(self.prefix, "keys", cursor or "0", 8 * page)
+            actual = self.transport.perform(
+                calls.survey(self.prefix, "keys", cursor or "0", 8 * page_size)
             )
-            assert told.faults == []
-            found.update(told.names)
-            cursor = told.cursor
-        assert found == set(self.model.groups)
+            assert actual.faults == []
+            names.update(actual.names)
+            cursor = actual.cursor
+        assert names == set(self.model.groups)
 
-    def _look_by_inspect(self, _: str, page: int) -> None:
+    def _check_inspect(self, _: str, page_size: int) -> None:
         model = self.model
-        told = self.transport.perform(calls.inspect(self.prefix, page, calls.pairs_to_dict))
+        actual = self.transport.perform(calls.inspect(self.prefix, page_size, calls.pairs_to_dict))
         groups = list(model.groups.values())
-        for tier in map(calls.pairs_to_dict, told["tiers"]):
-            mine = [group for group in groups if group.tier == tier["tier"]]
-            assert tier["groups"] == len(mine)
-            assert tier["leased"] == sum(group.lease is not None for group in mine)
-            assert tier["held"] == sum(g.key in model.holds and not g.lease for g in mine)
-            assert tier["messages"] == sum(len(group.messages) for group in mine)
+        for tier in map(calls.pairs_to_dict, actual["tiers"]):
+            tier_groups = [group for group in groups if group.tier == tier["tier"]]
+            assert tier["groups"] == len(tier_groups)
+            assert tier["leased"] == sum(group.lease is not None for group in tier_groups)
+            assert tier["held"] == sum(
+                g.key in model.suspensions and not g.lease for g in tier_groups
+            )
+            assert tier["messages"] == sum(len(group.messages) for group in tier_groups)
             assert tier["due"] + tier["leased"] + tier["held"] <= tier["groups"]
-        for which in ("waiting", "leased", "parked", "held"):
-            for row in told[which]:
-                self._check_row(row, text(calls.pairs_to_dict(row)["group"]))
-        assert len(told["leased"]) == min(page, sum(group.lease is not None for group in groups))
-        assert {text(calls.pairs_to_dict(worker)["id"]) for worker in told["workers"]} == set(
+        for section in ("waiting", "leased", "parked", "held"):
+            for row in actual[section]:
+                self._check_row(row, to_text(calls.pairs_to_dict(row)["group"]))
+        assert len(actual["leased"]) == min(
+            page_size, sum(group.lease is not None for group in groups)
+        )
+        assert {to_text(calls.pairs_to_dict(worker)["id"]) for worker in actual["workers"]} == set(
             model.workers
         )
-        halted = sum(hold.halted is not None for hold in model.holds.values())
-        assert (told["halted"], told["dead_letters"]) == (halted, len(model.dead))
-        assert bool(told["stopped"]) == model.is_stopped
+        halted = sum(suspension.halted is not None for suspension in model.suspensions.values())
+        assert (actual["halted"], actual["dead_letters"]) == (halted, len(model.dead))
+        assert bool(actual["stopped"]) == model.is_stopped
 
-    def _look_by_errors(self, _: str, page: int) -> None:
-        found, cursor = dict[str, int](), ""
+    def _check_errors(self, _: str, page_size: int) -> None:
+        counts, cursor = dict[str, int](), ""
         while cursor != "0":
-            call = calls.errors(self.prefix, cursor or "0", page, _as_it_is)
-            total, following, _, rows, _ = self.transport.perform(call)
-            for told in map(calls.pairs_to_dict, rows):
-                found[text(told["group"])] = told["retried"] + told["halted"]
-            cursor = text(following)
+            call = calls.errors(self.prefix, cursor or "0", page_size, _raw_reply)
+            total, next_cursor, _, rows, _ = self.transport.perform(call)
+            for actual in map(calls.pairs_to_dict, rows):
+                counts[to_text(actual["group"])] = actual["retried"] + actual["halted"]
+            cursor = to_text(next_cursor)
         failed = {name for name, group in self.model.groups.items() if group.error}
         assert total == len(failed)
-        assert found.keys() <= failed
-        assert sum(found.values()) >= len(failed) or page < len(failed)
+        assert counts.keys() <= failed
+        assert sum(counts.values()) >= len(failed) or page_size < len(failed)
 
-    def _look_by_trend(self, _: str, page: int) -> None:
-        _, messages, _ = self.transport.perform(calls.trend(self.prefix, page, 0, _as_it_is))
+    def _check_trend(self, _: str, page_size: int) -> None:
+        _, messages, _ = self.transport.perform(calls.trend(self.prefix, page_size, 0, _raw_reply))
         assert messages == sum(len(group.messages) for group in self.model.groups.values())
 
-    def _look_by_find(self, name: str, _: int) -> None:
-        groups, found = self.model.groups, self._go_through(find(self.prefix, name, 100))
-        assert (name in {view.group for view in found.groups}) >= (name in groups)
+    def _check_find(self, name: str, _: int) -> None:
+        groups, results = self.model.groups, self._run_flow(find(self.prefix, name, 100))
+        assert (name in {view.group for view in results.groups}) >= (name in groups)
         for group in list(groups.values())[:1]:
-            wanted = group.head.id
-            places = self._go_through(find(self.prefix, wanted, 100)).messages
-            assert wanted in {place.id for place in places}
+            head_id = group.head.id
+            matches = self._run_flow(find(self.prefix, head_id, 100)).messages
+            assert head_id in {match.id for match in matches}
 
-    def _look_by_scan_ids(self, name: str, _: int) -> None:
+    def _check_scan_ids(self, name: str, _: int) -> None:
         group = self.model.groups.get(name)
         queued = self.transport.perform(calls.scan_ids(self.prefix, "groups", [(name, "")]))
         assert set(queued.ids) == {message.id for message in (group.messages if group else ())}
         dead = self.transport.perform(calls.scan_ids(self.prefix, "dead", [("", "")]))
-        assert set(dead.ids) == {letter.message.id for letter in self.model.dead}
+        assert set(dead.ids) == {dead_letter.message.id for dead_letter in self.model.dead}
 
-    def _look_by_rank(self, _: str, page: int) -> None:
+    def _check_rank(self, _: str, page_size: int) -> None:
         stem, _, queue = self.prefix.removesuffix(":0}").partition(":{")
         shards = Shards(queue, prefix=stem)
-        ranked = self._go_through(rank_groups(shards, "messages", "", page))
+        ranked = self._run_flow(rank_groups(shards, "messages", "", page_size))
         depths = sorted(-len(group.messages) for group in self.model.groups.values())
-        assert [-view.depth for view in ranked.groups] == depths[:page]
-        held = self._go_through(rank_groups(shards, "held", "", page))
-        assert (held.total, bool(held.groups)) == (len(self.model.holds), bool(self.model.holds))
+        assert [-view.depth for view in ranked.groups] == depths[:page_size]
+        held = self._run_flow(rank_groups(shards, "held", "", page_size))
+        assert (held.total, bool(held.groups)) == (
+            len(self.model.suspensions),
+            bool(self.model.suspensions),
+        )
 
-    def _look_by_audit(self, _: str, page: int) -> None:
-        found = self._go_through(audit_queue(self.prefix, limit=1000))
-        assert found.faults == (), f"the doctor finds {found.faults}"
-        assert (found.is_complete, found.groups) == (True, len(self.model.groups))
+    def _check_audit(self, _: str, page_size: int) -> None:
+        report = self._run_flow(audit_queue(self.prefix, limit=1000))
+        assert report.faults == (), f"the audit found faults: {report.faults}"
+        assert (report.is_complete, report.groups) == (True, len(self.model.groups))
 
-    def _look_by_repair(self, _: str, page: int) -> None:
-        mended = self._go_through(repair_queue(self.prefix, limit=1000))
-        assert mended.faults == (), f"there was nothing to mend, and it mended {mended.faults}"
+    def _check_repair(self, _: str, page_size: int) -> None:
+        report = self._run_flow(repair_queue(self.prefix, limit=1000))
+        assert report.faults == (), f"a healthy queue was repaired: {report.faults}"
 
-    def _go_through(self, flow: Flow[T]) -> T:
-        """Perform the calls that a flow asks for."""
+    def _run_flow(self, flow: Flow[T]) -> T:
+        """Perform each call that a flow yields and return its result."""
         try:
             call = next(flow)
             while True:
                 call = flow.send(self.transport.perform(call))
-        except StopIteration as end:
-            return cast(T, end.value)
+        except StopIteration as stop:
+            return cast(T, stop.value)
 
 
-def _as_it_is(reply: Any) -> Any:
+def _raw_reply(reply: Any) -> Any:
     return reply

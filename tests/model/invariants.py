@@ -1,4 +1,4 @@
-"""Is a shard in order? Every key of it is read, and held against the rules that always hold."""
+"""Take a snapshot of a shard and check the invariants that don't depend on the model."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from typing import Any
 import redis
 
 from groupqueue.core.messages import ID_LENGTH
-from tests.model.state import DAY_MS, SLACK_MS
+from tests.model.state import DAY_MS, TOLERANCE_MS
 
 HASHES = (
     "prio", "attempts", "failures", "outages", "errors", "unhandled", "details", "holders",
     "paused", "doomed", "wide", "rates", "scheduled:data", "scheduled:held", "scheduled:dedup",
     "backlog", "stats", "meta",
 )  # fmt: skip
-# What is left of a shard after its messages are gone.
-KEPT = {"backlog", "fence", "stats", "wake", "meta", "log", "jobs"}
-EXPIRING = (
+# Keys that remain after a shard has drained.
+PERMANENT_KEYS = {"backlog", "fence", "stats", "wake", "meta", "log", "jobs"}
+EXPIRING_PREFIXES = (
     "batch:",
     "dedup:",
     "followed:",
@@ -35,85 +35,88 @@ EXPIRING = (
     "work:",
     "worker:",
 )
-MOST_HINTS = 16
-# How long is kept what was written.
-LASTS_MS = {
+MAX_WAKEUPS = 16
+# Expected time to live, by key family.
+TTL_MS = {
     "publisher": 600_000,
     "turn": 600_000,
     "stats": 172_800_000,
     "dedup": DAY_MS,
     "worker": DAY_MS,
 }
-LAST_ONCE = ("dedup", "stats")
-"""Of these nothing but another value begins anew."""
+FIXED_EXPIRY = ("dedup", "stats")
+"""Key families whose expiry may only change when their value does."""
 
 
 @dataclass
-class Found:
-    """Everything that a shard's keys hold, their names without the prefix."""
+class Snapshot:
+    """The values and expiry times of a shard's keys, by unprefixed name."""
 
     now_ms: float
     values: dict[str, Any]
     expiries: dict[str, int]
 
     def hash(self, name: str) -> dict[str, str]:
-        """Return a hash as text, without the field that tells what is special of a queue."""
-        fields = {text(key): text(value) for key, value in self.values.get(name, {}).items()}
+        """Return a decoded hash, without the empty field that holds the queue flags."""
+        fields = {to_text(key): to_text(value) for key, value in self.values.get(name, {}).items()}
         fields.pop("", None)
         return fields
 
-    def each(self, kind: str) -> dict[str, Any]:
-        """Return the values of all keys of a kind by the rest of their names."""
+    def get_family(self, family: str) -> dict[str, Any]:
+        """Return the values of the keys that start with `family`, by key suffix."""
         return {
-            name.removeprefix(kind): value
+            name.removeprefix(family): value
             for name, value in self.values.items()
-            if name.startswith(kind)
+            if name.startswith(family)
         }
 
-    def places(self, key: str) -> list[tuple[int, float]]:
-        """Return each tier that a group stands in, with its moment there."""
-        standing = [(tier, self.zset(f"ready:{tier}").get(key)) for tier in range(5)]
-        return [(tier, score) for tier, score in standing if score is not None]
+    def get_ready_entries(self, key: str) -> list[tuple[int, float]]:
+        """Return (tier, score) for each ready set that contains the group."""
+        entries = [(tier, self.zset(f"ready:{tier}").get(key)) for tier in range(5)]
+        return [(tier, score) for tier, score in entries if score is not None]
 
     def zset(self, name: str) -> dict[str, float]:
         """Return a sorted set."""
-        return {text(member): score for member, score in self.values.get(name, ())}
+        return {to_text(member): score for member, score in self.values.get(name, ())}
 
     def ids(self) -> list[str]:
-        """Return the id of every message that has not ended, wherever it is."""
-        return [id_of(element) for element in self.elements()]
+        """Return the ids of all stored messages."""
+        return [get_message_id(element) for element in self.elements()]
 
     def elements(self) -> list[bytes]:
-        """Return every message that has not ended, wherever it is."""
-        elements = [element for elements in self.each("q:").values() for element in elements]
-        elements += [element_of(noted) for noted in self.values.get("scheduled:data", {}).values()]
-        return elements + [letter["element"] for letter in self.letters()]
+        """Return all queued, scheduled and dead-lettered messages."""
+        elements = [element for elements in self.get_family("q:").values() for element in elements]
+        elements += [
+            get_scheduled_element(record)
+            for record in self.values.get("scheduled:data", {}).values()
+        ]
+        return elements + [dead_letter["element"] for dead_letter in self.dead_letters()]
 
-    def letters(self) -> list[dict[str, bytes]]:
-        """Return the dead letters, oldest first, with their entries."""
+    def dead_letters(self) -> list[dict[str, bytes]]:
+        """Return the dead letters with their stream entry ids, oldest first."""
         return [
-            {"entry": entry, **{text(name): value for name, value in fields.items()}}
+            {"entry": entry, **{to_text(name): value for name, value in fields.items()}}
             for entry, fields in self.values.get("dead", ())
         ]
 
 
-def text(data: bytes) -> str:
-    """Return bytes of a name or a value as text."""
+def to_text(data: bytes) -> str:
+    """Decode a key or value, preserving the invalid UTF-8 in subgroup names."""
     return data.decode(errors="surrogateescape")
 
 
-def id_of(element: bytes) -> str:
-    """Return the id of a message as it lies in a list."""
+def get_message_id(element: bytes) -> str:
+    """Return the id of a stored message."""
     return element[:ID_LENGTH].decode()
 
 
-def element_of(noted: bytes) -> bytes:
-    """Return the message in what is noted of a scheduled one."""
-    return noted[10 + int(noted[6:10]) :]
+def get_scheduled_element(record: bytes) -> bytes:
+    """Extract the message from a `scheduled:data` record."""
+    return record[10 + int(record[6:10]) :]
 
 
-# One script, so that all is of one moment, and a step costs one round trip.
-_READ_ALL = """
+# A script makes the snapshot atomic and needs only one round trip.
+_SNAPSHOT_SCRIPT = """
 local READ = {
   string = function(key) return redis.call("GET", key) end,
   list = function(key) return redis.call("LRANGE", key, 0, -1) end,
@@ -121,30 +124,30 @@ local READ = {
   zset = function(key) return redis.call("ZRANGE", key, 0, -1, "WITHSCORES") end,
   stream = function(key) return redis.call("XRANGE", key, "-", "+") end,
 }
-local found = {}
+local rows = {}
 for number, key in ipairs(redis.call("KEYS", "*")) do
   local kind = redis.call("TYPE", key).ok
-  found[number] = { key, kind, READ[kind](key), redis.call("PEXPIRETIME", key) }
+  rows[number] = { key, kind, READ[kind](key), redis.call("PEXPIRETIME", key) }
 end
-return { redis.call("TIME"), found }
+return { redis.call("TIME"), rows }
 """
 
 
-def read_all(client: redis.Redis, prefix: str) -> Found:
-    """Read every key of the server, which are all of one shard."""
-    (seconds, microseconds), keys = client.eval(_READ_ALL, 0)
+def take_snapshot(client: redis.Redis, prefix: str) -> Snapshot:
+    """Read every key on the server, which must contain only this shard."""
+    (seconds, microseconds), keys = client.eval(_SNAPSHOT_SCRIPT, 0)
     values, expiries = {}, {}
     for key, kind, value, expiry in sorted(keys):
-        name = text(key).removeprefix(prefix + ":")
-        values[name], expiries[name] = _READ_AS[kind](value), expiry
-    return Found(int(seconds) * 1000 + int(microseconds) / 1000, values, expiries)
+        name = to_text(key).removeprefix(prefix + ":")
+        values[name], expiries[name] = _PARSERS[kind](value), expiry
+    return Snapshot(int(seconds) * 1000 + int(microseconds) / 1000, values, expiries)
 
 
 def _pairs(flat: list[Any]) -> list[tuple[Any, Any]]:
     return list(zip(flat[::2], flat[1::2], strict=True))
 
 
-_READ_AS: Mapping[bytes, Callable[[Any], Any]] = {
+_PARSERS: Mapping[bytes, Callable[[Any], Any]] = {
     b"string": lambda value: value,
     b"list": lambda value: value,
     b"hash": lambda value: dict(_pairs(value)),
@@ -153,79 +156,85 @@ _READ_AS: Mapping[bytes, Callable[[Any], Any]] = {
 }
 
 
-# Rules that hold for every shard, whatever happened to it ----------------------------
+# Invariants
 
 
-def check_rules(found: Found) -> None:
-    """Hold a shard against the invariants that need no history."""
-    lists, locks = found.each("q:"), found.each("lock:")
-    _check_names(found)
+def check_invariants(snapshot: Snapshot) -> None:
+    """Check the invariants that apply to a single snapshot."""
+    lists, locks = snapshot.get_family("q:"), snapshot.get_family("lock:")
+    _check_names(snapshot)
     backlog = dict.fromkeys(range(5), 0)
     for key, elements in lists.items():
-        standing = found.places(key)
-        assert len(standing) == 1, f"I6: {key!r} has messages and stands in {standing}"
-        [(tier, score)] = standing
+        entries = snapshot.get_ready_entries(key)
+        assert len(entries) == 1, f"{key!r} must be in exactly one ready set, got {entries}"
+        [(tier, score)] = entries
         backlog[tier] += len(elements)
         if key in locks:
-            deadline = found.expiries[f"lock:{key}"]
-            assert score == float("inf") or abs(score - deadline) < SLACK_MS, f"I6: {key!r}"
+            deadline = snapshot.expiries[f"lock:{key}"]
+            assert score == float("inf") or abs(score - deadline) < TOLERANCE_MS, (
+                f"the score of {key!r} is not its lease deadline"
+            )
     for tier in range(5):
-        strangers = set(found.zset(f"ready:{tier}")) - set(lists)
-        assert not strangers, f"I6: without messages and in tier {tier}: {strangers}"
-    assert set(locks) <= set(lists), "a lock without messages"
-    counted = {int(tier): int(number) for tier, number in found.hash("backlog").items()}
+        unexpected = set(snapshot.zset(f"ready:{tier}")) - set(lists)
+        assert not unexpected, f"empty groups in ready set {tier}: {unexpected}"
+    assert set(locks) <= set(lists), "an empty group is locked"
+    counted = {int(tier): int(number) for tier, number in snapshot.hash("backlog").items()}
     assert dict.fromkeys(range(5), 0) | counted == backlog, "backlog"
-    _check_counts(found)
-    ids = found.ids()
-    assert len(ids) == len(set(ids)), "I1: a message is in two places"
-    assert len(found.values.get("wake", ())) <= MOST_HINTS
-    for name, expiry in found.expiries.items():
-        is_expiring = name.startswith((*EXPIRING, "lock:"))
+    _check_counts(snapshot)
+    ids = snapshot.ids()
+    assert len(ids) == len(set(ids)), "a message is stored twice"
+    assert len(snapshot.values.get("wake", ())) <= MAX_WAKEUPS
+    for name, expiry in snapshot.expiries.items():
+        is_expiring = name.startswith((*EXPIRING_PREFIXES, "lock:"))
         assert (expiry > 0) == is_expiring, f"{name} expires at {expiry}"
 
 
-def check_expiries(before: Found, found: Found) -> None:
-    """Fail unless what was written since another look lasts as long as it is to last."""
-    for name, expiry in found.expiries.items():
+def check_expiries(before: Snapshot, snapshot: Snapshot) -> None:
+    """Check the TTL of each key whose expiry has changed since the previous snapshot."""
+    for name, expiry in snapshot.expiries.items():
         kind = name.partition(":")[0]
-        lasts_ms = LASTS_MS.get(kind)
-        if lasts_ms is None or expiry == before.expiries.get(name):
+        ttl_ms = TTL_MS.get(kind)
+        if ttl_ms is None or expiry == before.expiries.get(name):
             continue
-        # To the ms, since a machine may stand still for longer than some of them last.
-        earliest, latest = before.now_ms + lasts_ms - 1, found.now_ms + lasts_ms + 1
-        assert earliest < expiry < latest, f"{name} lasts {expiry - found.now_ms:.0f} ms"
-        is_new = found.values[name] != before.values.get(name)
-        assert is_new or kind not in LAST_ONCE, f"{name} was to end before"
+        # Use the snapshot times as bounds, because some TTLs are shorter than TOLERANCE_MS.
+        earliest, latest = before.now_ms + ttl_ms - 1, snapshot.now_ms + ttl_ms + 1
+        assert earliest < expiry < latest, f"{name} expires in {expiry - snapshot.now_ms:.0f} ms"
+        is_new = snapshot.values[name] != before.values.get(name)
+        assert is_new or kind not in FIXED_EXPIRY, f"the expiry of {name} was extended"
 
 
-def _check_counts(found: Found) -> None:
-    """Hold the counters of the running minutes against those of all time."""
+def _check_counts(snapshot: Snapshot) -> None:
+    """Assert that the per-minute counters add up to the totals."""
     sums: Counter[str] = Counter()
-    for counters in found.each("stats:").values():
-        sums.update({text(name): int(number) for name, number in counters.items()})
-    total = {name: int(number) for name, number in found.hash("stats").items()}
+    for counters in snapshot.get_family("stats:").values():
+        sums.update({to_text(name): int(number) for name, number in counters.items()})
+    total = {name: int(number) for name, number in snapshot.hash("stats").items()}
     assert dict(sums) == total, "the counters per minute do not add up"
     assert min(total.values(), default=1) > 0
 
 
-def _check_names(found: Found) -> None:
+def _check_names(snapshot: Snapshot) -> None:
     known = {
         *HASHES,
-        *KEPT,
+        *PERMANENT_KEYS,
         "scheduled",
         "dead",
         "workers",
         *(f"ready:{tier}" for tier in range(5)),
     }
-    kinds = (*EXPIRING, "q:", "lock:", "places:", "relayed:")
-    strangers = [name for name in found.values if name not in known and not name.startswith(kinds)]
-    assert not strangers, f"unknown keys: {strangers}"
+    families = (*EXPIRING_PREFIXES, "q:", "lock:", "places:", "relayed:")
+    unexpected = [
+        name for name in snapshot.values if name not in known and not name.startswith(families)
+    ]
+    assert not unexpected, f"unknown keys: {unexpected}"
 
 
-def check_drained(found: Found) -> None:
-    """Fail when a shard without messages has keys that are to stay for ever."""
-    left = {name for name, value in found.values.items() if value}  # a stream may be empty
-    left = {
-        name for name in left if name not in KEPT and not name.startswith((*EXPIRING, "relayed:"))
+def check_drained(snapshot: Snapshot) -> None:
+    """Assert that a drained shard has no unexpected persistent keys."""
+    leaked = {name for name, value in snapshot.values.items() if value}  # a stream may be empty
+    leaked = {
+        name
+        for name in leaked
+        if name not in PERMANENT_KEYS and not name.startswith((*EXPIRING_PREFIXES, "relayed:"))
     }
-    assert not left, f"left behind: {left}"
+    assert not leaked, f"leaked keys: {leaked}"

@@ -1,4 +1,4 @@
-"""What is between the model's steps and the server? What loses replies, and shortens pages."""
+"""A test transport that can drop replies and lower the scripts' per-call limits."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any, TypeVar
 
 import redis
-from hypothesis import note
+from hypothesis import currently_in_test_context, note
 
 from groupqueue.core.calls import ScriptCall
 from groupqueue.exceptions import ServerUnavailable
@@ -18,11 +18,11 @@ from groupqueue.transport.scripts import Script
 
 T = TypeVar("T")
 
-PROMOTED, TRIMMED = 1, 1
-"""Messages that join and letters that are thrown away per call, where the bounds are narrow."""
+MAX_PROMOTED, MAX_TRIMMED = 1, 1
+"""Messages promoted and dead letters trimmed per call when the limits are lowered."""
 
-# Texts of the scripts and what is there instead: those of a line all or none.
-BOUNDS: tuple[tuple[tuple[str, str], ...], ...] = (
+# Sets of (original, replacement) Lua snippets. A set applies only if all of its snippets match.
+LIMIT_PATCHES: tuple[tuple[tuple[str, str], ...], ...] = (
     (
         (
             "DEAD_LETTER_CHUNK_SIZE, DEAD_LETTER_RETRY_MS = 100,",
@@ -32,67 +32,68 @@ BOUNDS: tuple[tuple[tuple[str, str], ...], ...] = (
     (("DROP_CHUNK_SIZE = 100", "DROP_CHUNK_SIZE = 2"),),
     (("MAX_MESSAGES = 10, 1000,", "MAX_MESSAGES = 10, 3,"),),
     (("_READ_SIZE = 16", "_READ_SIZE = 1"),),
-    (("MAX_PROMOTED_BYTES = 1000,", f"MAX_PROMOTED_BYTES = {PROMOTED},"),),
-    (("MAX_TRIMMED = 500", f"MAX_TRIMMED = {TRIMMED}"),),
+    (("MAX_PROMOTED_BYTES = 1000,", f"MAX_PROMOTED_BYTES = {MAX_PROMOTED},"),),
+    (("MAX_TRIMMED = 500", f"MAX_TRIMMED = {MAX_TRIMMED}"),),
     (("SEARCH_CHUNK_SIZE = 1000, 50", "SEARCH_CHUNK_SIZE = 1000, 1"),),
-    (("#values, 1000 do", "#values, 2 do"), ("from + 999, #values", "from + 1, #values")),
+    (("#values, 1000 do", "#values, 2 do"), ("start + 999, #values", "start + 1, #values")),
 )
 
 
 class LossyTransport(RedisTransport):
-    """A transport whose next replies get lost after the server has acted, when it is told so."""
+    """A transport that can drop a reply after the server has run the call."""
 
     def __init__(self, client: redis.Redis, prefix: str) -> None:
         super().__init__(client, prefix)
-        self.performed: Counter[str] = Counter()
-        """How often each script was called."""
-        self.is_narrow = False
-        """Whether scripts do in short pages what they do in long ones."""
-        self._is_losing = False
-        self._lost: list[Any] = []
+        self.call_counts: Counter[str] = Counter()
+        """Number of calls to each script."""
+        self.use_low_limits = False
+        """Whether to apply LIMIT_PATCHES to the scripts."""
+        self._drop_next_reply = False
+        self._dropped_replies: list[Any] = []
 
     def perform(self, call: ScriptCall[T]) -> T:
-        """See RedisTransport."""
-        self.performed[call.script] += 1
-        note(f"    {call.script} {list(call.arguments)}")  # printed with a life that fails
+        """Record the call and perform it."""
+        self.call_counts[call.script] += 1
+        if currently_in_test_context():
+            note(f"    {call.script} {list(call.arguments)}")  # Printed if the example fails.
         return super().perform(call)
 
-    def perform_unheard(self, call: ScriptCall[T]) -> T:
-        """Send a call whose reply is lost: it is sent again, and that one's answer returned."""
-        self._is_losing = True
+    def perform_with_retry(self, call: ScriptCall[T]) -> T:
+        """Drop the call's first reply and return the result of the automatic retry."""
+        self._drop_next_reply = True
         return self.perform(call)
 
-    def send_unheard(self, call: ScriptCall[T]) -> T:
-        """Send a call that is not repeated, and whose reply is lost; return what that was."""
+    def perform_with_lost_reply(self, call: ScriptCall[T]) -> T:
+        """Drop the reply of a call that is never retried, and return the dropped result."""
         try:
-            self.perform_unheard(call)
+            self.perform_with_retry(call)
         except ServerUnavailable:
-            return call.decode(self._lost.pop())
-        raise AssertionError(f"{call.script} was sent again")
+            return call.decode(self._dropped_replies.pop())
+        raise AssertionError(f"{call.script} was unexpectedly retried")
 
     def _script(self, call: ScriptCall[Any]) -> Script:
-        plain = super()._script(call)
-        return narrowed(plain) if self.is_narrow else plain
+        script = super()._script(call)
+        return lower_limits(script) if self.use_low_limits else script
 
     def _execute(self, *command: Any) -> Any:
         reply = super()._execute(*command)
-        if self.is_narrow:
+        if self.use_low_limits:
             # Messages published behind a promotion backlog are due in the next millisecond. A
-            # full-size promotion takes longer than that; a narrowed one may not.
+            # full-size promotion takes longer than that; one with low limits may not.
             time.sleep(0.0011)
-        if self._is_losing:
-            self._is_losing, self._lost = False, [reply]
-            raise redis.ConnectionError("the reply is lost")
+        if self._drop_next_reply:
+            self._drop_next_reply, self._dropped_replies = False, [reply]
+            raise redis.ConnectionError("simulated lost reply")
         return reply
 
 
 @cache
-def narrowed(plain: Script) -> Script:
-    """Return a script that does in a few steps what it would do in one."""
-    source = plain.source
-    for texts in BOUNDS:
-        if all(text in source for text, _ in texts):
-            for text, instead in texts:
-                source = source.replace(text, instead)
+def lower_limits(script: Script) -> Script:
+    """Return a copy of a script with lower limits, so that small inputs need several pages."""
+    source = script.source
+    for patches in LIMIT_PATCHES:
+        if all(original in source for original, _ in patches):
+            for original, replacement in patches:
+                source = source.replace(original, replacement)
     sha = hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
-    return Script(plain.name, source, sha)
+    return Script(script.name, source, sha)

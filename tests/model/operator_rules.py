@@ -1,4 +1,4 @@
-"""Which steps do operators take?"""
+"""Steps that simulate operator actions."""
 
 from __future__ import annotations
 
@@ -11,240 +11,303 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Lease
-from tests.model.base_rules import NAMES, WIDE, WORKERS, Steps, choices, one_of, step
+from tests.model.base_rules import (
+    CONCURRENT_GROUPS,
+    GROUPS,
+    WORKERS,
+    BaseRules,
+    choices,
+    pick,
+    step,
+)
 from tests.model.queue_model import Job
-from tests.model.state import DAY_MS, Letter
+from tests.model.state import DAY_MS, DeadLetter
 
 BURSTS: tuple[int | str | None, ...] = (1, 2, 5, None, "", "")
-STATES = ("running", "waiting", "running", "done")
-"""Of jobs."""
-Verb = Callable[..., None]
+JOB_STATES = ("running", "waiting", "running", "done")
+Action = Callable[..., None]
 
 
-class Operating(Steps):
-    """Hold, skip, move, release, purge, stop, limit; and handle dead letters."""
+class OperatorRules(BaseRules):
+    """Steps that manage groups, the queue, bulk jobs and dead letters."""
 
-    @step(weight=5, what=choices, which=choices, other=choices, is_lost=st.booleans())
-    def operate(self, *, what: int, which: int, other: int, is_lost: bool) -> None:
-        """An operator does something to a group, with messages or without, or to the queue."""
-        possible = self._what_operators_do()
-        if possible:
-            self._one_of(possible, what)(which, other, is_lost=is_lost)
+    @step(
+        weight=5,
+        action_index=choices,
+        target_index=choices,
+        variant=choices,
+        lose_reply=st.booleans(),
+    )
+    def run_operator_action(
+        self, *, action_index: int, target_index: int, variant: int, lose_reply: bool
+    ) -> None:
+        """Run an operator action on the queue or on a group, which may be empty."""
+        candidates = self._get_operator_actions()
+        if candidates:
+            self._pick_uniformly(candidates, action_index)(
+                target_index, variant, lose_reply=lose_reply
+            )
 
-    def _what_operators_do(self) -> list[Verb]:
-        verbs: list[Verb] = [self._rate] if "rates" in self.features else []
+    def _get_operator_actions(self) -> list[Action]:
+        actions: list[Action] = [self._change_rate] if "rates" in self.features else []
         if self.model.is_stopped or "stop" in self.features:
-            verbs += [self._stop_or_start] * (20 if self.model.is_stopped else 1)
+            actions += [self._stop_or_start] * (20 if self.model.is_stopped else 1)
         if "operators" in self.features:
-            verbs += [self._purge, self._set_tier, self._release, self._skip, self._skip]
-            verbs += [self._pause, self._pause, self._write, self._submit]
-            verbs += [self._advance] * 4 * bool(self.model.jobs)
-            verbs += [self._skip] * 5 * len(self._held_twice())
-        if self.model.holds:
-            verbs += [self._resume, self._resume]
-        return verbs
+            actions += [self._purge, self._set_tier, self._release, self._skip, self._skip]
+            actions += [self._pause, self._pause, self._log_action, self._submit_job]
+            actions += [self._advance_job] * 4 * bool(self.model.jobs)
+            actions += [self._skip] * 5 * len(self._get_paused_and_halted())
+        if self.model.suspensions:
+            actions += [self._resume, self._resume]
+        return actions
 
-    def _leased(self) -> list[str]:
+    def _get_leased_keys(self) -> list[str]:
         return [key for key, group in self.model.groups.items() if group.lease]
 
-    def _held_twice(self) -> list[str]:
-        """Return the groups that are paused, and halted as well."""
-        holds = self.model.holds.items()
-        return [key for key, hold in holds if hold.is_paused and hold.halted is not None]
+    def _get_paused_and_halted(self) -> list[str]:
+        """Return the keys of groups that are both paused and halted."""
+        suspensions = self.model.suspensions.items()
+        return [
+            key
+            for key, suspension in suspensions
+            if suspension.is_paused and suspension.halted is not None
+        ]
 
-    # Groups and the queue ----------------------------------------------------------------
+    # Groups and the queue
 
-    def _resume(self, which: int, _: int, *, is_lost: bool) -> None:
-        """Let a held group go on."""
-        name = one_of(sorted(self.model.holds), which).split("\udcff")[0]
+    def _resume(self, target_index: int, _: int, *, lose_reply: bool) -> None:
+        name = pick(sorted(self.model.suspensions), target_index).split("\udcff")[0]
         call = calls.resume(self.prefix, name)
-        self._operate(call, self.model.resume(name), is_lost=is_lost)
-        for started in self.model.started(name):
-            if not started.lease and not started.is_parked and started.key not in self.model.holds:
-                self._move(started, self._now_ms())  # it looks again after a minute
+        self._assert_applied_once(call, self.model.resume(name), lose_reply=lose_reply)
+        for subgroup in self.model.get_subgroups(name):
+            if (
+                not subgroup.lease
+                and not subgroup.is_parked
+                and subgroup.key not in self.model.suspensions
+            ):
+                self._set_score(subgroup, self._now_ms())  # Skip the one-minute slot recheck delay.
 
-    def _pause(self, which: int, _: int, *, is_lost: bool) -> None:
-        """Hold a group."""
-        rather = [key for key in self._leased() if key not in self.model.holds]
-        self._pause_group(self._name(which, 2 * rather), is_lost=is_lost)
+    def _pause(self, target_index: int, _: int, *, lose_reply: bool) -> None:
+        preferred = [key for key in self._get_leased_keys() if key not in self.model.suspensions]
+        self._pause_group(self._pick_group(target_index, 2 * preferred), lose_reply=lose_reply)
 
-    def _write(self, which: int, _: int, *, is_lost: bool) -> None:
-        """Write into the log what was done."""
-        self.model.log.append(self._name(which))
+    def _log_action(self, target_index: int, _: int, *, lose_reply: bool) -> None:
+        self.model.log.append(self._pick_group(target_index))
         fields = {"verb": "pause", "target": self.model.log[-1]}
-        self._operate(calls.note(self.prefix, fields), True, is_lost=is_lost)
+        self._assert_applied_once(calls.note(self.prefix, fields), True, lose_reply=lose_reply)
 
-    def _submit(self, _: int, __: int, *, is_lost: bool) -> None:
-        """Leave a job to the workers."""
+    def _submit_job(self, _: int, __: int, *, lose_reply: bool) -> None:
         job_id = new_id()
         self.model.jobs[job_id] = Job()
-        assert self._perform(calls.submit(self.prefix, job_id, "to do"), is_lost=is_lost) is True
+        assert (
+            self._perform(calls.submit(self.prefix, job_id, "to do"), lose_reply=lose_reply) is True
+        )
 
-    def _advance(self, which: int, other: int, *, is_lost: bool) -> None:
-        """A worker goes on with a job, or an operator ends it."""
-        job_id = one_of(sorted(self.model.jobs), which)
-        worker, state = one_of((*WORKERS, *WORKERS, ""), other), one_of(STATES, other // 5)
-        messages = {f"{other}": self._name(which)} if worker else {}
+    def _advance_job(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
+        """Advance a bulk job as a worker, or stop it as an operator."""
+        job_id = pick(sorted(self.model.jobs), target_index)
+        worker, state = pick((*WORKERS, *WORKERS, ""), variant), pick(JOB_STATES, variant // 5)
+        messages = {f"{variant}": self._pick_group(target_index)} if worker else {}
         call = calls.advance(
             self.prefix,
             job_id,
             worker,
             state=state if worker else "stopped",
-            messages=[(group, identifier) for identifier, group in messages.items()],
+            messages=[(group, message_id) for message_id, group in messages.items()],
         )
         state = state if worker else "stopped"
-        self._act(
-            call, lambda: self.model.advance(job_id, worker, state, messages), is_lost=is_lost
+        self._assert_applied_per_send(
+            call, lambda: self.model.advance(job_id, worker, state, messages), lose_reply=lose_reply
         )
 
-    def _stop_or_start(self, _: int, __: int, *, is_lost: bool) -> None:
-        """Hold all of the queue, or let it go on; what it was not it cannot end to be."""
+    def _stop_or_start(self, _: int, __: int, *, lose_reply: bool) -> None:
+        """Stop or start the queue, after checking that the opposite call has no effect."""
         was_stopped, self.model.is_stopped = self.model.is_stopped, not self.model.is_stopped
-        stop, start = calls.stop(self.prefix, "why"), calls.start(self.prefix)
+        stop, start = calls.stop(self.prefix, "maintenance"), calls.start(self.prefix)
         assert self.transport.perform(stop if was_stopped else start) is False
-        self._operate(start if was_stopped else stop, True, is_lost=is_lost)
+        self._assert_applied_once(start if was_stopped else stop, True, lose_reply=lose_reply)
 
-    def _skip(self, which: int, other: int, *, is_lost: bool) -> None:
-        """Set a head aside, or try to set aside what is none."""
+    def _skip(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
+        """Try to skip a message, which may not be the head of its group."""
         model = self.model
-        name = self._name(which, [*model.holds, *model.doomed, *self._held_twice() * 3])
-        messages = [m for group in model.whole(name) for m in group.messages[: 1 + other % 2]]
-        identifier = one_of(messages, other // 2).id if messages else "0" * 32
-        call = calls.skip(self.prefix, name, identifier)
-        self._operate(call, model.skip(name, identifier), is_lost=is_lost)
+        name = self._pick_group(
+            target_index,
+            [*model.suspensions, *model.failed_groups, *self._get_paused_and_halted() * 3],
+        )
+        messages = [
+            m for group in model.with_subgroups(name) for m in group.messages[: 1 + variant % 2]
+        ]
+        message_id = pick(messages, variant // 2).id if messages else "0" * 32
+        call = calls.skip(self.prefix, name, message_id)
+        self._assert_applied_once(call, model.skip(name, message_id), lose_reply=lose_reply)
 
     @step(
-        when=lambda self: self._held_of_normal_groups() and "operators" in self.features,
-        which=choices,
+        when=lambda self: self._get_sequential_leases() and "operators" in self.features,
+        target_index=choices,
         is_renewed=st.booleans(),
-        is_lost=st.booleans(),
+        lose_reply=st.booleans(),
     )
-    def skip_what_failed_while_paused(self, *, which: int, is_renewed: bool, is_lost: bool) -> None:
-        """A leased group is paused, its head fails for good and is set aside: it stays paused.
+    def pause_leased_group(self, *, target_index: int, is_renewed: bool, lose_reply: bool) -> None:
+        """Pause a leased group, then renew its lease or fail and skip its head.
 
-        Or its lease is renewed, and goes on.
+        The group must stay paused in both cases.
         """
-        lease = one_of(self._held_of_normal_groups(), which)
-        self._operate(
-            calls.pause(self.prefix, lease.group, "why"),
+        lease = pick(self._get_sequential_leases(), target_index)
+        self._assert_applied_once(
+            calls.pause(self.prefix, lease.group, "maintenance"),
             self.model.pause(lease.group),
-            is_lost=is_lost,
+            lose_reply=lose_reply,
         )
         if is_renewed:
             call = calls.renew(self.prefix, [lease], visibility_ms=DAY_MS)
-            assert self._perform(call, is_lost=is_lost) == self.model.renew([lease], DAY_MS)
+            assert self._perform(call, lose_reply=lose_reply) == self.model.renew([lease], DAY_MS)
             return
-        end = Settlement.halt(lease, "max_attempts", "boom")
-        left = self.transport.perform(calls.settle(self.prefix, end))
-        assert [("ok", left)] == self.model.settle([end])
+        settlement = Settlement.halt(lease, "max_attempts", "boom")
+        remaining = self.transport.perform(calls.settle(self.prefix, settlement))
+        assert [("ok", remaining)] == self.model.settle([settlement])
         self.model.promote()
         call = calls.skip(self.prefix, lease.group, lease.id)
-        self._operate(call, self.model.skip(lease.group, lease.id), is_lost=is_lost)
+        self._assert_applied_once(
+            call, self.model.skip(lease.group, lease.id), lose_reply=lose_reply
+        )
 
-    def _held_of_normal_groups(self) -> list[Lease]:
-        return [lease for lease in self.leases if self.model.held(lease) and not lease.lane]
+    def _get_sequential_leases(self) -> list[Lease]:
+        return [
+            lease for lease in self.leases if self.model.get_leased_group(lease) and not lease.lane
+        ]
 
     @step(
         weight=4,
-        when=lambda self: self.model.doomed and "operators" in self.features,
-        which=choices,
-        is_lost=st.booleans(),
+        when=lambda self: self.model.failed_groups and "operators" in self.features,
+        target_index=choices,
+        lose_reply=st.booleans(),
     )
-    def skip_what_is_doomed(self, *, which: int, is_lost: bool) -> None:
-        """Set the head of a group aside that is being set aside anyway."""
-        name = one_of(sorted(self.model.doomed), which)
-        identifier = self.model.groups[name].head.id
-        call = calls.skip(self.prefix, name, identifier)
-        self._operate(call, self.model.skip(name, identifier), is_lost=is_lost)
+    def skip_in_failed_group(self, *, target_index: int, lose_reply: bool) -> None:
+        """Skip the head of a group that is already being dead-lettered."""
+        name = pick(sorted(self.model.failed_groups), target_index)
+        message_id = self.model.groups[name].head.id
+        call = calls.skip(self.prefix, name, message_id)
+        self._assert_applied_once(call, self.model.skip(name, message_id), lose_reply=lose_reply)
 
-    def _release(self, which: int, other: int, *, is_lost: bool) -> None:
-        """End the leases of a group, or one that is named."""
-        name = self._name(which, self._leased())
+    def _release(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
+        """Release one or all of a group's leases."""
+        name = self._pick_group(target_index, self._get_leased_keys())
         tokens = [None, *(lease.token for lease in self.leases if lease.group == name)]
-        token = one_of(tokens, other)
+        token = pick(tokens, variant)
         call = calls.release(self.prefix, name, token)
-        self._operate(call, self.model.release(name, token), is_lost=is_lost)
+        self._assert_applied_once(call, self.model.release(name, token), lose_reply=lose_reply)
 
-    def _set_tier(self, which: int, tier: int, *, is_lost: bool) -> None:
-        """Move a group into another tier."""
-        name = self._name(which)
-        moved = calls.set_tier(self.prefix, name, tier % 5)
-        call = replace(moved, decode=lambda reply: moved.decode(reply).is_known)
-        self._act(call, lambda: self.model.set_tier(name, tier % 5), is_lost=is_lost)
+    def _set_tier(self, target_index: int, tier: int, *, lose_reply: bool) -> None:
+        name = self._pick_group(target_index)
+        original = calls.set_tier(self.prefix, name, tier % 5)
+        call = replace(original, decode=lambda reply: original.decode(reply).is_known)
+        self._assert_applied_per_send(
+            call, lambda: self.model.set_tier(name, tier % 5), lose_reply=lose_reply
+        )
 
-    def _purge(self, which: int, other: int, *, is_lost: bool) -> None:
-        """Throw the messages of one or two groups away."""
-        rather = [message.group for message in self.model.holding.values()]
-        names = list(dict.fromkeys(self._name(one, rather) for one in (which, other)))
-        names = names[: 1 + other % 2]
+    def _purge(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
+        """Purge one or two groups."""
+        preferred = [message.group for message in self.model.held_messages.values()]
+        names = list(
+            dict.fromkeys(self._pick_group(choice, preferred) for choice in (target_index, variant))
+        )
+        names = names[: 1 + variant % 2]
         call = calls.purge(self.prefix, names)
-        self._act(call, lambda: self.model.purge(names), is_lost=is_lost)
+        self._assert_applied_per_send(call, lambda: self.model.purge(names), lose_reply=lose_reply)
 
-    def _rate(self, which: int, other: int, *, is_lost: bool) -> None:
-        """Say how often messages may be delivered, or take that back."""
-        # One of the whole queue is soon used up, and then nothing happens any more.
-        name = "" if "" in self.model.rates else one_of(("", *NAMES, *NAMES, *WIDE), which)
-        self._set_rate(name, self._one_of(BURSTS, other), is_lost=is_lost)
+    def _change_rate(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
+        """Set or clear a rate override."""
+        # A queue-wide limit soon blocks all deliveries, so change it at the next opportunity.
+        name = (
+            ""
+            if "" in self.model.rates
+            else pick(("", *GROUPS, *GROUPS, *CONCURRENT_GROUPS), target_index)
+        )
+        self._set_rate(name, self._pick_uniformly(BURSTS, variant), lose_reply=lose_reply)
 
-    def _set_rate(self, name: str, burst: int | str | None, *, is_lost: bool = False) -> None:
-        call = calls.rate(self.prefix, name, _written(burst))
+    def _set_rate(self, name: str, burst: int | str | None, *, lose_reply: bool = False) -> None:
+        call = calls.rate(self.prefix, name, _encode_rate(burst))
         call = replace(call, decode=lambda reply: reply[0].decode())
-        self._act(call, lambda: _written(self.model.rate(name, burst)), is_lost=is_lost)
+        self._assert_applied_per_send(
+            call, lambda: _encode_rate(self.model.rate(name, burst)), lose_reply=lose_reply
+        )
 
-    # Dead letters ----------------------------------------------------------------------
+    # Dead letters
 
     @step(
         weight=2,
-        when=lambda self: self.model.dead and "letters" in self.features,
-        what=choices,
-        chosen=st.lists(choices, min_size=1, max_size=3),
-        other=choices,
-        is_lost=st.booleans(),
+        when=lambda self: self.model.dead and "dead_letters" in self.features,
+        action_index=choices,
+        selection=st.lists(choices, min_size=1, max_size=3),
+        variant=choices,
+        lose_reply=st.booleans(),
     )
-    def handle_letters(self, *, what: int, chosen: list[int], other: int, is_lost: bool) -> None:
-        """Put dead letters back or throw them away, among them some that there are none of."""
-        verbs: list[Verb] = [self._trim, self._drop, self._redrive, self._redrive]
+    def manage_dead_letters(
+        self, *, action_index: int, selection: list[int], variant: int, lose_reply: bool
+    ) -> None:
+        """Redrive, delete or trim dead letters. The ids include unknown and repeated ones."""
+        actions: list[Action] = [self._trim, self._drop, self._redrive, self._redrive]
         dead = self.model.dead
         groups = self.model.groups.values()
-        leased = {group.key: group.lease.together for group in groups if group.lease}
-        numbers = list(range(len(dead)))  # rather those of leased groups, and of large leases
-        numbers += [n for n in numbers for _ in range(2 * leased.get(dead[n].group, 0))]
-        letters = [dead[number] for number in sorted({one_of(numbers, which) for which in chosen})]
-        self._one_of(verbs, what)(letters, other, is_lost=is_lost)
+        leased = {group.key: group.lease.size for group in groups if group.lease}
+        indexes = list(range(len(dead)))
+        # Favour dead letters of leased groups, especially those with large batches.
+        indexes += [n for n in indexes for _ in range(2 * leased.get(dead[n].group, 0))]
+        dead_letters = [
+            dead[index]
+            for index in sorted({pick(indexes, target_index) for target_index in selection})
+        ]
+        self._pick_uniformly(actions, action_index)(dead_letters, variant, lose_reply=lose_reply)
 
-    def _redrive(self, letters: list[Letter], other: int, *, is_lost: bool) -> None:
-        to_tail = other % 3 == 2
-        # What comes before a group that is being set aside is not.
-        before = [one for one in self.model.dead if one.group in self.model.doomed][:1]
-        letters = letters + [one for one in before if one not in letters]
+    def _redrive(self, dead_letters: list[DeadLetter], variant: int, *, lose_reply: bool) -> None:
+        to_tail = variant % 3 == 2
+        # Cover redriving into a group that is being dead-lettered; the message must survive.
+        extra = [
+            dead_letter
+            for dead_letter in self.model.dead
+            if dead_letter.group in self.model.failed_groups
+        ][:1]
+        dead_letters = dead_letters + [
+            dead_letter for dead_letter in extra if dead_letter not in dead_letters
+        ]
 
-        def put_back() -> int:
-            there = [letter for letter in letters if letter in self.model.dead]
-            self.model.redrive(there, to_tail=to_tail)
-            return len(there)
+        def update_model() -> int:
+            existing = [
+                dead_letter for dead_letter in dead_letters if dead_letter in self.model.dead
+            ]
+            self.model.redrive(existing, to_tail=to_tail)
+            return len(existing)
 
-        call = calls.redrive(self.prefix, _entries(letters), to_tail=to_tail)
-        self._act(call, put_back, is_lost=is_lost)
+        call = calls.redrive(self.prefix, _get_entry_ids(dead_letters), to_tail=to_tail)
+        self._assert_applied_per_send(call, update_model, lose_reply=lose_reply)
 
-    def _drop(self, letters: list[Letter], _: int, *, is_lost: bool) -> None:
+    def _drop(self, dead_letters: list[DeadLetter], _: int, *, lose_reply: bool) -> None:
         model = self.model
 
-        def throw_away() -> int:
-            return model.throw_away([one for one in letters if one in model.dead], "dropped")
+        def update_model() -> int:
+            return model.delete_dead_letters(
+                [dead_letter for dead_letter in dead_letters if dead_letter in model.dead],
+                "dropped",
+            )
 
-        self._act(calls.drop(self.prefix, _entries(letters)), throw_away, is_lost=is_lost)
+        self._assert_applied_per_send(
+            calls.drop(self.prefix, _get_entry_ids(dead_letters)),
+            update_model,
+            lose_reply=lose_reply,
+        )
 
-    def _trim(self, letters: list[Letter], other: int, *, is_lost: bool) -> None:
-        """Throw the oldest away: those beyond a number, else those of an age."""
-        days, count = one_of((None, 0, 1, 2), other), one_of((None, 0, 1, 2), other // 4)
+    def _trim(self, dead_letters: list[DeadLetter], variant: int, *, lose_reply: bool) -> None:
+        days, count = pick((None, 0, 1, 2), variant), pick((None, 0, 1, 2), variant // 4)
         max_age_ms = None if days is None else days * DAY_MS + DAY_MS // 2
         call = calls.trim(self.prefix, max_age_ms=max_age_ms, max_count=count)
-        self._act(call, lambda: self.model.trim(days, count), is_lost=is_lost)
+        self._assert_applied_per_send(
+            call, lambda: self.model.trim(days, count), lose_reply=lose_reply
+        )
 
 
-def _written(burst: int | str | None) -> str:
+def _encode_rate(burst: int | str | None) -> str:
     return {None: "none", "": ""}.get(burst, f"{DAY_MS}000 {burst}")  # type: ignore[call-overload, no-any-return]
 
 
-def _entries(letters: list[Letter]) -> list[str]:
-    return ["1-1", *(letter.entry for letter in letters), letters[0].entry]
+def _get_entry_ids(dead_letters: list[DeadLetter]) -> list[str]:
+    return ["1-1", *(dead_letter.entry for dead_letter in dead_letters), dead_letters[0].entry]

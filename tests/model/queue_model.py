@@ -1,17 +1,17 @@
-"""What do operators change? The model of a queue: all that may happen to one is said by now."""
+"""The complete reference model: delivery, operator actions and the worker registry."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from tests.model.delivery_model import Deliveries
-from tests.model.state import Group, Hold, Letter, started_key
+from tests.model.delivery_model import DeliveryModel
+from tests.model.state import DeadLetter, Group, Suspension, get_subgroup_key
 
 
 @dataclass
 class Job:
-    """What an operator has left to the workers."""
+    """A bulk job."""
 
     state: str = "waiting"
     worker: str = ""
@@ -19,26 +19,26 @@ class Job:
 
     @property
     def is_open(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the job is unfinished."""
         return self.state in ("waiting", "running")
 
 
 @dataclass
-class Model(Deliveries):
-    """A queue, and what operators do to it."""
+class QueueModel(DeliveryModel):
+    """The expected behaviour of a queue."""
 
     log: list[str] = field(default_factory=list)
-    """The groups of which the log says that something was done to them."""
+    """The target group of each audit log entry."""
 
     jobs: dict[str, Job] = field(default_factory=dict)
 
-    def free_jobs(self) -> list[str]:
-        """Return the jobs that no living worker carries out."""
+    def get_unclaimed_jobs(self) -> list[str]:
+        """Return the unfinished jobs that no registered worker is running."""
         jobs = self.jobs.items()
         return [name for name, job in jobs if job.is_open and job.worker not in self.workers]
 
     def advance(self, name: str, worker: str, state: str, messages: dict[str, str]) -> str:
-        """Take a job and note how far it is, or end it."""
+        """Claim a job and record its progress, or end it."""
         job = self.jobs[name]
         if worker and worker != job.worker and job.worker in self.workers:
             return "taken"
@@ -49,155 +49,166 @@ class Model(Deliveries):
         return "ok"
 
     def pause(self, name: str) -> bool:
-        """Hold a group."""
-        if name in self.holds:
+        """Pause a group unless it is already paused or halted."""
+        if name in self.suspensions:
             return False
-        self.holds[name] = Hold(is_paused=True)
+        self.suspensions[name] = Suspension(is_paused=True)
         if name in self.groups:
             self.groups[name].is_parked = False
         return True
 
     def resume(self, name: str) -> bool:
-        """Let a group go on, and what was started of it."""
-        keys = [name, *(started.key for started in self.started(name))]
-        keys = [key for key in keys if key in self.holds]
+        """Resume a group and its subgroups."""
+        keys = [name, *(subgroup.key for subgroup in self.get_subgroups(name))]
+        keys = [key for key in keys if key in self.suspensions]
         for key in keys:
-            hold, group = self.holds.pop(key), self.groups.get(key)
-            if group and hold.halted is not None:
-                group.forget_head()
+            suspension, group = self.suspensions.pop(key), self.groups.get(key)
+            if group and suspension.halted is not None:
+                group.reset_head_state()
             if group:
-                self.place(group)
+                self.requeue(group)
         return bool(keys)
 
-    def skip(self, name: str, identifier: str) -> str:
-        """Set a head that is not leased aside."""
-        group = self.groups.get(started_key(name, identifier)) or self.groups.get(name)
+    def skip(self, name: str, message_id: str) -> str:
+        """Dead-letter the head of an unleased group."""
+        group = self.groups.get(get_subgroup_key(name, message_id)) or self.groups.get(name)
         if group and group.lease:
             return "leased"
-        if not group or group.head.id != identifier:
+        if not group or group.head.id != message_id:
             return "moved"
-        self._set_aside(group, "skipped", group.error or "")
-        self._undoom(group.key, [identifier])
-        self.end_halt(group.key)
-        group.has_lane = False
-        self.place(group)
+        self._dead_letter_head(group, "skipped", group.error or "")
+        self._remove_from_failure(group.key, [message_id])
+        self.clear_halt(group.key)
+        group.has_slot = False
+        self.requeue(group)
         return "ok"
 
     def set_tier(self, name: str, tier: int) -> bool:
-        """Move a group, and what was started of it."""
-        groups = list(self.whole(name))
+        """Move a group and its subgroups to another tier."""
+        groups = list(self.with_subgroups(name))
         for group in groups:
             group.tier = tier
         return bool(groups)
 
     def release(self, name: str, token: int | None) -> bool:
-        """End the leases of a group, or only that with the token."""
-        leased = [group for group in self.whole(name) if group.lease]
+        """Release the lease with the given token, or all of the group's leases."""
+        leased = [group for group in self.with_subgroups(name) if group.lease]
         leased = [g for g in leased if g.lease and token in (None, g.lease.token)]
         for group in leased:
-            self.hand_back(group)
+            self.release_lease(group)
         return bool(leased)
 
     def recover(self, worker: str, after_token: int, *, is_dead: bool = False) -> int:
-        """Hand back the leases that a worker has not heard of, or end those of a dead one."""
+        """Release the leases that a worker never received, or end those of a dead worker."""
         leased = [group for group in self.groups.values() if group.lease]
-        lost = [g for g in leased if g.lease and g.lease.worker == worker
-            and g.lease.token > after_token]  # fmt: skip
+        lost = [
+            g
+            for g in leased
+            if g.lease and g.lease.worker == worker and g.lease.token > after_token
+        ]
         for group in lost:
             if is_dead:
                 self.end_lease(group)
             else:
-                self.hand_back(group)
+                self.release_lease(group)
         return len(lost)
 
     def purge(self, names: Sequence[str]) -> tuple[int, int]:
-        """Throw the messages of groups away, leased ones too; return how many of both."""
-        counts = [self._throw_messages_away(name) for name in names]
+        """Delete the groups' messages, including leased ones. Return (groups, messages)."""
+        counts = [self._purge_group(name) for name in names]
         self.counts["purged"] += sum(counts)
         return sum(count > 0 for count in counts), sum(counts)
 
-    def _throw_messages_away(self, name: str) -> int:
+    def _purge_group(self, name: str) -> int:
         count = self.depth(name)
-        for group in list(self.whole(name)):
+        for group in list(self.with_subgroups(name)):
             for message in group.messages:
-                self.forget_moment(message)
-                self.gone.add(message.id)
+                self.unschedule(message)
+                self.removed_ids.add(message.id)
             group.messages.clear()
-            self.together.pop(group.key, None)
-            self.forget(group)
-        self.together.pop(name, None)
+            self.batches.pop(group.key, None)
+            self.remove_group(group)
+        self.batches.pop(name, None)
         return count
 
-    def redrive(self, letters: Sequence[Letter], *, to_tail: bool) -> None:
-        """Put dead letters back, given in order."""
-        self.counts["redriven"] += len(letters)
-        for name in dict.fromkeys(letter.group for letter in letters):
-            mine = [letter for letter in letters if letter.group == name]
-            messages = [replace(letter.message, due="", hold=False) for letter in mine]
-            for letter in mine:
-                self.dead.remove(letter)
-            tiers = [started.tier for started in self.started(name)]
-            widths = [letter.width for letter in mine if letter.width]
+    def redrive(self, dead_letters: Sequence[DeadLetter], *, to_tail: bool) -> None:
+        """Move dead letters back to their groups, in the given order."""
+        self.counts["redriven"] += len(dead_letters)
+        for name in dict.fromkeys(dead_letter.group for dead_letter in dead_letters):
+            group_letters = [
+                dead_letter for dead_letter in dead_letters if dead_letter.group == name
+            ]
+            messages = [
+                replace(dead_letter.message, due="", hold=False) for dead_letter in group_letters
+            ]
+            for dead_letter in group_letters:
+                self.dead.remove(dead_letter)
+            tiers = [subgroup.tier for subgroup in self.get_subgroups(name)]
+            widths = [dead_letter.width for dead_letter in group_letters if dead_letter.width]
             group = self.groups.get(name)
             if widths and widths[0] > 1 and not self.depth(name):
                 self.widths[name] = widths[0]
             if group is None:
-                tier = tiers[0] if tiers else mine[0].tier
+                tier = tiers[0] if tiers else group_letters[0].tier
                 self.groups[name] = Group(name, name, tier, messages, self.step)
             elif to_tail:
                 group.messages += messages
             elif group.lease:
-                behind = group.lease.together
-                group.messages[behind:behind] = messages
+                position = group.lease.size
+                group.messages[position:position] = messages
             else:
-                if group.is_parked or self.waits_for_its_head(group):
-                    self.place(group)
-                group.forget_head()
+                if group.is_parked or self.is_blocked_by_head(group):
+                    self.requeue(group)
+                group.reset_head_state()
                 group.messages[:0] = messages
             if not to_tail:
-                self.doomed.pop(name, None)
+                self.failed_groups.pop(name, None)
 
-    def throw_away(self, letters: Sequence[Letter], counter: str) -> int:
-        """Let dead letters be gone, thrown away or too old; return how many."""
-        self.gone |= {letter.message.id for letter in letters}
-        self.dead = [letter for letter in self.dead if letter not in letters]
-        self.counts[counter] += len(letters)
-        return len(letters)
+    def delete_dead_letters(self, dead_letters: Sequence[DeadLetter], counter: str) -> int:
+        """Delete dead letters, add them to `counter` and return their number."""
+        self.removed_ids |= {dead_letter.message.id for dead_letter in dead_letters}
+        self.dead = [dead_letter for dead_letter in self.dead if dead_letter not in dead_letters]
+        self.counts[counter] += len(dead_letters)
+        return len(dead_letters)
 
     def trim(self, days: int | None, count: int | None) -> int:
-        """Throw away letters beyond a number; if there are none, those older than that."""
-        over = len(self.dead) - count if count is not None else 0
-        if over > 0:
-            return self.throw_away(self.dead[: min(over, self.most_trimmed)], "trimmed")
-        old = [letter for letter in self.dead if days is not None and letter.days > days]
-        return self.throw_away(old, "trimmed")
+        """Delete dead letters in excess of `count` or, if there are none, older than `days`."""
+        excess = len(self.dead) - count if count is not None else 0
+        if excess > 0:
+            return self.delete_dead_letters(self.dead[: min(excess, self.max_trimmed)], "trimmed")
+        old = [
+            dead_letter
+            for dead_letter in self.dead
+            if days is not None and dead_letter.age_days > days
+        ]
+        return self.delete_dead_letters(old, "trimmed")
 
     def rate(self, name: str, burst: int | str | None) -> int | str | None:
-        """Say how often messages may be delivered; return what was said so far.
+        """Override a rate limit and return the previous override.
 
-        "" is what the settings say.
+        An empty string stands for the configured rate.
         """
-        former = self.rates.get(name, "")
-        if former == burst:
-            return former
-        self.used.pop(name, None)
+        previous = self.rates.get(name, "")
+        if previous == burst:
+            return previous
+        self.rate_usage.pop(name, None)
         self.rates.pop(name, None)
         if not isinstance(burst, str):
             self.rates[name] = burst
-        for group in self.whole(name):
-            if group.is_put_off:
-                self.place(group)
-        return former
+        for group in self.with_subgroups(name):
+            if group.is_throttled:
+                self.requeue(group)
+        return previous
 
-    # Workers that come and go ------------------------------------------------------------
+    # Worker registry
 
     def heartbeat(self, worker: str, fields: dict[str, str], version: int) -> int:
-        """Enter a worker in the registry, and take the silent ones out; return how many are in."""
-        self.workers = {name: told for name, told in self.workers.items() if told}
+        """Register a worker, remove timed-out workers and return the worker count."""
+        self.workers = {name: status for name, status in self.workers.items() if status}
         self.workers[worker] = self.workers.get(worker, {}) | fields
         self.version = self.version or version
         return len(self.workers)
 
     def depart(self, worker: str) -> None:
-        """Take a worker out of the registry."""
+        """Remove a worker from the registry."""
         self.workers.pop(worker, None)

@@ -1,6 +1,6 @@
-"""What does the model know of a queue? Messages, groups, leases, holds, letters, and all of them.
+"""In-memory state of the reference model.
 
-Moments are either past or far away, so that nothing here depends on a clock.
+Due times are either in the past or days ahead, so the model doesn't depend on a clock.
 """
 
 from __future__ import annotations
@@ -12,22 +12,21 @@ from typing import Literal
 
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
 
-# What is far away stays so, and what is about to come in a minute may have come: a machine may
-# stand still between two steps, for minutes in all, and no step depends on it. See `SLACK_MS`.
+# Delays are whole days, so tests still pass if the machine stalls for minutes between steps.
 DAY_MS = 86_400_000
-FAR = f"+{DAY_MS}"
+FUTURE = f"+{DAY_MS}"
 PAST = "1"
-SLACK_MS = 3_600_000
-"""By how much a moment may differ from what is expected: moments are days apart."""
+TOLERANCE_MS = 3_600_000
+"""Tolerance for comparing timestamps."""
 
-# Since when groups are due: of earlier steps before later ones, and before all steps those at
-# the front and those whose moment was moved into the past.
-AT_THE_FRONT, LONG_AGO = -2, -1
+# Groups are ordered by the step in which they became due. These values sort before every step:
+# groups published with arrival="front", then groups whose due time was moved into the past.
+FRONT, OVERDUE = -2, -1
 
 
 @dataclass
 class Message:
-    """One message, and what was asked for it."""
+    """A message and its publish options."""
 
     id: str
     group: str
@@ -37,26 +36,26 @@ class Message:
     hold: bool = False
     dedup_key: str = ""
     by_key: bool = False
-    """Whether its key alone makes it a duplicate."""
+    """Whether deduplication ignores the content."""
     expires: Literal["", "later", "passed"] = ""
     width: int | None = None
-    has_come: bool = False
-    """Said of a scheduled or held one: its moment has passed."""
+    is_due: bool = False
+    """Whether a scheduled or held message has reached its due time."""
 
     @property
-    def is_for_later(self) -> bool:
-        """Whether it was published for a moment that is far away."""
-        return self.due == FAR
+    def is_delayed(self) -> bool:
+        """Whether the message was published with a future due time."""
+        return self.due == FUTURE
 
     @property
     def digest(self) -> str:
-        """What stands for its content."""
+        """The content digest used for deduplication."""
         return f"{self.group}/{self.body.decode()}"
 
-    def envelope(self) -> Envelope:
-        """Return it ready to be sent."""
-        asked = (self.due, self.dedup_key, self.expires, self.width)
-        if asked == ("", "", "", None):
+    def to_envelope(self) -> Envelope:
+        """Return the envelope to publish."""
+        requested = (self.due, self.dedup_key, self.expires, self.width)
+        if requested == ("", "", "", None):
             return Envelope(self.id, self.group, self.tier, self.body)
         expires_ms = {"": None, "later": DAY_MS, "passed": 0}[self.expires]
         options = EnvelopeOptions(expires_ms, self.due, self.hold)
@@ -69,80 +68,80 @@ class Message:
 
 
 @dataclass
-class InFlight:
-    """A lease that holds."""
+class ActiveLease:
+    """An active lease."""
 
     token: int
     worker: str
-    together: int
-    """How many messages it has."""
+    size: int
+    """Number of leased messages."""
     visibility_ms: int
-    """How long it lasts from when it was given, or last renewed."""
+    """Lease duration, measured from the claim or the last renewal."""
     is_counted: bool = True
-    """Whether its worker has not said that the message is not being handled yet."""
+    """Whether this delivery counts as an attempt; changed by `recount`."""
 
 
 @dataclass
 class Group:
-    """A group that has messages; a started message of a wide one is a group of its own."""
+    """A non-empty group, or a subgroup that holds one message of a concurrent group."""
 
     key: str
     name: str
     tier: int
     messages: list[Message]
-    since: int
+    due_step: int
     is_parked: bool = False
-    is_put_off: bool = False
-    """Whether it is a rate that parks it."""
-    lease: InFlight | None = None
-    has_lane: bool = False
-    """Of a started message: whether it is in flight."""
+    is_throttled: bool = False
+    """Whether the group is parked by a rate limit."""
+    lease: ActiveLease | None = None
+    has_slot: bool = False
+    """Whether a subgroup occupies one of its parent's concurrency slots."""
     deliveries: int = 0
     failures: int = 0
     error: str | None = None
     unhandled: str | None = None
-    """The topic of the head that no worker had a handler for."""
+    """The head's topic, if no worker had a handler for it."""
     unhandled_since: int = 0
 
     @property
     def head(self) -> Message:
-        """The only message that can be handed out."""
+        """The next message to deliver."""
         return self.messages[0]
 
     @property
-    def is_started(self) -> bool:
-        """Whether it is a started message of a wide group."""
+    def is_subgroup(self) -> bool:
+        """Whether this is a subgroup of a concurrent group."""
         return self.key != self.name
 
-    def uncount(self) -> None:
-        """Take the last delivery of the head back."""
+    def decrement_deliveries(self) -> None:
+        """Exclude the head's last delivery from its count."""
         self.deliveries = max(0, self.deliveries - 1)
 
-    def forget_head(self) -> None:
-        """Let the next delivery be the head's first."""
+    def reset_head_state(self) -> None:
+        """Clear the head's counters and last error."""
         self.deliveries, self.failures, self.error = 0, 0, None
         self.unhandled = None
 
 
 @dataclass
-class Hold:
-    """Why a group is held: by an operator, or by the failure of its head, or both."""
+class Suspension:
+    """A group's pause (by an operator), halt (after a failure), or both."""
 
     is_paused: bool = False
     halted: str | None = None
 
 
 @dataclass
-class Doom:
-    """What is to be set aside with a head that was given up, and which that was."""
+class GroupFailure:
+    """Messages waiting to be dead-lettered because their group's head failed."""
 
     ids: list[str]
-    behind: str
+    head_id: str
 
 
 @dataclass
-class Letter:
-    """A message set aside."""
+class DeadLetter:
+    """A dead-lettered message."""
 
     message: Message
     group: str
@@ -153,103 +152,102 @@ class Letter:
     failures: int
     width: int | None
     entry: str = ""
-    """Only the server knows it."""
-    days: int = 0
-    """How old it is."""
+    """Stream entry id, assigned by the server."""
+    age_days: int = 0
 
 
-def started_key(name: str, identifier: str) -> str:
-    """Return the name of the group that a started message of a wide group is."""
-    return f"{name}\udcff{identifier}"
+def get_subgroup_key(name: str, message_id: str) -> str:
+    """Return the key of the subgroup that holds a message."""
+    return f"{name}\udcff{message_id}"
 
 
-def key_of(lease: Lease) -> str:
-    """Return the name of the group that a lease holds."""
-    return started_key(lease.group, lease.lane) if lease.lane else lease.group
+def get_lease_key(lease: Lease) -> str:
+    """Return the key of the leased group or subgroup."""
+    return get_subgroup_key(lease.group, lease.lane) if lease.lane else lease.group
 
 
 @dataclass
 class State:
-    """A queue, as far as it matters."""
+    """The observable state of a queue."""
 
     step: int = 0
-    most_promoted: int = 1000
-    """Messages that join their groups per call."""
-    most_trimmed: int = 500
-    """Dead letters that are thrown away per call as too many."""
+    max_promoted: int = 1000
+    """Maximum number of scheduled messages promoted per call."""
+    max_trimmed: int = 500
+    """Maximum number of excess dead letters deleted per call."""
     groups: dict[str, Group] = field(default_factory=dict)
     scheduled: dict[str, Message] = field(default_factory=dict)
-    holding: dict[str, Message] = field(default_factory=dict)
-    """Messages in their places that were published to hold their groups."""
-    moments: dict[str, float] = field(default_factory=dict)
-    """When messages of either kind are due; the server's clock decides."""
-    holds: dict[str, Hold] = field(default_factory=dict)
+    held_messages: dict[str, Message] = field(default_factory=dict)
+    """Messages published with `hold`, which block their group until they are due."""
+    due_times: dict[str, float] = field(default_factory=dict)
+    """Due times of scheduled and held messages, read from the server."""
+    suspensions: dict[str, Suspension] = field(default_factory=dict)
     widths: dict[str, int] = field(default_factory=dict)
-    doomed: dict[str, Doom] = field(default_factory=dict)
-    together: dict[str, int] = field(default_factory=dict)
-    """How many messages of a group were leased together, and no settlement told of; once they
-    go alone, how many still have to, negative."""
+    failed_groups: dict[str, GroupFailure] = field(default_factory=dict)
+    batches: dict[str, int] = field(default_factory=dict)
+    """Size of each group's unsettled batch. After a crash, the negated number of messages
+    still to be leased individually."""
     dedup: dict[str, tuple[str, str]] = field(default_factory=dict)
-    dead: list[Letter] = field(default_factory=list)
-    gone: set[str] = field(default_factory=set)
+    dead: list[DeadLetter] = field(default_factory=list)
+    removed_ids: set[str] = field(default_factory=set)
     published: dict[str, int] = field(default_factory=dict)
-    """When messages were published; the server's clock decides."""
-    began_ms: float = 0
-    """Before that none was."""
+    """Publish times, read from the server."""
+    start_ms: float = 0
+    """Lower bound for publish times."""
     rates: dict[str, int | None] = field(default_factory=dict)
-    """What operators say: so many at once and then one a day, or None for any number."""
-    used: dict[str, int] = field(default_factory=dict)
+    """Rate overrides: a burst size, refilled by one message a day, or None for no limit."""
+    rate_usage: dict[str, int] = field(default_factory=dict)
     is_stopped: bool = False
     last_token: int = 0
     workers: dict[str, dict[str, str]] = field(default_factory=dict)
-    """What the workers that have not left say of themselves; of a silent one, nothing."""
+    """Status fields of each registered worker; empty if the worker has timed out."""
     version: int | None = None
-    """Which version of the keys' layout the first worker knew."""
+    """Schema version set by the first worker."""
     counts: Counter[str] = field(default_factory=Counter)
-    """The counters that people are shown."""
+    """Expected contents of the `stats` hash."""
 
-    def started(self, name: str) -> list[Group]:
-        """Return what was started of a wide group and has not ended."""
-        return [group for group in self.groups.values() if group.name == name and group.is_started]
+    def get_subgroups(self, name: str) -> list[Group]:
+        """Return the subgroups of a concurrent group."""
+        return [group for group in self.groups.values() if group.name == name and group.is_subgroup]
 
-    def whole(self, name: str) -> Iterator[Group]:
-        """Go through a group and what was started of it."""
+    def with_subgroups(self, name: str) -> Iterator[Group]:
+        """Yield a group and its subgroups."""
         if name in self.groups:
             yield self.groups[name]
-        yield from self.started(name)
+        yield from self.get_subgroups(name)
 
     def depth(self, name: str) -> int:
-        """Return how many messages a group has, those that were started included."""
-        return sum(len(group.messages) for group in self.whole(name))
+        """Return the number of messages in a group and its subgroups."""
+        return sum(len(group.messages) for group in self.with_subgroups(name))
 
-    def held(self, lease: Lease) -> Group | None:
-        """Return the group that a lease holds; None when it does not any more."""
-        group = self.groups.get(key_of(lease))
+    def get_leased_group(self, lease: Lease) -> Group | None:
+        """Return the leased group, or None if the lease is stale."""
+        group = self.groups.get(get_lease_key(lease))
         return group if group and group.lease and group.lease.token == lease.token else None
 
-    def is_holding(self, message: Message) -> bool:
-        """Tell whether a head keeps its group waiting for its own moment."""
-        return message.id in self.holding and not message.has_come
+    def is_held(self, message: Message) -> bool:
+        """Return whether a message is held and not yet due."""
+        return message.id in self.held_messages and not message.is_due
 
-    def waits_for_its_head(self, group: Group) -> bool:
-        """Tell whether a group waits for its head's moment: not if that is to be set aside."""
-        return self.is_holding(group.head) and group.key not in self.doomed
+    def is_blocked_by_head(self, group: Group) -> bool:
+        """Return whether a held head blocks the group. Dead-lettering overrides the hold."""
+        return self.is_held(group.head) and group.key not in self.failed_groups
 
     def all_ids(self) -> set[str]:
-        """Return the ids of all messages that have not ended."""
+        """Return the ids of all queued, scheduled and dead-lettered messages."""
         waiting = {message.id for group in self.groups.values() for message in group.messages}
-        return waiting | set(self.scheduled) | {letter.message.id for letter in self.dead}
+        return waiting | set(self.scheduled) | {dead_letter.message.id for dead_letter in self.dead}
 
-    def burst(self, name: str, default: int | None) -> int | None:
-        """Return how many messages of a group may be delivered at once, None for any number."""
+    def get_burst(self, name: str, default: int | None) -> int | None:
+        """Return a group's burst size, or None if it has no rate limit."""
         return self.rates.get(name, default)
 
-    def allowed(self, name: str, default: int | None) -> int:
-        """Return how many messages of a group may be delivered now."""
-        burst = self.burst(name, default)
-        return 10**9 if burst is None else max(0, burst - self.used.get(name, 0))
+    def get_allowance(self, name: str, default: int | None) -> int:
+        """Return the number of deliveries that the rate limit currently allows."""
+        burst = self.get_burst(name, default)
+        return 10**9 if burst is None else max(0, burst - self.rate_usage.get(name, 0))
 
-    def use(self, name: str, default: int | None, count: int) -> None:
-        """Note that so many messages were delivered under a rate."""
-        if self.burst(name, default) is not None:
-            self.used[name] = self.used.get(name, 0) + count
+    def consume_rate(self, name: str, default: int | None, count: int) -> None:
+        """Count deliveries against the rate limit."""
+        if self.get_burst(name, default) is not None:
+            self.rate_usage[name] = self.rate_usage.get(name, 0) + count

@@ -1,4 +1,4 @@
-"""Which steps may come after which? The real scripts and the model take the same ones."""
+"""The state machine that runs the same steps against the Lua scripts and the model."""
 
 from __future__ import annotations
 
@@ -10,112 +10,127 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 
 from groupqueue.core.calls import Preference, Settlement
-from tests.model.base_rules import DAY_SECONDS, NAMES, WIDE, WORKERS, tiers
-from tests.model.claim_checks import Request
-from tests.model.corruption_rules import Accidents
-from tests.model.inspection_rules import ALL, Looking
-from tests.model.invariants import check_drained, read_all
-from tests.model.lossy_transport import PROMOTED, TRIMMED
-from tests.model.operator_rules import Operating
-from tests.model.publisher_rules import Publishing
+from tests.model.base_rules import CONCURRENT_GROUPS, DAY_SECONDS, GROUPS, WORKERS, tiers
+from tests.model.claim_checks import FetchRequest
+from tests.model.corruption_rules import CorruptionRules
+from tests.model.inspection_rules import INSPECTIONS, InspectionRules
+from tests.model.invariants import check_drained, take_snapshot
+from tests.model.lossy_transport import MAX_PROMOTED, MAX_TRIMMED
+from tests.model.operator_rules import OperatorRules
+from tests.model.publisher_rules import PublisherRules
 from tests.model.worker_rules import settlements
 
-FEATURES = ("options", "wide", "batch", "doom", "rates", "operators", "stop", "letters")
-ENOUGH_ROUNDS = 500
+FEATURES = (
+    "options",
+    "concurrency",
+    "batch",
+    "dead_group",
+    "rates",
+    "operators",
+    "stop",
+    "dead_letters",
+)
+MAX_DRAIN_ROUNDS = 500
 
 
-class QueueMachine(Publishing, Accidents, Operating, Looking):
-    """The life of a queue, from its first messages until it is drained."""
+class QueueMachine(PublisherRules, CorruptionRules, OperatorRules, InspectionRules):
+    """A queue's lifecycle, from the first publish until it has drained."""
 
     @initialize(
-        without=st.frozensets(st.sampled_from(FEATURES), max_size=2),
-        names=st.lists(st.tuples(st.sampled_from(NAMES), tiers), min_size=4, max_size=10),
+        disabled=st.frozensets(st.sampled_from(FEATURES), max_size=2),
+        names=st.lists(st.tuples(st.sampled_from(GROUPS), tiers), min_size=4, max_size=10),
         bursts=st.sampled_from(((None, None),) * 4 + ((None, 2), (None, 4), (9, None))),
         max_depth=st.sampled_from((0, 5)),
-        first=st.lists(settlements, min_size=1, max_size=3),
-        chance=st.integers(0, 2**32),
-        is_narrow=st.booleans(),
+        initial_settlements=st.lists(settlements, min_size=1, max_size=3),
+        seed=st.integers(0, 2**32),
+        use_low_limits=st.booleans(),
     )
-    def begin(
+    def populate(
         self,
         *,
-        without: frozenset[str],
+        disabled: frozenset[str],
         names: list[tuple[str, int]],
         bursts: tuple[int | None, int | None],
         max_depth: int,
-        first: list[tuple[Any, ...]],
-        chance: int,
-        is_narrow: bool,
+        initial_settlements: list[tuple[Any, ...]],
+        seed: int,
+        use_low_limits: bool,
     ) -> None:
-        """Bring some life into the queue; and leave some features out, so that others meet."""
-        self.features, self.chance = frozenset(FEATURES) - without, random.Random(chance)
-        self.transport.is_narrow = is_narrow
-        if is_narrow:
-            self.model.most_promoted, self.model.most_trimmed = PROMOTED, TRIMMED
+        """Populate the queue. Disabling some features makes the others interact more often."""
+        self.features, self.rng = frozenset(FEATURES) - disabled, random.Random(seed)
+        self.transport.use_low_limits = use_low_limits
+        if use_low_limits:
+            self.model.max_promoted, self.model.max_trimmed = MAX_PROMOTED, MAX_TRIMMED
         if "rates" in self.features:
             self.bursts = bursts
-        self._publish([self._message(name, tier=tier) for name, tier in names])
-        if "wide" in self.features:
-            self._publish([self._message(WIDE[0], width=2) for _ in range(len(names))])
+        self._publish([self._make_message(name, tier=tier) for name, tier in names])
+        if "concurrency" in self.features:
+            self._publish(
+                [self._make_message(CONCURRENT_GROUPS[0], width=2) for _ in range(len(names))]
+            )
         self.max_depth = max_depth
-        asked = {"batch": 3, "preference": Preference(), "visibility_days": 1, "fate": "answered"}
-        for want in (4, 2):
-            self.turn(worker=WORKERS[0], chosen=first, want=want, **asked)
-            first = [(which, "dead", *rest) for which, _, *rest in first]
+        options = {"batch": 3, "preference": Preference(), "visibility_days": 1, "network": "ok"}
+        for max_groups in (4, 2):
+            self.fetch(
+                worker=WORKERS[0], selection=initial_settlements, max_groups=max_groups, **options
+            )
+            initial_settlements = [
+                (target_index, "dead", *rest) for target_index, _, *rest in initial_settlements
+            ]
 
-    # The end ---------------------------------------------------------------------------
+    # Teardown
 
     def teardown(self) -> None:
-        """Let all that holds anything up end, and handle all: nothing is left behind."""
-        if sys.exception() is not self.raised_before:
-            return  # a step has failed already
-        for script in ALL:
-            self._look_by(script, self._name(self.model.step), 1 + self.model.step % 3)
-        self._let_all_go()
-        self._handle_all()
-        self.audit()
+        """Drain the queue and check that no keys are leaked."""
+        if sys.exception() is not self.initial_exception:
+            return  # A step has already failed.
+        for script in INSPECTIONS:
+            self._run_inspection(script, self._pick_group(self.model.step), 1 + self.model.step % 3)
+        self._unblock_all()
+        self._drain()
+        self.check_state()
         if self.model.dead:
-            self._drop(list(self.model.dead), 0, is_lost=False)
-        self._let_workers_go()
-        check_drained(read_all(self.redis, self.prefix))
+            self._drop(list(self.model.dead), 0, lose_reply=False)
+        self._remove_workers()
+        check_drained(take_snapshot(self.redis, self.prefix))
 
-    def _let_workers_go(self) -> None:
-        """Let a worker fall silent, and another one come; then let all leave."""
-        for which in range(len(WORKERS)):
-            self._beat(which, 0, is_lost=False)
-            self._fall_silent(WORKERS[-1 - which])
-        self._beat(0, 0, is_lost=False)
-        for which in range(len(WORKERS)):
-            self._leave(which, 0, is_lost=False)
+    def _remove_workers(self) -> None:
+        """Time out each worker, register one again, then deregister them all."""
+        for target_index in range(len(WORKERS)):
+            self._heartbeat(target_index, 0, lose_reply=False)
+            self._time_out_worker(WORKERS[-1 - target_index])
+        self._heartbeat(0, 0, lose_reply=False)
+        for target_index in range(len(WORKERS)):
+            self._depart(target_index, 0, lose_reply=False)
 
-    def _let_all_go(self) -> None:
-        """End what holds messages up: holds, rates, moments to come, and leases."""
+    def _unblock_all(self) -> None:
+        """Clear all stops, pauses, halts, rate limits, delays and leases."""
         model = self.model
         if model.is_stopped:
-            self._stop_or_start(0, 0, is_lost=False)
-        while model.holds:
-            self._resume(0, 0, is_lost=False)
+            self._stop_or_start(0, 0, lose_reply=False)
+        while model.suspensions:
+            self._resume(0, 0, lose_reply=False)
         for name in list(model.rates):
             self._set_rate(name, "")
-        for message in self._for_later():
-            if not message.has_come:
-                self._come(message)
+        for message in self._get_delayed_messages():
+            if not message.is_due:
+                self._make_due(message)
         for group in model.groups.values():
             if group.lease:
-                self._run_out(group)
+                self._expire_lease(group)
 
-    def _handle_all(self) -> None:
+    def _drain(self) -> None:
         model, worker, rounds = self.model, WORKERS[0], 0
-        ends: list[Settlement] = []
-        while ends or model.groups or model.scheduled or model.holding:
-            for group in self._parked():
-                self._end_wait(group)
-            turned = self.transport.turn(worker, ends, 50, visibility=DAY_SECONDS)
-            words = [(one.word, one.left) for one in turned.settled]
-            assert words == model.settle(ends)
-            while model.still_to_join():  # as the transport does
+        acks: list[Settlement] = []
+        while acks or model.groups or model.scheduled or model.held_messages:
+            for group in self._get_parked_groups():
+                self._unpark(group)
+            result = self.transport.turn(worker, acks, 50, visibility=DAY_SECONDS)
+            statuses = [(settled.word, settled.left) for settled in result.settled]
+            assert statuses == model.settle(acks)
+            while model.get_due_messages():  # The transport repeats the fetch in the same way.
                 model.promote()
-            self._follow(Request(worker, 50), turned)
-            ends = [Settlement.ack(lease) for lease in turned.leases]
+            self._apply_fetch(FetchRequest(worker, 50), result)
+            acks = [Settlement.ack(lease) for lease in result.leases]
             rounds += 1
-            assert rounds < ENOUGH_ROUNDS, f"stuck: {model.groups}"
+            assert rounds < MAX_DRAIN_ROUNDS, f"the queue did not drain: {model.groups}"

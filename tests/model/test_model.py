@@ -1,4 +1,4 @@
-"""Do the scripts do what a plain model of a queue says, whatever comes after what?
+"""Check the Lua scripts against a reference model, using random sequences of operations.
 
 `make test` runs the same few sequences each time. `make model` and `make test-all` run
 `MODEL_EXAMPLES` new ones. `MODEL_SHRINK=1` shrinks a failing sequence, which takes minutes.
@@ -7,6 +7,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterator
+from functools import partial
 
 import pytest
 import redis
@@ -14,65 +16,130 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from groupqueue.transport import scripts
-from tests.model.lossy_transport import BOUNDS, LossyTransport, narrowed
+from tests.model.base_rules import GROUPS, WORKERS
+from tests.model.lossy_transport import LIMIT_PATCHES, LossyTransport, lower_limits
+from tests.model.state import FUTURE
 from tests.model.state_machine import QueueMachine
 from tests.servers import ALL, Server
 
-ASKED_FOR = os.environ.get("MODEL_EXAMPLES")
-QUICK_LIVES, ALL_LIVES = 14, 200
-LIVES = int(ASKED_FOR or (ALL_LIVES if ALL else QUICK_LIVES))
-STEPS_PER_LIFE = 60
-LIVES_PER_RUN = 9
-"""In a run of more, Hypothesis begins with short lives, and most of the others are made of former
-ones: of two hundred lives, thirty have a beginning of their own."""
-PARTS = max(1, LIVES // 100)
+REQUESTED_EXAMPLES = os.environ.get("MODEL_EXAMPLES")
+QUICK_EXAMPLES, FULL_EXAMPLES = 14, 200
+EXAMPLES = int(REQUESTED_EXAMPLES or (FULL_EXAMPLES if ALL else QUICK_EXAMPLES))
+STEPS_PER_EXAMPLE = 60
+EXAMPLES_PER_RUN = 9
+"""Longer Hypothesis runs start with short examples and then mostly mutate earlier ones: only
+about 30 in 200 start differently."""
+PARTS = max(1, EXAMPLES // 100)
 """A long run is split into several tests, so that all cores can work on it."""
-PATIENCE_SECONDS = 600.0
-"""How long a server may stand still, and with it the machine."""
-BETWEEN_SHARDS = {
+SOCKET_TIMEOUT_SECONDS = 600.0
+"""Long enough to survive a stalled machine."""
+SHARDING_SCRIPTS = {
     *("layout", "lagging", "leavers", "pack", "unpack"),
     *("seal", "replicated", "move_status", "clear_retired"),
 }
-"""The model is of one shard; tests/shards has several."""
+"""The model has a single shard. These scripts are covered by tests/shards."""
 
-HOW = settings(
-    stateful_step_count=STEPS_PER_LIFE,
-    derandomize=not ASKED_FOR,
+SETTINGS = settings(
+    stateful_step_count=STEPS_PER_EXAMPLE,
+    derandomize=not REQUESTED_EXAMPLES,
     phases=[Phase.generate, Phase.shrink] if os.environ.get("MODEL_SHRINK") else [Phase.generate],
     deadline=None,
     database=None,
-    print_blob=bool(ASKED_FOR),
+    print_blob=bool(REQUESTED_EXAMPLES),
     report_multiple_bugs=False,
     suppress_health_check=list(HealthCheck),
 )
 
 
-@pytest.mark.timeout(0)
-@pytest.mark.parametrize("part", range(PARTS))
-def test_server_and_model_agree_after_every_step(server: Server, part: int):
-    client = redis.Redis.from_url(server.url, retry=None, socket_timeout=PATIENCE_SECONDS)
+@pytest.fixture
+def machine_class(server: Server) -> Iterator[Callable[[], QueueMachine]]:
+    client = redis.Redis.from_url(server.url, retry=None, socket_timeout=SOCKET_TIMEOUT_SECONDS)
     transport = LossyTransport(client, "gq:{model:0}")
-    for number, lived in list(enumerate(range(0, LIVES, LIVES_PER_RUN)))[part::PARTS]:
 
-        class Life(QueueMachine):
-            def __init__(self) -> None:
-                super().__init__(client, transport)
+    class Machine(QueueMachine):
+        def __init__(self) -> None:
+            super().__init__(client, transport)
 
-        if not ASKED_FOR:
-            seed(number)(Life)
-        count = min(LIVES_PER_RUN, LIVES - lived)
-        run_state_machine_as_test(Life, settings=settings(HOW, max_examples=count))
+    yield Machine
     transport.close()
     client.close()
-    missing = set(scripts.names()) - set(transport.performed) - BETWEEN_SHARDS
-    # Only the fixed sequences are certain to reach every script.
-    assert not missing or ASKED_FOR, f"no step calls {sorted(missing)}: add one"
 
 
-def test_each_bound_that_is_narrowed_is_one_of_the_scripts():
-    plain = [scripts.load(name) for name in scripts.names()]
-    for texts in BOUNDS:
-        bound = [script for script in plain if all(text in script.source for text, _ in texts)]
-        assert bound, texts
-        for script in bound:
-            assert all(instead in narrowed(script).source for _, instead in texts)
+@pytest.mark.timeout(0)
+@pytest.mark.parametrize("part", range(PARTS))
+def test_scripts_match_model(machine_class: Callable[[], QueueMachine], part: int):
+    for run, start in list(enumerate(range(0, EXAMPLES, EXAMPLES_PER_RUN)))[part::PARTS]:
+        if not REQUESTED_EXAMPLES:
+            seed(run)(machine_class)
+        count = min(EXAMPLES_PER_RUN, EXAMPLES - start)
+        run_state_machine_as_test(machine_class, settings=settings(SETTINGS, max_examples=count))
+
+
+def test_steps_cover_every_script(machine_class: Callable[[], QueueMachine]):
+    # The sequence is explicit because the examples for a seed change with the Hypothesis version
+    # and with the constants that it finds in the source code.
+    machine = machine_class()
+    group = GROUPS[0]
+    claim = partial(machine.claim, worker=WORKERS[0], min_tier=0, visibility_days=1)
+    settle = partial(machine.settle, selection=(1, "dead", 0, 0, "max_attempts"))
+    change_schedule = partial(machine.change_schedule, target_index=0, is_due=False)
+    actions: list[Callable[..., None]] = [
+        machine._renew,
+        machine._recount,
+        machine._release,
+        machine._recover_leases,
+        machine._adopt,
+        machine._pause,
+        machine._resume,
+        machine._stop_or_start,
+        machine._stop_or_start,
+        machine._set_tier,
+        machine._log_action,
+        machine._submit_job,
+        machine._advance_job,
+        machine._skip,
+        machine._purge,
+        machine._change_rate,
+    ]
+    steps: list[Callable[..., None]] = [
+        partial(machine.publish, names=[(group, 0)] * 3, arrival="fair"),
+        partial(machine.publish_from_outbox, names=[group]),
+        partial(machine.tick, name=GROUPS[1]),
+        partial(machine._publish, [machine._make_message(group, due=FUTURE)]),
+        partial(change_schedule, due=FUTURE),
+        partial(change_schedule, due="cancel"),
+        claim,
+        partial(settle, mode="nack"),
+        claim,
+        partial(settle, mode="ack"),
+        claim,
+        partial(settle, mode="settle"),
+        lambda lose_reply: machine._redrive(machine.model.dead, 0, lose_reply=lose_reply),
+        claim,
+        partial(settle, mode="settle"),
+        partial(machine._trim, [], 0),
+        claim,
+        *(partial(action, 0, 0) for action in actions),
+        partial(machine.publish, names=[(group, 0)], arrival="front"),
+    ]
+
+    for step in steps:
+        step(lose_reply=False)
+        machine.check_state()
+    machine.teardown()
+
+    missing = set(scripts.names()) - set(machine.transport.call_counts) - SHARDING_SCRIPTS
+    assert not missing, f"add steps that call these scripts: {sorted(missing)}"
+
+
+def test_limit_patches_apply():
+    all_scripts = [scripts.load(name) for name in scripts.names()]
+    for patches in LIMIT_PATCHES:
+        matching = [
+            script
+            for script in all_scripts
+            if all(original in script.source for original, _ in patches)
+        ]
+        assert matching, patches
+        for script in matching:
+            assert all(replacement in lower_limits(script).source for _, replacement in patches)
