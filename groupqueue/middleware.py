@@ -110,18 +110,6 @@ class MiddlewareStack:
         self.exit_error = self.exit_error or error
 
 
-@contextlib.contextmanager
-def around(middleware: Sequence[Any], call: Call) -> Iterator[None]:
-    """Run a block inside middleware, and raise the error of a required one."""
-    stack = MiddlewareStack(middleware, call)
-    with stack as error:
-        if error is not None:
-            raise error
-        yield
-    if stack.exit_error is not None:
-        raise stack.exit_error
-
-
 async def aprepare(
     prepare: Callable[[QueueConfig, Any], T], config: QueueConfig, messages: Any
 ) -> T:
