@@ -27,11 +27,11 @@ from groupqueue.exceptions import (
     Snooze,
     StaleLease,
 )
-from groupqueue.handlers import largest_batch
 from groupqueue.queues import get_queue
 from groupqueue.testing import transactions
 from groupqueue.testing.clock import ShardTimers
 from groupqueue.transport.connections import get_transport
+from groupqueue.worker.dispatch.extension import LeaseExtender
 from groupqueue.worker.dispatch.shard_client import report_settlement
 from groupqueue.worker.execution.contexts import fresh_context
 from groupqueue.worker.execution.executor import call, call_async, prepare
@@ -42,6 +42,7 @@ from groupqueue.worker.options import ClaimShares, WorkerOptions
 WORKER_ID = "run_until_empty"
 # Generous, because nothing renews the lease and the handler may be paused in a debugger.
 LEASE_SECONDS = 3600.0
+LEASE_MS = round(LEASE_SECONDS * 1000)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -204,10 +205,12 @@ class _InlineWorker:
             if self._remaining_deliveries() <= 0:
                 raise NotEmpty(self._config.name, self.result())
             if prepare(in_flight):
+                extender = LeaseExtender(self._transport.perform, self._prefixes[-1], LEASE_MS)
+                extender.extend([in_flight], self._remaining_deliveries() - 1)
                 # As in a worker, context variables set by the handler don't leak.
                 fresh_context().run(_handle, in_flight)
         except BaseException:
-            self._settle(Settlement.release(lease))
+            self._settle(Settlement.release(in_flight.lease))
             raise
         self._finish(in_flight)
         return True
@@ -253,10 +256,9 @@ class _InlineWorker:
                 WORKER_ID,
                 [],
                 1,
-                visibility_ms=round(LEASE_SECONDS * 1000),
+                visibility_ms=LEASE_MS,
                 preference=preference,
                 rates=self._config.rates,
-                batch=max(1, min(largest_batch(), self._remaining_deliveries())),
             )
             reply = self._transport.perform(fetch)
             signals.send_expired(self._config.name, reply.expired)

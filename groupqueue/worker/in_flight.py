@@ -38,6 +38,10 @@ class InFlight:
     """The handler metrics for this queue."""
     shard: int = 0
     """The shard that holds the lease. Its token is only valid there."""
+    claim_size: int = 1
+    """The number of messages that the claim asked for."""
+    batch_size: int = 1
+    """The number of messages that the head's handler can take in one call."""
     pid: int = field(default_factory=os.getpid)
     """The process that holds the lease. Used to detect a fork in a handler."""
     handler: Handler[Any] | None = None

@@ -45,6 +45,11 @@ async def _recount(shard: Shard) -> Operation:
     return lambda shard: shard.transport.perform(calls.recount(shard.prefix, lease, -1))
 
 
+async def _extend(shard: Shard) -> Operation:
+    call = calls.extend(shard.prefix, [(await _leased(shard), 5)], visibility_ms=30_000)
+    return lambda shard: shard.transport.perform(call)
+
+
 async def _renew(shard: Shard) -> Operation:
     lease = await _leased(shard)
     return lambda shard: shard.transport.renew([lease], 60)
@@ -191,6 +196,7 @@ OPERATIONS: dict[str, Prepare] = {
     "nack": _nack,
     "settle": _settle,
     "recount": _recount,
+    "extend": _extend,
     "renew": _renew,
     "turn": _turn,
     "fetch with a batch": _fetch_batch,

@@ -195,6 +195,27 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"group": "group-1", "token": 7001, "id": LEASES[1].id, "change": -1},
         [],
     ),
+    "extend": (
+        calls.extend(
+            "prefix",
+            [(lease, 9) for lease in LEASES],
+            visibility_ms=30,
+            max_messages=7,
+            max_bytes=8,
+        ),
+        {
+            "visibility_ms": 30,
+            "max_messages": 7,
+            "max_bytes": 8,
+            "queue_rate": "",
+            "group_rate": "",
+            "count": 2,
+        },
+        [
+            {"group": lease.group, "token": lease.token, "size": 1, "max_size": 9}
+            for lease in LEASES
+        ],
+    ),
     "renew": (
         calls.renew("prefix", LEASES, visibility_ms=30_000),
         {"visibility_ms": 30_000, "count": 2},
@@ -528,7 +549,7 @@ def test_only_bounded_commands_are_sent():
         "pack",
         "peek",
         "scan_ids",
-        "@extend_batch",
+        "@append_batch",
         "@read_task_record",
         "@read_window",
     }

@@ -37,6 +37,8 @@ FIRST_SCHEMA_VERSION = 1
 """The schema version of single-shard queues, which older workers can still serve."""
 MAX_LEASES_PER_CALL = 400
 MAX_BATCH = 1000
+MAX_LEASED_MESSAGES, MAX_LEASED_BYTES = 10_000, 4 * 1024 * 1024
+"""The most that one call leases. Also defined in lua/worker/_claim.lua."""
 MAX_TOPICS_PER_CALL = 100
 ALL_FETCHES = 2**53
 """Greater than any fetch sequence number."""
@@ -241,6 +243,45 @@ def renew(prefix: str, leases: Sequence[Lease], *, visibility_ms: int) -> Script
     for lease in leases:
         arguments += (_lease_key(lease), lease.token)
     return ScriptCall("renew", prefix, arguments, decode, repeatable=True)
+
+
+def extend(
+    prefix: str,
+    requests: Sequence[tuple[Lease, int]],
+    *,
+    visibility_ms: int,
+    rates: Rates = NO_RATES,
+    max_messages: int = MAX_LEASED_MESSAGES,
+    max_bytes: int = MAX_LEASED_BYTES,
+) -> ScriptCall[list[Lease]]:
+    """Add their groups' next messages to distinct leases, each given with its maximum size.
+
+    The result has one lease per request, which is the same object if it is unchanged or has ended.
+    `max_messages` and `max_bytes` limit the total that is added.
+    """
+    validate_batch_size(requests, MAX_LEASES_PER_CALL, "leases")
+
+    def decode(reply: Reply) -> list[Lease]:
+        leases = [lease for lease, _ in requests]
+        for number, *elements in reply:
+            lease = leases[number - 1]
+            if elements == [b""] and not lease.rest:
+                leases[number - 1] = lease._replace(is_alone=True)
+            else:
+                leases[number - 1] = lease._replace(rest=(*lease.rest, *map(Leased, elements)))
+        return leases
+
+    arguments: list[Argument] = [
+        visibility_ms,
+        max(0, min(max_messages, MAX_LEASED_MESSAGES)),
+        max(0, min(max_bytes, MAX_LEASED_BYTES)),
+        rates.queue.argument if rates.queue else "",
+        rates.group.argument if rates.group else "",
+        len(requests),
+    ]
+    for lease, max_size in requests:
+        arguments += (_lease_key(lease), lease.token, 1 + len(lease.rest), min(max_size, MAX_BATCH))
+    return ScriptCall("extend", prefix, arguments, decode, repeatable=False)
 
 
 class AdoptionPage(NamedTuple):

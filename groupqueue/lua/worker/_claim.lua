@@ -223,24 +223,39 @@ end
 -- elements marks an isolated head.
 -- Invariants: a redelivered head is never batched. A batch stops before an expired or held message, and is
 -- bounded by `limit` and `shard.lease_budget_bytes`.
---@include format_int
 --@include try_read
+--@include isolate_batch
+--@include append_batch
+local function extend_batch(shard, request, row, limit)
+  local record = try_read("GET", shard.prefix .. ":batch:" .. row[1])
+  if record and isolate_batch(shard, row[1], record) then
+    row[7] = ""
+  elseif row[3] <= 1 then
+    append_batch(shard, row, row[1], row[2], 1, limit, request.visibility_ms)
+  end
+end
+
+--@define isolate_batch
+-- Isolate the messages of a batch that an earlier lease left unsettled, by negating the count in its `record`.
+-- Return whether the record is valid.
+--@include format_int
+local function isolate_batch(shard, group, record)
+  local size = tonumber(string.match(record, "^%-?%d+") or "")
+  if size and size > 0 then redis.call("SET", shard.prefix .. ":batch:" .. group, format_int(-size), "KEEPTTL") end
+  return size ~= nil
+end
+
+--@define append_batch
+-- Grow a lease from `size` to at most `limit` messages. Append their elements to `row` and return their number.
+--@include format_int
 --@include is_expired
 --@include is_held
 --@include get_batch_ttl_ms
 local INITIAL_LEASE_READ_SIZE = 16 -- Messages to read before their average size is known.
 
-local function extend_batch(shard, request, row, limit)
-  local list, batch_key = shard.prefix .. ":q:" .. row[1], shard.prefix .. ":batch:" .. row[1]
-  local batch_size = tonumber(string.match(try_read("GET", batch_key) or "", "^%-?%d+") or "")
-  if batch_size then
-    -- A negative count marks the messages as isolated.
-    if batch_size > 0 then redis.call("SET", batch_key, format_int(-batch_size), "KEEPTTL") end
-    row[7] = ""
-    return
-  end
-  if row[3] > 1 then return end
-  local count, bytes, chunk_size, has_more = 1, 0, INITIAL_LEASE_READ_SIZE, true
+local function append_batch(shard, row, group, token, size, limit, visibility_ms)
+  local list, offset = shard.prefix .. ":q:" .. group, #row - size
+  local count, bytes, chunk_size, has_more = size, 0, INITIAL_LEASE_READ_SIZE, true
   while has_more and count < limit and bytes < shard.lease_budget_bytes do
     local stop = math.min(limit, count + chunk_size)
     local elements = redis.call("LRANGE", list, format_int(count), format_int(stop - 1))
@@ -251,14 +266,16 @@ local function extend_batch(shard, request, row, limit)
         break
       end
       count, bytes = count + 1, bytes + #element
-      row[count + 5] = element
+      row[count + offset] = element
     end
-    chunk_size = math.max(1, math.floor((shard.lease_budget_bytes - bytes) * count / (bytes + #row[6])))
+    chunk_size = math.max(1, math.floor((shard.lease_budget_bytes - bytes) * (count - size) / (bytes + 1)))
   end
   shard.lease_budget_bytes = shard.lease_budget_bytes - bytes
-  if count > 1 then
-    redis.call("SET", batch_key, format_int(count) .. " " .. row[2], "PX", get_batch_ttl_ms(request.visibility_ms))
+  if count > size then
+    redis.call("SET", shard.prefix .. ":batch:" .. group, format_int(count) .. " " .. token,
+      "PX", get_batch_ttl_ms(visibility_ms))
   end
+  return count - size
 end
 
 --@define get_batch_ttl_ms

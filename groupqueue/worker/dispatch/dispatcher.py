@@ -79,9 +79,12 @@ class Dispatcher:
             wanted=self._groups_wanted,
             on_claimed=self._record_claimed,
             dispatch=self._dispatch,
+            on_dispatched=self._start_deferred,
             while_waiting=self._collect_handled if is_pipelined else None,
             on_recovered=self._events.put,
         )
+        self._deferred: list[InFlight] = []
+        """The leases of the current fetch from the first batch onwards, in claim order."""
         self._listeners: dict[ShardClient, WakeupListener] = {}
         self._on_stopping = on_stopping
         self._has_reported_stop = False
@@ -203,13 +206,32 @@ class Dispatcher:
         self._in_flight += leases
 
     def _dispatch(self, in_flight: InFlight) -> None:
-        """Pass a lease to a handler, or settle it immediately if it can't be handled."""
+        """Decode a lease and start it, unless it must wait for the extension of a batch."""
         self._limits.count(1 + len(in_flight.lease.rest))
         self._renewer.track(in_flight)
         if time.monotonic() >= in_flight.expires_at:
             # The reply arrived after the lease expired, so another worker may hold the group.
             in_flight.settlement = Settlement.release(in_flight.lease)
-        if in_flight.settlement is not None or not prepare(in_flight):
+        elif prepare(in_flight) and (in_flight.batch_size > 1 or self._deferred):
+            self._deferred.append(in_flight)
+            return
+        self._start(in_flight)
+
+    def _start_deferred(self, client: ShardClient, claimed: int) -> None:
+        """Fill the batches of a fetch in one round trip, and start the deferred leases."""
+        deferred, self._deferred = self._deferred, []
+        batches = [in_flight for in_flight in deferred if in_flight.batch_size > 1]
+        if batches:
+            self._limits.count(client.extender.extend(batches, self._limits.messages_left))
+        client.extender.record_fetch(claimed, batches)
+        for in_flight in deferred:
+            if time.monotonic() >= in_flight.expires_at:
+                in_flight.settlement = Settlement.release(in_flight.lease)
+            self._start(in_flight)
+
+    def _start(self, in_flight: InFlight) -> None:
+        """Pass a lease to a handler, or settle it immediately if it can't be handled."""
+        if in_flight.settlement is not None:
             if self._prefetched:  # Count it as an instant handler so that more is prefetched.
                 self._prefetched.record_end(self._prefetched.record_start())
             self._events.put(in_flight)

@@ -29,6 +29,7 @@ class Fetcher:
         wanted: Callable[[], int],
         on_claimed: Callable[[int], None],
         dispatch: Callable[[InFlight], None],
+        on_dispatched: Callable[[ShardClient, int], None],
         while_waiting: Callable[[], None] | None,
         on_recovered: Callable[[ShardClient], None],
     ) -> None:
@@ -40,6 +41,7 @@ class Fetcher:
             wanted: Returns just the number of groups to claim.
             on_claimed: Called with the number of leases that a fetch claimed.
             dispatch: Called with each claimed lease.
+            on_dispatched: Called after the leases of a fetch, with their shard and number.
             while_waiting: Called while Redis runs a fetch. If None, the leases of each fetch are
                 dispatched before the next one starts.
             on_recovered: Called when an unavailable shard responds again.
@@ -52,6 +54,7 @@ class Fetcher:
         self._wanted = wanted
         self._on_claimed = on_claimed
         self._dispatch = dispatch
+        self._on_dispatched = on_dispatched
         self._while_waiting = while_waiting
         self._on_recovered = on_recovered
         self._fetch_lock = threading.Lock()
@@ -89,6 +92,8 @@ class Fetcher:
         claims, self._pending_claims = self._pending_claims, []
         for claim in claims:
             self._dispatch(claim())
+        if claims and self._claimed_from:
+            self._on_dispatched(self._claimed_from, len(claims))
         return bool(claims)
 
     def _fetch_if_needed(

@@ -17,8 +17,8 @@ from groupqueue.conf import QueueConfig
 from groupqueue.core import calls
 from groupqueue.core.calls import Preference, Settled, Settlement, Turned
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
-from groupqueue.handlers import largest_batch
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.dispatch.extension import LeaseExtender
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer, mark_lost
@@ -103,8 +103,12 @@ class ShardClient:
         self._visibility_seconds = visibility_seconds
         self._metrics = metrics
         self._visibility_ms = calls.to_milliseconds(visibility_seconds, "visibility", positive=True)
-        self._handles_all = batch is not None
-        self._lease_size = batch or largest_batch()
+        self._batch = batch
+        self.extender = LeaseExtender(
+            lambda call: transport.begin(call)(),
+            self._prefix,
+            self._visibility_ms,
+        )
         self._last_token = 0
         self._fetch_number = 0
         self._consecutive_errors = 0
@@ -120,7 +124,7 @@ class ShardClient:
             shares=copy.copy(self._shares),
             visibility_seconds=self._visibility_seconds,
             metrics=self._metrics,
-            batch=self._lease_size if self._handles_all else None,
+            batch=self._batch,
             shard=shard,
         )
 
@@ -137,7 +141,7 @@ class ShardClient:
     def start_fetch(self, demand: Demand) -> PendingFetch:
         """Send a request that settles finished leases and claims new ones."""
         preference = self._shares.preference(demand.groups)
-        lease_size = self._lease_size
+        lease_size = self._batch or self.extender.claim_size
         if demand.messages_left is not None and demand.groups:
             lease_size = min(lease_size, demand.messages_left // demand.groups)
         finished = self.finished[: calls.MAX_LEASES_PER_CALL]
@@ -160,7 +164,7 @@ class ShardClient:
                 decode_leases=False,
             )
         )
-        return PendingFetch(self, demand, preference, finished, requested_at, get_reply)
+        return PendingFetch(self, demand, preference, lease_size, finished, requested_at, get_reply)
 
     def process_reply(self, fetch: PendingFetch, reply: Turned) -> None:
         """Apply a fetch reply: report the settlements and schedule the next poll."""
@@ -213,10 +217,11 @@ class ShardClient:
             calls.decode_lease(row),
             expires_at,
             fetch.requested_at,
-            self._handles_all,
+            self._batch is not None,
             fetch.demand.is_stopping,
             self._metrics,
             self.shard,
+            fetch.lease_size,
         )
 
     def is_settling(self, in_flight: InFlight) -> bool:
@@ -295,6 +300,7 @@ class PendingFetch:
     client: ShardClient
     demand: Demand
     preference: Preference
+    lease_size: int
     finished: Sequence[InFlight]
     """The leases that this fetch settles."""
     requested_at: float

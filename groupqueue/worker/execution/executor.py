@@ -86,8 +86,16 @@ def prepare(in_flight: InFlight) -> bool:
         # A crash is blamed on the head, so it must be the only message handled under this lease.
         in_flight.handles_all = False
     elif in_flight.handler.batch is not None:
-        _fill_batch(in_flight, in_flight.handler, in_flight.handler.batch)
+        in_flight.batch_size = in_flight.handler.batch
+        if lease.rest:
+            _fill_batch(in_flight, in_flight.handler, in_flight.batch_size)
     return True
+
+
+def prepare_again(in_flight: InFlight) -> bool:
+    """Replace the deliveries of a lease that has no finished messages. See `prepare`."""
+    in_flight.deliveries = []
+    return prepare(in_flight)
 
 
 def advance(in_flight: InFlight) -> bool:

@@ -123,6 +123,11 @@ async def _nack(shard: Shard) -> Operation:
     return lambda: shard.transport.nack(second, 5, error="boom")
 
 
+async def _extend(shard: Shard) -> Operation:
+    requests = [(lease, 5) for lease in await _two_leases(shard)]
+    return lambda: shard.transport.perform(calls.extend(shard.prefix, requests, visibility_ms=300))
+
+
 async def _renew(shard: Shard) -> Operation:
     leases = await _two_leases(shard)
     return lambda: shard.transport.renew(leases, 300)
@@ -405,6 +410,7 @@ CASES = {
     "ack": Case("ack", _ack, ("q:second", "lock:second")),
     "nack": Case("nack", _nack, ("q:second", "lock:second")),
     "recount": Case("recount", _recount, ("q:second", "lock:second")),
+    "extend": Case("extend", _extend),
     "renew": Case("renew", _renew),
     "adopt": Case("adopt", _adopt),
     "recover": Case("recover", _recover),

@@ -1,0 +1,132 @@
+"""Lease more than a group's first message only where a batch handler will use it.
+
+Scripts cannot read topics. A worker therefore claims heads, decodes them, and extends the leases
+of batch handlers in a second call.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+
+from groupqueue.core import calls
+from groupqueue.core.messages import Lease
+from groupqueue.exceptions import GroupQueueError
+from groupqueue.worker.execution.executor import prepare_again
+from groupqueue.worker.in_flight import InFlight
+
+log = logging.getLogger("groupqueue.worker")
+
+# After seeing handlers with different batch sizes, claim only heads for this long.
+HEADS_ONLY_SECONDS = 10.0
+MIN_READ_AHEAD = 16
+MAX_REMEMBERED_GROUPS = 10_000
+
+
+class LeaseExtender:
+    """Sizes the leases of one shard."""
+
+    def __init__(
+        self,
+        perform: Callable[[calls.ScriptCall[list[Lease]]], list[Lease]],
+        prefix: str,
+        visibility_ms: int,
+    ) -> None:
+        self.claim_size = 1
+        """Messages to claim per group. Above 1 while all heads need the same batch size, which
+        saves the second call."""
+        self._perform = perform
+        self._prefix = prefix
+        self._visibility_ms = visibility_ms
+        self._heads_only_until = 0.0
+        self._read_ahead: dict[str, int] = {}
+        """Lease limits for groups whose last batch ended early, for example at another topic."""
+
+    def record_fetch(self, claimed: int, batches: Sequence[InFlight]) -> None:
+        """Update `claim_size` after a fetch of `claimed` leases, which included `batches`."""
+        now = time.monotonic()
+        sizes = set(map(self._max_size, batches))
+        if self.claim_size > 1:
+            sizes.add(self.claim_size)
+        if len(batches) < claimed or len(sizes) > 1:
+            self.claim_size, self._heads_only_until = 1, now + HEADS_ONLY_SECONDS
+        elif now >= self._heads_only_until:
+            self.claim_size = sizes.pop()
+
+    def extend(
+        self,
+        batches: Sequence[InFlight],
+        max_messages: int | None = None,
+        max_bytes: int | None = None,
+    ) -> int:
+        """Fill the batches of prepared leases. Return the number of messages added to the leases.
+
+        The limits apply to the total that is added. Earlier leases are filled first.
+        """
+        pending = [item for item in batches if self._is_extendable(item)]
+        messages = size_bytes = 0
+        while pending:
+            chunk = pending[: calls.MAX_LEASES_PER_CALL]
+            leases = self._request(
+                chunk,
+                calls.MAX_LEASED_MESSAGES if max_messages is None else max_messages - messages,
+                calls.MAX_LEASED_BYTES if max_bytes is None else max_bytes - size_bytes,
+            )
+            added: list[bytes] = []
+            reached = 0
+            for number, (item, lease) in enumerate(zip(chunk, leases, strict=True), 1):
+                if lease is not item.lease:
+                    added += lease.rest[len(item.lease.rest) :]
+                    reached = number if lease.rest else reached
+                    item.lease = lease
+                    prepare_again(item)
+            added_bytes = sum(map(len, added))
+            messages, size_bytes = messages + len(added), size_bytes + added_bytes
+            is_cut = (
+                len(added) >= calls.MAX_LEASED_MESSAGES or added_bytes >= calls.MAX_LEASED_BYTES
+            )
+            del pending[: reached if is_cut else len(chunk)]
+        self._update_read_ahead(batches)
+        return messages
+
+    def _request(self, items: Sequence[InFlight], max_messages: int, max_bytes: int) -> list[Lease]:
+        call = calls.extend(
+            self._prefix,
+            [(item.lease, self._max_size(item)) for item in items],
+            visibility_ms=self._visibility_ms,
+            rates=items[0].queue.rates,
+            max_messages=max_messages,
+            max_bytes=max_bytes,
+        )
+        try:
+            return self._perform(call)
+        except GroupQueueError as error:
+            log.warning(
+                "Could not extend leases; handling the messages that are already leased: %s",
+                error,
+                extra={"action": "extend_failed", "queue": items[0].queue.name},
+            )
+            # The call may have run. Settling a head as isolated also deletes its batch record,
+            # which would otherwise be mistaken for a crash.
+            return [item.lease._replace(is_alone=not item.lease.rest) for item in items]
+
+    def _is_extendable(self, item: InFlight) -> bool:
+        lease = item.lease
+        if item.handles_all or lease.lane or lease.is_alone:  # --batch also limits batches.
+            return False
+        # A lease that is shorter than requested already has all the available messages.
+        return len(item.deliveries) == item.claim_size < self._max_size(item)
+
+    def _max_size(self, item: InFlight) -> int:
+        return min(item.batch_size, self._read_ahead.get(item.lease.group, calls.MAX_BATCH))
+
+    def _update_read_ahead(self, batches: Sequence[InFlight]) -> None:
+        if len(self._read_ahead) > MAX_REMEMBERED_GROUPS:
+            self._read_ahead.clear()
+        for item in batches:
+            used = len(item.deliveries)
+            if used <= len(item.lease.rest):
+                self._read_ahead[item.lease.group] = max(MIN_READ_AHEAD, 2 * used)
+            elif self._read_ahead:
+                self._read_ahead.pop(item.lease.group, None)
