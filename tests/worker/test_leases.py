@@ -152,8 +152,8 @@ def test_operator_release_sends_lease_lost_once(
     assert {trace.token for trace in aborted} == {trace.token for trace in released}
     lost = harness.traces.all("lease_lost")
     assert sorted((trace.group, trace.sender) for trace in lost) == [
-        ("plain", "watch_lease"),
         ("concurrent", "watch_lease"),
+        ("plain", "watch_lease"),
     ]
     assert [trace.details["arguments"] for trace in lost] == [["delivery"]] * 2
 

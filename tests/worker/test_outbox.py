@@ -25,7 +25,7 @@ def kept(delivery):
 def test_burst_drains_outbox_before_exiting(
     harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queries, "_names", {})
+    monkeypatch.setattr(queries, "_database_names", {})
     harness.configure(OUTBOX=True, MAX_GROUP_DEPTH=1)
     harness.add_app("keeping", HANDLERS)
     harness.config.apps.append("groupqueue.outbox")
