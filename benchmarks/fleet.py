@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import redis
 from django.test import override_settings
@@ -20,9 +20,10 @@ from django.test import override_settings
 from benchmarks.handlers import NOOP, SAMPLES_KEY, decode_samples
 from benchmarks.metrics import GROUPS, PAYLOAD
 from benchmarks.server import Meter, Server, temporary_server
-from benchmarks.simulated_workers import Fleet
 from groupqueue import Outgoing, publish, publish_many
-from groupqueue.worker.services.heartbeats import HEARTBEAT_SECONDS
+
+if TYPE_CHECKING:
+    from benchmarks.simulated_workers import Fleet
 
 SHARDS = (1, 4, 16)
 # Workers poll the shards that they don't watch every 15 to 45 seconds.
@@ -59,6 +60,10 @@ def main() -> None:
 
 
 def _measure_fleet(server: Server, client: redis.Redis, shards: int, size: int) -> Figures:
+    # The worker modules can only be imported after Django is set up.
+    from benchmarks.simulated_workers import Fleet  # noqa: PLC0415
+    from groupqueue.worker.services.heartbeats import HEARTBEAT_SECONDS  # noqa: PLC0415
+
     client.flushdb()
     with (
         _override_shards(shards),

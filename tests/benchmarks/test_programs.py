@@ -79,6 +79,12 @@ def test_peer_benchmark_measures_groupqueue(tmp_path: Path) -> None:
     assert output.with_suffix(".svg").read_text().startswith("<svg")
 
 
+def test_fleet_benchmark_starts_without_django_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+
+    subprocess.run([sys.executable, "-m", "benchmarks.fleet", "--help"], cwd=ROOT, check=True)
+
+
 def test_calls_overlap_only_within_an_account() -> None:
     calls = [(1, 4, 5), (1, 2, 3), (2, 1, 9), (1, 1, 6), (1, 6, 7)]
 
