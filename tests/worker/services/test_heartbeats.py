@@ -29,7 +29,7 @@ def test_each_process_registers_itself(harness: WorkerHarness) -> None:
 
     for queue in queues:
         workers = {int(worker.fields["pid"]): worker for worker in harness.snapshot(queue).workers}
-        assert set(workers) == {*pids, night} if queue == harness.queue else set(pids)
+        assert set(workers) == ({*pids, night} if queue == harness.queue else set(pids))
         for pid in pids:
             fields = workers[pid].fields
             assert fields["host"] == fields["name"] == socket.gethostname()
