@@ -71,6 +71,7 @@ class Handler(Generic[R_co]):
         timeout_seconds: float | None,
         schedule: Schedule | None = None,
         once: str = "",
+        across_groups: bool = False,
     ) -> None:
         functools.update_wrapper(self, function)
         self.topic = topic
@@ -81,6 +82,8 @@ class Handler(Generic[R_co]):
         """The default queue for `publish`."""
         self.batch = batch
         """The maximum batch size, or None if the function takes a single delivery."""
+        self.across_groups = across_groups
+        """Whether a batch may contain messages of several groups."""
         self.is_async = _is_async(function)
         """Whether the function is a coroutine function."""
         self.timeout_seconds = timeout_seconds
@@ -308,6 +311,7 @@ def handler(
     *,
     queue: str = "default",
     batch: None = None,
+    across_groups: Literal[False] = False,
     max_attempts: int | None = None,
     max_crashes: int | None = None,
     backoff: Backoff | None = None,
@@ -331,6 +335,7 @@ def handler(
     *,
     queue: str = "default",
     batch: int,
+    across_groups: bool = False,
     max_attempts: int | None = None,
     max_crashes: int | None = None,
     backoff: Backoff | None = None,
@@ -353,6 +358,7 @@ def handler(
     *,
     queue: str = "default",
     batch: int | None = None,
+    across_groups: bool = False,
     max_attempts: int | None = None,
     max_crashes: int | None = None,
     backoff: Backoff | None = None,
@@ -386,6 +392,8 @@ def handler(
         batch: Pass a list of up to this many (1 to 1,000) consecutive deliveries from one group.
             Returning acknowledges them all; use `Delivery.acknowledge` to record partial progress.
             A retried message is delivered in a batch of one.
+        across_groups: Fill each batch with the leading messages of several groups. A failed batch
+            is split and rerun, without counting an attempt, until the failing group is alone.
         max_attempts: Overrides the queue's MAX_ATTEMPTS.
         max_crashes: Overrides the queue's MAX_CRASHES.
         backoff: Overrides the queue's BACKOFF.
@@ -424,6 +432,7 @@ def handler(
         raise HandlerError(
             f"@handler({topic!r}, batch=…) must be an integer from 1 to {MAX_BATCH}, got {batch!r}"
         )
+    _validate_across_groups(topic, across_groups, batch)
     options = {
         "max_attempts": max_attempts,
         "max_crashes": max_crashes,
@@ -460,6 +469,7 @@ def handler(
             function,
             queue=queue,
             batch=batch,
+            across_groups=across_groups,
             policy_changes=overrides,
             error_policies=error_policies,
             timeout_seconds=timeout_seconds,
@@ -470,11 +480,6 @@ def handler(
         return instance
 
     return register
-
-
-def largest_batch() -> int:
-    """Return the largest `batch` of all handlers."""
-    return max((instance.batch or 1 for instance in _handlers.values()), default=1)
 
 
 def exhausts_on_first_crash(config: conf.QueueConfig) -> bool:
@@ -583,6 +588,18 @@ def _validate_once(topic: str, once: object) -> str:
     raise HandlerError(
         f"@handler({topic!r}, once=…) must be True or a database alias ({aliases}), got {once!r}"
     )
+
+
+def _validate_across_groups(topic: str, across_groups: object, batch: int | None) -> None:
+    if not isinstance(across_groups, bool):
+        raise HandlerError(
+            f"@handler({topic!r}, across_groups=…) must be True or False, got {across_groups!r}"
+        )
+    if across_groups and batch is None:
+        raise HandlerError(
+            f"@handler({topic!r}, across_groups=True) requires batch to be an integer from 1 to"
+            f" {MAX_BATCH}, got None"
+        )
 
 
 def _register(instance: Handler[Any], sites: Sequence[CallSite]) -> None:

@@ -214,16 +214,6 @@ def test_batch_handler_receives_a_list() -> None:
         assert orders_paid([make_delivery(payload=17)]) == [17]
 
 
-def test_largest_batch() -> None:
-    assert handlers.largest_batch() == 1
-    handler("orders.paid")(noop)
-    assert handlers.largest_batch() == 1
-    handler("orders.sent", batch=20)(noop)
-    handler("orders.lost", batch=3)(noop)
-
-    assert handlers.largest_batch() == 20
-
-
 def test_bare_decorator_error_shows_usage() -> None:
     with pytest.raises(HandlerError, match=r'as in @handler\("orders.paid"\)'):
 

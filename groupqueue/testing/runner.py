@@ -32,11 +32,13 @@ from groupqueue.testing import transactions
 from groupqueue.testing.clock import ShardTimers
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch.extension import LeaseExtender
+from groupqueue.worker.dispatch.mixer import Mixer
 from groupqueue.worker.dispatch.shard_client import report_settlement
 from groupqueue.worker.execution.contexts import fresh_context
 from groupqueue.worker.execution.executor import call, call_async, prepare
 from groupqueue.worker.execution.middleware import get_middleware_stack
 from groupqueue.worker.in_flight import InFlight
+from groupqueue.worker.mixed_batch import MixedBatch
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
 WORKER_ID = "run_until_empty"
@@ -166,7 +168,9 @@ class _InlineWorker:
         self._shares = ClaimShares(WorkerOptions(queues=(queue,)), self._config)
         get_queue(queue).run(self._config.shards.learn())
         self._prefixes = deque(self._config.shards.prefixes)
-        """The shards in round-robin order. The current lease belongs to the last one."""
+        """The shards in round-robin order."""
+        self._leased: dict[InFlight, str] = {}
+        """The shard prefix of each unsettled lease."""
         self._limit = limit
         self._raise_errors = raise_errors
         self._processed = 0
@@ -193,27 +197,52 @@ class _InlineWorker:
 
     def deliver_next(self) -> bool:
         """Claim, handle and settle a message or batch. Return False if nothing is due."""
-        lease = self._claim()
-        while lease is None and transactions.flush_outbox(self._config.name):
-            lease = self._claim()
-        if lease is None:
+        in_flight = self._claim()
+        while in_flight is None and transactions.flush_outbox(self._config.name):
+            in_flight = self._claim()
+        if in_flight is None:
             return False
-        now = time.monotonic()
-        in_flight = InFlight(self._config, lease, now + LEASE_SECONDS, now)
-        self._error = None
         try:
             if self._remaining_deliveries() <= 0:
                 raise NotEmpty(self._config.name, self.result())
-            if prepare(in_flight):
-                extender = LeaseExtender(self._transport.perform, self._prefixes[-1], LEASE_MS)
-                extender.extend([in_flight], self._remaining_deliveries() - 1)
-                # As in a worker, context variables set by the handler don't leak.
-                fresh_context().run(_handle, in_flight)
+            mixer = self._gather(in_flight)
+            while mixer.waiting:
+                self._deliver(mixer.take(), mixer)
         except BaseException:
-            self._settle(Settlement.release(in_flight.lease))
+            for unsettled in list(self._leased):
+                self._settle(unsettled, Settlement.release(unsettled.lease))
             raise
-        self._finish(in_flight)
         return True
+
+    def _gather(self, first: InFlight) -> Mixer:
+        """Prepare a lease and, if its handler has `across_groups`, those of further groups."""
+        mixer, budget = Mixer(), self._remaining_deliveries()
+        in_flight: InFlight | None = first
+        while in_flight is not None:
+            if prepare(in_flight):
+                room = min(budget, mixer.room) if mixer.queue and in_flight.is_mixable else budget
+                extender = LeaseExtender(self._transport.perform, self._leased[in_flight], LEASE_MS)
+                extender.extend([in_flight], room - 1)
+            mixer.add(in_flight)
+            budget -= max(1, len(in_flight.deliveries))
+            in_flight = self._claim() if budget > 0 and mixer.has_room else None
+        return mixer
+
+    def _deliver(self, in_flight: InFlight, mixer: Mixer) -> None:
+        """Call a handler, settle its leases and re-raise its error if requested."""
+        self._error = None
+        if in_flight.settlement is None:
+            # As in a worker, context variables set by the handler don't leak.
+            fresh_context().run(_handle, in_flight)
+        finished = mixer.finish(in_flight) if isinstance(in_flight, MixedBatch) else [in_flight]
+        failures = [failure for item in finished if (failure := self._finish(item))]
+        for failure in failures:
+            if self._raise_errors and not isinstance(failure.error, Retry | Reject | Snooze):
+                failure.error.add_note(
+                    f"run_until_empty() handled {failure.topic!r} of group {failure.group!r},"
+                    f" attempt {failure.attempt}; the outcome is {failure.outcome}"
+                )
+                raise failure.error
 
     def advance_and_deliver(self) -> bool:
         """Advance time until a message is due and handle it. Return False if there is none."""
@@ -241,11 +270,14 @@ class _InlineWorker:
     def _remaining_deliveries(self) -> int:
         return self._limit - self._processed - len(self._failures)
 
-    def _claim(self) -> Lease | None:
+    def _claim(self) -> InFlight | None:
         for _ in range(len(self._prefixes)):
             self._prefixes.rotate(-1)
             if lease := self._claim_from_shard(self._prefixes[-1]):
-                return lease
+                now = time.monotonic()
+                in_flight = InFlight(self._config, lease, now + LEASE_SECONDS, now)
+                self._leased[in_flight] = self._prefixes[-1]
+                return in_flight
         return None
 
     def _claim_from_shard(self, prefix: str) -> Lease | None:
@@ -269,29 +301,24 @@ class _InlineWorker:
         self._shares.charge(preference, len(reply.leases))
         return reply.leases[0] if reply.leases else None
 
-    def _settle(self, settlement: Settlement) -> Settled:
-        fetch = calls.turn(self._prefixes[-1], WORKER_ID, [settlement], 0, visibility_ms=1)
+    def _settle(self, in_flight: InFlight, settlement: Settlement) -> Settled:
+        fetch = calls.turn(self._leased.pop(in_flight), WORKER_ID, [settlement], 0, visibility_ms=1)
         return self._transport.perform(fetch).settled[0]
 
-    def _finish(self, in_flight: InFlight) -> None:
-        """Settle a handler call, record its outcome and re-raise its error if requested."""
+    def _finish(self, in_flight: InFlight) -> Failure | None:
+        """Settle a lease and record its outcome."""
         settlement = cast(Settlement, in_flight.settlement)
-        settled = self._settle(settlement)
+        settled = self._settle(in_flight, settlement)
         report_settlement(in_flight, settled)
         if settled.word == "ok":
             self._processed += settlement.done
             if settlement.outcome == "ack":
-                return
+                return None
         failure = _build_failure(in_flight, settlement, settled, self._error)
         self._failures.append(failure)
         if failure.outcome == "release":
             self._unhandled.add(in_flight.lease.key)
-        if self._raise_errors and not isinstance(failure.error, Retry | Reject | Snooze):
-            failure.error.add_note(
-                f"run_until_empty() handled {failure.topic!r} of group {failure.group!r},"
-                f" attempt {failure.attempt}; the outcome is {failure.outcome}"
-            )
-            raise failure.error
+        return failure
 
 
 def _build_failure(

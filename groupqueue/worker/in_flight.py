@@ -42,6 +42,8 @@ class InFlight:
     """The number of messages that the claim asked for."""
     batch_size: int = 1
     """The number of messages that the head's handler can take in one call."""
+    is_mixable: bool = False
+    """Whether the lease may share a handler call with those of other groups."""
     pid: int = field(default_factory=os.getpid)
     """The process that holds the lease. Used to detect a fork in a handler."""
     handler: Handler[Any] | None = None

@@ -197,6 +197,7 @@ class LeaseRenewer(threading.Thread):
 
     def _check_timeouts(self) -> None:
         now = time.monotonic()
+        reported: set[tuple[str, float]] = set()
         for in_flight in list(self._leases.values()):
             # Read in this order, because `executor.advance` writes in the reverse order.
             handler, settlement, started_at = (
@@ -207,7 +208,12 @@ class LeaseRenewer(threading.Thread):
             if handler is None or settlement is not None or started_at is None:
                 continue
             limit = handler.timeout_for(in_flight.queue)
-            if limit is not None and now - started_at > limit:
+            if limit is None or now - started_at <= limit:
+                continue
+            if in_flight.is_mixable and (handler.topic, started_at) in reported:
+                self.untrack(in_flight)  # Another lease of the same call.
+            else:
+                reported.add((handler.topic, started_at))
                 self._on_timeout(in_flight)
 
 

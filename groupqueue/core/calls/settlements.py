@@ -94,6 +94,15 @@ class Settlement(NamedTuple):
         return cls("release", lease, delay, truncate_for_storage(error), done)
 
     @classmethod
+    def release_to_front(cls, lease: Lease) -> Settlement:
+        """Release the message ahead of the groups that became due after it was published.
+
+        Args:
+            lease: The lease to settle.
+        """
+        return cls("release", lease, "front")
+
+    @classmethod
     def unhandled(cls, lease: Lease, delay_seconds: float, topic: str) -> Settlement:
         """Release the message and park its group because this worker has no handler for `topic`."""
         text = f"this worker has no handler for topic {topic!r}"

@@ -11,7 +11,8 @@
 --   done        with `batch_size`, how many leading messages succeeded; an outcome other than ack applies to
 --               the next one
 --   value       the delay in ms (retry, release) or the reason (dead, dead_group, halt). A retry may append
---               "outage" for a transient error, and a release the topic that has no handler
+--               "outage" for a transient error, and a release the topic that has no handler. A release with the
+--               value "front" makes the group due since its head was published
 --   error       the error text shown to operators; may be "" for a release
 --   details     the topic, followed by the traceback on the next lines; may be "" or nil
 -- With `is_strict`, a group key of the wrong type raises an error. Otherwise only that settlement is
@@ -130,6 +131,10 @@ end
 function outcomes.release(shard, settlement)
   local delay_ms, topic = string.match(settlement.value, "^(%d+) ?(.*)$")
   decrement_deliveries(shard, settlement.group)
+  if settlement.value == "front" then
+    local published = string.match(string.sub(redis.call("LINDEX", settlement.list, "0"), 33, 45), "^%d+$")
+    return 0, math.min(settlement.now, tonumber(published or "") or settlement.now)
+  end
   if settlement.error ~= "" then
     record_error(shard, settlement.group, settlement.error, topic ~= "" and topic)
   end

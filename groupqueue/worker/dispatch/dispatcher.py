@@ -13,6 +13,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import exhausts_on_first_crash
 from groupqueue.worker.dispatch.fetcher import Fetcher
+from groupqueue.worker.dispatch.mixer import Mixer
 from groupqueue.worker.dispatch.prefetch import PREFETCH_WINDOW_SECONDS, PrefetchQueue
 from groupqueue.worker.dispatch.quarantine import Quarantine
 from groupqueue.worker.dispatch.shard_client import Demand, ShardClient
@@ -22,6 +23,7 @@ from groupqueue.worker.execution.executor import prepare
 from groupqueue.worker.execution.pool import HandlerPool
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.mixed_batch import MixedBatch
 from groupqueue.worker.options import WorkerOptions
 
 FAILURE_OUTCOMES = ("retry", "dead", "dead_group", "halt")
@@ -83,6 +85,7 @@ class Dispatcher:
             while_waiting=self._collect_handled if is_pipelined else None,
             on_recovered=self._events.put,
         )
+        self._mixer = Mixer()
         self._deferred: list[InFlight] = []
         """The leases of the current fetch from the first batch onwards, in claim order."""
         self._listeners: dict[ShardClient, WakeupListener] = {}
@@ -119,7 +122,12 @@ class Dispatcher:
     @property
     def has_free_thread(self) -> bool:
         """Whether a handler could start immediately."""
-        return self._in_flight < self._threads and not self.stop_reason
+        return self._slots_used < self._threads and not self.stop_reason
+
+    @property
+    def _slots_used(self) -> int:
+        """The number of handler calls that are running or prefetched."""
+        return self._in_flight - self._mixer.slotless
 
     def close(self, seconds: float) -> None:
         """Prevent further fetches. See `Fetcher.close`."""
@@ -147,6 +155,9 @@ class Dispatcher:
                 self._has_reported_stop = True
                 self._on_stopping(self.stop_reason)
                 self._quarantine.release(0)
+            if self._mixer.waiting:
+                self._gather()
+                self._start_waiting()
             if self.stop_reason and not self._in_flight and not self._has_unsettled():
                 return
             self._quarantine.step(is_alone=self._in_flight == 1 and not self._has_unsettled())
@@ -178,7 +189,7 @@ class Dispatcher:
         """Return the limits for the next fetch."""
         return Demand(
             groups=self._groups_wanted(),
-            free_threads=max(0, self._threads - self._in_flight),
+            free_threads=max(0, self._threads - self._slots_used),
             messages_left=self._limits.messages_left,
             is_stopping=self._is_stopping,
         )
@@ -187,14 +198,13 @@ class Dispatcher:
         return bool(self.stop_reason)
 
     def _groups_wanted(self) -> int:
-        if self.stop_reason or not self._quarantine.is_empty:
+        if self.stop_reason or self._mixer.waiting or not self._quarantine.is_empty:
             return 0
         capacity = self._threads + (self._prefetched.spare if self._prefetched else 0)
         # Claim half the capacity at a time, so that one half is fetched while the other is handled.
         limit = max(self._threads, (capacity + 1) // 2)
-        wanted = max(0, min(capacity - self._in_flight, limit, calls.MAX_LEASES_PER_CALL))
-        remaining = self._limits.messages_left
-        return wanted if remaining is None else min(wanted, remaining)
+        wanted = max(0, min(capacity - self._slots_used, limit, calls.MAX_LEASES_PER_CALL))
+        return self._limits.clamp(wanted)
 
     def _next_fetch_at(self) -> float:
         """Return when to fetch next. A long prefetch queue delays it, to batch settlements."""
@@ -222,12 +232,22 @@ class Dispatcher:
         deferred, self._deferred = self._deferred, []
         batches = [in_flight for in_flight in deferred if in_flight.batch_size > 1]
         if batches:
-            self._limits.count(client.extender.extend(batches, self._limits.messages_left))
+            self._extend(client, batches)
         client.extender.record_fetch(claimed, batches)
         for in_flight in deferred:
             if time.monotonic() >= in_flight.expires_at:
                 in_flight.settlement = Settlement.release(in_flight.lease)
             self._start(in_flight)
+
+    def _extend(self, client: ShardClient, batches: list[InFlight]) -> None:
+        mixer, limits = self._mixer, self._limits
+        if mixer.queue == client.config.name and mixer.room > 0:
+            # These leases share what is left of the batch that is being gathered.
+            joining = [in_flight for in_flight in batches if in_flight.is_mixable]
+            batches = [in_flight for in_flight in batches if not in_flight.is_mixable]
+            room = limits.clamp(mixer.room - sum(len(item.deliveries) for item in joining))
+            limits.count(client.extender.extend(joining, room, mixer.room_bytes))
+        limits.count(client.extender.extend(batches, limits.messages_left))
 
     def _start(self, in_flight: InFlight) -> None:
         """Pass a lease to a handler, or settle it immediately if it can't be handled."""
@@ -238,11 +258,48 @@ class Dispatcher:
         elif in_flight.is_suspect:
             client = self._get_client(in_flight)
             self._quarantine.add(in_flight, client, is_alone=self._in_flight == 1)
-        elif self._prefetched:
+        elif in_flight.is_mixable or self._mixer.waiting:
+            self._mixer.add(in_flight)
+        else:
+            self._submit(in_flight)
+
+    def _submit(self, in_flight: InFlight) -> None:
+        if self._prefetched:
             self._prefetched.add(in_flight)
             self._pool.notify()
         else:
             self._pool.start(in_flight)
+
+    # Batches across groups ------------------------------------------------------------------
+
+    def _gather(self) -> None:
+        """Claim groups that are already due until the batch that is being gathered is full."""
+        mixer = self._mixer
+        self._fetcher.dispatch_claimed()
+        while not self.stop_reason and self._quarantine.is_empty:
+            if not (groups := self._limits.clamp(mixer.next_claim())):
+                break
+            demand = Demand(groups, groups, self._limits.clamp(mixer.room), self._is_stopping)
+            self._fetcher.claim_more(self.rotations[mixer.queue], demand)
+        mixer.stop_gathering()
+
+    def _start_waiting(self) -> None:
+        """Start the calls that wait in the mixer, or release them if they have waited too long."""
+        mixer, now = self._mixer, time.monotonic()
+        self._release(mixer.take_overdue(math.inf if self.stop_reason else now), to_front=True)
+        threads = self._threads + self._quarantine.is_waiting  # It has a slot, but no thread.
+        spare = self._prefetched.spare if self._prefetched else 0
+        while mixer.waiting:
+            # A lease that is prefetched behind a slow batch would go to the back of the queue.
+            may_prefetch = not (mixer.running or mixer.is_next_mixable)
+            if self._slots_used >= threads + (spare if may_prefetch else 0):
+                return
+            in_flight = mixer.take()
+            if in_flight.is_lost or time.monotonic() >= in_flight.expires_at:
+                in_flight.settlement = Settlement.release(in_flight.lease)
+                self._events.put(in_flight)
+            else:
+                self._submit(in_flight)
 
     # Called by other threads ----------------------------------------------------------------
 
@@ -263,10 +320,15 @@ class Dispatcher:
             prefetched.record_end(started_at)
         return True
 
-    def _release(self, waiting: Sequence[InFlight]) -> None:
-        """Release leases that are stuck behind slow handlers. Runs in the prefetch thread."""
-        for client in dict.fromkeys(map(self._get_client, waiting)):
-            client.release([item for item in waiting if self._get_client(item) is client])
+    def _release(self, waiting: Sequence[InFlight], *, to_front: bool = False) -> None:
+        """Release leases that are stuck behind slow handlers. Also runs in the prefetch thread."""
+        by_client: dict[ShardClient, list[InFlight]] = {}
+        for in_flight in waiting:
+            for item in in_flight.members if isinstance(in_flight, MixedBatch) else (in_flight,):
+                by_client.setdefault(self._get_client(item), []).append(item)
+        for client, leases in by_client.items():
+            for chunk in calls.chunked(leases, calls.MAX_LEASES_PER_CALL):
+                client.release(chunk, to_front=to_front)
         for in_flight in waiting:
             self._events.put(in_flight)
 
@@ -310,6 +372,9 @@ class Dispatcher:
         if isinstance(event, ShardClient):
             event.next_due = 0.0
             event.has_wakeup = True
+        elif isinstance(event, MixedBatch):
+            for member in self._mixer.finish(event):
+                self._process_event(member)
         elif isinstance(event, InFlight):
             self._in_flight -= 1
             if event.is_released:
@@ -418,6 +483,10 @@ class ProcessLimits:
         if self.messages_left is not None:
             self.messages_left -= claimed
             self._on_counted(self.messages_left)
+
+    def clamp(self, messages: int) -> int:
+        """Limit a number of messages to what may still be claimed."""
+        return messages if self.messages_left is None else min(messages, self.messages_left)
 
     def reached(self, *, is_idle: bool, is_drained: bool) -> str:
         """Return the name of the limit that has been reached, or an empty string.

@@ -87,6 +87,18 @@ class Fetcher:
                 has_fetched |= self._fetch_if_needed(rotation, client, now, may_claim=may_claim)
         return has_fetched
 
+    def claim_more(self, rotation: ShardRotation, demand: Demand) -> None:
+        """Claim and dispatch leases from one shard of a queue, if any is known to have work."""
+        for client in sorted(rotation.active, key=lambda client: client.requested_at):
+            now = time.monotonic()
+            if client.next_due <= now and client.is_ready(now):
+                self._fetch_from(client, may_claim=True, demand=demand)
+                if client.is_unavailable:
+                    self._start_recovery(rotation, client, now)
+                if self._pending_claims:
+                    self.dispatch_claimed()
+                    return
+
     def dispatch_claimed(self) -> bool:
         """Dispatch the leases from the last fetch. Return whether there were any."""
         claims, self._pending_claims = self._pending_claims, []
@@ -107,21 +119,28 @@ class Fetcher:
             return False
         self._fetch_from(client, may_claim=may_claim)
         if client.is_unavailable:
-            unavailable = [client]
-            if self.fetched_at - now >= HUNG_SERVER_SECONDS:
-                # Other shards may share the hung server, and each would block for just as long.
-                unavailable += [other for other in rotation.active if not other.is_unavailable]
-            for affected in unavailable:
-                affected.is_unavailable = True
-                ShardRecovery(affected, self._on_recovered).start()
+            self._start_recovery(rotation, client, now)
+        elif not self._while_waiting:
+            self.dispatch_claimed()
         return True
 
-    def _fetch_from(self, client: ShardClient, *, may_claim: bool) -> None:
+    def _start_recovery(self, rotation: ShardRotation, client: ShardClient, sent_at: float) -> None:
+        unavailable = [client]
+        if self.fetched_at - sent_at >= HUNG_SERVER_SECONDS:
+            # Other shards may share the hung server, and each would block for just as long.
+            unavailable += [other for other in rotation.active if not other.is_unavailable]
+        for affected in unavailable:
+            affected.is_unavailable = True
+            ShardRecovery(affected, self._on_recovered).start()
+
+    def _fetch_from(
+        self, client: ShardClient, *, may_claim: bool, demand: Demand | None = None
+    ) -> None:
         if self._claimed_from is not client:
             self.dispatch_claimed()  # The next server may be slow to respond.
         with self._fetch_lock:
             # Settling needs a round trip anyway, so claim new messages in the same call.
-            demand = self._demand()
+            demand = demand or self._demand()
             fetch = client.start_fetch(demand if may_claim else demand._replace(groups=0))
             if self._while_waiting:
                 self.dispatch_claimed()
@@ -132,5 +151,3 @@ class Fetcher:
         self._has_claimed |= bool(claims)
         self._pending_claims += claims
         self._claimed_from = client
-        if not self._while_waiting:
-            self.dispatch_claimed()

@@ -41,6 +41,11 @@ class Quarantine:
         """Whether there is no suspect, so that messages may be claimed."""
         return self._suspect is None
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a suspect is waiting for the other messages to be settled."""
+        return self._suspect is not None and not self._has_started
+
     def add(self, suspect: InFlight, client: ShardClient, *, is_alone: bool) -> None:
         """Quarantine a suspect, or release it if the quarantine is occupied."""
         if self._suspect is not None:

@@ -234,12 +234,14 @@ class ShardClient:
         """Wait for a wake-up signal and return whether one arrived. Thread-safe."""
         return self.transport.wait_for_hint(seconds, goes_on=should_continue, prefix=self._prefix)
 
-    def release(self, waiting: Sequence[InFlight]) -> None:
+    def release(self, waiting: Sequence[InFlight], *, to_front: bool = False) -> None:
         """Release leases that haven't started. Thread-safe, even during a fetch.
 
-        If the call fails, the next fetch releases them instead.
+        If the call fails, the next fetch releases them instead. With `to_front`, the groups
+        don't go to the back of the queue.
         """
-        releases = [Settlement.release(in_flight.lease) for in_flight in waiting]
+        build = Settlement.release_to_front if to_front else Settlement.release
+        releases = [build(in_flight.lease) for in_flight in waiting]
         call = calls.turn(self._prefix, self._worker_id, releases, 0, visibility_ms=1)
         try:
             self.transport.begin(call)()  # `perform` would wait for an unavailable shard.

@@ -32,6 +32,7 @@ from groupqueue.worker.execution.databases import (
 from groupqueue.worker.execution.failures import exhausted_settlement, record_failure
 from groupqueue.worker.execution.middleware import get_middleware_stack
 from groupqueue.worker.in_flight import InFlight
+from groupqueue.worker.mixed_batch import MixedBatch
 from groupqueue.worker.os_signals import restore_signal_handlers
 
 log = logging.getLogger("groupqueue.worker")
@@ -87,6 +88,8 @@ def prepare(in_flight: InFlight) -> bool:
         in_flight.handles_all = False
     elif in_flight.handler.batch is not None:
         in_flight.batch_size = in_flight.handler.batch
+        if in_flight.handler.across_groups and in_flight.batch_size > 1:
+            in_flight.is_mixable = lease.deliveries == 1 and not lease.is_alone
         if lease.rest:
             _fill_batch(in_flight, in_flight.handler, in_flight.batch_size)
     return True
@@ -104,6 +107,8 @@ def advance(in_flight: InFlight) -> bool:
     Any remaining messages are released on settlement, as if they had never been delivered.
     """
     if not (in_flight.handles_all and in_flight.has_succeeded):
+        if isinstance(in_flight, MixedBatch):
+            in_flight.distribute()  # Stops the members' timeouts even if the dispatcher is blocked.
         return False
     now = time.monotonic()
     is_out_of_time = now >= in_flight.expires_at or (
@@ -392,6 +397,8 @@ async def _areport_failure(
 
 def _mark_acknowledged(in_flight: InFlight) -> Sequence[dict[str, Any]]:
     """Mark the messages that an unfinished batch handler acknowledged as done."""
+    if isinstance(in_flight, MixedBatch):
+        in_flight.sort_acknowledged()
     count = in_flight.acknowledged - in_flight.done
     if not count or in_flight.settlement is not None:
         return []

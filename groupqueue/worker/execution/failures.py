@@ -14,10 +14,11 @@ from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.core.text import format_error
-from groupqueue.exceptions import Reject, Retry, Snooze
+from groupqueue.exceptions import Reject, Retry, Snooze, StaleLease
 from groupqueue.handlers import Handler
 from groupqueue.worker.execution import database_failover
 from groupqueue.worker.in_flight import InFlight
+from groupqueue.worker.mixed_batch import MixedBatch
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -48,7 +49,7 @@ def _get_handler_and_delivery(in_flight: InFlight) -> tuple[Handler[Any], Delive
 def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] | None:
     """Set the settlement for a failed message and return the arguments for message_failed.
 
-    Return None if the message was snoozed or already has a settlement.
+    Return None if the message was snoozed or already has a settlement, or if its batch is split.
     """
     handler, delivery = _get_handler_and_delivery(in_flight)
     database_failover.record_error(error)  # COMMIT and COPY bypass execute wrappers.
@@ -60,6 +61,9 @@ def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] 
         )
         return None
     in_flight.error = error
+    if isinstance(in_flight, MixedBatch) and not _is_shared_outage(in_flight, handler, error):
+        _record_split(in_flight, handler, error)
+        return None
     if isinstance(error, Snooze):
         in_flight.settlement = Settlement.release(
             in_flight.lease, error.delay_seconds, done=in_flight.done
@@ -85,6 +89,27 @@ def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] 
         "duration_seconds": seconds,
         "retry_seconds": retry_seconds,
     }
+
+
+def _is_shared_outage(batch: MixedBatch, handler: Handler[Any], error: BaseException) -> bool:
+    """Return whether all groups can be retried after an error without using up their attempts."""
+    policy = handler.policy_after(error, batch.queue.policy)
+    if isinstance(error, Retry | Snooze | Reject | StaleLease) or not policy.is_outage(error):
+        return False
+    _, retry_seconds = _decide_retry(batch, batch.lease, error, policy, time.monotonic())
+    return retry_seconds is not None
+
+
+def _record_split(batch: MixedBatch, handler: Handler[Any], error: BaseException) -> None:
+    batch.should_split = True
+    batch.settlement = Settlement.retry(batch.lease, 0)  # Only shown to middleware.
+    log.log(
+        logging.DEBUG if isinstance(error, Retry | Snooze | Reject) else logging.WARNING,
+        "A batch of %d groups failed; splitting it: %s",
+        len(batch.members),
+        format_error(error),
+        extra={"action": "batch_split", "topic": handler.topic, "queue": batch.queue.name},
+    )
 
 
 def _decide_retry(

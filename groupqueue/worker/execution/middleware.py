@@ -14,6 +14,7 @@ from groupqueue.middleware import Call, MiddlewareStack, installed
 from groupqueue.worker.execution.databases import with_commit_check
 from groupqueue.worker.execution.failures import record_failure
 from groupqueue.worker.in_flight import InFlight
+from groupqueue.worker.mixed_batch import MixedBatch
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -78,6 +79,8 @@ class _ReportingStack(MiddlewareStack):
 
 def _record_outcome(call: Call, in_flight: InFlight, done_before: int) -> None:
     call.done = in_flight.done - done_before
+    if isinstance(in_flight, MixedBatch):
+        call.deliveries = tuple(in_flight.deliveries)  # The acknowledged ones now come first.
     settlement = in_flight.settlement
     if settlement is None:  # The program is exiting, e.g. on KeyboardInterrupt in a test.
         return

@@ -1,0 +1,147 @@
+"""Gather the leases of `across_groups` handlers into calls, and split the calls that fail.
+
+Claims cannot select a topic, so gathering also yields leases for other handlers. These wait here,
+in claim order, until a thread is free.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+
+from groupqueue.core.calls import MAX_LEASED_BYTES
+from groupqueue.middleware import partition_key
+from groupqueue.worker.execution.executor import prepare_again
+from groupqueue.worker.in_flight import InFlight
+from groupqueue.worker.mixed_batch import MixedBatch
+
+# Gathering stops once this many calls are waiting. Also the most groups that it claims at a time.
+MAX_WAITING_CALLS = 64
+# Groups to claim per mixable lease in the previous fetch, so that a rare topic claims few others.
+CLAIM_GROWTH = 8
+# Leases that haven't started after this long are released for other workers.
+MAX_WAIT_SECONDS = 1.0
+
+
+@dataclass(slots=True)
+class _Call:
+    leases: list[InFlight] = field(default_factory=list)
+    release_at: float = math.inf
+    messages: int = 0
+    size_bytes: int = 0
+
+
+class Mixer:
+    """A queue of handler calls that haven't started. Performs no I/O, and isn't thread-safe."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[_Call] = deque()
+        self.queue = ""
+        """The queue to gather more leases from, or an empty string when not gathering."""
+        self.room = self.room_bytes = 0
+        """How many more messages and bytes to gather."""
+        self.running = 0
+        """The number of mixed batches that have been taken and haven't finished."""
+        self.slotless = 0
+        """The number of leases that need no handler slot, because they wait or share a call."""
+        self._open: dict[Hashable, _Call] = {}
+        self._gained = 0
+
+    def add(self, in_flight: InFlight) -> None:
+        """Queue a prepared lease. A mixable one joins a matching call, and starts gathering."""
+        self.slotless += 1
+        if not in_flight.is_mixable:
+            single = self._new_call()
+            single.leases.append(in_flight)
+            handler = in_flight.handler
+            if handler and handler.policy_for(in_flight.queue.policy).is_poison(1):
+                single.release_at = 0.0  # Another call's crash would exhaust it while it waits.
+            return
+        config, lease, messages = in_flight.queue, in_flight.lease, len(in_flight.deliveries)
+        if not self.queue:
+            self.queue = config.name
+            self.room, self.room_bytes = in_flight.batch_size, MAX_LEASED_BYTES
+        size_bytes = len(lease.payload) + sum(map(len, lease.rest))
+        headers = in_flight.deliveries[0].headers
+        partition = partition_key(config.middleware, headers) if config.middleware else ()
+        key = config.name, in_flight.handler, partition
+        call = self._open.get(key)
+        if (
+            call is None
+            or call.messages + messages > in_flight.batch_size
+            or call.size_bytes >= MAX_LEASED_BYTES
+        ):
+            call = self._open[key] = self._new_call()
+        call.leases.append(in_flight)
+        call.messages += messages
+        call.size_bytes += size_bytes
+        self.room -= messages
+        self.room_bytes -= size_bytes
+        self._gained += 1
+
+    @property
+    def has_room(self) -> bool:
+        """Whether more leases may be gathered."""
+        return self.room > 0 and self.room_bytes > 0 and len(self.waiting) < MAX_WAITING_CALLS
+
+    def next_claim(self) -> int:
+        """Return how many groups to claim next, or 0 if gathering should stop."""
+        gained, self._gained = self._gained, 0
+        return min(self.room, CLAIM_GROWTH * gained, MAX_WAITING_CALLS) if self.has_room else 0
+
+    def stop_gathering(self) -> None:
+        """Close the waiting calls to further leases."""
+        self.queue, self._gained = "", 0
+        if self._open:
+            # Count from now, so that a slow server can't make a batch overdue before it can start.
+            for call in self.waiting:
+                if call.release_at:
+                    call.release_at = max(call.release_at, time.monotonic() + MAX_WAIT_SECONDS)
+        self._open.clear()
+
+    @property
+    def is_next_mixable(self) -> bool:
+        """Whether the next waiting call was gathered or split, rather than claimed in passing."""
+        return self.waiting[0].leases[0].is_mixable
+
+    def take(self) -> InFlight:
+        """Remove and return the next call. Pass a MixedBatch to `finish` afterwards."""
+        leases = self.waiting.popleft().leases
+        self.slotless -= 1
+        if len(leases) == 1:
+            return leases[0]
+        self.running += 1
+        return MixedBatch(leases)
+
+    def take_overdue(self, now: float) -> list[InFlight]:
+        """Remove and return the leases that have waited too long. Infinity selects all."""
+        leases = [item for call in self.waiting if call.release_at <= now for item in call.leases]
+        if leases:
+            self.waiting = deque(call for call in self.waiting if call.release_at > now)
+            self.slotless -= len(leases)
+        return leases
+
+    def finish(self, batch: MixedBatch) -> list[InFlight]:
+        """Return the members that can be settled, and queue the others again in two halves."""
+        batch.distribute()
+        batch.error = None  # Its traceback refers to the batch.
+        self.running -= 1
+        finished, failed = [], []
+        for member in batch.members:
+            # Decode again, because the failed call may have modified or acknowledged deliveries.
+            if batch.should_split and member.settlement is None and prepare_again(member):
+                failed.append(member)
+            else:
+                finished.append(member)
+        self.slotless -= len(finished) - 1
+        # The halves have no deadline: once released, they would be mixed and fail again.
+        middle = len(failed) // 2
+        self.waiting.extendleft(_Call(half) for half in (failed[middle:], failed[:middle]) if half)
+        return finished
+
+    def _new_call(self) -> _Call:
+        self.waiting.append(_Call(release_at=time.monotonic() + MAX_WAIT_SECONDS))
+        return self.waiting[-1]

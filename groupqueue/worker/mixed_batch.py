@@ -1,0 +1,87 @@
+"""A handler call that covers the leases of several groups."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from groupqueue.core.calls import Settlement
+from groupqueue.worker.in_flight import InFlight
+
+
+class MixedBatch(InFlight):
+    """Presents several leases to the executor as one batch.
+
+    Only the members are renewed and settled. The batch's own settlement is the outcome of the
+    call, which `distribute` applies to them.
+    """
+
+    def __init__(self, members: Sequence[InFlight]) -> None:
+        first = members[0]
+        self.members: Sequence[InFlight] = ()  # Keep the base class's defaults from reaching them.
+        super().__init__(
+            first.queue,
+            first.lease,
+            first.expires_at,
+            first.renewed_at,
+            metrics=first.metrics,
+            handler=first.handler,
+            deliveries=[delivery for member in members for delivery in member.deliveries],
+        )
+        self.members = members
+        self.should_split = False
+        """Whether the call failed with an error that any one group may have caused."""
+
+    @property
+    def started_at(self) -> float | None:
+        """The start of the call. Stored on the members, where timeouts are checked."""
+        return self.members[0].started_at
+
+    @started_at.setter
+    def started_at(self, value: float | None) -> None:
+        for member in self.members:
+            member.started_at = value
+
+    @property
+    def expires_at(self) -> float:
+        """When the first of the leases expires."""
+        return min(member.expires_at for member in self.members)
+
+    @expires_at.setter
+    def expires_at(self, value: float) -> None:
+        for member in self.members:
+            member.expires_at = value
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether any lease is lost, in which case the handler may have returned early."""
+        return any(member.is_lost for member in self.members)
+
+    @is_lost.setter
+    def is_lost(self, value: bool) -> None:
+        for member in self.members:
+            member.is_lost = value
+
+    def sort_acknowledged(self) -> None:
+        """Move each group's leading acknowledged deliveries to the front, where they count."""
+        leading = {
+            delivery
+            for member in self.members
+            for delivery in member.deliveries[: member.acknowledged]
+        }
+        self.deliveries.sort(key=lambda delivery: delivery not in leading)
+
+    def distribute(self) -> None:
+        """Apply the outcome to the members. Those without a settlement must run again."""
+        # There is no outcome after an internal error.
+        outcome = self.settlement or Settlement.release(self.lease, 1.0)
+        finished = set(self.deliveries[: self.done])
+        for member in self.members:
+            if member.has_succeeded or member.explicit_settlement:
+                continue
+            member.done = len(finished.intersection(member.deliveries))
+            if member.done:
+                member.has_succeeded = True  # Any remaining messages are released.
+            elif self.should_split:
+                member.started_at = None
+            else:
+                member.settlement = outcome._replace(lease=member.lease, done=0)

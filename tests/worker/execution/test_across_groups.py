@@ -1,0 +1,286 @@
+"""Tests for batches that contain messages of several groups."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from typing import Any, ClassVar, TypedDict
+
+import pytest
+
+from groupqueue import Delivery, Outgoing, get_queue, handler, handlers, publish_many
+from groupqueue.exceptions import HandlerError, Reject, Retry, Snooze
+from groupqueue.testing import NotEmpty, run_until_empty
+from groupqueue.transport.connections import get_transport
+from groupqueue.worker.dispatch import mixer
+from tests.fuzz.inline_worker import drain_queue
+
+pytestmark = pytest.mark.usefixtures("default_client")
+
+
+@pytest.fixture(autouse=True)
+def _isolate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(mixer, "MAX_WAIT_SECONDS", 3600)
+    monkeypatch.setattr("groupqueue.worker.dispatch.prefetch.MAX_PREFETCH", 0)
+
+
+@pytest.fixture(params=["worker", "run_until_empty"])
+def drain(request: pytest.FixtureRequest) -> Callable[[], object]:
+    return drain_queue if request.param == "worker" else lambda: run_until_empty(raise_errors=False)
+
+
+@pytest.fixture
+def configure(settings, default_server) -> Callable[..., None]:
+    def configure(**options: object) -> None:
+        settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url, **options}}
+
+    return configure
+
+
+def send(names: Iterable[str], topic: str = "mixed", **options: Any) -> None:
+    """Publish messages such as "a1", whose group is the first character."""
+    publish_many([Outgoing(topic, name, group=name[0], **options) for name in names])
+
+
+def declare(
+    process: Callable[[Delivery], object] = id, *, is_async: bool = False, **options: Any
+) -> list[str]:
+    """Declare the handler, and return a list that receives the payloads of each call."""
+    calls = []
+
+    def store(deliveries):
+        calls.append(" ".join(delivery.payload for delivery in deliveries))
+        for delivery in deliveries:
+            process(delivery)
+
+    async def astore(deliveries):
+        store(deliveries)
+
+    options = {"batch": 100, "backoff": (3600, 3600), **options}
+    handler("mixed", across_groups=True, **options)(astore if is_async else store)
+    return calls
+
+
+def fail_on(name: str, error: Exception) -> Callable[[Delivery], None]:
+    def process(delivery: Delivery) -> None:
+        if delivery.payload == name:
+            raise error
+
+    return process
+
+
+def remaining(groups: str) -> dict[str, tuple[str, int]]:
+    """Return the state and delivery count of the groups that have messages."""
+    views = {group: get_queue().explain(group).group for group in groups}
+    return {group: (view.state, view.deliveries) for group, view in views.items() if view.depth}
+
+
+@pytest.mark.parametrize("options", [{"across_groups": True}, {"across_groups": "yes", "batch": 5}])
+def test_invalid_declaration(options):
+    with pytest.raises(HandlerError, match=r"across_groups.*got (None|'yes')"):
+        handler("mixed", **options)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_call_has_leading_messages_of_many_groups(drain, is_async):
+    tokens = set()
+    calls = declare(lambda delivery: tokens.add(delivery.fencing_token), is_async=is_async)
+    handler("plain")(lambda delivery: calls.append(delivery.payload))
+    send(["a1", "b1", "a2"])
+    send(["b2", "c1"], "plain")
+    send(["b3", "d1", "d2"])
+
+    drain()
+
+    assert calls == ["a1 a2 b1 d1 d2", "c1", "b2", "b3"]
+    assert len(tokens) == 4
+    assert remaining("abcd") == {}
+
+
+def test_batch_is_filled_from_all_shards(drain, configure):
+    configure(SHARDS=3)
+    calls = declare(batch=150)
+    publish_many([Outgoing("mixed", "x", group=None) for _ in range(170)])
+
+    drain()
+
+    assert [len(call.split()) for call in calls] == [150, 20]
+
+
+def test_deep_group_does_not_lease_others(drain):
+    calls = declare(batch=3)
+    send(["a1", "a2", "a3", "b1", "b2", "c1", "c2"])
+
+    drain()
+
+    assert calls == ["a1 a2 a3", "b1 b2 c1", "c2"]
+
+
+def test_byte_limit(drain, monkeypatch):
+    monkeypatch.setattr(mixer, "MAX_LEASED_BYTES", 1500)
+    calls = declare()
+    send("abcd", headers={"padding": "x" * 800})
+
+    drain()
+
+    assert calls == ["a b", "c d"]
+
+
+def test_priorities_and_rates(drain, configure):
+    configure(PRIORITY_SHARE=1, RATE={"group": "1/h"})
+    calls = declare(batch=2)
+    send(["a1", "a2", "b1"])
+    send(["c1", "c2", "d1"], priority=4)
+
+    drain()
+
+    assert calls == ["c1 d1", "a1 b1"]
+
+
+class Tenants:
+    required = True
+    partition_headers = ("tenant",)
+    seen: ClassVar[list[tuple[str, int, str]]] = []
+
+    @contextlib.contextmanager
+    def handling(self, call):
+        yield
+        self.seen.append((call.outcome, call.done, call.delivery.payload))
+        if any(delivery.payload == "x" for delivery in call.deliveries):
+            raise ValueError("commit failed")
+
+
+def test_partitions_are_not_mixed(drain, configure):
+    configure(MIDDLEWARE=[f"{__name__}.Tenants"])
+    calls = declare()
+    for name, tenant in zip("abcd", (1, 2, 1, 2), strict=True):
+        send(name, headers={"tenant": tenant})
+
+    drain()
+
+    assert calls == ["a c", "b d"]
+
+
+def test_middleware_error_on_exit_splits_batch(drain, configure):
+    configure(MIDDLEWARE=[f"{__name__}.Tenants"])
+    calls = declare(Delivery.acknowledge)
+    send("ax")
+
+    drain()
+
+    assert calls == ["a x", "a", "x"]
+    assert remaining("ax") == {"x": ("parked", 1)}
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("error", "state"),
+    [
+        (ValueError(), ("halted", 1)),
+        (ConnectionError(), ("halted", 1)),  # Not transient, because max_attempts is set.
+        (Reject("no"), ("halted", 1)),
+        (Retry(), ("halted", 1)),
+        (Snooze(3600), ("parked", 0)),
+    ],
+)
+def test_failure_only_counts_against_failing_group(drain, error, state, is_async):
+    calls = declare(fail_on("c", error), max_attempts=1, is_async=is_async)
+    send("abcd")
+
+    drain()
+
+    assert calls == ["a b c d", "a b", "c d", "c", "d"]
+    assert remaining("abcd") == {"c": state}
+
+
+def test_acknowledgements_count_per_group(drain, configure):
+    def process(delivery):
+        fail_on("c1", ValueError())(delivery)
+        if delivery.payload in ("a2", "b1"):
+            delivery.acknowledge()
+
+    configure(MIDDLEWARE=[f"{__name__}.Tenants"])
+    Tenants.seen.clear()
+    calls = declare(process)
+    send(["a1", "a2", "b1", "b2", "c1"])
+
+    drain()
+
+    assert calls == ["a1 a2 b1 b2 c1", "a1 a2", "c1", "b2"]
+    assert Tenants.seen[0] == ("retried", 1, "a1")
+
+
+class Reading(TypedDict):
+    value: int
+
+
+def test_payloads_are_validated_and_restored_after_split(drain):
+    pytest.importorskip("msgspec")
+    stored = []
+
+    @handler("mixed", batch=10, across_groups=True)
+    def store(deliveries: list[Delivery[Reading]]) -> None:
+        values = [delivery.payload.pop("value") for delivery in deliveries]
+        stored.append(values)
+        if len(values) > 1:
+            raise ValueError
+
+    values = {"a": 1, "b": "two", "c": 3}
+    publish_many([Outgoing("mixed", {"value": values[group]}, group=group) for group in values])
+
+    drain()
+
+    assert stored == [[1, 3], [1], [3]]
+    assert remaining("abc") == {"b": ("halted", 1)}
+
+
+def test_groups_are_retried_alone_after_transient_error(drain, default_client):
+    def process(delivery):
+        if delivery.deliveries == 1:
+            raise ConnectionError
+
+    calls = declare(process)
+    send("abc")
+
+    drain()
+    assert default_client.hlen("gq:{default:0}:outages") == 3
+    run_until_empty(advance_parked=True)
+
+    assert (calls[0], sorted(calls[1:])) == ("a b c", ["a", "b", "c"])
+
+
+def test_max_crashes_of_one_disables_mixing(drain):
+    calls = declare(max_crashes=1)
+    send("ab")
+
+    drain()
+
+    assert calls == ["a", "b"]
+
+
+def test_message_that_one_crash_exhausts_does_not_wait_behind_batch():
+    states = []
+    calls = declare(lambda _: states.append(remaining("b")), batch=3)
+    handler("fragile", max_crashes=1)(lambda delivery: calls.append(delivery.payload))
+    send("a")
+    send("b", "fragile")
+    send("cdef")
+
+    drain_queue()
+
+    assert states[0] == {"b": ("due", 0)}
+    assert calls == ["a c d", "b", "e f"]  # It has kept its position.
+
+
+def test_run_until_empty_releases_leases_when_it_raises():
+    calls = declare(fail_on("c", ValueError()))
+    send("abcde")
+
+    with pytest.raises(NotEmpty):
+        run_until_empty(limit=1)
+    with pytest.raises(ValueError, match="group 'c'"):
+        run_until_empty()
+
+    assert calls[0] == "a"
+    assert len(get_transport().turn("other", [], 9, visibility=60).leases) == 3
