@@ -43,6 +43,8 @@ MAX_WARNED_TOPICS = 100
 
 once_database: ContextVar[str] = ContextVar("groupqueue_once_database", default="")
 """Database alias of the running `once` handler. Messages it publishes use that outbox."""
+once_database_finders: list[Callable[[], list[str]]] = []
+"""Functions that list the databases used by handler variants with `once`."""
 
 R_co = TypeVar("R_co", covariant=True)
 R = TypeVar("R")
@@ -166,12 +168,7 @@ class Handler(Generic[R_co]):
         variant = copy.copy(self)
         variant.function, variant.resolve, variant.defers_once = function, None, True
         variant.label = to_label(self.topic, name)
-        variant.once = _validate_once(name, options.pop("once", False))
-        timeout = options.pop("timeout", None)
-        variant.timeout_seconds = _validate_option(name, "timeout", "HANDLER_TIMEOUT", timeout)
-        error_policies = _parse_error_policies(name, options.pop("on_error", {}))
-        variant._error_policies = self._error_policies | error_policies
-        variant._policy_changes = _parse_policy_overrides(name, "", options)
+        vars(variant).update(parse_variant_options(name, options))
         return variant
 
     def policy_for(self, policy: RetryPolicy) -> RetryPolicy:
@@ -198,6 +195,14 @@ class Handler(Generic[R_co]):
         Returns:
             The effective policy for this error.
         """
+        base = self.signal_sender
+        if (
+            base is not self
+            and type(error) in base._error_policies.keys() - self._error_policies.keys()
+        ):
+            # A variant's general limits don't shorten the retries that its topic grants an error.
+            on_exhausted = self.policy_for(policy).on_exhausted
+            return replace(base.policy_after(error, policy), on_exhausted=on_exhausted)
         policy = self.policy_for(policy)
         if not self._error_policies or isinstance(error, Retry | Reject):
             return policy
@@ -480,6 +485,24 @@ def handler(
         return instance
 
     return register
+
+
+def parse_variant_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert the options of `Handler.variant` to its attributes, or raise HandlerError."""
+    rest = dict(options)
+    timeout = rest.pop("timeout", None)
+    return {
+        "once": _validate_once(name, rest.pop("once", False)),
+        "timeout_seconds": _validate_option(name, "timeout", "HANDLER_TIMEOUT", timeout),
+        "_error_policies": _parse_error_policies(name, rest.pop("on_error", {})),
+        "_policy_changes": _parse_policy_overrides(name, "", rest),
+    }
+
+
+def get_once_databases() -> list[str]:
+    """Return the database of each handler or variant with `once`."""
+    aliases = [instance.once for instance in list(_handlers.values()) if instance.once]
+    return aliases + [alias for find in once_database_finders for alias in find()]
 
 
 def exhausts_on_first_crash(config: conf.QueueConfig) -> bool:

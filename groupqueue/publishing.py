@@ -232,13 +232,29 @@ def run(queue: str, flow: Flow[T]) -> T | None:
     return run_flow(flow, get_transport(queue).perform, time.sleep)
 
 
-def after_sending(callback: Callable[[], object]) -> None:
-    """Run a callback once pending messages are sent: immediately, or after the commit."""
-    transaction = _get_atomic_connection(handlers.once_database.get() or None)
-    if transaction is None:
-        callback()
+def publish_with_callback(
+    message: Outgoing,
+    callback: Callable[[str, str], object],
+    *,
+    queue: str,
+    on_commit: bool,
+    using: str | None,
+) -> str:
+    """Like `publish`, but run a callback once the message is sent.
+
+    The callback receives the message's own id and the stored id, which differ for a duplicate.
+    """
+    envelope = _prepare(get_config(queue), message)
+    using, own_id = using or handlers.once_database.get() or None, envelope.id
+    stored_id = _dispatch(queue, [envelope], on_commit=on_commit, using=using).get(0, own_id)
+    transaction = _get_atomic_connection(using) if on_commit else None
+    if transaction is not None and (hook := _get_last_hook(transaction)):
+        transaction.on_commit(
+            _AfterSendHook(lambda: callback(own_id, hook.stored_ids.get(own_id, own_id))).run
+        )
     else:
-        transaction.on_commit(_AfterSendHook(callback).run)
+        callback(own_id, stored_id)
+    return stored_id
 
 
 # Validation and encoding ---------------------------------------------------------------
@@ -541,6 +557,7 @@ class _CommitHook:
         "_outbox_db",
         "_queue",
         "confirmations",
+        "stored_ids",
     )
 
     def __init__(
@@ -559,6 +576,8 @@ class _CommitHook:
         self._outbox_db = outbox_db
         self._envelopes = envelopes
         self._chain: list[_CommitHook] = [] if predecessor is None else predecessor._chain
+        self.stored_ids: dict[str, str] = {} if predecessor is None else predecessor.stored_ids
+        """Maps the ids of the chain's duplicates to those of the originals."""
         self._index = len(self._chain)
         self._chain.append(self)
 
@@ -574,7 +593,9 @@ class _CommitHook:
         for (queue, outbox_db), envelopes in by_queue.items():
             try:
                 with shared_replica_wait(self.confirmations.lagging_nodes):
-                    _send_now(queue, envelopes, outbox_db)
+                    duplicates = _send_now(queue, envelopes, outbox_db)
+                for index, stored_id in duplicates.items():
+                    self.stored_ids[envelopes[index].id] = stored_id
             except GroupQueueError as error:
                 if isinstance(error, NotConfirmed) and self.confirmations.pending_checks:
                     self.confirmations.errors.append(error)
@@ -656,6 +677,11 @@ def _get_atomic_connection(using: str | None) -> BaseDatabaseWrapper | None:
     return None
 
 
+def _get_last_hook(transaction: BaseDatabaseWrapper) -> _CommitHook | None:
+    owners = (getattr(entry[1], "__self__", None) for entry in reversed(transaction.run_on_commit))
+    return next((owner for owner in owners if isinstance(owner, _CommitHook)), None)
+
+
 def _send_after_commit(
     transaction: BaseDatabaseWrapper, queue: str, envelopes: Sequence[Envelope], outbox_db: str
 ) -> None:
@@ -676,10 +702,7 @@ def _send_after_commit(
         from groupqueue.outbox import commit_times  # noqa: PLC0415 - needs the outbox app
 
         commit = commit_times.track(transaction, envelopes)
-    owners = (getattr(entry[1], "__self__", None) for entry in reversed(transaction.run_on_commit))
-    previous = predecessor or next(
-        (owner for owner in owners if isinstance(owner, _CommitHook)), None
-    )
+    previous = predecessor or _get_last_hook(transaction)
     confirmations = previous.confirmations if previous else _Confirmations()
     sender = _CommitHook(
         queue, envelopes, outbox_db, predecessor, commit=commit, confirmations=confirmations

@@ -6,6 +6,7 @@ available options are defined in `conf.schema`.
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -71,6 +72,8 @@ class TaskOptions(NamedTuple):
 
     on_commit: bool
     result_retention: float
+    database: str | None
+    task_options: Mapping[str, Mapping[str, Any]]
 
     def get_retention_ms(self, delay_seconds: float = 0.0, *, is_finished: bool) -> int:
         """Return the TTL of a result, extended by the task's delay if it is unfinished."""
@@ -172,15 +175,20 @@ def monitoring_token() -> str:
     return token
 
 
-def task_backends() -> dict[str, Mapping[str, Any]]:
-    """Return the entries in TASKS that use a groupqueue backend."""
+def task_backends(*, include_subclasses: bool = False) -> dict[str, Mapping[str, Any]]:
+    """Return the entries in TASKS that use a groupqueue backend.
+
+    Subclasses are recognised by their TASK_OPTIONS, without importing them.
+    """
     return {
         alias: options
         for alias, options in _get_tasks_setting().items()
         if str(options.get("BACKEND", "")).startswith("groupqueue.tasks.")
+        or (include_subclasses and "TASK_OPTIONS" in (options.get("OPTIONS") or ()))
     }
 
 
+@functools.lru_cache
 def task_options(alias: str) -> TaskOptions:
     """Return a task backend's OPTIONS, or raise ConfigurationError if they are invalid."""
     path, options = (
@@ -201,17 +209,25 @@ def get_task_errors() -> Iterator[SettingProblem]:
     descriptions = "; ".join(f"{name}: {key.description}" for name, key in TASK_KEYS.items())
     queues = configured_queues()
     for alias, options in task_backends().items():
+        database = None
         try:
-            task_options(alias)
+            cleaned = task_options(alias)
+            database = cleaned.database if cleaned.on_commit else None
             validators.reject_unknown_keys(
                 f"TASKS[{alias!r}]['OPTIONS']", options.get("OPTIONS", ()), TASK_KEYS
             )
         except ConfigurationError as error:
             yield SettingProblem(str(error), f"{descriptions}.")
-        for queue in options.get("QUEUES", ["default"]):
+        for queue in options.get("QUEUES", ["default"]) or queues:
             if queue not in queues:
                 text = f"TASKS[{alias!r}]['QUEUES'] contains {queue!r}, which is not in GROUPQUEUE"
                 yield SettingProblem(text, f"Available queues: {', '.join(queues)}.")
+            elif database and (outbox := get_config(queue).outbox) and database not in outbox:
+                yield SettingProblem(
+                    f"TASKS[{alias!r}]['OPTIONS']['DATABASE'] is {database!r}, which is not in"
+                    f" GROUPQUEUE[{queue!r}]['OUTBOX']",
+                    f"Add it there, or use one of: {', '.join(outbox)}.",
+                )
 
 
 def _get_tasks_setting() -> Mapping[str, Mapping[str, Any]]:
@@ -382,6 +398,8 @@ def _key_prefix(options: Mapping[str, Any]) -> str:
 
 
 def _on_setting_changed(*, setting: str, **_kwargs: object) -> None:
+    if setting == "TASKS":
+        task_options.cache_clear()
     # CONNECTION may refer to a cache alias.
     if setting in ("GROUPQUEUE", "CACHES"):
         reset()

@@ -5,6 +5,7 @@ Validators check types and import dotted paths, but never open a connection.
 
 from __future__ import annotations
 
+import datetime
 import re
 from collections.abc import Callable, Mapping
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, unwrap
@@ -112,6 +113,31 @@ def _clean_outbox(path: str, value: object) -> tuple[str, ...]:
             )
         return tuple(names)
     raise validators.invalid_value(path, "True, False or a list of database aliases", value)
+
+
+def _clean_database(path: str, value: object) -> str | None:
+    if value is None or (isinstance(value, str) and value in connections):
+        return value
+    choices = " or ".join(map(repr, connections))
+    raise validators.invalid_value(path, f"an alias from DATABASES ({choices})", value)
+
+
+def _clean_result_retention(path: str, value: object) -> float:
+    if value is not False and value in (0, "0s", datetime.timedelta(0)):
+        return 0.0
+    try:
+        return validators.long_seconds(path, value)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{error}; use 0 to store no results") from None
+
+
+def _clean_task_options(path: str, value: object) -> dict[str, dict[str, Any]]:
+    """Check the structure only. `tasks.checks` validates the options, which may need imports."""
+    if isinstance(value, Mapping) and all(
+        key and isinstance(key, str) and isinstance(item, Mapping) for key, item in value.items()
+    ):
+        return {key: dict(item) for key, item in value.items()}
+    raise validators.invalid_value(path, "a dict such as {'shop.*': {'max_attempts': 3}}", value)
 
 
 def _clean_test(path: str, value: object) -> str | None:
@@ -391,6 +417,12 @@ TASK_KEYS = {
         True, validators.boolean, "whether a task enqueued in a transaction waits for its commit"
     ),
     "RESULT_RETENTION": Key(
-        86400, validators.long_seconds, "seconds for which the result of a finished task is kept"
+        86400,
+        _clean_result_retention,
+        "seconds for which the result of a finished task is kept; 0 stores no results",
     ),
+    "DATABASE": Key(
+        None, _clean_database, "the database whose transaction and outbox tasks follow"
+    ),
+    "TASK_OPTIONS": Key({}, _clean_task_options, "options for tasks, by dotted path or pattern"),
 }

@@ -167,6 +167,11 @@ class Delivery(Generic[P_co]):
         return self._lease.key
 
     @property
+    def is_head(self) -> bool:
+        """Whether this is the first message of its lease."""
+        return self._leased is None
+
+    @property
     def leased_ids(self) -> Sequence[str]:
         """The ids of all messages that were leased together, in order."""
         return [self._lease.id, *(leased.id for leased in self._lease.rest)]

@@ -8,6 +8,9 @@ from typing import Literal, NamedTuple, cast
 TaskState = Literal["READY", "RUNNING", "FAILED", "SUCCESSFUL"]
 """The states of Django's Tasks framework. A task waiting for a retry is READY."""
 
+Unrecorded = Literal["", "start", "crash"]
+"""An attempt that a record may lack: the current one, or a first one that crashed."""
+
 
 class TaskEvent(NamedTuple):
     """A change in a task's state."""

@@ -10,7 +10,7 @@ from django.db import Error, connections
 from django.db.models import Count, Min, Q
 
 from groupqueue import conf
-from groupqueue.handlers import registered
+from groupqueue.handlers import get_once_databases
 from groupqueue.outbox.connections import discard_if_broken
 
 
@@ -34,8 +34,7 @@ class Backlog(NamedTuple):
 
 def get_outbox_databases(queue: str) -> Sequence[str]:
     """Return the aliases of the databases that may hold outbox rows for a queue."""
-    once = (handler.once for handler in registered().values() if handler.once)
-    return tuple(dict.fromkeys((*conf.get_config(queue).outbox, *once)))
+    return tuple(dict.fromkeys((*conf.get_config(queue).outbox, *get_once_databases())))
 
 
 def get_backlog(queue: str, group: str | None = None) -> Backlog | None:

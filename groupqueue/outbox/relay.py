@@ -16,6 +16,7 @@ from django.db import Error, close_old_connections
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
+from groupqueue.handlers import once_database_finders
 from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.connections import discard_if_broken
@@ -41,18 +42,16 @@ class Relay(threading.Thread):
 
     def __init__(self, worker_id: str) -> None:
         super().__init__(name="groupqueue-relay", daemon=True)
-        self._tables = [
-            TableRelay(queue, using, worker_id)
-            for queue in conf.configured_queues()
-            for using in get_outbox_databases(queue)
-        ]
+        self._worker_id = worker_id
+        self._tables: dict[tuple[str, str], TableRelay] = {}
+        self._add_tables()
         self._lock = threading.Lock()
         self._has_sent = False
 
     def run(self) -> None:
         """Poll every second, or more often after an error."""
-        while self._tables:
-            is_failing = any(table.is_failing for table in self._tables)
+        while self._tables or once_database_finders:
+            is_failing = any(table.is_failing for table in list(self._tables.values()))
             time.sleep(RETRY_INTERVAL_SECONDS if is_failing else POLL_INTERVAL_SECONDS)
             with self._lock:
                 self._poll(leader_only=True)
@@ -68,8 +67,15 @@ class Relay(threading.Thread):
             has_sent, self._has_sent = self._has_sent, False
         return has_sent
 
+    def _add_tables(self) -> None:
+        for queue in conf.configured_queues():
+            for using in get_outbox_databases(queue):
+                if (queue, using) not in self._tables:
+                    self._tables[queue, using] = TableRelay(queue, using, self._worker_id)
+
     def _poll(self, *, leader_only: bool) -> None:
-        for table in self._tables:
+        self._add_tables()  # A task with `once` may have been imported since the last poll.
+        for table in self._tables.values():
             self._has_sent |= table.poll(leader_only=leader_only) > 0
         with contextlib.suppress(Error):  # The next poll reports it.
             close_old_connections()

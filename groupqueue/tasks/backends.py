@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from bisect import bisect_right
 from collections.abc import Mapping
@@ -9,18 +10,22 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
+from django.db import connections
 from django.utils import timezone
 
 from groupqueue import conf, publishing, signals
 from groupqueue.core import calls
 from groupqueue.core.inspection.stored_messages import find_stored
+from groupqueue.core.messages import Outgoing
 from groupqueue.core.task_results import TaskRecord
-from groupqueue.exceptions import GroupQueueError
+from groupqueue.exceptions import ConfigurationError, GroupQueueError, UnknownTask
+from groupqueue.handlers import once_database
 from groupqueue.outbox import backlog
 from groupqueue.tasks import (
     compat,
     running,  # noqa: F401 - registers handlers
 )
+from groupqueue.tasks.backport import shared_exceptions
 from groupqueue.tasks.compat import (
     BaseTaskBackend,
     Task,
@@ -30,8 +35,23 @@ from groupqueue.tasks.compat import (
     normalize_json,
     task_enqueued,
 )
-from groupqueue.tasks.decorators import GroupTask, resolve_group, validate_task_group
-from groupqueue.tasks.results import build_result, enqueued_at, get_topic, serialize_task
+from groupqueue.tasks.decorators import GroupTask, apply_rule, resolve_group, validate_templates
+from groupqueue.tasks.loading import load_task, validate_importable
+from groupqueue.tasks.options import (
+    get_options,
+    get_own_options,
+    record_declaration,
+    validate_options,
+)
+from groupqueue.tasks.results import (
+    ASYNC_TOPIC,
+    TOPIC,
+    build_result,
+    deserialize_task,
+    enqueued_at,
+    get_topic,
+    serialize_task,
+)
 
 log = logging.getLogger("groupqueue")
 
@@ -43,11 +63,17 @@ TIER_THRESHOLDS = (-50, 0, 1, 51)
 MAX_SEARCHES = 3
 
 
+class _RemovedTask(TaskResultDoesNotExist, UnknownTask):
+    """A result is unavailable because its task cannot be imported."""
+
+
 class _BaseGroupBackend(BaseTaskBackend):
     """Base class for backends that support task groups."""
 
     task_class = GroupTask
+    supports_groups = True
 
+    @shared_exceptions()
     def validate_task(self, task: Task[..., Any]) -> None:
         """Check that this backend can run a task.
 
@@ -58,7 +84,11 @@ class _BaseGroupBackend(BaseTaskBackend):
             InvalidTask: If the task or its group is invalid.
         """
         super().validate_task(task)
-        validate_task_group(task)
+        options = get_own_options(task)
+        validate_options(task.module_path, options)
+        with contextlib.suppress(ConfigurationError):  # Reported by `check` and by `enqueue`.
+            validate_templates(get_options(task, self.alias), task)
+            record_declaration(task)
 
 
 class GroupQueueBackend(_BaseGroupBackend):
@@ -68,6 +98,11 @@ class GroupQueueBackend(_BaseGroupBackend):
     supports_async_task = True
     supports_get_result = True
     supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        with contextlib.suppress(ConfigurationError):  # Reported by `check` and by `enqueue`.
+            self.supports_get_result = conf.task_options(alias).result_retention > 0
 
     def enqueue(
         self, task: Task[P, R], args: list[Any], kwargs: dict[str, Any]
@@ -80,30 +115,32 @@ class GroupQueueBackend(_BaseGroupBackend):
             kwargs: Keyword arguments for the task function.
 
         Returns:
-            A result with the status READY.
+            A result with the status READY. Once sent, a duplicate has the original task's id.
 
         Raises:
-            InvalidTask: If the task or its group is invalid.
+            InvalidTask: If an option is invalid, or workers could not import the task.
             GroupQueueError: Any error that `groupqueue.publish` raises.
         """
         self.validate_task(task)
-        on_commit = conf.task_options(self.alias).on_commit
+        with shared_exceptions():
+            validate_importable(task)
+        settings, options = conf.task_options(self.alias), get_options(task, self.alias)
         normalized: Any = normalize_json([args, kwargs])
         args, kwargs = normalized
         task, group = resolve_group(task, args, kwargs)
         payload = serialize_task(task, args, kwargs)
-        message_id = publishing.publish(
+        message = Outgoing(
             get_topic(task),
             payload,
             group=group,
             priority=bisect_right(TIER_THRESHOLDS, task.priority),
             eta=task.run_after,
-            queue=task.queue_name,
-            on_commit=on_commit,
+            dedup_key=apply_rule(options.get("dedup_key"), task, args, kwargs),
+            expires_in=options.get("expires_in"),
         )
         result: TaskResult[P, R] = TaskResult(
             task=task,
-            id=message_id,
+            id="",
             status=TaskResultStatus.READY,
             enqueued_at=None,
             started_at=None,
@@ -115,21 +152,27 @@ class GroupQueueBackend(_BaseGroupBackend):
             errors=[],
             worker_ids=[],
         )
-        callback = partial(self._on_enqueued, result, group, payload)
-        if on_commit:
-            publishing.after_sending(callback)
-        else:
-            callback()
+        message_id = publishing.publish_with_callback(
+            message,
+            partial(self._on_sent, result, message),
+            queue=task.queue_name,
+            on_commit=settings.on_commit,
+            using=_choose_database(settings.database),
+        )
+        object.__setattr__(result, "id", message_id)
         return result
 
-    def _on_enqueued(
-        self, result: TaskResult[..., Any], group: str | None, payload: Mapping[str, Any]
+    def _on_sent(
+        self, result: TaskResult[..., Any], message: Outgoing, own_id: str, stored_id: str
     ) -> None:
         """Record the task's group for result lookups and send `task_enqueued`."""
-        # An ungrouped task can be found by its id, unless it was deferred and then cancelled.
-        if group is not None or result.task.run_after:
-            self._record(result, group or result.id, payload)
+        object.__setattr__(result, "id", stored_id)
         object.__setattr__(result, "enqueued_at", enqueued_at(result.id))
+        if stored_id != own_id:
+            return  # A duplicate.
+        # An ungrouped task can be found by its id, unless it is cancelled or expires.
+        if self.supports_get_result and (message.group or message.eta or message.expires_in):
+            self._record(result, message.group or result.id, message.payload)
         signals.send(task_enqueued, type(self), task_result=result)
 
     def _record(self, result: TaskResult[..., Any], group: str, payload: Mapping[str, Any]) -> None:
@@ -154,6 +197,7 @@ class GroupQueueBackend(_BaseGroupBackend):
                 extra={"action": "result_not_recorded", "message_id": result.id},
             )
 
+    @shared_exceptions()
     def get_result(self, result_id: str) -> TaskResult[..., Any]:
         """Look up the result of a task.
 
@@ -164,10 +208,12 @@ class GroupQueueBackend(_BaseGroupBackend):
             The result with the task's current status.
 
         Raises:
-            TaskResultDoesNotExist: If the id is unknown or the result has expired.
-            UnknownTask: If the task cannot be imported.
+            TaskResultDoesNotExist: If the id is unknown, the result has expired, RESULT_RETENTION
+                is 0 or the task no longer exists.
             ServerUnavailable: If Redis cannot be reached.
         """
+        if not self.supports_get_result:
+            raise TaskResultDoesNotExist(f"{result_id}: RESULT_RETENTION is 0")
         for queue in sorted(self.queues) or conf.configured_queues():
             record = _read_record(queue, result_id)
             if record is not None and record.state == "FAILED" and record.is_missing:
@@ -176,7 +222,7 @@ class GroupQueueBackend(_BaseGroupBackend):
                 else:  # It may have finished during the search.
                     record = _read_record(queue, result_id)
             if record is not None:
-                return build_result(result_id, record, conf.get_config(queue).codec)
+                return _load_result(queue, result_id, record)
         raise TaskResultDoesNotExist(result_id)
 
 
@@ -216,6 +262,41 @@ class DummyBackend(_BaseGroupBackend, compat.DummyBackend):
             A result whose `task.group` is the resolved group name.
         """
         return super().enqueue(resolve_group(task, args, kwargs)[0], args, kwargs)
+
+    @shared_exceptions()
+    def get_result(self, result_id: str) -> TaskResult[..., Any]:
+        """Look up a result in `results`.
+
+        Args:
+            result_id: The id of the result returned by `enqueue`.
+
+        Returns:
+            The recorded result.
+        """
+        return super().get_result(result_id)
+
+    async def aget_result(self, result_id: str) -> TaskResult[..., Any]:
+        """Async version of `get_result`."""
+        return self.get_result(result_id)
+
+
+def _choose_database(database: str | None) -> str | None:
+    """Follow a running `once` handler's transaction, unless DATABASE has one of its own."""
+    if database and connections[database].in_atomic_block:
+        return database
+    return once_database.get() or database
+
+
+def _load_result(queue: str, result_id: str, record: TaskRecord) -> TaskResult[..., Any]:
+    codec = conf.get_config(queue).codec
+    topic, payload, _ = codec.decode(record.body)
+    if topic not in (TOPIC, ASYNC_TOPIC):
+        raise TaskResultDoesNotExist(result_id)
+    try:
+        task = deserialize_task(payload, load_task(payload["task"]))
+    except UnknownTask as error:
+        raise _RemovedTask(f"{result_id}: {error}") from error
+    return build_result(task, payload, result_id, record, codec)
 
 
 def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:

@@ -1,25 +1,34 @@
-"""The `@task` decorator, which adds groups to Django tasks."""
+"""The `@task` decorator, which adds groups and handler options to Django tasks."""
 
 from __future__ import annotations
 
+import functools
 import inspect
 import re
 import string
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
-from datetime import datetime
+from dataclasses import dataclass, field, fields, replace
+from datetime import datetime, timedelta
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, overload
 
+from groupqueue.core.retries import OnExhausted
+from groupqueue.handlers import Backoff, ErrorPolicy
 from groupqueue.tasks import compat
-from groupqueue.tasks.compat import GenericTask, InvalidTask, Task, TaskContext
+from groupqueue.tasks.backport import shared_exceptions
+from groupqueue.tasks.compat import GenericTask, InvalidTask, Task, TaskContext, TaskResult
+from groupqueue.tasks.options import get_options
 
 P = ParamSpec("P")
 R = TypeVar("R")
 Group = str | Callable[..., str | None]
+Duration = float | timedelta | str
+
+CONFIGURED = ""
+"""The rule of a group name that was read from a message: whichever the task has now."""
 
 
 class GroupName(str):
-    """A literal group name, as opposed to a format string."""
+    """A literal group name or dedup key, as opposed to a format string."""
 
     rule: Group | None = None
     """The template or function that produced the name. It is reapplied on the next enqueue."""
@@ -34,6 +43,24 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
 
     group: Group | None = None
     """A format string or function that derives the group from the task's arguments. See `task`."""
+    max_attempts: int | None = None
+    """Overrides the queue's MAX_ATTEMPTS."""
+    backoff: Backoff | None = field(default=None, hash=False)
+    """Overrides the queue's BACKOFF."""
+    max_block: Duration | None = None
+    """Overrides the queue's MAX_BLOCK."""
+    on_exhausted: OnExhausted | None = None
+    """Overrides the queue's ON_EXHAUSTED."""
+    on_error: Mapping[Any, ErrorPolicy] | None = field(default=None, hash=False)
+    """Maps exception classes to policies, as in `groupqueue.handler`."""
+    timeout: Duration | None = None
+    """Overrides the queue's HANDLER_TIMEOUT."""
+    once: bool | str | None = None
+    """Apply database writes exactly once. True for the backend's DATABASE, or an alias."""
+    dedup_key: Group | None = None
+    """Only the first task with this key is stored within the queue's DEDUP_WINDOW."""
+    expires_in: Duration | None = None
+    """The time after which the task is dropped if it hasn't started."""
 
     def using(
         self,
@@ -43,6 +70,8 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
         queue_name: str | None = None,
         run_after: datetime | None = None,
         backend: str | None = None,
+        dedup_key: Group | None = None,
+        expires_in: Duration | None = None,
     ) -> GroupTask[P, R]:
         """Create a copy of the task with different options.
 
@@ -52,6 +81,9 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
             queue_name: Name of a queue in the GROUPQUEUE setting.
             run_after: The earliest time to run the task.
             backend: Alias of a backend in the TASKS setting.
+            dedup_key: Only the first task with this key is stored within the queue's DEDUP_WINDOW.
+                A literal string or a function, like `group`.
+            expires_in: The time after which the task is dropped if it hasn't started.
 
         Returns:
             The new task. Omitted options keep their values.
@@ -67,7 +99,28 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
             run_after=run_after,
             backend=backend,
         )
-        return changed if group is None else replace(changed, group=as_group_name(group))
+        changes: dict[str, Any] = {} if expires_in is None else {"expires_in": expires_in}
+        for name, value in (("group", group), ("dedup_key", dedup_key)):
+            if value is not None:
+                changes[name] = as_group_name(value)
+        return replace(changed, **changes) if changes else changed
+
+    def get_result(self, result_id: str) -> TaskResult[P, R]:
+        """Look up a result of this task.
+
+        Args:
+            result_id: The id of the result returned by `enqueue`.
+
+        Returns:
+            The result with the task's current status.
+        """
+        with shared_exceptions():
+            return Task.get_result(self, result_id)
+
+    async def aget_result(self, result_id: str) -> TaskResult[P, R]:
+        """Async version of `get_result`."""
+        with shared_exceptions():
+            return await Task.aget_result(self, result_id)
 
 
 @overload
@@ -82,6 +135,13 @@ def task(
     queue_name: str = "default",
     backend: str = "default",
     takes_context: Literal[False] = False,
+    max_attempts: int | None = None,
+    backoff: Backoff | None = None,
+    max_block: Duration | None = None,
+    on_exhausted: OnExhausted | None = None,
+    on_error: Mapping[Any, ErrorPolicy] | None = None,
+    timeout: Duration | None = None,
+    once: bool | str | None = None,
     **options: Any,
 ) -> Callable[[Callable[P, R]], GroupTask[P, R]]: ...
 
@@ -94,6 +154,13 @@ def task(
     queue_name: str = "default",
     backend: str = "default",
     takes_context: Literal[True],
+    max_attempts: int | None = None,
+    backoff: Backoff | None = None,
+    max_block: Duration | None = None,
+    on_exhausted: OnExhausted | None = None,
+    on_error: Mapping[Any, ErrorPolicy] | None = None,
+    timeout: Duration | None = None,
+    once: bool | str | None = None,
     **options: Any,
 ) -> Callable[[Callable[Concatenate[TaskContext[Any, Any], P], R]], GroupTask[P, R]]: ...
 
@@ -107,11 +174,18 @@ def task(
     queue_name: str = "default",
     backend: str = "default",
     takes_context: bool = False,
+    max_attempts: int | None = None,
+    backoff: Backoff | None = None,
+    max_block: Duration | None = None,
+    on_exhausted: OnExhausted | None = None,
+    on_error: Mapping[Any, ErrorPolicy] | None = None,
+    timeout: Duration | None = None,
+    once: bool | str | None = None,
     **options: Any,
 ) -> Any:
-    """Define a task like Django's `@task`, with an optional group.
+    """Define a task like Django's `@task`, with a group and the options of a handler.
 
-    In Django 6.1 and later, Django's own decorator also accepts `group`.
+    In Django 6.1 and later, Django's own decorator also accepts them.
 
     Example::
 
@@ -126,7 +200,14 @@ def task(
         queue_name: Name of a queue in the GROUPQUEUE setting.
         backend: Alias of a backend in the TASKS setting.
         takes_context: Pass a `TaskContext` as the function's first argument.
-        **options: Passed on to Django's decorator.
+        max_attempts: Overrides the queue's MAX_ATTEMPTS.
+        backoff: Overrides the queue's BACKOFF.
+        max_block: Overrides the queue's MAX_BLOCK.
+        on_exhausted: Overrides the queue's ON_EXHAUSTED.
+        on_error: Maps exception classes to policies, as in `groupqueue.handler`.
+        timeout: Overrides the queue's HANDLER_TIMEOUT.
+        once: Apply database writes exactly once. True for the backend's DATABASE, or an alias.
+        **options: Passed on to the backend's task class.
 
     Returns:
         A `GroupTask`, or a decorator that creates one.
@@ -139,71 +220,86 @@ def task(
         priority=priority, queue_name=queue_name, backend=backend, takes_context=takes_context
     )
 
+    extras = {
+        "group": group,
+        "max_attempts": max_attempts,
+        "backoff": backoff,
+        "max_block": max_block,
+        "on_exhausted": on_exhausted,
+        "on_error": on_error,
+        "timeout": timeout,
+        "once": once,
+    }
+    extras = {name: value for name, value in extras.items() if value is not None}
+
+    @shared_exceptions()
     def decorator(function: Callable[..., Any]) -> Any:
-        instance: Any = compat.task(**options)(function)
-        if group is None:
-            return instance
-        if not isinstance(instance, GroupTask):
+        task_class: Any = compat.task_backends[backend].task_class
+        if issubclass(task_class, GroupTask):
+            return task_class(func=function, run_after=None, **options, **extras)
+        if unsupported := sorted(extras.keys() - _get_field_names(task_class)):
             raise InvalidTask(
-                f"backend {instance.backend!r} does not support groups; in tests, use"
+                f"backend {backend!r} does not support {', '.join(unsupported)}; in tests, use"
                 " groupqueue.tasks.ImmediateBackend or groupqueue.tasks.DummyBackend"
             )
-        return replace(instance, group=group)
+        return compat.task(**(options | extras))(function)
 
     return decorator if function is None else decorator(function)
 
 
-def validate_task_group(task: Task[..., Any]) -> None:
-    """Raise InvalidTask if the task's group can never resolve to a name."""
-    group = getattr(task, "group", None)
-    if group is None or callable(group):
-        return
-    if not isinstance(group, str) or not group:
-        raise InvalidTask(f"a task's group must be a non-empty str or a function, got {group!r}")
-    if isinstance(group, GroupName):
-        return
-    parameters = inspect.signature(task.func).parameters
-    has_var_kwargs = any(
-        parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()
-    )
-    try:
-        names = [name for _, name, _, _ in string.Formatter().parse(group) if name is not None]
-    except ValueError as error:
-        raise InvalidTask(f"group {group!r} is not a valid format string: {error}") from error
-    for name in names:
-        root = re.split(r"[.\[]", name)[0]
-        if not root.isidentifier() or not (has_var_kwargs or root in parameters):
+def validate_templates(options: Mapping[str, Any], task: Task[..., Any] | None = None) -> None:
+    """Raise InvalidTask if `group` or `dedup_key` can never be derived from the arguments."""
+    for option in ("group", "dedup_key"):
+        rule = options.get(option)
+        if rule is None or callable(rule):
+            continue
+        if not isinstance(rule, str) or not rule:
             raise InvalidTask(
-                f"group {group!r} uses {root!r}, which is not a parameter of {task.module_path}"
+                f"a task's {option} must be a non-empty str or a function, got {rule!r}"
             )
+        if not isinstance(rule, GroupName):
+            _validate_template(option, rule, task)
 
 
 def resolve_group(
     task: Task[P, R], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[Task[P, R], str | None]:
     """Resolve the group from the arguments, and return the updated task and the group name."""
-    rule = getattr(task, "group", None)
+    rule = get_options(task, task.backend).get("group")
     if isinstance(rule, GroupName):
         if rule.rule is None:
             return task, str(rule)
-        rule = rule.rule
+        task = copy_task(task, group=None)
+        rule = rule.rule or get_options(task, task.backend).get("group") or as_group_name(rule)
     if rule is None:
-        return task, None
-    if callable(rule):
-        group = rule(*args, **kwargs)
-    else:
-        context = [None] if task.takes_context else []
-        bound = inspect.signature(task.func).bind(*context, *args, **kwargs)
-        bound.apply_defaults()
-        group = rule.format(**(bound.kwargs | bound.arguments))
+        return copy_task(task, group=None), None
+    group = apply_rule(rule, task, args, kwargs)
     return copy_task(task, group=rule if group is None else as_group_name(group, rule)), group
+
+
+def apply_rule(
+    rule: Group | None, task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> str | None:
+    """Derive a group name or dedup key from a task's arguments."""
+    if rule is None:
+        return None
+    if callable(rule):
+        return rule(*args, **kwargs)
+    if isinstance(rule, GroupName):
+        return str(rule)
+    context = [None] if task.takes_context else []
+    bound = inspect.signature(task.func).bind(*context, *args, **kwargs)
+    bound.apply_defaults()
+    return rule.format(**(bound.kwargs | bound.arguments))
 
 
 def copy_task(task: Task[P, R], **changes: Any) -> Task[P, R]:
     """Copy a task without validating it, since settings may have changed after it was enqueued."""
-    copy = object.__new__(type(task))
-    for field in fields(task):
-        object.__setattr__(copy, field.name, changes.get(field.name, getattr(task, field.name)))
+    task_class: Any = type(task)
+    copy: Task[P, R] = object.__new__(task_class)
+    assign = object.__setattr__
+    for name in _get_field_names(task_class):
+        assign(copy, name, changes[name] if name in changes else getattr(task, name))
     return copy
 
 
@@ -214,3 +310,26 @@ def as_group_name(group: Group, rule: Group | None = None) -> Group:
     name = GroupName(str.__str__(group))  # For an enum member, this gives its value.
     name.rule = rule
     return name
+
+
+@functools.cache
+def _get_field_names(task_class: Any) -> tuple[str, ...]:
+    return tuple(item.name for item in fields(task_class))
+
+
+def _validate_template(option: str, template: str, task: Task[..., Any] | None) -> None:
+    try:
+        names = [name for _, name, _, _ in string.Formatter().parse(template) if name is not None]
+    except ValueError as error:
+        raise InvalidTask(f"{option} {template!r} is not a valid format string: {error}") from error
+    if task is None:
+        return
+    parameters = inspect.signature(task.func).parameters
+    has_var_kwargs = any(item.kind is item.VAR_KEYWORD for item in parameters.values())
+    for name in names:
+        root = re.split(r"[.\[]", name)[0]
+        if not root.isidentifier() or not (has_var_kwargs or root in parameters):
+            raise InvalidTask(
+                f"{option} {template!r} uses {root!r}, which is not a parameter of"
+                f" {task.module_path}"
+            )

@@ -3,37 +3,39 @@
 from __future__ import annotations
 
 import datetime
-import os
-import sys
+import logging
 import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from inspect import iscoroutinefunction
 from typing import Any
 
-from django.apps import apps
 from django.utils import timezone
-from django.utils.module_loading import import_string
 
 from groupqueue import conf
-from groupqueue.core.codec import Codec
+from groupqueue.core.codec import Codec, to_json_types
+from groupqueue.core.delivery import Delivery
 from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.task_results import TaskRecord
-from groupqueue.exceptions import GroupQueueError, Reject, UnknownTask
+from groupqueue.exceptions import GroupQueueError, PayloadTooLarge, Reject
 from groupqueue.tasks.compat import (
     Task,
     TaskError,
     TaskResult,
-    TaskResultDoesNotExist,
     TaskResultStatus,
+    normalize_json,
 )
-from groupqueue.tasks.decorators import GroupName, as_group_name, copy_task
+from groupqueue.tasks.decorators import CONFIGURED, GroupName, as_group_name, copy_task
+from groupqueue.tasks.options import OPTIONS
+
+log = logging.getLogger("groupqueue.worker")
 
 TOPIC, ASYNC_TOPIC = "django.tasks", "django.tasks.async"
 # Longer tracebacks keep their end, which shows where the error was raised.
 MAX_TRACEBACK_LENGTH = 10_000
-_MESSAGE_REMOVED = "the message was dead-lettered or deleted before the task finished"
+_MESSAGE_REMOVED = "the message expired, or was dead-lettered or deleted before the task finished"
+_UNSTORED_FIELDS = {"func", "takes_context", *OPTIONS} - {"group"}
 
 
 def get_topic(task: Task[..., Any]) -> str:
@@ -45,8 +47,11 @@ def serialize_task(
     task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Build a task's payload. The arguments must already be normalised to JSON types."""
-    using = {field.name: getattr(task, field.name) for field in fields(task)}
-    del using["func"], using["takes_context"]
+    using = {
+        field.name: getattr(task, field.name)
+        for field in fields(task)
+        if field.name not in _UNSTORED_FIELDS
+    }
     if task.run_after is not None:
         using["run_after"] = task.run_after.isoformat()
     payload: dict[str, Any] = {"task": task.module_path, "args": args, "kwargs": kwargs}
@@ -61,50 +66,25 @@ def serialize_task(
     return payload | {"using": using}
 
 
-def _is_import_allowed(module: str) -> bool:
-    """Return whether a module named in a message, which is untrusted input, may be imported.
-
-    The settings package is allowed because it belongs to the project but is rarely an app.
-    """
-    if module in sys.modules:
-        return True
-    settings_package = os.environ.get("DJANGO_SETTINGS_MODULE", "").partition(".")[0]
-    names = {settings_package, *(config.name for config in apps.get_app_configs())} - {""}
-    return any(f"{module}.".startswith(f"{name}.") for name in names)
-
-
-def deserialize_task(payload: Mapping[str, Any]) -> Task[..., Any]:
-    """Load the task that a payload refers to, or raise UnknownTask."""
-    path = payload["task"]
-    if not _is_import_allowed(path.rpartition(".")[0]):
-        raise UnknownTask(f"{path!r} is not in an installed app or in the settings package")
-    try:
-        task = import_string(path)
-    except ImportError as error:
-        raise UnknownTask(f"the task {path!r} cannot be imported: {error}") from error
-    if not isinstance(task, Task):
-        raise UnknownTask(f"{path!r} is not a task, got {type(task).__name__}")
+def deserialize_task(payload: Mapping[str, Any], task: Task[..., Any]) -> Task[..., Any]:
+    """Return a copy of an imported task, with the options that it was enqueued with."""
     using = {name: value for name, value in payload["using"].items() if value is not None}
     if "run_after" in using:
         using["run_after"] = datetime.datetime.fromisoformat(using["run_after"])
     if "group" in using:
-        rule = None if payload.get("keeps_group") else getattr(task, "group", None)
+        rule = None if payload.get("keeps_group") else CONFIGURED
         using["group"] = as_group_name(using["group"], rule)
     return copy_task(task, **using)
 
 
-def build_result(message_id: str, record: TaskRecord, codec: Codec) -> TaskResult[..., Any]:
-    """Convert a stored record to a TaskResult.
-
-    Raises:
-        UnknownTask: If the task cannot be imported.
-        TaskResultDoesNotExist: If the message is not a task.
-    """
-    content = codec.decode(record.body)
-    if content.topic not in (TOPIC, ASYNC_TOPIC):
-        raise TaskResultDoesNotExist(message_id)
-    payload = content.payload
-    task = deserialize_task(payload)
+def build_result(
+    task: Task[..., Any],
+    payload: Mapping[str, Any],
+    message_id: str,
+    record: TaskRecord,
+    codec: Codec,
+) -> TaskResult[..., Any]:
+    """Convert a task's record to a TaskResult."""
     runs = record.events_with_state("RUNNING")
     latest = record.entries[-1] if record.entries else None
     is_finished = latest is not None and record.state in ("FAILED", "SUCCESSFUL")
@@ -116,13 +96,14 @@ def build_result(message_id: str, record: TaskRecord, codec: Codec) -> TaskResul
     if record.state == "FAILED" and (latest is None or latest.state != "FAILED"):
         text = record.error or _MESSAGE_REMOVED
         errors.append(TaskError(exception_class_path=_class_path(GroupQueueError), traceback=text))
+    started_at = _to_django_datetime(runs[0].at_ms) if runs else None
     result: TaskResult[..., Any] = TaskResult(
         task=task,
         id=message_id,
         status=TaskResultStatus[record.state],
         enqueued_at=enqueued_at(message_id),
-        started_at=_to_django_datetime(runs[0].at_ms) if runs else None,
-        last_attempted_at=_to_django_datetime(runs[-1].at_ms) if runs else None,
+        started_at=started_at,
+        last_attempted_at=_to_django_datetime(runs[-1].at_ms) if len(runs) > 1 else started_at,
         finished_at=_to_django_datetime(latest.at_ms) if latest and is_finished else None,
         args=payload["args"],
         kwargs=payload["kwargs"],
@@ -140,6 +121,22 @@ def enqueued_at(message_id: str) -> datetime.datetime:
     return _to_django_datetime(get_timestamp_ms(message_id))
 
 
+def encode_return_value(delivery: Delivery, config: conf.QueueConfig, value: Any) -> bytes:
+    """Encode a return value, or None if it cannot be stored: the task's work is done either way."""
+    try:
+        return _encode_value(delivery.topic, config, value)
+    except Exception as error:
+        log.error(
+            "Task %s succeeded, but its return value (%s) cannot be stored and reads as None: %s",
+            delivery.name,
+            type(value).__name__,
+            # Other errors may quote the value.
+            error if isinstance(error, PayloadTooLarge) else "it cannot be converted to JSON",
+            extra={"action": "return_value_dropped", "message_id": delivery.id},
+        )
+        return config.codec.encode(delivery.topic, None, None)
+
+
 def serialize_error(error: BaseException) -> dict[str, str]:
     """Return the fields of the TaskError for an error."""
     if isinstance(error, Reject) and error.__cause__:
@@ -148,6 +145,20 @@ def serialize_error(error: BaseException) -> dict[str, str]:
     # Lone surrogates, which can occur in file names, cannot be encoded.
     text = text.encode(errors="replace").decode()
     return {"exception_class_path": _class_path(type(error)), "traceback": text}
+
+
+def _encode_value(topic: str, config: conf.QueueConfig, value: Any) -> bytes:
+    try:
+        value = None if value is None else normalize_json(value)
+    except TypeError:
+        value = to_json_types(value, "return value")
+    detail = config.codec.encode(topic, value, None)
+    if len(detail) > config.max_payload_bytes:
+        raise PayloadTooLarge(
+            f"it is {len(detail)} bytes; the limit is {config.max_payload_bytes}"
+            f" (GROUPQUEUE[{config.name!r}]['MAX_PAYLOAD_BYTES'])"
+        )
+    return detail
 
 
 def _class_path(error_class: type[BaseException]) -> str:

@@ -1,54 +1,136 @@
-"""The handlers that run Django tasks in a worker and record their results."""
+"""The handlers that run Django tasks in a worker, each task with its own options."""
 
 from __future__ import annotations
 
-import logging
-from typing import Any
+import contextlib
+import inspect
+from collections.abc import Callable
+from functools import partial
+from operator import itemgetter
+from typing import Any, NoReturn
 
 from asgiref.sync import sync_to_async
-from django.dispatch import Signal, receiver
+from django.core.signals import setting_changed
+from django.dispatch import receiver
 
-from groupqueue import conf, signals
-from groupqueue.core import calls
+from groupqueue import signals
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.message_names import name_readers
-from groupqueue.core.task_results import TaskState
-from groupqueue.exceptions import GroupQueueError, PayloadTooLarge, Reject, StaleLease, UnknownTask
-from groupqueue.handlers import handler
-from groupqueue.queues import get_queue
+from groupqueue.core.message_names import get_name
+from groupqueue.core.task_results import Unrecorded
+from groupqueue.exceptions import GroupQueueError, UnknownTask
+from groupqueue.handlers import Handler, handler, once_database_finders
+from groupqueue.tasks import checks, options  # noqa: F401 - registers a system check
+from groupqueue.tasks.attempts import Attempt
+from groupqueue.tasks.backport import is_observed
 from groupqueue.tasks.compat import (
+    Task,
     TaskContext,
     TaskResult,
-    normalize_json,
     task_backends,
     task_finished,
     task_started,
 )
-from groupqueue.tasks.results import ASYNC_TOPIC, TOPIC, build_result, serialize_error
+from groupqueue.tasks.loading import load_task
+from groupqueue.tasks.results import ASYNC_TOPIC, TOPIC
 
-log = logging.getLogger("groupqueue.worker")
-
-# During a deploy, an old worker may receive a task it doesn't have yet. Retry for about an hour.
+# During a deploy, an old worker may receive a task or an argument that it doesn't have yet. Retry
+# for about an hour.
 ON_ERROR: Any = {UnknownTask: {"max_attempts": 20}}
+
+_variants: dict[tuple[str, str, str], tuple[Task[..., Any], Handler[Any]]] = {}
 
 
 @handler(TOPIC, on_error=ON_ERROR)
 def run(delivery: Delivery) -> None:
-    """Run a task."""
-    result = _record_start(delivery)
-    _record_success(delivery, result.task.call(*_get_args(result), **result.kwargs))
+    """Run a task. Workers call the task's variant of this handler instead."""
+    _resolve(run, delivery)(delivery)
 
 
 @handler(ASYNC_TOPIC, on_error=ON_ERROR)
 async def arun(delivery: Delivery) -> None:
-    """Run an async task."""
-    result = await sync_to_async(_record_start)(delivery)
-    value = await result.task.acall(*_get_args(result), **result.kwargs)
-    await sync_to_async(_record_success)(delivery, value)
+    """Run an async task. Workers call the task's variant of this handler instead."""
+    await _resolve(arun, delivery)(delivery)
 
 
-for _handler in (run, arun):
-    name_readers[_handler.topic] = lambda payload: payload["task"]
+def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
+    """Return the handler for a message's task, or one that raises the reason why there is none."""
+    payload = delivery.payload
+    try:
+        path, alias = payload["task"], payload["using"]["backend"]
+        task, key = load_task(path), (base.topic, path, alias)
+        cached = _variants.get(key)
+        if cached is None or cached[0] is not task:
+            function = partial(_arun if base.is_async else _run, task, type(task_backends[alias]))
+            name, task_options = get_name(base.topic, payload), options.get_options(task, alias)
+            cached = task, options.build_variant(base, name, function, alias, task_options)
+            _variants[key] = cached
+    except Exception as error:
+        return _build_failing_variant(base, payload, error)
+    return cached[1]
+
+
+def _build_failing_variant(base: Handler[Any], payload: Any, error: Exception) -> Handler[Any]:
+    def fail(*_: object) -> NoReturn:
+        raise error
+
+    name = get_name(base.topic, payload)
+    try:
+        alias = payload["using"]["backend"]
+        return options.build_variant(
+            base, name, fail, alias, options.apply_settings(name, alias, {})
+        )
+    except Exception:  # The payload or the settings are the cause.
+        return base.variant(name, fail)
+
+
+def _run(
+    task: Task[..., Any], sender: type, delivery: Delivery, once: Callable[..., Any] | None = None
+) -> None:
+    attempt = Attempt(delivery)
+    needs_history = bool(once) or task.takes_context or is_observed(task_started)
+    result = attempt.start(task, sender, needs_history=needs_history)
+
+    def call(_: Delivery) -> tuple[Any]:
+        try:
+            return (result.task.call(*_get_args(result), **result.kwargs),)
+        except TypeError:
+            _check_signature(result)
+            raise
+
+    attempt.succeed(result, sender, once(call, delivery) if once else call(delivery))
+
+
+async def _arun(
+    task: Task[..., Any], sender: type, delivery: Delivery, once: Callable[..., Any] | None = None
+) -> None:
+    attempt, has_receivers = Attempt(delivery), is_observed(task_started)
+    needs_history = bool(once) or task.takes_context or has_receivers
+    result = await _call_sync(
+        partial(attempt.start, task, sender, needs_history=needs_history),
+        uses_redis=attempt.must_record_start(needs_history=needs_history),
+        has_receivers=has_receivers,
+    )
+
+    async def call(_: Delivery) -> tuple[Any]:
+        try:
+            return (await result.task.acall(*_get_args(result), **result.kwargs),)
+        except TypeError:
+            _check_signature(result)
+            raise
+
+    returned = await (once(call, delivery) if once else call(delivery))
+    await _call_sync(
+        partial(attempt.succeed, result, sender, returned),
+        uses_redis=attempt.stores_result,
+        has_receivers=is_observed(task_finished),
+    )
+
+
+async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_receivers: bool) -> Any:
+    """Use a thread only for calls that block. Receivers need the one with the task's database."""
+    if uses_redis or has_receivers:
+        return await sync_to_async(function, thread_sensitive=has_receivers)()
+    return function()
 
 
 def _get_args(result: TaskResult[..., Any]) -> list[Any]:
@@ -57,59 +139,32 @@ def _get_args(result: TaskResult[..., Any]) -> list[Any]:
     return result.args
 
 
-def _record_start(delivery: Delivery) -> TaskResult[..., Any]:
-    result = _record(delivery, "RUNNING")
-    _send_signal(task_started, result)
-    return result
-
-
-def _record_success(delivery: Delivery, value: Any) -> None:
-    """Record the return value. A failure here must not cause the task to run again."""
-    config = conf.get_config(delivery.queue)
+def _check_signature(result: TaskResult[..., Any]) -> None:
+    """Raise UnknownTask if the arguments were meant for another version of the task."""
+    function, args = result.task.func, _get_args(result)
     try:
-        detail = config.codec.encode(delivery.topic, normalize_json(value), None)
-        if len(detail) > config.max_payload_bytes:
-            raise PayloadTooLarge(
-                f"the encoded return value is {len(detail)} bytes; the limit is"
-                f" {config.max_payload_bytes} (GROUPQUEUE[{config.name!r}]['MAX_PAYLOAD_BYTES'])"
-            )
-    except Exception as error:
-        raise Reject("return_value") from error
-    try:
-        result = _record(delivery, "SUCCESSFUL", detail)
-    except GroupQueueError as error:
-        log.error(
-            "Could not record the result of task %s: %s",
-            delivery.id,
-            error,
-            extra={"action": "result_not_recorded", "message_id": delivery.id},
-        )
-    else:
-        _send_signal(task_finished, result)
+        inspect.signature(function, follow_wrapped=False).bind(*args, **result.kwargs)
+        # A decorator may supply further arguments to the function that it wraps.
+        inspect.signature(function).bind_partial(*args, **result.kwargs)
+    except TypeError as error:
+        raise UnknownTask(
+            f"this worker's version of {result.task.module_path!r} takes other arguments: {error}"
+        ) from None
 
 
 @receiver(signals.message_failed, sender=run)
 @receiver(signals.message_failed, sender=arun)
 def _record_failure(
-    delivery: Delivery, error: BaseException, retry_seconds: float | None, **_: object
+    delivery: Delivery,
+    error: BaseException,
+    retry_seconds: float | None,
+    unrecorded: Unrecorded = "start",
+    **_: object,
 ) -> None:
-    state: TaskState = "FAILED" if retry_seconds is None else "READY"
-    codec = conf.get_config(delivery.queue).codec
-    try:
-        result = _record(
-            delivery, state, codec.encode(delivery.topic, serialize_error(error), None)
-        )
-    except (StaleLease, UnknownTask):
-        return  # Another worker has taken over, or the task cannot be imported.
-    if state == "READY":
-        return
-    traceback = error.__traceback__
-    try:
-        raise error  # Django's receiver logs the exception from sys.exc_info().
-    except BaseException:
-        _send_signal(task_finished, result)
-    finally:
-        error.__traceback__ = traceback
+    attempt, is_final = Attempt(delivery), retry_seconds is None
+    if attempt.fail(error, "FAILED" if is_final else "READY", unrecorded) and is_final:
+        with contextlib.suppress(UnknownTask):
+            attempt.send_failed(load_task(delivery.payload["task"]), error)
 
 
 @receiver([signals.group_halted, signals.message_dead], sender=run)
@@ -119,20 +174,14 @@ def _record_crash(
 ) -> None:
     """Record the failure of a task that was exhausted by worker crashes, without an exception."""
     if delivery is not None and exception is None:
-        _record_failure(delivery=delivery, error=GroupQueueError(error), retry_seconds=None)
+        _record_failure(delivery, GroupQueueError(error), None, "crash")
 
 
-def _record(delivery: Delivery, state: TaskState, detail: bytes = b"") -> TaskResult[..., Any]:
-    config = conf.get_config(delivery.queue)
-    options = conf.task_options(delivery.payload["using"]["backend"])
-    kept_ms = options.get_retention_ms(is_finished=state in ("FAILED", "SUCCESSFUL"))
-    flow = config.shards.of_group(
-        delivery.group,
-        lambda prefix: calls.record(prefix, delivery.lease, state, detail, kept_ms=kept_ms),
-    )
-    record = get_queue(config.name).run(flow)
-    return build_result(delivery.id, record, config.codec)
+@receiver(setting_changed)
+def _clear_variants(**_: object) -> None:
+    _variants.clear()
 
 
-def _send_signal(signal: Signal, result: TaskResult[..., Any]) -> None:
-    signals.send(signal, type(task_backends[result.backend]), task_result=result)
+run.set_resolver(itemgetter("task"), partial(_resolve, run))
+arun.set_resolver(itemgetter("task"), partial(_resolve, arun))
+once_database_finders.append(options.find_once_databases)

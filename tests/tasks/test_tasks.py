@@ -103,7 +103,7 @@ def test_retried_task_is_ready_and_counts_attempts(client: redis.Redis) -> None:
 
 @pytest.mark.parametrize(
     ("failing", "error"),
-    [("fail", LookupError), ("fail_async", LookupError), ("return_a_set", TypeError)],
+    [("fail", LookupError), ("fail_async", LookupError)],
 )
 def test_exhausted_task_is_failed_until_resumed(
     settings: Settings,
@@ -121,7 +121,7 @@ def test_exhausted_task_is_failed_until_resumed(
     result = failing_task.get_result(result_id)
     assert (result.status, result.attempts) == ("FAILED", 1)
     assert [task_error.exception_class for task_error in result.errors] == [error]
-    assert failing in result.errors[0].traceback or error is TypeError
+    assert failing in result.errors[0].traceback
     assert task_signals == [
         ("task_enqueued", "READY"),
         ("task_started", "RUNNING"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from groupqueue.core.calls.base import Reply, ScriptCall, encode_name
 from groupqueue.core.messages import Lease
-from groupqueue.core.task_results import TaskRecord, TaskState, decode_record
+from groupqueue.core.task_results import TaskRecord, TaskState, Unrecorded, decode_record
 from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import StaleLease
 
@@ -13,14 +13,20 @@ def record_published(
     prefix: str, message_id: str, group: str, body: bytes, *, kept_ms: int
 ) -> ScriptCall[TaskRecord]:
     """Create the record of a newly published task, unless a worker has already done so."""
-    arguments = (message_id, group, body, kept_ms, 0, "", "")
+    arguments = (message_id, group, body, kept_ms, 0, "", "", "")
     return ScriptCall(
         "record", prefix, arguments, lambda reply: decode_record(reply[1:]), repeatable=True
     )
 
 
 def record(
-    prefix: str, lease: Lease, state: TaskState, detail: bytes = b"", *, kept_ms: int
+    prefix: str,
+    lease: Lease,
+    state: TaskState,
+    detail: bytes = b"",
+    *,
+    kept_ms: int,
+    unrecorded: Unrecorded = "",
 ) -> ScriptCall[TaskRecord]:
     """Record a task's state. Decoding raises StaleLease if a newer lease has updated it."""
 
@@ -30,7 +36,7 @@ def record(
         return decode_record(reply[1:])
 
     message = (lease.id, encode_name(lease.group), lease.payload)
-    arguments = (*message, kept_ms, lease.token, state, detail)
+    arguments = (*message, kept_ms, lease.token, state, detail, unrecorded)
     return ScriptCall("record", prefix, arguments, decode, repeatable=True)
 
 

@@ -12,6 +12,7 @@
 --@include get_lease_name
 --@include find_position
 --@include read_task_record
+--@include format_start_entry
 local id = ARGV[1]
 local shard = open_shard(KEYS[1], { "paused", "errors", "scheduled:data" })
 local prefix = shard.prefix
@@ -27,8 +28,10 @@ if #record == 0 then
 end
 
 local function get_location(group)
-  local head = string.sub(try_read("LINDEX", prefix .. ":q:" .. group, 0) or "", 1, 32)
+  local element = try_read("LINDEX", prefix .. ":q:" .. group, 0) or ""
+  local head = string.sub(element, 1, 32)
   if head == id then
+    record[2] = string.sub(element, 59) -- An operator may have edited the arguments.
     local pause_record = redis.call("HGET", prefix .. ":paused", group) or ""
     return string.sub(pause_record, 1, 6) == "halted" and "halted" or "head"
   end
@@ -41,4 +44,12 @@ local function get_location(group)
 end
 local group = get_lease_name(shard, record[1], id)
 local token, last_error = try_read("GET", prefix .. ":lock:" .. group), redis.call("HGET", prefix .. ":errors", group)
-return { get_location(group), token or "", last_error or "", unpack(record) }
+local location = get_location(group)
+-- To save a round trip, workers record a first delivery only when it ends.
+if location == "head" and tonumber(token or "") and (try_read("HGET", prefix .. ":attempts", group) or "1") == "1" then
+  local latest_token, latest_status = string.match(record[3] and record[#record] or "", "^(%d+) (%a+) ")
+  if latest_token ~= token and latest_status ~= "SUCCESSFUL" then
+    table.insert(record, format_start_entry(shard, group, token))
+  end
+end
+return { location, token or "", last_error or "", unpack(record) }

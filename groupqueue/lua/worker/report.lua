@@ -5,7 +5,8 @@
 -- then per topic: topic, metrics
 -- Reply {"ok"}
 -- Invariants: metrics have the form "<name>=<number> …" (see core/histogram.py) and are summed by name. A
--- bucket holds at most 100 topics; further topics are combined under the empty name.
+-- bucket holds at most 100 topics; further topics are combined under the empty name. It also holds at most 100
+-- labels of the form "<topic>\31<name>"; further names are combined under their topic.
 --@include init_shard
 --@include format_int
 --@include try_read
@@ -24,15 +25,25 @@ end
 
 local shard = init_shard(KEYS[1])
 local minute_key = shard.prefix .. ":work:" .. format_int(math.floor(shard.now_ms / 60000))
-local topics = try_read("HLEN", minute_key)
+local topics = try_read("HGETALL", minute_key)
+local is_known, counts = {}, { names = 0, topics = 0 }
+
+local function admit(label)
+  local kind = string.find(label, "\31", 1, true) and "names" or "topics"
+  if not is_known[label] and counts[kind] < MAX_TOPICS then
+    is_known[label], counts[kind] = true, counts[kind] + 1
+  end
+  return is_known[label] and label
+end
+
+for index = 1, topics and #topics or 0, 2 do
+  if topics[index] ~= "" then admit(topics[index]) end
+end
 -- Ignore a key of the wrong type: metrics must not interrupt the worker.
 for number = 1, topics and count or 0 do
-  local topic, reported = ARGV[number * 2], ARGV[number * 2 + 1]
-  local stored = redis.call("HGET", minute_key, topic)
-  if not stored and topics >= MAX_TOPICS then
-    topic, stored = "", redis.call("HGET", minute_key, "")
-  end
-  topics = topics + redis.call("HSET", minute_key, topic, merge_metrics(stored, reported))
+  local label, reported = ARGV[number * 2], ARGV[number * 2 + 1]
+  label = admit(label) or admit(string.match(label, "^[^\31]*")) or ""
+  redis.call("HSET", minute_key, label, merge_metrics(redis.call("HGET", minute_key, label), reported))
 end
 if topics then redis.call("EXPIRE", minute_key, METRICS_TTL_SECONDS) end
 return { "ok" }

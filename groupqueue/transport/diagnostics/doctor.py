@@ -22,6 +22,8 @@ Clock = Callable[[], float]
 
 MAX_CLOCK_SKEW_SECONDS = 5.0
 MAX_MEMORY_RATIO = 0.8
+MIN_RESULTS_RATIO = 0.1
+MAX_RESULT_SCANS, MAX_RESULT_SAMPLES = 200, 50
 
 
 def check_queue(queue: str, *, clock: Clock = time.time) -> list[Finding]:
@@ -65,7 +67,7 @@ def _check_server(
     extra = (
         _check_clock_skew(client, clock),
         first_finding(_check_clock_rollback),
-        _check_memory(client),
+        _check_memory(client, prefixes),
         first_finding(_check_schema),
     )
     return [*findings, *(finding for finding in extra if finding is not None)]
@@ -106,17 +108,37 @@ def _check_clock_rollback(client: redis.Redis, prefix: str) -> Finding | None:
     )
 
 
-def _check_memory(client: redis.Redis) -> Finding | None:
+def _check_memory(client: redis.Redis, prefixes: Sequence[str]) -> Finding | None:
     info: Any = preflight.read_info(client, "memory")[0]
     used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
     if not limit or used <= limit * MAX_MEMORY_RATIO:
         return None
-    return Finding(
-        "memory",
-        "warning",
-        f"{used / limit:.0%} of maxmemory is used; publishing will fail at 100%",
-        "Increase maxmemory, or check which groups, dead letters or other keys use the memory.",
-    )
+    text = f"{used / limit:.0%} of maxmemory is used; publishing will fail at 100%"
+    hint = "Increase maxmemory, or check which groups, dead letters or other keys use the memory."
+    count, size_bytes, is_complete = _measure_results(client, prefixes)
+    # The rest of an incomplete scan may hold many more.
+    if count and (size_bytes >= used * MIN_RESULTS_RATIO or not is_complete):
+        bound = "" if is_complete else "at least "
+        text += f"; {bound}{count:,} task results hold about {size_bytes / 1e6:,.1f} MB"
+        hint += (
+            " A result includes the task's arguments: pass smaller ones, or lower the task"
+            " backend's RESULT_RETENTION (0 stores no results)."
+        )
+    return Finding("memory", "warning", text, hint)
+
+
+def _measure_results(client: Any, prefixes: Sequence[str]) -> tuple[int, float, bool]:
+    """Return the number of task results, their estimated bytes and whether the scan finished."""
+    starts = tuple(f"{prefix}:result:".encode() for prefix in prefixes)
+    keys: set[bytes] = set()
+    cursor = 0
+    for _ in range(MAX_RESULT_SCANS):
+        cursor, page = client.scan(cursor, match="*:result:*", count=1000, _type="list")
+        keys.update(key for key in page if key.startswith(starts))
+        if not cursor:
+            break
+    sizes = [sum(map(len, client.lrange(key, 0, -1))) for key in list(keys)[:MAX_RESULT_SAMPLES]]
+    return len(keys), sum(sizes) / max(len(sizes), 1) * len(keys), not cursor
 
 
 def _check_schema(client: redis.Redis, prefix: str) -> Finding | None:

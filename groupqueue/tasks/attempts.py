@@ -1,0 +1,143 @@
+"""Record the status of a task's attempts, and send Django's signals."""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import Any, ClassVar
+
+from django.dispatch import Signal, receiver
+
+from groupqueue import conf, signals
+from groupqueue.core import calls
+from groupqueue.core.delivery import Delivery
+from groupqueue.core.task_results import TaskEvent, TaskRecord, TaskState, Unrecorded
+from groupqueue.exceptions import GroupQueueError, StaleLease
+from groupqueue.queues import get_queue
+from groupqueue.tasks.backport import is_observed
+from groupqueue.tasks.compat import Task, TaskResult, TaskResultStatus, task_finished, task_started
+from groupqueue.tasks.results import (
+    build_result,
+    deserialize_task,
+    encode_return_value,
+    serialize_error,
+)
+
+log = logging.getLogger("groupqueue.worker")
+
+
+class Attempt:
+    """One delivery of a task. Redis and signal receivers are only called by its methods."""
+
+    worker_id: ClassVar[bytes] = b"run_until_empty"
+
+    def __init__(self, delivery: Delivery) -> None:
+        self._delivery = delivery
+        self._config = conf.get_config(delivery.queue)
+        self._options = conf.task_options(delivery.payload["using"]["backend"])
+        self._entries: tuple[TaskEvent, ...] = ()
+        self.stores_result = self._options.result_retention > 0
+        """Whether the outcome is written to Redis."""
+
+    def must_record_start(self, *, needs_history: bool) -> bool:
+        """Return whether starting takes a round trip.
+
+        Usually it doesn't: the `result` script infers a first attempt from the group's lease, and
+        `record` stores it with the outcome.
+        """
+        delivery = self._delivery
+        is_inferred = delivery.deliveries == 1 and delivery.is_head
+        return self.stores_result and (needs_history or not is_inferred)
+
+    def start(
+        self, task: Task[..., Any], sender: type, *, needs_history: bool
+    ) -> TaskResult[..., Any]:
+        """Mark the task as running and send `task_started`."""
+        task = deserialize_task(self._delivery.payload, task)
+        if self.must_record_start(needs_history=needs_history):
+            has_crashed = self._delivery.crashes > 0 and not needs_history
+            self._record("RUNNING", b"", "crash" if has_crashed else "")
+        else:
+            self._start_locally()
+        return self._send(task_started, sender, task)
+
+    def succeed(
+        self, result: TaskResult[..., Any], sender: type, returned: tuple[Any] | None
+    ) -> None:
+        """Record the return value, or a redelivery that `once` skipped if `returned` is None."""
+        has_receivers = is_observed(task_finished)
+        if self.stores_result or has_receivers:
+            try:
+                self._record("SUCCESSFUL", self._encode(returned), "start")
+            except GroupQueueError as error:  # This must not cause the task to run again.
+                log.error(
+                    "Could not record the result of task %s: %s",
+                    result.id,
+                    error,
+                    extra={"action": "result_not_recorded", "message_id": result.id},
+                )
+                return
+        if has_receivers:
+            self._send(task_finished, sender, result.task)
+        else:  # Django's own receiver only logs the status.
+            object.__setattr__(result, "status", TaskResultStatus.SUCCESSFUL)
+            signals.send(task_finished, sender, task_result=result)
+
+    def fail(self, error: BaseException, state: TaskState, unrecorded: Unrecorded) -> bool:
+        """Record an error. Return False if another worker has taken over."""
+        detail = self._config.codec.encode(self._delivery.topic, serialize_error(error), None)
+        self._start_locally()
+        try:
+            self._record(state, detail, unrecorded)
+        except StaleLease:
+            return False
+        return True
+
+    def send_failed(self, task: Task[..., Any], error: BaseException) -> None:
+        """Send `task_finished` after `fail`."""
+        task, traceback = deserialize_task(self._delivery.payload, task), error.__traceback__
+        try:
+            raise error  # Django's receiver logs the exception from sys.exc_info().
+        except BaseException:
+            self._send(task_finished, type(task.get_backend()), task)
+        finally:
+            error.__traceback__ = traceback
+
+    def _encode(self, returned: tuple[Any] | None) -> bytes:
+        if returned is None:
+            for entry in reversed(self._entries):
+                if entry.state == "SUCCESSFUL":
+                    return entry.detail
+        return encode_return_value(self._delivery, self._config, returned[0] if returned else None)
+
+    def _start_locally(self) -> None:
+        now_ms = time.time_ns() // 1_000_000
+        self._entries = (TaskEvent(0, "RUNNING", now_ms, self.worker_id),)
+        if earlier := self._delivery.deliveries - 1:
+            self._entries = (TaskEvent(0, "RUNNING", now_ms, b"unknown"),) * earlier + self._entries
+
+    def _record(self, state: TaskState, detail: bytes, unrecorded: Unrecorded) -> None:
+        if not self.stores_result:
+            self._entries += (TaskEvent(0, state, time.time_ns() // 1_000_000, detail),)
+            return
+        lease = self._delivery.lease
+        kept_ms = self._options.get_retention_ms(is_finished=state in ("FAILED", "SUCCESSFUL"))
+        flow = self._config.shards.of_group(
+            lease.group,
+            lambda prefix: calls.record(
+                prefix, lease, state, detail, kept_ms=kept_ms, unrecorded=unrecorded
+            ),
+        )
+        self._entries = get_queue(self._config.name).run(flow).entries
+
+    def _send(self, signal: Signal, sender: type, task: Task[..., Any]) -> TaskResult[..., Any]:
+        delivery = self._delivery
+        record = TaskRecord(self._entries[-1].state, delivery.group, b"", self._entries)
+        result = build_result(task, delivery.payload, delivery.id, record, self._config.codec)
+        signals.send(signal, sender, task_result=result)
+        return result
+
+
+@receiver(signals.worker_started)
+def _set_worker_id(worker_id: str, **_: object) -> None:
+    Attempt.worker_id = worker_id.encode()

@@ -1,0 +1,75 @@
+"""Support code that still uses the django-tasks backport on Django 6.0+, as Wagtail does.
+
+The backport has its own signals and exceptions. They only matter once something has imported it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Iterator
+from importlib.util import find_spec
+from typing import Any
+
+from django.dispatch import Signal
+
+from groupqueue import signals
+from groupqueue.tasks import compat
+
+_PACKAGE = compat.Task.__module__.removesuffix(".base")
+_HAS_BOTH = _PACKAGE != "django_tasks" and find_spec("django_tasks") is not None
+_SIGNAL_NAMES = {
+    compat.task_enqueued: "task_enqueued",
+    compat.task_started: "task_started",
+    compat.task_finished: "task_finished",
+}
+_EXCEPTION_NAMES: dict[type[Exception], str] = {
+    compat.InvalidTask: "InvalidTaskError",
+    compat.TaskResultDoesNotExist: "TaskResultDoesNotExist",
+    compat.TaskResultMismatch: "TaskResultMismatch",
+}
+
+
+def is_observed(signal: Signal) -> bool:
+    """Return whether a signal has receivers in either framework, apart from their own logging."""
+    name = _SIGNAL_NAMES[signal]
+    return _has_receivers(_PACKAGE, name) or (_HAS_BOTH and _has_receivers("django_tasks", name))
+
+
+@contextlib.contextmanager
+def shared_exceptions() -> Iterator[None]:
+    """Raise Django's task exceptions so that the backport's classes catch them too."""
+    try:
+        yield
+    except tuple(_EXCEPTION_NAMES) as error:
+        module = sys.modules.get("django_tasks.exceptions")
+        for error_class, name in _EXCEPTION_NAMES.items():
+            other = getattr(module, name, error_class)
+            if isinstance(error, error_class) and not isinstance(error, other):
+                error.__class__ = _combine(type(error), other)
+        raise
+
+
+@functools.cache
+def _combine(first: Any, second: Any) -> Any:
+    namespace = {"__module__": first.__module__, "__reduce__": lambda self: (first, self.args)}
+    return type(first.__name__, (first, second), namespace)
+
+
+def _has_receivers(package: str, name: str) -> bool:
+    module = sys.modules.get(f"{package}.signals")
+    ignored = id(getattr(module, f"log_{name}", None)), id(_forward)
+    receivers = getattr(getattr(module, name, None), "receivers", ())
+    return any(entry[0][0] not in ignored for entry in receivers)
+
+
+def _forward(signal: Signal, sender: object, **arguments: Any) -> None:
+    name = _SIGNAL_NAMES[signal]
+    if getattr(sender, "supports_groups", False) and _has_receivers("django_tasks", name):
+        signals.send(getattr(sys.modules["django_tasks.signals"], name), sender, **arguments)
+
+
+if _HAS_BOTH:
+    for _signal in _SIGNAL_NAMES:
+        _signal.connect(_forward)

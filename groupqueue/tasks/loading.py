@@ -1,0 +1,71 @@
+"""Import tasks by their dotted paths."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import sys
+from typing import Any
+
+from django.apps import apps
+from django.utils.module_loading import import_string
+
+from groupqueue.exceptions import UnknownTask
+from groupqueue.tasks.compat import InvalidTask, Task
+from groupqueue.tasks.options import get_options, select_handler_options
+
+log = logging.getLogger("groupqueue")
+
+
+def load_task(path: str) -> Task[..., Any]:
+    """Import the task named in a message, which is untrusted input, or raise UnknownTask."""
+    module = path.rpartition(".")[0]
+    if module not in sys.modules and not _is_in_project(module):
+        raise UnknownTask(f"{path!r} is not in an installed app or in the settings package")
+    try:
+        task = import_string(path)
+    except (Exception, SystemExit) as error:
+        raise UnknownTask(f"the task {path!r} cannot be imported: {error}") from error
+    if not isinstance(task, Task):
+        raise UnknownTask(f"{path!r} is not a task, got {type(task).__name__}")
+    return task
+
+
+def validate_importable(task: Task[..., Any]) -> None:
+    """Raise InvalidTask unless a worker would find this task under its path."""
+    path, module = task.module_path, task.func.__module__
+    hint = "apply @task to a module-level function in an installed app, and keep its name"
+    if module in ("__main__", "__mp_main__"):
+        raise InvalidTask(f"workers cannot import {path!r} from a script: {hint}")
+    try:
+        found = load_task(path)
+    except UnknownTask as error:
+        raise InvalidTask(f"{error}: {hint}") from error
+    if found is not task and _get_definition(found) != _get_definition(task):
+        raise InvalidTask(f"{path!r} refers to a different task, which workers would run: {hint}")
+    if apps.apps_ready:
+        _warn_if_outside_project(module)
+
+
+def _get_definition(task: Task[..., Any]) -> tuple[object, ...]:
+    # No backend has the empty alias, so TASK_OPTIONS are left out.
+    return task.module_path, task.takes_context, select_handler_options(get_options(task, ""))
+
+
+@functools.cache
+def _warn_if_outside_project(module: str) -> None:
+    if not _is_in_project(module):
+        log.warning(
+            "Module %r is not in an installed app, so workers can only run its tasks if they have"
+            " already imported it; import it in an app's handlers.py",
+            module,
+            extra={"action": "task_outside_apps"},
+        )
+
+
+def _is_in_project(module: str) -> bool:
+    # The settings package belongs to the project but is rarely an app.
+    settings_package = os.environ.get("DJANGO_SETTINGS_MODULE", "").partition(".")[0]
+    names = {settings_package, *(config.name for config in apps.get_app_configs())} - {""}
+    return any(f"{module}.".startswith(f"{name}.") for name in names)

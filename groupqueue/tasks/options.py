@@ -1,0 +1,159 @@
+"""Combine a task's options from its decorator, TASK_OPTIONS and `using()`."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import pkgutil
+from collections.abc import Callable, Mapping
+from fnmatch import fnmatchcase
+from importlib import import_module
+from typing import Any
+
+from django.apps import apps
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.utils.module_loading import module_has_submodule
+
+from groupqueue import conf
+from groupqueue.core.message_options import build_envelope_options
+from groupqueue.core.messages import Outgoing
+from groupqueue.exceptions import HandlerError, InvalidMessage
+from groupqueue.handlers import Handler, parse_variant_options
+from groupqueue.tasks.compat import InvalidTask, Task
+
+log = logging.getLogger("groupqueue")
+
+HANDLER_OPTIONS = (
+    "max_attempts",
+    "backoff",
+    "max_block",
+    "on_exhausted",
+    "on_error",
+    "timeout",
+    "once",
+)
+"""The options that a worker reads from its own code and settings, not from the message."""
+OPTIONS = ("group", "dedup_key", "expires_in", *HANDLER_OPTIONS)
+
+_DECLARED = "_groupqueue_options"
+_once_databases: set[str] = set()
+
+
+def get_own_options(task: Task[..., Any]) -> dict[str, Any]:
+    """Return the options that are set on a task object."""
+    return {name: value for name in OPTIONS if (value := getattr(task, name, None)) is not None}
+
+
+def record_declaration(task: Task[..., Any]) -> None:
+    """Store the options of a function's first task on the function.
+
+    They survive there when another package rebuilds the task from Django's standard fields, even
+    around a wrapper, because `functools.wraps` copies attributes.
+    """
+    options = get_own_options(task)
+    declared = vars(task.func).setdefault(_DECLARED, {})
+    if task.module_path not in declared:
+        vars(task.func)[_DECLARED] = {task.module_path: options}
+    if once := options.get("once"):
+        _once_databases.add(_get_once_database(once, task.backend))
+
+
+def get_options(task: Task[..., Any], alias: str) -> dict[str, Any]:
+    """Return the options that apply to a task on a backend."""
+    path, own = task.module_path, get_own_options(task)
+    declared = getattr(task.func, _DECLARED, {}).get(path, own)
+    changed = {
+        name: value
+        for name, value in own.items()
+        if value != declared.get(name) or type(value) is not type(declared[name])
+    }
+    return apply_settings(path, alias, declared) | changed
+
+
+def apply_settings(path: str, alias: str, declared: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge patterns (shortest first), the declared options and the entry for the exact path."""
+    entries = conf.task_options(alias).task_options
+    options: dict[str, Any] = {}
+    for pattern in sorted(entries, key=len):
+        if fnmatchcase(path, pattern):
+            options |= entries[pattern]
+    options |= {**declared, **entries.get(path, {})}
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def validate_options(where: str, options: Mapping[str, Any]) -> None:
+    """Raise InvalidTask if an option other than `group` is invalid."""
+    key, expires_in = options.get("dedup_key"), options.get("expires_in")
+    try:
+        if key is not None or expires_in is not None:
+            key = None if callable(key) else key
+            message = Outgoing("", None, group=None, dedup_key=key, expires_in=expires_in)
+            build_envelope_options(message, b"", default_dedup_window=1, aware_only=False)
+        if selected := select_handler_options(options):
+            parse_variant_options("", _import_error_classes(where, selected))
+    except (HandlerError, InvalidMessage) as error:
+        text = str(error).replace("@handler('', ", "@task(")
+        raise InvalidTask(f"{where}: {text}") from None
+
+
+def select_handler_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of the options that a worker applies."""
+    return {name: options[name] for name in HANDLER_OPTIONS if options.get(name) is not None}
+
+
+def build_variant(
+    handler: Handler[Any],
+    name: str,
+    function: Callable[..., Any],
+    alias: str,
+    options: Mapping[str, Any],
+) -> Handler[Any]:
+    """Create the handler for one task."""
+    selected = _import_error_classes(name, select_handler_options(options))
+    if once := selected.get("once"):
+        selected["once"] = _get_once_database(once, alias)
+    return handler.variant(name, function, **selected)
+
+
+def find_once_databases() -> list[str]:
+    """Return the databases of tasks with `once`, whose outbox and inbox need maintenance."""
+    if not conf.has_outbox():
+        return []
+    _import_task_modules()
+    configured = [
+        _get_once_database(options["once"], alias)
+        for alias in conf.task_backends(include_subclasses=True)
+        for options in conf.task_options(alias).task_options.values()
+        if options.get("once")
+    ]
+    return [alias for alias in connections if alias in _once_databases or alias in configured]
+
+
+def _get_once_database(once: Any, alias: str) -> Any:
+    return (conf.task_options(alias).database or DEFAULT_DB_ALIAS) if once is True else once
+
+
+@functools.cache
+def _import_task_modules() -> None:
+    for app in apps.get_app_configs():
+        if app.module and module_has_submodule(app.module, "tasks"):
+            try:
+                import_module(f"{app.name}.tasks")
+            except Exception:  # It may be meant for a task queue that isn't installed.
+                log.debug("Could not import %s.tasks", app.name, exc_info=True)
+
+
+def _import_error_classes(where: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Resolve dotted paths in `on_error`, since settings cannot import models."""
+    if not isinstance(options.get("on_error"), Mapping):
+        return options
+    policies = {}
+    for key, policy in options["on_error"].items():
+        try:
+            policies[pkgutil.resolve_name(key) if isinstance(key, str) else key] = policy
+        except (AttributeError, ImportError, ValueError) as error:
+            raise InvalidTask(
+                f"{where}: on_error takes exception classes or their dotted paths, but {key!r}"
+                f" cannot be imported: {error}"
+            ) from error
+    return options | {"on_error": policies}

@@ -1,0 +1,383 @@
+"""Tests for the names and options of tasks, and for deploys and return values."""
+
+from __future__ import annotations
+
+import datetime
+import functools
+import importlib
+import io
+from collections.abc import Iterator
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import redis
+from django.contrib.auth.models import Group
+from django.core.management import call_command
+from django.db import connection, connections, transaction
+
+from groupqueue import HaltFilter, get_queue
+from groupqueue.checks import check_tasks
+from groupqueue.core import calls
+from groupqueue.core.histogram import TopicStats
+from groupqueue.core.message_names import to_label
+from groupqueue.exceptions import UnknownTask
+from groupqueue.outbox.backlog import get_outbox_databases
+from groupqueue.tasks import compat, task
+from groupqueue.tasks.attempts import Attempt
+from groupqueue.tasks.checks import check_task_options
+from groupqueue.tasks.compat import InvalidTask, TaskResultDoesNotExist
+from groupqueue.testing import capture_published, run_until_empty
+from groupqueue.transport.connections import get_transport
+from groupqueue.transport.diagnostics import doctor, preflight
+from tests.table_rows import row
+from tests.tasks import shop
+from tests.tasks.conftest import Define
+
+if TYPE_CHECKING:
+    from pytest_django import Settings
+
+
+@pytest.fixture(autouse=True)
+def client(default_client: redis.Redis, settings: Settings) -> Iterator[redis.Redis]:
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"BACKOFF": (60, 300)}}
+    yield default_client
+    shop.calls.clear()
+
+
+@pytest.fixture
+def finished() -> Iterator[list[Any]]:
+    """The results that `task_finished` was sent for outside a transaction."""
+    results = []
+
+    def receive(task_result: Any, **_: object) -> None:
+        if not connection.in_atomic_block:
+            results.append(task_result)
+
+    compat.task_finished.connect(receive)
+    yield results
+    compat.task_finished.disconnect(receive)
+
+
+def configure(settings: Settings, **options: object) -> None:
+    settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": options}}
+
+
+def run_failures(**options: Any) -> list[str]:
+    return [item.outcome for item in run_until_empty(raise_errors=False, **options).failures]
+
+
+def command(*arguments: str) -> str:
+    call_command("group_queues", *arguments, stdout=(output := io.StringIO()))
+    return output.getvalue()
+
+
+def test_tasks_are_shown_and_filtered_by_path(define: Define) -> None:
+    jobs = define("".join(f"@task(max_attempts=1, group='{n}')\ndef {n}(): 1 / 0\n" for n in "ab"))
+    first, _, queue = jobs.a.enqueue(), jobs.b.enqueue(), get_queue()
+    assert "tests.jobs.a" in command("peek", "a")
+
+    assert run_failures() == ["halt", "halt"]
+
+    names = {(kind.topic, kind.name) for kind in queue.errors().kinds}
+    assert names == {("django.tasks", "tests.jobs.a"), ("django.tasks", "tests.jobs.b")}
+    assert "tests.jobs.b" in command("errors")
+    topics = ("tests.jobs.a", "django.tasks", "tests.jobs.c")
+    assert [len(queue.halted(HaltFilter(topic=topic))) for topic in topics] == [1, 2, 0]
+    queue.skip("a", first.id)
+    assert "tests.jobs.a" in command("dead", "--topic", "django.tasks")
+    assert "tests.jobs.a" in command("dead", "--topic", "tests.jobs.a")
+    assert "tests.jobs.a" not in command("dead", "--topic", "tests.jobs.b")
+
+
+def test_many_names_do_not_affect_topic_totals() -> None:
+    transport = get_transport("default")
+    labels = [to_label("django.tasks", f"job{number}") for number in range(150)] + ["orders.paid"]
+    for chunk in calls.chunked([(label, TopicStats(handled=1)) for label in labels], 100):
+        transport.perform(calls.report(transport.prefix, chunk))
+
+    trend = get_queue().trend()
+
+    totals = {item.topic: item.handled for item in trend.topics}
+    assert totals == {"django.tasks": 150, "orders.paid": 1}
+    assert "job0" in {item.name for item in trend.names}
+
+
+def test_option_precedence(define: Define, settings: Settings) -> None:
+    jobs = define("@task(max_attempts=2, group='declared')\ndef job(n): 1 / 0")
+    entries = {
+        "tests.*": {"on_exhausted": "dead_letter"},
+        "*": {"on_exhausted": "halt", "max_attempts": 4, "group": "pattern"},
+    }
+    configure(settings, TASK_OPTIONS=entries)
+    assert jobs.job.enqueue(1).task.group == "declared"
+    assert run_failures(advance_parked=True) == ["retry", "dead"]
+
+    exact = {"max_attempts": 1, "group": "exact:{n}"}
+    configure(settings, TASK_OPTIONS=entries | {"tests.jobs.job": exact})
+    assert jobs.job.get_result(jobs.job.enqueue(1).id).task.enqueue(2).task.group == "exact:2"
+    assert jobs.job.using(group="declared").enqueue(1).task.group == "declared"
+    assert run_failures() == ["dead"] * 3
+
+
+def test_invalid_options_are_rejected(settings: Settings) -> None:
+    for name, value in {
+        "max_attempts": -3,
+        "backoff": "fast",
+        "max_block": "long",
+        "on_exhausted": "drop",
+        "on_error": {"no.such.Error": "halt"},
+        "timeout": -3,
+        "once": "nowhere",
+        "dedup_key": 17,
+        "expires_in": -3,
+        "group": "{",
+    }.items():
+        with row(name):
+            configure(settings)
+            with pytest.raises(InvalidTask, match=name):
+                task(**{name: value})(shop.note.func)
+            configure(settings, TASK_OPTIONS={"shop.*": {name: value}})
+            [error] = check_task_options()
+            assert error.is_serious()
+            assert name in error.msg
+    for options, text in [
+        ({"TASK_OPTIONS": {"*": {"max_attempt": 1}}}, "max_attempts"),
+        ({"TASK_OPTIONS": {"tests.tasks.shop.note": {"group": "{typo}"}}}, "typo"),
+        ({"TASK_OPTIONS": {"tests.tasks.shop.typo": {}}}, "typo"),
+        ({"TASK_OPTIONS": {"max_attempts": 1}}, "max_attempts"),
+        ({"DATABASE": "nowhere"}, "nowhere"),
+        ({"RESULT_RETENTION": -3}, "-3"),
+    ]:
+        configure(settings, **options)
+        [error] = [*check_tasks(), *check_task_options()]
+        assert text in error.msg
+
+
+def test_rebuilt_task_keeps_its_options(define: Define) -> None:
+    jobs = define("@task(group='g{n}', on_error={ArithmeticError: 'halt'})\ndef job(n): 1 / 0")
+    original = jobs.job
+    wrapper = functools.wraps(original.func)(lambda n: original.func(n=n))
+    for task_class in (type(original), compat.Task):
+        jobs.job = task_class(
+            func=wrapper, priority=0, backend="default", queue_name="default", run_after=None
+        )
+        jobs.job.enqueue(task_class.__name__)
+
+        [failure] = run_until_empty(raise_errors=False).failures
+
+        assert (failure.group, failure.outcome) == (f"g{task_class.__name__}", "halt")
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("outbox", [False, True])
+def test_duplicate_has_the_original_id(settings: Settings, *, outbox: bool) -> None:
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"OUTBOX": outbox}}
+    charge = shop.charge.using(dedup_key="a {literal} key")
+    results = [charge.enqueue(17), charge.enqueue(17)]
+    with transaction.atomic():
+        shop.note.enqueue("other")
+        results.append(charge.enqueue(17))
+
+    assert len({result.id for result in results}) == 1
+    assert run_until_empty().processed == 2
+
+
+def test_expiry_is_passed_to_the_message() -> None:
+    with capture_published() as published:
+        shop.note.using(expires_in=90).enqueue("x")
+
+    assert published[0].expires_in == 90
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("is_recorded", [False, True])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "def job(): return Group.objects.create(name='x').name",
+        "async def job(): return (await Group.objects.acreate(name='x')).name",
+    ],
+)
+def test_once_skips_a_redelivery_and_succeeds(
+    define: Define,
+    monkeypatch: pytest.MonkeyPatch,
+    finished: list[Any],
+    source: str,
+    *,
+    is_recorded: bool,
+) -> None:
+    result = define(f"@task(once=True)\n{source}", Group=Group).job.enqueue()
+    assert get_outbox_databases("default") == ("default",)
+    succeed = Attempt.succeed
+
+    def fail_after_commit(*arguments: Any) -> None:
+        if is_recorded:
+            succeed(*arguments)
+        raise RuntimeError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Attempt, "succeed", fail_after_commit)
+        assert run_failures() == ["retry"]
+    run_until_empty(advance_parked=True)
+
+    result.refresh()
+    assert (result.status, result.return_value) == ("SUCCESSFUL", "x" if is_recorded else None)
+    assert (Group.objects.count(), len(finished)) == (1, 1 + is_recorded)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_once_is_not_successful_if_the_commit_fails(define: Define, finished: list[Any]) -> None:
+    source = (
+        "@task(once=True, max_attempts=1)\ndef job(): links.create(group_id=9, permission_id=0)"
+    )
+    define(source, links=Group.permissions.through.objects).job.enqueue()
+
+    assert run_failures() == ["halt"]
+    assert [result.status for result in finished] == ["FAILED"]
+
+
+def test_database_option_selects_the_transaction(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, django_db_blocker: Any
+) -> None:
+    monkeypatch.setitem(
+        connections.settings, "sales", connection.settings_dict | {"NAME": ":memory:"}
+    )
+    configure(settings, DATABASE="sales")
+    with django_db_blocker.unblock():
+        for is_rolled_back in (True, False):
+            with transaction.atomic(using="sales"):
+                assert shop.note.enqueue(is_rolled_back).enqueued_at is None
+                transaction.set_rollback(is_rolled_back, using="sales")
+        connections["sales"].connection.close()
+        del connections["sales"]
+
+    run_until_empty()
+
+    assert shop.calls == [False]
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"OUTBOX": True}}
+    assert "OUTBOX" in check_tasks()[0].msg
+
+
+@pytest.mark.parametrize("keyword", ["def", "async def"])
+def test_new_argument_waits_for_a_new_worker(define: Define, keyword: str) -> None:
+    header = f"@task(max_attempts=1, backoff=(1, 1), on_error={{Exception: 'halt'}})\n{keyword} job"
+    define(f"{header}(a, b): pass").job.enqueue(1, b=2)
+    define(f"{header}(a): pass")
+
+    [failure] = run_until_empty(raise_errors=False).failures
+
+    assert (failure.outcome, type(failure.error)) == ("retry", UnknownTask)
+    assert failure.parked_seconds >= 30
+    define(f"{header}(a, b): len(a)")  # A TypeError in the body is an ordinary failure.
+    assert run_failures(advance_parked=True) == ["halt"]
+
+
+def test_unimportable_tasks(define: Define, caplog: pytest.LogCaptureFixture) -> None:
+    for source in (
+        "__name__ = '__main__'\n@task\ndef job(): pass",
+        "def plain(): pass\njob = task(plain)",
+        "@task\ndef other(): pass\njob = task(once=True)(other.func)",
+    ):
+        job = define(source).job
+        with row(source), pytest.raises(InvalidTask):
+            job.enqueue()
+    job = define("@task\ndef job(): pass", "elsewhere").job
+    job.enqueue()
+    result = job.enqueue()
+    assert [record.action for record in caplog.records] == ["task_outside_apps"]
+
+    define("", "elsewhere")
+
+    with pytest.raises(TaskResultDoesNotExist):
+        result.refresh()
+
+
+def test_return_value_never_fails_a_task(define: Define) -> None:
+    circular: list[object] = []
+    circular.append(circular)
+    for value, stored in [
+        ({"a": Decimal("1.50"), "b": datetime.date(2030, 1, 2)}, {"a": "1.50", "b": "2030-01-02"}),
+        *((value, None) for value in ({1}, float("nan"), b"\xff", circular, "x" * 2_000_000)),
+    ]:
+        result = define("@task\ndef job(): return value", value=value).job.enqueue()
+        assert run_until_empty().processed == 1
+        result.refresh()
+        assert result.return_value == stored
+
+
+def test_task_takes_one_extra_round_trip_or_none(
+    settings: Settings, client: redis.Redis, finished: list[Any]
+) -> None:
+    def count_calls() -> int:
+        shop.charge.enqueue(17)
+        before = client.info("commandstats")["cmdstat_evalsha"]["calls"]
+        run_until_empty()
+        return int(client.info("commandstats")["cmdstat_evalsha"]["calls"] - before)
+
+    count_calls()  # Loads the scripts.
+    with_results = count_calls()
+    configure(settings, RESULT_RETENTION=0)
+
+    assert with_results - count_calls() == 1
+    assert len(client.keys("*:result:*")) == 2
+    for result in finished[1], finished[2]:
+        assert (result.return_value, result.worker_ids) == ({"charged": 100}, ["run_until_empty"])
+    with pytest.raises(TaskResultDoesNotExist):
+        finished[2].refresh()
+
+
+def test_attempts_and_errors_without_results(
+    settings: Settings, client: redis.Redis, finished: list[Any]
+) -> None:
+    configure(settings, RESULT_RETENTION=0)
+    shop.come_back.enqueue(2)
+    shop.fail_async.enqueue()
+
+    run_failures(advance_parked=True)
+
+    outcomes = {(str(result.status), result.attempts, len(result.errors)) for result in finished}
+    assert outcomes == {("SUCCESSFUL", 3, 0), ("FAILED", 5, 1)}
+    assert not client.keys("*:result:*")
+
+
+def test_doctor_reports_results_that_fill_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    for _ in range(5):
+        shop.note.enqueue("x" * 100_000)
+    run_until_empty()
+    read_info, memory = preflight.read_info, {"used_memory": 900_000, "maxmemory": 1_000_000}
+    monkeypatch.setattr(
+        preflight,
+        "read_info",
+        lambda *args: (memory,) if args[1:] == ("memory",) else read_info(*args),
+    )
+
+    [finding] = [finding for finding in doctor.check_queue("default") if finding.id == "memory"]
+
+    assert "0.5 MB" in finding.text
+    assert "RESULT_RETENTION" in finding.hint
+
+
+def test_backport_signals_and_exceptions(define: Define) -> None:
+    backport = pytest.importorskip("django_tasks")
+    signals, received = importlib.import_module("django_tasks.signals"), []
+    job = define("@task\ndef job(): pass", task=backport.task).job
+
+    def receive(task_result: Any, **_: object) -> None:
+        received.append(task_result.status)
+
+    connected = (signals.task_enqueued, signals.task_started, signals.task_finished)
+    for signal in connected:
+        signal.connect(receive)
+    result = job.enqueue()
+    run_until_empty()
+    for signal in connected:
+        signal.disconnect(receive)
+
+    assert received == ["READY", "RUNNING", backport.TaskResultStatus.SUCCESSFUL]
+    with pytest.raises(backport.exceptions.TaskResultDoesNotExist):
+        backport.default_task_backend.get_result("unknown")
+    with pytest.raises(backport.exceptions.TaskResultMismatch):
+        shop.note.get_result(result.id)
+    with pytest.raises(backport.exceptions.InvalidTaskError):
+        job.using(priority=1000)
