@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
 from typing import Any
 
 import pytest
@@ -24,8 +25,8 @@ from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
+from groupqueue.worker.execution.event_loop import EventLoop
 from groupqueue.worker.execution.executor import prepare
-from groupqueue.worker.execution.pool import EventLoop
 from groupqueue.worker.in_flight import InFlight
 from tests.database_servers import find_program
 from tests.outbox.conftest import Configure
@@ -125,7 +126,8 @@ def test_concurrent_async_handlers_use_separate_transactions(
     monkeypatch.setattr(handlers, "_handlers", {})
     get_queue().pause("added")
     threads: list[int] = []
-    loop = EventLoop(lambda: None)
+    finished: SimpleQueue[InFlight] = SimpleQueue()
+    loop = EventLoop(finished.put, lambda: None)
 
     @sync_to_async
     def write() -> None:
@@ -148,8 +150,9 @@ def test_concurrent_async_handlers_use_separate_transactions(
         leases = get_transport().turn("worker", [], 2, visibility=60).leases
         started = [InFlight(get_config(), lease, time.monotonic() + 60, 0) for lease in leases]
         assert [prepare(in_flight) for in_flight in started] == [True, True]
-        for future in [loop.run(in_flight) for in_flight in started]:
-            future.result(20)
+        for in_flight in started:
+            loop.start(in_flight)
+        assert {finished.get(timeout=20) for _ in started} == set(started)
         assert [item.settlement and item.settlement.outcome for item in started] == ["ack", "retry"]
 
     assert len(set(threads)) == 2

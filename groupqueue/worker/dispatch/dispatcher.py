@@ -14,13 +14,13 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import exhausts_on_first_crash
 from groupqueue.worker.dispatch.fetcher import Fetcher
 from groupqueue.worker.dispatch.mixer import Mixer
+from groupqueue.worker.dispatch.pool import HandlerPool
 from groupqueue.worker.dispatch.prefetch import PREFETCH_WINDOW_SECONDS, PrefetchQueue
 from groupqueue.worker.dispatch.quarantine import Quarantine
 from groupqueue.worker.dispatch.shard_client import Demand, ShardClient
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.dispatch.wakeup import ERROR_DELAY_SECONDS, WakeupListener
 from groupqueue.worker.execution.executor import prepare
-from groupqueue.worker.execution.pool import HandlerPool
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer
 from groupqueue.worker.mixed_batch import MixedBatch
@@ -63,14 +63,13 @@ class Dispatcher:
         self._events: SimpleQueue[Event] = SimpleQueue()
         # Don't prefetch if a single crash exhausts a message: waiting messages would be blamed too.
         is_prefetching = not any(exhausts_on_first_crash(client.config) for client in clients)
-        self._prefetched = (
-            PrefetchQueue(self._release, threads=self._threads) if is_prefetching else None
-        )
+        waiting = PrefetchQueue(self._release, slots=self._threads)
+        self._prefetched = waiting if is_prefetching else None
         self._pool = HandlerPool(
-            self._threads,
-            self._events.put,
-            on_loop_ended,
-            handle_next=self._handle_next,
+            waiting,
+            is_stopping=self._is_stopping,
+            on_done=self._events.put,
+            on_loop_ended=on_loop_ended,
         )
         self._quarantine = Quarantine(self._pool.start, self._events.put)
         # With --max-messages, each fetch must be counted before the next one starts.
@@ -253,20 +252,13 @@ class Dispatcher:
         """Pass a lease to a handler, or settle it immediately if it can't be handled."""
         if in_flight.settlement is not None:
             if self._prefetched:  # Count it as an instant handler so that more is prefetched.
-                self._prefetched.record_end(self._prefetched.record_start())
+                self._prefetched.record_duration(0.0)
             self._events.put(in_flight)
         elif in_flight.is_suspect:
             client = self._get_client(in_flight)
             self._quarantine.add(in_flight, client, is_alone=self._in_flight == 1)
         elif in_flight.is_mixable or self._mixer.waiting:
             self._mixer.add(in_flight)
-        else:
-            self._submit(in_flight)
-
-    def _submit(self, in_flight: InFlight) -> None:
-        if self._prefetched:
-            self._prefetched.add(in_flight)
-            self._pool.notify()
         else:
             self._pool.start(in_flight)
 
@@ -294,31 +286,9 @@ class Dispatcher:
             may_prefetch = not (mixer.running or mixer.is_next_mixable)
             if self._slots_used >= threads + (spare if may_prefetch else 0):
                 return
-            in_flight = mixer.take()
-            if in_flight.is_lost or time.monotonic() >= in_flight.expires_at:
-                in_flight.settlement = Settlement.release(in_flight.lease)
-                self._events.put(in_flight)
-            else:
-                self._submit(in_flight)
+            self._pool.start(mixer.take())
 
     # Called by other threads ----------------------------------------------------------------
-
-    def _handle_next(self) -> bool:
-        """Handle the next prefetched lease in this thread. Return False if there is none."""
-        prefetched = self._prefetched
-        in_flight = prefetched.take() if prefetched else None
-        if prefetched is None or in_flight is None:
-            return False
-        if not prefetched.is_empty:
-            self._pool.notify()
-        if self.stop_reason or in_flight.is_lost or time.monotonic() >= in_flight.expires_at:
-            in_flight.settlement = Settlement.release(in_flight.lease)
-            self._events.put(in_flight)
-        else:
-            started_at = prefetched.record_start()
-            self._pool.run(in_flight)
-            prefetched.record_end(started_at)
-        return True
 
     def _release(self, waiting: Sequence[InFlight], *, to_front: bool = False) -> None:
         """Release leases that are stuck behind slow handlers. Also runs in the prefetch thread."""

@@ -2,7 +2,7 @@
 
 One fetch per message takes longer than a fast handler and leaves the handler threads idle. A worker
 whose handlers have been fast therefore claims several groups at once. Each message still has its
-own lease and settlement. If all handler threads stay busy, a background thread releases the waiting
+own lease and settlement. If all handler slots stay busy, a background thread releases the waiting
 leases without counting a delivery.
 """
 
@@ -18,22 +18,23 @@ from groupqueue.worker.in_flight import InFlight
 # Prefetch only as much as can be handled in this time, based on recent handler durations.
 PREFETCH_WINDOW_SECONDS = 0.01
 MAX_PREFETCH = 63
-# Waiting leases are released once all handler threads have been busy for this long.
+# Waiting leases are released once all slots have been busy for this long.
 PREFETCH_TIMEOUT_SECONDS = 0.05
 
 
 class PrefetchQueue:
-    """A FIFO queue of leases that are waiting for a handler thread."""
+    """A FIFO queue of leases that are waiting for one of the --concurrency slots."""
 
-    def __init__(self, release: Callable[[Sequence[InFlight]], None], *, threads: int) -> None:
-        """`threads` is the number of handler threads. `release` runs in a background thread."""
+    def __init__(self, release: Callable[[Sequence[InFlight]], None], *, slots: int) -> None:
+        """`slots` handlers may run at once. `release` runs in a background thread."""
         self._release = release
-        self._threads = threads
+        self.slots = slots
         self._waiting: deque[InFlight] = deque()
         self._not_empty = threading.Event()
         self._watcher: threading.Thread | None = None
         self._lock = threading.Lock()
-        self._busy = 0
+        self._started_at: dict[InFlight, float] = {}
+        """The leases that have a slot, and the monotonic time at which they got it."""
         self._last_started_at = 0.0
         """The monotonic time at which a handler last started."""
         self._average_seconds = float("inf")
@@ -41,11 +42,11 @@ class PrefetchQueue:
 
     @property
     def spare(self) -> int:
-        """The number of leases that may be claimed in addition to one per handler thread."""
+        """The number of leases that may be claimed in addition to one per slot."""
         if self._average_seconds > PREFETCH_WINDOW_SECONDS or self._is_stalled:
             return 0
-        per_thread = int(PREFETCH_WINDOW_SECONDS / max(self._average_seconds, 1e-6))
-        return min(MAX_PREFETCH, self._threads * per_thread)
+        per_slot = int(PREFETCH_WINDOW_SECONDS / max(self._average_seconds, 1e-6))
+        return min(MAX_PREFETCH, self.slots * per_slot)
 
     @property
     def is_backlogged(self) -> bool:
@@ -54,8 +55,8 @@ class PrefetchQueue:
 
     @property
     def _is_stalled(self) -> bool:
-        """Whether all handler threads have been busy for longer than the prefetch timeout."""
-        is_busy = self._busy == self._threads
+        """Whether all slots have been busy for longer than the prefetch timeout."""
+        is_busy = len(self._started_at) == self.slots
         return is_busy and time.monotonic() - self._last_started_at >= PREFETCH_TIMEOUT_SECONDS
 
     @property
@@ -64,7 +65,7 @@ class PrefetchQueue:
         return not self._waiting
 
     def add(self, in_flight: InFlight) -> None:
-        """Queue a lease for the next free handler thread."""
+        """Queue a lease for the next free slot."""
         self._waiting.append(in_flight)
         if not self._not_empty.is_set():
             self._not_empty.set()
@@ -75,30 +76,33 @@ class PrefetchQueue:
                 self._watcher.start()
 
     def take(self) -> InFlight | None:
-        """Remove and return the oldest lease, if any. The caller must handle or release it."""
+        """Remove and return the oldest lease, if any, without giving it a slot."""
         try:
             return self._waiting.popleft()
         except IndexError:
             return None
 
-    def record_start(self) -> float:
-        """Record that a handler has started. Return the start time to pass to `record_end`."""
-        now = time.monotonic()
+    def start_next(self) -> InFlight | None:
+        """Give a slot to the oldest lease and return it, or None if either is unavailable."""
         with self._lock:
-            self._busy += 1
-            self._last_started_at = now
-        return now
+            if not self._waiting or len(self._started_at) == self.slots:
+                return None
+            if (in_flight := self.take()) is not None:
+                self._started_at[in_flight] = self._last_started_at = time.monotonic()
+            return in_flight
 
-    def record_end(self, started_at: float) -> None:
-        """Record that a handler has finished, and update the average duration."""
-        seconds = time.monotonic() - started_at
+    def finish(self, in_flight: InFlight) -> None:
+        """Free a lease's slot. The caller must then call `start_next`."""
+        self.record_duration(time.monotonic() - self._started_at.pop(in_flight))
+
+    def record_duration(self, seconds: float) -> None:
+        """Update the average time per lease."""
         with self._lock:
-            self._busy -= 1
             previous = min(self._average_seconds, PREFETCH_WINDOW_SECONDS)
             self._average_seconds = max(seconds / 2, previous + (seconds - previous) / 5)
 
     def _watch(self) -> None:
-        """Release waiting leases whenever the handler threads are stalled."""
+        """Release waiting leases whenever the handlers are stalled."""
         while True:
             self._not_empty.wait()
             time.sleep(PREFETCH_TIMEOUT_SECONDS)

@@ -102,7 +102,6 @@ def with_commit_check(middleware: Sequence[Any]) -> Sequence[Any]:
     return middleware
 
 
-aclean_connections = sync_to_async(clean_connections)
 acheck_transactions = sync_to_async(check_transactions)
 
 

@@ -23,12 +23,7 @@ from groupqueue.handlers import Handler, get_handler
 from groupqueue.middleware import partition_key
 from groupqueue.worker.execution import failures
 from groupqueue.worker.execution.contexts import fresh_context
-from groupqueue.worker.execution.databases import (
-    acheck_transactions,
-    aclean_connections,
-    check_transactions,
-    clean_connections,
-)
+from groupqueue.worker.execution.databases import check_transactions, clean_connections
 from groupqueue.worker.execution.failures import exhausted_settlement, record_failure
 from groupqueue.worker.execution.middleware import get_middleware_stack
 from groupqueue.worker.in_flight import InFlight
@@ -40,6 +35,7 @@ log = logging.getLogger("groupqueue.worker")
 # A multi-message lease is settled after this long and its remaining messages are released. This
 # limits how much work a crash repeats.
 MAX_RUN_SECONDS = 1.0
+_NO_MIDDLEWARE = contextlib.nullcontext()
 
 
 def prepare(in_flight: InFlight) -> bool:
@@ -205,20 +201,22 @@ def _call_next(in_flight: InFlight, middleware_error: BaseException | None) -> N
         _report_failure(in_flight, error, check_transactions)
 
 
-async def handle_async(in_flight: InFlight) -> bool:
-    """Await an async handler, cleaning up database connections before and after.
-
-    Return True if the lease has more messages. The caller must then call again in a fresh context.
-    """
-    if in_flight.run_until is None:  # Otherwise they were cleaned up after the previous call.
-        await aclean_connections()
-    async with get_middleware_stack(in_flight) or contextlib.nullcontext() as middleware_error:
+async def handle_async(in_flight: InFlight, check: Callable[[], Awaitable[None]]) -> None:
+    """Make one call of an async handler. The caller cleans up and then calls `advance`."""
+    async with get_middleware_stack(in_flight) or _NO_MIDDLEWARE as middleware_error:
         try:
-            await call_async(in_flight, middleware_error, check=acheck_transactions)
+            await call_async(in_flight, middleware_error, check=check)
         except BaseException as error:
-            await _areport_failure(in_flight, error, acheck_transactions)
-    await aclean_connections()
-    return advance(in_flight)
+            await _areport_failure(in_flight, error, check)
+
+
+def log_internal_error(error: BaseException) -> None:
+    """Log an exception that didn't come from a handler. A lease without a settlement is retried."""
+    log.error(
+        "Internal error while handling a message",
+        exc_info=error,
+        extra={"action": "handling_broke_off"},
+    )
 
 
 def _noop() -> None:

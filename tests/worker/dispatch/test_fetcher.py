@@ -33,6 +33,8 @@ def always_fast(monkeypatch: pytest.MonkeyPatch) -> None:
 class FakeClient(ShardClient):
     """A shard client that always has another group and records its fetches."""
 
+    extender = SimpleNamespace(record_fetch=lambda *_: None)
+
     def __init__(self, name: str, events: list[str], *, fills_demand: bool = False) -> None:
         """Each fetch claims one group, or all that were requested if `fills_demand` is set."""
         self.config = dataclasses.replace(conf.get_config(), name=name)
@@ -90,7 +92,7 @@ def make_dispatcher(*clients: ShardClient, **options: Any) -> tuple[Dispatcher, 
     prefetched = dispatcher._prefetched
     assert prefetched
     for _ in range(60):
-        prefetched.record_end(prefetched.record_start())
+        prefetched.record_duration(0.0)
     return dispatcher, prefetched
 
 

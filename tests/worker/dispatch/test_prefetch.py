@@ -26,16 +26,23 @@ def fail_on_release(waiting: Sequence[InFlight]) -> None:
     raise AssertionError(f"{len(waiting)} released")
 
 
+def occupy_slot(queue: PrefetchQueue) -> InFlight:
+    queue._waiting.append(dummy_lease())  # add() would start a thread that reads the clock.
+    in_flight = queue.start_next()
+    assert in_flight
+    return in_flight
+
+
 def handle(queue: PrefetchQueue, monkeypatch, seconds: float) -> None:
     """Simulate a handler call that takes `seconds`."""
     times = iter((0.0, seconds))
     monkeypatch.setattr(prefetch.time, "monotonic", lambda: next(times))
-    queue.record_end(queue.record_start())
+    queue.finish(occupy_slot(queue))
     monkeypatch.undo()
 
 
 def test_prefetch_grows_with_fast_handlers(monkeypatch):
-    queue = PrefetchQueue(fail_on_release, threads=1)
+    queue = PrefetchQueue(fail_on_release, slots=1)
     assert queue.spare == 0
 
     handle(queue, monkeypatch, 0.0001)
@@ -47,7 +54,7 @@ def test_prefetch_grows_with_fast_handlers(monkeypatch):
 
 
 def test_one_slow_handler_stops_prefetch(monkeypatch):
-    queue = PrefetchQueue(fail_on_release, threads=1)
+    queue = PrefetchQueue(fail_on_release, slots=1)
     for _ in range(30):
         handle(queue, monkeypatch, 0.0001)
 
@@ -58,24 +65,24 @@ def test_one_slow_handler_stops_prefetch(monkeypatch):
 
 @pytest.mark.parametrize(("busy", "spare"), [(0, MAX_PREFETCH), (1, MAX_PREFETCH), (2, 0)])
 def test_no_prefetch_while_all_threads_are_stalled(monkeypatch, busy, spare):
-    queue = PrefetchQueue(fail_on_release, threads=2)
+    queue = PrefetchQueue(fail_on_release, slots=2)
     for _ in range(30):
         handle(queue, monkeypatch, 0.0001)
     now = 0.0
     monkeypatch.setattr(prefetch.time, "monotonic", lambda: now)
 
-    start_times = [queue.record_start() for _ in range(busy)]
+    running = [occupy_slot(queue) for _ in range(busy)]
     assert queue.spare == MAX_PREFETCH
     now = prefetch.PREFETCH_TIMEOUT_SECONDS
     assert queue.spare == spare
 
-    for started_at in start_times:
-        queue.record_end(started_at)
+    for in_flight in running:
+        queue.finish(in_flight)
     assert queue.spare == (0 if busy else MAX_PREFETCH)  # The handlers were slow.
 
 
 def test_prefetch_is_limited_by_handler_duration(monkeypatch):
-    queue = PrefetchQueue(fail_on_release, threads=3)
+    queue = PrefetchQueue(fail_on_release, slots=3)
     for _ in range(60):
         handle(queue, monkeypatch, 0.002)
 
@@ -90,12 +97,12 @@ def test_stalled_leases_are_released_in_order():
         released.extend(waiting)
         is_done.set()
 
-    queue = PrefetchQueue(release, threads=2)
+    queue = PrefetchQueue(release, slots=2)
     first, second = dummy_lease(), dummy_lease()
-    queue.add(first)
-    queue.add(second)
-    for _ in range(2):
-        queue.record_start()
+    occupy_slot(queue)
+    for in_flight in (dummy_lease(), first, second):
+        queue.add(in_flight)
+    queue.start_next()
 
     assert is_done.wait(TIMEOUT_SECONDS)
     assert released == [first, second]

@@ -1,0 +1,93 @@
+"""Lend a thread, with its database connections, to each async handler that makes a sync call."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextvars import Context
+from typing import Any, TypeVar, cast
+
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+
+from groupqueue.worker.execution.databases import acheck_transactions, clean_connections
+
+log = logging.getLogger("groupqueue.worker")
+
+T = TypeVar("T")
+
+
+class SyncThreads:
+    """The threads that the `CallExecutor` instances of an event loop share."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.idle: list[Executor] = []
+        self.background = ThreadPoolExecutor(1, "groupqueue-background")
+        """For tasks that outlive their handler. They must not join a later one's transaction."""
+
+    def acquire(self) -> Executor:
+        """Return the most recently used idle thread, or a new one. The caller holds `lock`."""
+        thread = self.idle.pop() if self.idle else ThreadPoolExecutor(1, "groupqueue-sync")
+        thread.submit(_clean_connections)
+        return thread
+
+
+class CallExecutor(Executor):
+    """Runs the `sync_to_async()` calls of one handler call, including those of its middleware.
+
+    The first one acquires a thread, which no other handler uses until `release`.
+    """
+
+    def __init__(self, threads: SyncThreads, context: Context) -> None:
+        """Become the executor of the thread-sensitive calls that are made in `context`."""
+        self._threads = threads
+        self._thread: Executor | None = None
+        self._is_released = False
+        # Older versions of asgiref have no `executor` argument, and newer ones reject calls from
+        # tasks that outlive it. The key is weak, so the entry lasts as long as the context.
+        key = ThreadSensitiveContext()
+        SyncToAsync.context_to_thread_executor[key] = cast("ThreadPoolExecutor", self)
+        context.run(SyncToAsync.thread_sensitive_context.set, key)
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        """Schedule a sync call. Thread-safe, because a handler may run other event loops."""
+        with self._threads.lock:
+            if self._is_released:
+                return self._threads.background.submit(_call_isolated, function, *args, **kwargs)
+            if self._thread is None:
+                self._thread = self._threads.acquire()
+            return self._thread.submit(function, *args, **kwargs)
+
+    async def check_transactions(self) -> None:
+        """Raise TransactionManagementError if a sync call left a transaction open."""
+        if self._thread is not None:
+            await acheck_transactions()
+
+    def release(self) -> Future[None] | None:
+        """Clean up and return the thread after its pending calls. None if no thread was used."""
+        with self._threads.lock:
+            self._is_released = True
+        return self._thread.submit(self._return_thread, self._thread) if self._thread else None
+
+    def _return_thread(self, thread: Executor) -> None:
+        _clean_connections()
+        self._threads.idle.append(thread)
+
+
+def _call_isolated(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    _clean_connections()
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _clean_connections()
+
+
+def _clean_connections() -> None:
+    try:
+        clean_connections()
+    except Exception:  # Nothing reads the result of the future.
+        log.exception(
+            "Could not clean up a database connection", extra={"action": "clean_up_failed"}
+        )

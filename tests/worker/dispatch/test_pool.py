@@ -1,0 +1,205 @@
+"""Tests for running sync and async handlers in the slots of one pool."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from collections.abc import Callable, Iterator
+from queue import SimpleQueue
+from typing import Any
+from unittest import mock
+
+import pytest
+from asgiref.sync import sync_to_async
+
+from groupqueue import Delivery, handler, handlers, publish
+from groupqueue.conf import get_config
+from groupqueue.transport.connections import get_transport
+from groupqueue.worker.dispatch import prefetch
+from groupqueue.worker.dispatch.pool import HandlerPool
+from groupqueue.worker.execution import sync_threads
+from groupqueue.worker.execution.executor import prepare
+from groupqueue.worker.in_flight import InFlight
+from tests.worker.traces import TIMEOUT_SECONDS, wait_until
+
+pytestmark = pytest.mark.usefixtures("default_client")
+
+SLOTS = 4
+get_sync_thread = sync_to_async(threading.current_thread)
+
+
+class Runner:
+    """Runs functions as handlers in a pool."""
+
+    def __init__(self) -> None:
+        self._finished: SimpleQueue[InFlight] = SimpleQueue()
+        self._count = 0
+        self.released: list[InFlight] = []
+        self.is_stopping = False
+        self.waiting = prefetch.PrefetchQueue(self.released.extend, slots=SLOTS)
+        self.pool = HandlerPool(
+            self.waiting,
+            is_stopping=lambda: self.is_stopping,
+            on_done=self._finished.put,
+            on_loop_ended=lambda: None,
+        )
+        self._old_threads = set(threading.enumerate())
+        threading.Thread(target=self.pool.serve, name="groupqueue-handler-0", daemon=True).start()
+
+    def start(self, *functions: Callable[[Delivery], Any]) -> None:
+        for function in functions:
+            self._count += 1
+            topic = f"topic{self._count}"
+            handler(topic)(function)
+            publish(topic, None, group=topic)
+            lease = get_transport().claim("worker", 3600)
+            assert lease
+            in_flight = InFlight(get_config(), lease, math.inf, 0)
+            assert prepare(in_flight)
+            self.pool.start(in_flight)
+
+    def outcomes(self, count: int) -> list[str]:
+        leases = [self._finished.get(timeout=TIMEOUT_SECONDS) for _ in range(count)]
+        return sorted(item.settlement.outcome if item.settlement else "" for item in leases)
+
+    def run(self, *functions: Callable[[Delivery], Any]) -> None:
+        self.start(*functions)
+        assert self.outcomes(len(functions)) == ["ack"] * len(functions)
+
+    def count_threads(self, role: str) -> int:
+        threads = set(threading.enumerate()) - self._old_threads
+        return sum(thread.name.startswith(f"groupqueue-{role}") for thread in threads)
+
+
+@pytest.fixture
+def runner(monkeypatch: pytest.MonkeyPatch) -> Iterator[Runner]:
+    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(prefetch, "PREFETCH_TIMEOUT_SECONDS", 3600)
+    runner = Runner()
+    yield runner
+    runner.pool.close()
+    wait_until(lambda: not runner.count_threads("handler"), "the threads to exit")
+
+
+def test_threads_start_on_demand_up_to_the_limit(runner: Runner) -> None:
+    barrier = threading.Barrier(SLOTS, timeout=TIMEOUT_SECONDS)
+
+    runner.run(lambda _: None)
+    assert runner.count_threads("handler") == 2
+
+    runner.run(*[lambda _: barrier.wait()] * (SLOTS * 2))
+    assert runner.count_threads("handler") == SLOTS
+
+
+def test_thread_limit_is_logged_once_and_handling_continues(runner: Runner, caplog) -> None:
+    with mock.patch("groupqueue.worker.dispatch.pool.threading") as module:
+        module.Thread().start.side_effect = RuntimeError
+        for _ in range(3):
+            runner.run(lambda _: None)
+
+    assert [vars(record).get("action") for record in caplog.records].count("thread_limit") == 1
+
+
+def test_async_handlers_without_sync_calls_need_no_threads(runner: Runner) -> None:
+    barrier = asyncio.Barrier(SLOTS)
+
+    async def meet(delivery: Delivery) -> None:
+        await barrier.wait()
+
+    runner.run(*[meet] * (SLOTS * 2))
+
+    assert (runner.count_threads("handler"), runner.count_threads("sync")) == (1, 0)
+
+
+@pytest.mark.parametrize("outcome", ["ack", "release"])
+@pytest.mark.parametrize("first", ["sync", "async"])
+def test_sync_and_async_handlers_share_the_slots(runner: Runner, first: str, outcome: str) -> None:
+    gate, started = threading.Event(), []
+
+    def block(delivery: Delivery) -> None:
+        started.append(delivery)
+        assert gate.wait(TIMEOUT_SECONDS)
+
+    async def ablock(delivery: Delivery) -> None:
+        await sync_to_async(block)(delivery)
+
+    running, waiting = (block, ablock) if first == "sync" else (ablock, block)
+    runner.start(*[running] * SLOTS, waiting, running, waiting)
+    wait_until(lambda: len(started) == SLOTS, "the slots to fill")
+    assert not runner.waiting.is_empty
+    runner.is_stopping = outcome == "release"
+    gate.set()
+
+    assert runner.outcomes(SLOTS + 3) == ["ack"] * SLOTS + [outcome] * 3
+
+
+def test_blocked_event_loop_does_not_hold_up_other_leases(runner: Runner, monkeypatch) -> None:
+    monkeypatch.setattr(prefetch, "PREFETCH_TIMEOUT_SECONDS", 0.01)
+    gate = threading.Event()
+
+    async def block(delivery: Delivery) -> None:
+        assert gate.wait(TIMEOUT_SECONDS)
+
+    runner.start(block, block)
+    runner.run(lambda _: None)
+    runner.start(*[block] * SLOTS)
+
+    wait_until(lambda: len(runner.released) == 2, "the prefetched leases to be released")
+    gate.set()
+    assert runner.outcomes(SLOTS) == ["ack"] * SLOTS
+
+
+def test_each_async_call_keeps_one_thread_that_is_then_reused(runner: Runner) -> None:
+    barrier, threads = asyncio.Barrier(2), []
+
+    async def query(delivery: Delivery) -> None:
+        first = await asyncio.create_task(get_sync_thread())
+        await barrier.wait()
+        assert await get_sync_thread() is first
+        threads.append(first)
+
+    runner.run(query, query)
+    runner.run(query, query)
+
+    assert threads[0] is not threads[1]
+    assert set(threads[:2]) == set(threads[2:])
+
+
+def test_task_that_outlives_its_handler_does_not_share_a_thread(runner: Runner) -> None:
+    resume, tasks, threads = asyncio.Event(), [], []
+
+    async def background() -> threading.Thread:
+        await resume.wait()
+        return await get_sync_thread()
+
+    async def first(delivery: Delivery) -> None:
+        threads.append(await get_sync_thread())
+        tasks.append(asyncio.create_task(background()))
+
+    async def second(delivery: Delivery) -> None:
+        threads.append(await get_sync_thread())
+        resume.set()
+        threads.append(await tasks[0])
+
+    runner.run(first)
+    runner.run(second)
+
+    assert threads[0] is threads[1] is not threads[2]
+
+
+def test_cancelled_handler_is_cleaned_up_before_it_is_settled(runner: Runner, monkeypatch) -> None:
+    events: list[str] = []
+    monkeypatch.setattr(sync_threads, "clean_connections", lambda: events.append("clean"))
+
+    async def cancel(delivery: Delivery) -> None:
+        await sync_to_async(lambda: events.append("query"))()
+        task = asyncio.current_task()
+        assert task
+        task.cancel()
+        await asyncio.Event().wait()
+
+    runner.start(cancel)
+
+    assert runner.outcomes(1) == ["retry"]
+    assert events == ["clean", "query", "clean"]
