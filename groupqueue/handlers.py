@@ -74,6 +74,8 @@ class Handler(Generic[R_co]):
         schedule: Schedule | None = None,
         once: str = "",
         across_groups: bool = False,
+        coalesce: bool = False,
+        window_ms: int = 0,
     ) -> None:
         functools.update_wrapper(self, function)
         self.topic = topic
@@ -86,6 +88,10 @@ class Handler(Generic[R_co]):
         """The maximum batch size, or None if the function takes a single delivery."""
         self.across_groups = across_groups
         """Whether a batch may contain messages of several groups."""
+        self.coalesce = coalesce
+        """Whether only the newest of a group's consecutive messages is handled."""
+        self.window_ms = window_ms
+        """The age until which a group's first message waits for others, or 0."""
         self.is_async = _is_async(function)
         """Whether the function is a coroutine function."""
         self.timeout_seconds = timeout_seconds
@@ -317,6 +323,8 @@ def handler(
     queue: str = "default",
     batch: None = None,
     across_groups: Literal[False] = False,
+    coalesce: bool = False,
+    window: float | datetime.timedelta | str | None = None,
     max_attempts: int | None = None,
     max_crashes: int | None = None,
     backoff: Backoff | None = None,
@@ -341,6 +349,8 @@ def handler(
     queue: str = "default",
     batch: int,
     across_groups: bool = False,
+    coalesce: Literal[False] = False,
+    window: float | datetime.timedelta | str | None = None,
     max_attempts: int | None = None,
     max_crashes: int | None = None,
     backoff: Backoff | None = None,
@@ -364,6 +374,8 @@ def handler(
     queue: str = "default",
     batch: int | None = None,
     across_groups: bool = False,
+    coalesce: bool = False,
+    window: float | datetime.timedelta | str | None = None,
     max_attempts: int | None = None,
     max_crashes: int | None = None,
     backoff: Backoff | None = None,
@@ -399,6 +411,10 @@ def handler(
             A retried message is delivered in a batch of one.
         across_groups: Fill each batch with the leading messages of several groups. A failed batch
             is split and rerun, without counting an attempt, until the failing group is alone.
+        coalesce: Handle only the newest of a group's consecutive waiting messages of this topic.
+            The older ones are acknowledged without a call.
+        window: With `coalesce` or `batch`, let the first message wait until it is this old, so
+            that others can gather. Seconds, a timedelta or a duration such as `"90s"`.
         max_attempts: Overrides the queue's MAX_ATTEMPTS.
         max_crashes: Overrides the queue's MAX_CRASHES.
         backoff: Overrides the queue's BACKOFF.
@@ -438,6 +454,8 @@ def handler(
             f"@handler({topic!r}, batch=…) must be an integer from 1 to {MAX_BATCH}, got {batch!r}"
         )
     _validate_across_groups(topic, across_groups, batch)
+    _validate_coalesce(topic, coalesce, batch)
+    window_ms = _parse_window(topic, window, can_gather=coalesce or (batch or 1) > 1)
     options = {
         "max_attempts": max_attempts,
         "max_crashes": max_crashes,
@@ -475,6 +493,8 @@ def handler(
             queue=queue,
             batch=batch,
             across_groups=across_groups,
+            coalesce=coalesce,
+            window_ms=window_ms,
             policy_changes=overrides,
             error_policies=error_policies,
             timeout_seconds=timeout_seconds,
@@ -623,6 +643,32 @@ def _validate_across_groups(topic: str, across_groups: object, batch: int | None
             f"@handler({topic!r}, across_groups=True) requires batch to be an integer from 1 to"
             f" {MAX_BATCH}, got None"
         )
+
+
+def _validate_coalesce(topic: str, coalesce: object, batch: int | None) -> None:
+    if not isinstance(coalesce, bool):
+        raise HandlerError(
+            f"@handler({topic!r}, coalesce=…) must be True or False, got {coalesce!r}"
+        )
+    if coalesce and batch is not None:
+        raise HandlerError(
+            f"@handler({topic!r}, coalesce=True) cannot be combined with batch={batch}: use"
+            " coalesce to receive only the newest message, or batch to receive them all"
+        )
+
+
+def _parse_window(topic: str, window: object, *, can_gather: bool) -> int:
+    """Return the window in milliseconds, or 0 if there is none."""
+    if window is None:
+        return 0
+    # A window has the same range as a timeout.
+    seconds: float = _validate_option(topic, "window", "HANDLER_TIMEOUT", window)
+    if not can_gather:
+        raise HandlerError(
+            f"@handler({topic!r}, window={window!r}) requires coalesce=True or a batch of at"
+            " least 2"
+        )
+    return round(seconds * 1000)
 
 
 def _register(instance: Handler[Any], sites: Sequence[CallSite]) -> None:

@@ -31,9 +31,11 @@ from groupqueue.queues import get_queue
 from groupqueue.testing import transactions
 from groupqueue.testing.clock import ShardTimers
 from groupqueue.transport.connections import get_transport
+from groupqueue.worker.dispatch.coalescing import coalesce
 from groupqueue.worker.dispatch.extension import LeaseExtender
 from groupqueue.worker.dispatch.mixer import Mixer
 from groupqueue.worker.dispatch.shard_client import report_settlement
+from groupqueue.worker.dispatch.windows import skip_windows
 from groupqueue.worker.execution.contexts import fresh_context
 from groupqueue.worker.execution.executor import call, call_async, prepare
 from groupqueue.worker.execution.middleware import get_middleware_stack
@@ -113,7 +115,8 @@ def run_until_empty(
     """Handle a queue's messages in the current thread until none is due.
 
     This includes messages that the handlers publish. Batch handlers receive batches as usual.
-    Unlike a worker, it doesn't close database connections or enforce HANDLER_TIMEOUT.
+    Unlike a worker, it doesn't wait for a `window`, close database connections or enforce
+    HANDLER_TIMEOUT.
 
     Because a `TestCase` never commits, messages published by the test are sent as if it had
     committed, and the handlers' commit hooks are run. Pending outbox rows are sent too.
@@ -169,6 +172,8 @@ class _InlineWorker:
         get_queue(queue).run(self._config.shards.learn())
         self._prefixes = deque(self._config.shards.prefixes)
         """The shards in round-robin order."""
+        for prefix in self._prefixes:
+            skip_windows(self._transport, prefix)
         self._leased: dict[InFlight, str] = {}
         """The shard prefix of each unsettled lease."""
         self._limit = limit
@@ -220,6 +225,7 @@ class _InlineWorker:
         in_flight: InFlight | None = first
         while in_flight is not None:
             if prepare(in_flight):
+                self._coalesce(in_flight)
                 room = min(budget, mixer.room) if mixer.queue and in_flight.is_mixable else budget
                 extender = LeaseExtender(self._transport.perform, self._leased[in_flight], LEASE_MS)
                 extender.extend([in_flight], room - 1)
@@ -227,6 +233,15 @@ class _InlineWorker:
             budget -= max(1, len(in_flight.deliveries))
             in_flight = self._claim() if budget > 0 and mixer.has_room else None
         return mixer
+
+    def _coalesce(self, in_flight: InFlight) -> None:
+        prefix = self._leased[in_flight]
+        coalesce(
+            [in_flight],
+            self._transport.perform,
+            prefix,
+            settle=lambda alternative: self._leased.update({alternative: prefix}),
+        )
 
     def _deliver(self, in_flight: InFlight, mixer: Mixer) -> None:
         """Call a handler, settle its leases and re-raise its error if requested."""

@@ -42,6 +42,8 @@ class InFlight:
     """The number of messages that the claim asked for."""
     batch_size: int = 1
     """The number of messages that the head's handler can take in one call."""
+    is_deferred: bool = False
+    """Whether Redis may have to extend, coalesce or park the lease before it starts."""
     is_mixable: bool = False
     """Whether the lease may share a handler call with those of other groups."""
     pid: int = field(default_factory=os.getpid)
@@ -67,7 +69,7 @@ class InFlight:
     error: BaseException | None = None
     """The exception that failed or prevented the last call. Cleared on settlement."""
     is_released: bool = False
-    """Whether the prefetch thread released the lease before it started."""
+    """Whether the lease was released before it started, so that it needs no settlement."""
     is_lost: bool = False
     """Whether the lease is known to be lost."""
     is_uncertain: bool = False

@@ -25,6 +25,7 @@ from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.transport.connections import new_transport
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
+from groupqueue.worker.dispatch.windows import WindowSweeper
 from groupqueue.worker.execution import contexts
 from groupqueue.worker.execution.databases import check_pooled_connections, watch_connections
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_INTERNAL_ERROR, EXIT_TIMEOUT
@@ -155,6 +156,7 @@ class WorkerProcess:
         contexts.capture_startup_context()
         if self._options.burst:  # A burst may end before the lease renewer runs the scheduler.
             self._heartbeats.tick()
+        WindowSweeper(self._options).start()
         dispatcher_thread = threading.Thread(
             target=self._run_dispatcher, name="groupqueue-dispatcher", daemon=True
         )

@@ -50,6 +50,22 @@ async def _extend(shard: Shard) -> Operation:
     return lambda shard: shard.transport.perform(call)
 
 
+async def _supersede(shard: Shard) -> Operation:
+    call = calls.supersede(shard.prefix, [calls.Survivor(await _leased(shard), 0, 5)])
+    return lambda shard: shard.transport.perform(call)
+
+
+async def _open_windows(shard: Shard) -> Operation:
+    call = calls.open_windows(shard.prefix, calls.Window("t", 3_600_000), [await _leased(shard)])
+    return lambda shard: shard.transport.perform(call)
+
+
+async def _sweep_windows(shard: Shard) -> Operation:
+    await (await _open_windows(shard))(shard)
+    call = calls.sweep_windows(shard.prefix, calls.Window("t", 3_600_000))
+    return lambda shard: shard.transport.perform(call)
+
+
 async def _renew(shard: Shard) -> Operation:
     lease = await _leased(shard)
     return lambda shard: shard.transport.renew([lease], 60)
@@ -197,6 +213,9 @@ OPERATIONS: dict[str, Prepare] = {
     "settle": _settle,
     "recount": _recount,
     "extend": _extend,
+    "supersede": _supersede,
+    "open_windows": _open_windows,
+    "sweep_windows": _sweep_windows,
     "renew": _renew,
     "turn": _turn,
     "fetch with a batch": _fetch_batch,

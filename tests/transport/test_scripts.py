@@ -216,6 +216,25 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             for lease in LEASES
         ],
     ),
+    "supersede": (
+        calls.supersede("prefix", [calls.Survivor(LEASES[1], 2, 3, 4)]),
+        {"queue_rate": "", "group_rate": "", "count": 1},
+        [
+            {"group": b"group-1", "token": 7001, "id": LEASES[1].id}
+            | {"position": 2, "limit": 3, "window_ms": 4}
+        ],
+    ),
+    "open_windows": (
+        calls.open_windows("prefix", calls.Window("t", 5, 6), LEASES),
+        {"topic": "t", "window_ms": 5, "size": 6, "is_shared": 0}
+        | {"queue_rate": "", "group_rate": "", "count": 2},
+        [{"group": lease.key, "token": lease.token} for lease in LEASES],
+    ),
+    "sweep_windows": (
+        calls.sweep_windows("prefix", calls.Window("t", 5, 6, is_shared=True), interval_ms=7),
+        {"topic": "t", "window_ms": 5, "size": 6, "is_shared": 1, "interval_ms": 7},
+        [],
+    ),
     "renew": (
         calls.renew("prefix", LEASES, visibility_ms=30_000),
         {"visibility_ms": 30_000, "count": 2},

@@ -70,6 +70,26 @@ local function consume_rate(shard, rate, count)
     "PX", format_int(math.ceil((rate.arrival_us - shard.now_us) / 1000)))
 end
 
+--@define refund_rates
+-- Return `count` leased messages that no handler will see to the rate limits of their queue and group. The other
+-- arguments are the default rates.
+--@include get_rate
+--@include get_allowance
+--@include consume_rate
+local function refund_rates(shard, group, count, default_queue, default_group)
+  for name, default in pairs({ [""] = default_queue, [group] = default_group }) do
+    local rate = get_rate(shard, name, default)
+    if rate then
+      get_allowance(shard, rate)
+      if rate.arrival_us - count * rate.interval_us > shard.now_us then
+        consume_rate(shard, rate, -count)
+      else
+        redis.call("DEL", shard.prefix .. ":tat:" .. name)
+      end
+    end
+  end
+end
+
 --@define get_next_allowed_us
 -- Return when the rate limit allows a group's next message, as a string in µs, or "" if it has not been used
 -- recently. The empty name means the whole queue.

@@ -52,6 +52,7 @@ end
 --@include read
 --@include get_tier
 --@include set_flag
+--@include get_gathering
 --@include pack_related
 local GROUP_STATE_HASHES = { "attempts", "failures", "outages", "errors", "unhandled", "details", "paused", "rates",
   "doomed", "wide" }
@@ -79,7 +80,8 @@ local function pack_list(shard, batch, name)
   local depth, tier, packed = read("LLEN", list), get_tier(shard, name), 0
   pack_group_state(shard, batch, name)
   if depth > 0 or redis.call("HEXISTS", prefix .. ":prio", name) == 1 then
-    local due = redis.call("ZSCORE", prefix .. ":ready:" .. tier, name)
+    -- The next claim in the target shard opens the rest of a window again.
+    local due = not get_gathering(shard, name) and redis.call("ZSCORE", prefix .. ":ready:" .. tier, name)
     batch.add("group", name, tier, due ~= "inf" and due or format_score(shard.now), format_score(shard.now))
   end
   while packed < depth and (packed == 0 or batch.has_room()) do

@@ -247,6 +247,7 @@ end
 
 --@define append_batch
 -- Grow a lease from `size` to at most `limit` messages. Append their elements to `row` and return their number.
+-- Without a `token`, the messages are only read.
 --@include format_int
 --@include is_expired
 --@include is_held
@@ -271,7 +272,7 @@ local function append_batch(shard, row, group, token, size, limit, visibility_ms
     chunk_size = math.max(1, math.floor((shard.lease_budget_bytes - bytes) * (count - size) / (bytes + 1)))
   end
   shard.lease_budget_bytes = shard.lease_budget_bytes - bytes
-  if count > size then
+  if token and count > size then
     redis.call("SET", shard.prefix .. ":batch:" .. group, format_int(count) .. " " .. token,
       "PX", get_batch_ttl_ms(visibility_ms))
   end

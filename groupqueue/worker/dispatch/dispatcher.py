@@ -86,7 +86,7 @@ class Dispatcher:
         )
         self._mixer = Mixer()
         self._deferred: list[InFlight] = []
-        """The leases of the current fetch from the first batch onwards, in claim order."""
+        """The leases of the current fetch from the first deferred one onwards, in claim order."""
         self._listeners: dict[ShardClient, WakeupListener] = {}
         self._on_stopping = on_stopping
         self._has_reported_stop = False
@@ -215,13 +215,13 @@ class Dispatcher:
         self._in_flight += leases
 
     def _dispatch(self, in_flight: InFlight) -> None:
-        """Decode a lease and start it, unless it must wait for the extension of a batch."""
+        """Decode a lease and start it, unless it needs another call to Redis first."""
         self._limits.count(1 + len(in_flight.lease.rest))
         self._renewer.track(in_flight)
         if time.monotonic() >= in_flight.expires_at:
             # The reply arrived after the lease expired, so another worker may hold the group.
             in_flight.settlement = Settlement.release(in_flight.lease)
-        elif prepare(in_flight) and (in_flight.batch_size > 1 or self._deferred):
+        elif prepare(in_flight) and (in_flight.is_deferred or self._deferred):
             self._deferred.append(in_flight)
             return
         self._start(in_flight)
@@ -229,7 +229,9 @@ class Dispatcher:
     def _start_deferred(self, client: ShardClient, claimed: int) -> None:
         """Fill the batches of a fetch in one round trip, and start the deferred leases."""
         deferred, self._deferred = self._deferred, []
-        batches = [in_flight for in_flight in deferred if in_flight.batch_size > 1]
+        if deferred:
+            self._coalesce_or_park(client, deferred)
+        batches = [item for item in deferred if item.batch_size > 1 and item.settlement is None]
         if batches:
             self._extend(client, batches)
         client.extender.record_fetch(claimed, batches)
@@ -237,6 +239,22 @@ class Dispatcher:
             if time.monotonic() >= in_flight.expires_at:
                 in_flight.settlement = Settlement.release(in_flight.lease)
             self._start(in_flight)
+
+    def _coalesce_or_park(self, client: ShardClient, deferred: list[InFlight]) -> None:
+        items = [
+            item
+            for item in deferred
+            if item.is_deferred and (handler := item.handler)
+            if handler.coalesce or handler.window_ms
+        ]
+        if not items:
+            return
+        leased = sum(len(item.lease.rest) for item in items)
+        client.coalesce_or_park(items, use_windows=not self._limits.is_burst)
+        returned = leased - sum(len(item.lease.rest) for item in items)
+        self._limits.count(-returned)
+        if returned or any(item.is_released for item in items):
+            self.wake(client)  # The due times and rate limits of the last fetch are outdated.
 
     def _extend(self, client: ShardClient, batches: list[InFlight]) -> None:
         mixer, limits = self._mixer, self._limits

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, TypeVar
 
 from groupqueue import signals
 from groupqueue.conf import QueueConfig
@@ -18,8 +18,10 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Preference, Settled, Settlement, Turned
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.dispatch.coalescing import coalesce, release_after_error
 from groupqueue.worker.dispatch.extension import LeaseExtender
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
+from groupqueue.worker.dispatch.windows import open_windows
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer, mark_lost
 from groupqueue.worker.logs import OutageLogger
@@ -27,6 +29,8 @@ from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares
 
 log = logging.getLogger("groupqueue.worker")
+
+T = TypeVar("T")
 
 # An idle worker polls at least this often, even without a wake-up signal.
 MAX_IDLE_SECONDS = 2.0
@@ -105,7 +109,7 @@ class ShardClient:
         self._visibility_ms = calls.to_milliseconds(visibility_seconds, "visibility", positive=True)
         self._batch = batch
         self.extender = LeaseExtender(
-            lambda call: transport.begin(call)(),
+            self._perform_once,
             self._prefix,
             self._visibility_ms,
         )
@@ -252,6 +256,27 @@ class ShardClient:
         for in_flight in waiting:
             in_flight.is_released = True
             self._renewer.untrack(in_flight)
+
+    def coalesce_or_park(self, items: Sequence[InFlight], *, use_windows: bool) -> None:
+        """Apply `window` and `coalesce`. Leases that must not start get a settlement."""
+        try:
+            if use_windows:
+                open_windows(items, self._perform_once, self._prefix, self._batch)
+            coalesce(items, self._perform_once, self._prefix, settle=self.finished.append)
+        except GroupQueueError as error:
+            log.warning(
+                "Could not coalesce or gather messages; releasing their groups: %s",
+                error,
+                extra={"action": "coalesce_failed", "queue": self.config.name},
+            )
+            for item in items:
+                release_after_error(item)
+        for item in items:
+            if item.is_released:
+                self._renewer.untrack(item)
+
+    def _perform_once(self, call: calls.ScriptCall[T]) -> T:
+        return self.transport.begin(call)()
 
     def recount(self, in_flight: InFlight, *, is_started: bool) -> bool:
         """Increment or decrement a message's delivery count. Return whether that succeeded."""

@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 from groupqueue import signals
 from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.messages import Lease
 from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.text import format_error
 from groupqueue.exceptions import CorruptMessage
@@ -79,11 +80,13 @@ def prepare(in_flight: InFlight) -> bool:
         in_flight.settlement = settlement.with_details(in_flight.handler.label)
         return False
     in_flight.is_suspect = lease.crashes > 0 and policy.is_poison(lease.crashes + 1)
+    in_flight.is_deferred = in_flight.handler.coalesce
     if policy.is_poison(1):
         # A crash is blamed on the head, so it must be the only message handled under this lease.
         in_flight.handles_all = False
     elif in_flight.handler.batch is not None:
         in_flight.batch_size = in_flight.handler.batch
+        in_flight.is_deferred = in_flight.batch_size > 1
         if in_flight.handler.across_groups and in_flight.batch_size > 1:
             in_flight.is_mixable = lease.deliveries == 1 and not lease.is_alone
         if lease.rest:
@@ -124,6 +127,10 @@ def advance(in_flight: InFlight) -> bool:
         return False
     if next_handler.read_payload and validate_payload(next_handler, next_delivery):
         return False  # The error is reported when the message becomes the head.
+    if next_handler.coalesce or (
+        next_handler.window_ms and is_within_window(next_handler, next_delivery.lease)
+    ):
+        return False  # The dispatcher does both, once the message is the head.
     if next_handler.resolve:
         next_handler = next_handler.resolve(next_delivery)
     in_flight.started_at = None  # Reset first, so the new handler's timeout doesn't use it.
@@ -137,6 +144,12 @@ def advance(in_flight: InFlight) -> bool:
             delivery.mark_lost()
     in_flight.settlement = None
     return True
+
+
+def is_within_window(handler: Handler[Any], lease: Lease) -> bool:
+    """Return whether a message was younger than its handler's window when it was claimed."""
+    # A token is the server time of the claim in microseconds.
+    return handler.window_ms > max(0, lease.token // 1000 - lease.published_ms)
 
 
 def _fill_batch(in_flight: InFlight, handler: Handler[Any], max_size: int) -> None:

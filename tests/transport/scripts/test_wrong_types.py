@@ -128,6 +128,24 @@ async def _extend(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.extend(shard.prefix, requests, visibility_ms=300))
 
 
+async def _supersede(shard: Shard) -> Operation:
+    lease, _ = await _two_leases(shard)
+    newest = lease._replace(id=await shard.publish(lease.group))
+    survivor = calls.Survivor(newest, shard.depth(lease.group) - 1, 5, 3_600_000)
+    return lambda: shard.transport.perform(calls.supersede(shard.prefix, [survivor]))
+
+
+async def _open_windows(shard: Shard) -> Operation:
+    call = calls.open_windows(shard.prefix, calls.Window("t", 3_600_000), await _two_leases(shard))
+    return lambda: shard.transport.perform(call)
+
+
+async def _sweep_windows(shard: Shard) -> Operation:
+    await (await _open_windows(shard))()
+    call = calls.sweep_windows(shard.prefix, calls.Window("t", 3_600_000, size=1))
+    return lambda: shard.transport.perform(call)
+
+
 async def _renew(shard: Shard) -> Operation:
     leases = await _two_leases(shard)
     return lambda: shard.transport.renew(leases, 300)
@@ -411,6 +429,9 @@ CASES = {
     "nack": Case("nack", _nack, ("q:second", "lock:second")),
     "recount": Case("recount", _recount, ("q:second", "lock:second")),
     "extend": Case("extend", _extend),
+    "supersede": Case("supersede", _supersede),
+    "open_windows": Case("open_windows", _open_windows),
+    "sweep_windows": Case("sweep_windows", _sweep_windows),
     "renew": Case("renew", _renew),
     "adopt": Case("adopt", _adopt),
     "recover": Case("recover", _recover),

@@ -1,0 +1,69 @@
+-- Track the groups that are parked while messages gather in a handler's window.
+
+--@define parse_timestamps
+-- Return a message's publish and expiry times in ms. The expiry is infinite if there is none.
+local function parse_timestamps(element)
+  if #element < 58 or string.find(string.sub(element, 33, 58), "%D") then return 0, math.huge end
+  local expires_ms = tonumber(string.sub(element, 46, 58))
+  return tonumber(string.sub(element, 33, 45)), expires_ms > 0 and expires_ms or math.huge
+end
+
+--@define save_gathering
+-- Store a group's window. It is kept for a whole `window_ms`, so that the same head never waits twice.
+--   id       the id of the head
+--   due_ms   when the window ends
+--   checked  the number of leading messages whose expiry `due_ms` accounts for
+--@include format_int
+local function save_gathering(shard, group, window, window_ms)
+  local value = window.id .. " " .. format_int(window.due_ms) .. " " .. format_int(window.checked)
+  redis.call("SET", shard.prefix .. ":gathering:" .. group, value, "PX", format_int(window_ms))
+end
+
+--@define get_gathering
+-- Return the window that a group is parked for, with the key of its ready set as `ready`. Return nil if there is
+-- none, or if the group has since been claimed, paused or rescheduled.
+--@include try_read
+--@include get_tier
+local function get_gathering(shard, group)
+  local prefix = shard.prefix
+  local stored = try_read("GET", prefix .. ":gathering:" .. group) or ""
+  local id, due_ms, checked = string.match(stored, "^(%x+) (%d+) (%d+)$")
+  if not id or #checked > 10 or tonumber(due_ms) <= shard.now_ms then return nil end
+  local ready = prefix .. ":ready:" .. get_tier(shard, group)
+  if tonumber(redis.call("ZSCORE", ready, group) or "0") ~= tonumber(due_ms) then return nil end
+  if redis.call("EXISTS", prefix .. ":lock:" .. group) == 1 then return nil end
+  return { id = id, due_ms = tonumber(due_ms), checked = tonumber(checked), ready = ready }
+end
+
+--@define shorten_for_expiry
+-- Shorten a window so that no message spends more than half of its lifetime in it. Messages beyond the read
+-- budgets are left for the next sweep.
+--@include format_int
+--@include parse_timestamps
+local function shorten_for_expiry(shard, group, window, depth)
+  while window.checked < depth and (window.checked == 0 or shard.read_budget > 0 and shard.read_budget_bytes > 0) do
+    local element = redis.call("LINDEX", shard.prefix .. ":q:" .. group, format_int(window.checked))
+    local published_ms, expires_ms = parse_timestamps(element)
+    window.due_ms = math.floor(math.min(window.due_ms, (published_ms + expires_ms) / 2))
+    window.checked = window.checked + 1
+    shard.read_budget, shard.read_budget_bytes = shard.read_budget - 1, shard.read_budget_bytes - #element
+  end
+end
+
+--@define end_windows
+-- Make the groups that are still in their windows due, and remove all of `groups` from the index `key`.
+--@include format_score
+--@include get_gathering
+--@include apply_hold
+--@include wake_worker
+local function end_windows(shard, key, groups)
+  for index, group in ipairs(groups) do
+    local window = get_gathering(shard, group)
+    if window then
+      local due = format_score(shard.now - (#groups - index) / 1000)
+      redis.call("ZADD", window.ready, "XX", apply_hold(shard, group, due), group)
+    end
+    redis.call("ZREM", key, group)
+  end
+  if #groups > 0 then wake_worker(shard) end
+end

@@ -1,0 +1,103 @@
+-- supersede: remove the superseded messages of leased groups, and read the next candidates.
+-- Scripts cannot read topics. A worker therefore reads the candidates first, and names the survivor in its next call.
+-- FLAGS allow-oom
+-- KEYS[1] prefix      routing key of the shard
+-- ARGV[1] queue_rate  string   "<interval in µs> <burst>", or "" for no limit
+-- ARGV[2] group_rate  string   same format as queue_rate
+-- ARGV[3] count       integer  number of leases, 1..400
+-- then per lease:
+--   group      string
+--   token      integer
+--   position   0..1000, the index of the survivor; the messages before it are removed
+--   id         the survivor's id
+--   limit      0..1000, how many candidates to read after the survivor
+--   window_ms  the handler's window, which the survivor must not restart, or 0
+-- Reply {{status, element, …}, …}, one per lease. The status is one of:
+--   "ok"     the survivor is the head, and no candidates follow the returned ones
+--   "more"   the survivor is the head, and more candidates may follow
+--   "moved"  the survivor has moved or expired, so nothing was removed
+--   "stale"  the lease has ended
+-- Invariants: requires the token. The lease keeps its token and deadline, and covers only the head afterwards. A
+-- survivor starts with one delivery and no failures. A call reads about 10,000 messages or 4 MB.
+--@include open_shard
+--@include try_read
+--@include format_int
+--@include increment
+--@include increment_stat
+--@include get_tier
+--@include get_width
+--@include get_batch_size
+--@include clear_head_state
+--@include is_expired
+--@include append_batch
+--@include parse_timestamps
+--@lazy refund_rates
+--@lazy save_gathering
+local queue_rate, group_rate, count = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused", "scheduled",
+  "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
+local prefix, rows, superseded, released = shard.prefix, {}, 0, 0
+shard.lease_budget, shard.lease_budget_bytes = 10000, 4194304
+
+-- A delayed or redriven message can be behind a newer one, which it must not replace.
+local function can_supersede(element, previous)
+  local published_ms, expires_ms = parse_timestamps(element)
+  local previous_published_ms, previous_expires_ms = parse_timestamps(previous)
+  if expires_ms < previous_expires_ms or published_ms < previous_published_ms then return false end
+  return published_ms > previous_published_ms
+    or redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(element, 1, 32)) == 0
+end
+
+local function read_candidates(group, head, limit)
+  local row, elements = { "ok" }, { head }
+  if limit == 0 or get_width(shard, group) then return row end
+  limit = math.min(limit, shard.lease_budget)
+  local added = append_batch(shard, elements, group, nil, 1, 1 + limit)
+  shard.lease_budget = shard.lease_budget - added
+  for index = 2, #elements do
+    if not can_supersede(elements[index], elements[index - 1]) then return row end
+    row[index] = elements[index]
+  end
+  if added == limit or shard.lease_budget_bytes <= 0 then row[1] = "more" end
+  return row
+end
+
+local function shrink_lease(group)
+  local extra = get_batch_size(shard, group) - 1
+  if extra == 0 then return end
+  redis.call("DEL", prefix .. ":batch:" .. group)
+  refund_rates(shard, group, extra, queue_rate, group_rate)
+  released = released + extra
+end
+
+local function remove_superseded(group, position)
+  redis.call("LPOP", prefix .. ":q:" .. group, format_int(position))
+  clear_head_state(shard, { group })
+  redis.call("HSET", prefix .. ":attempts", group, "1")
+  increment(prefix .. ":backlog", get_tier(shard, group), format_int(-position))
+  superseded = superseded + position
+end
+
+local function supersede(group, token, position, id, limit, window_ms)
+  if try_read("GET", prefix .. ":lock:" .. group) ~= token then return { "stale" } end
+  shrink_lease(group)
+  -- A redrive to the front inserts messages after the leased head.
+  local survivor = try_read("LINDEX", prefix .. ":q:" .. group, format_int(position))
+  if not survivor or string.sub(survivor, 1, 32) ~= id then return { "moved" } end
+  if position > 0 then
+    if is_expired(shard, survivor) or get_width(shard, group) then return { "moved" } end
+    remove_superseded(group, position)
+    if window_ms > 0 then save_gathering(shard, group, { id = id, due_ms = 0, checked = 0 }, window_ms) end
+  end
+  return read_candidates(group, survivor, limit)
+end
+
+for number = 1, count do
+  local group, token, position, id, limit, window_ms = unpack(ARGV, number * 6 - 2, number * 6 + 3)
+  rows[number] = supersede(group, token, tonumber(position), id, tonumber(limit), tonumber(window_ms))
+end
+increment_stat(shard, "superseded", superseded)
+increment_stat(shard, "delivered", superseded)
+increment_stat(shard, "acked", superseded)
+increment_stat(shard, "released", released)
+return rows

@@ -1,0 +1,117 @@
+"""Move the leases of coalescing handlers to the newest of their consecutive messages.
+
+The older messages are removed before the handler is called, so a crash cannot bring them back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from groupqueue.core import calls
+from groupqueue.core.calls import Candidates, Settlement, Survivor
+from groupqueue.core.delivery import Delivery
+from groupqueue.core.messages import Leased
+from groupqueue.exceptions import GroupQueueError
+from groupqueue.middleware import partition_key
+from groupqueue.worker.execution.executor import prepare_again, validate_payload
+from groupqueue.worker.in_flight import InFlight
+
+# The first read is small, because the next message may already have another topic.
+FIRST_READ_SIZE, READ_GROWTH = 16, 8
+# Limits how long the dispatcher is occupied. An unfinished group continues at its next claim.
+MAX_ROUNDS = 100
+ERROR_DELAY_SECONDS = 1.0
+
+
+def coalesce(
+    items: Sequence[InFlight],
+    perform: Callable[[calls.ScriptCall[list[Candidates]]], list[Candidates]],
+    prefix: str,
+    *,
+    settle: Callable[[InFlight], None],
+) -> None:
+    """Coalesce prepared leases of one shard. Those that must not be handled get a settlement.
+
+    Args:
+        items: The leases. Those of other handlers and of concurrent groups are ignored.
+        perform: Sends a script call.
+        prefix: The shard's key prefix.
+        settle: Receives additional settlements after an error.
+
+    Raises:
+        GroupQueueError: If a call fails. The caller must then release the leases.
+    """
+    pending = {
+        item: Survivor(item.lease._replace(rest=()), 0, FIRST_READ_SIZE, item.handler.window_ms)
+        for item in items
+        if item.handler and item.handler.coalesce and not item.lease.lane and not item.settlement
+    }
+    for _ in range(MAX_ROUNDS):
+        if not pending:
+            return
+        try:
+            replies = perform(
+                calls.supersede(prefix, list(pending.values()), rates=items[0].queue.rates)
+            )
+        except GroupQueueError:
+            for item, survivor in pending.items():
+                if survivor.position:
+                    # A settlement must name the head, which depends on whether the call ran.
+                    alternative = replace(item, lease=survivor.lease)
+                    release_after_error(alternative)
+                    settle(alternative)
+            raise
+        pending = {
+            item: next_survivor
+            for (item, survivor), reply in zip(pending.items(), replies, strict=True)
+            if (next_survivor := _apply_reply(item, survivor, reply))
+        }
+    for item in pending:
+        item.settlement = Settlement.release(item.lease)
+
+
+def release_after_error(item: InFlight) -> None:
+    """Give up a lease that a failed call may have changed or ended."""
+    item.settlement = Settlement.release(item.lease, ERROR_DELAY_SECONDS)
+    item.is_uncertain = True
+
+
+def _apply_reply(item: InFlight, survivor: Survivor, reply: Candidates) -> Survivor | None:
+    """Update a lease, and return its next request if it needs one."""
+    if reply.status == "moved" and survivor.position:
+        return survivor._replace(lease=item.lease, position=0, read_limit=FIRST_READ_SIZE)
+    if reply.status in ("moved", "stale"):
+        item.settlement = Settlement.release(item.lease)
+        return None
+    if item.lease != survivor.lease:
+        item.lease = survivor.lease
+        if not prepare_again(item):
+            return None
+    count = _count_matching(item, reply.messages)
+    has_more = reply.status == "more" and count == len(reply.messages)
+    if not count:
+        return survivor._replace(position=0) if has_more else None
+    return survivor._replace(
+        lease=item.lease.of(reply.messages[count - 1])._replace(is_alone=item.lease.is_alone),
+        position=count,
+        read_limit=min(survivor.read_limit * READ_GROWTH, calls.MAX_BATCH) if has_more else 0,
+    )
+
+
+def _count_matching(item: InFlight, messages: Sequence[Leased]) -> int:
+    """Count the leading messages that are valid and have the head's topic and partition."""
+    config, handler, head = item.queue, item.handler, item.deliveries[0]
+    partition = partition_key(config.middleware, head.headers)
+    for count, message in enumerate(messages):
+        try:
+            content = config.codec.decode(message.payload)
+        except Exception:  # The error is reported when the message becomes the head.
+            return count
+        if content.topic != head.topic:
+            return count
+        if partition and partition_key(config.middleware, content.headers) != partition:
+            return count
+        if handler and validate_payload(handler, Delivery(item.lease, content, config.name)):
+            return count
+    return len(messages)
