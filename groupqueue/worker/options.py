@@ -28,6 +28,7 @@ class WorkerOptions:
     max_messages: int | None = None
     max_seconds: float | None = None
     shutdown_timeout: float = 30.0
+    conn_max_age: float | None = None
     http: str | None = None
     """The address of the health probe server, as "port" or "host:port"."""
     unsafe_server: bool = False

@@ -27,6 +27,7 @@ from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.dispatch.windows import WindowSweeper
 from groupqueue.worker.execution import contexts
+from groupqueue.worker.execution.connection_reuse import ReconnectDetector, set_conn_max_age
 from groupqueue.worker.execution.databases import check_pooled_connections, watch_connections
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_INTERNAL_ERROR, EXIT_TIMEOUT
 from groupqueue.worker.in_flight import InFlight
@@ -54,6 +55,8 @@ def run(options_json: str, commands: FileIO, *, report_to: int) -> int:
     """Run a worker process until it is stopped, and return the exit code."""
     options = WorkerOptions.from_json(options_json)
     configure_logging(options.verbosity)
+    if options.conn_max_age is not None:
+        set_conn_max_age(float(options.conn_max_age))
     try:
         process = WorkerProcess(options, report_to=report_to)
     except GroupQueueError as error:
@@ -123,6 +126,7 @@ class WorkerProcess:
             send_signal=self._signal_thread.send_signal,
             report=self._report,
         )
+        self._reconnects = ReconnectDetector(lambda *details: self._report({"reconnects": details}))
         self._exit_code = 0
         self._is_draining = self._has_stopped = False
         self._drain_lock = threading.Lock()
@@ -153,6 +157,8 @@ class WorkerProcess:
         # Do this after worker_started, so that every message sees what its receivers set up.
         watch_connections()
         check_pooled_connections()
+        if self._options.conn_max_age != 0:  # Otherwise reconnecting is intended.
+            self._reconnects.start()
         contexts.capture_startup_context()
         if self._options.burst:  # A burst may end before the lease renewer runs the scheduler.
             self._heartbeats.tick()

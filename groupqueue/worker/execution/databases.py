@@ -19,6 +19,7 @@ from django.db.transaction import TransactionManagementError
 
 from groupqueue.middleware import Call
 from groupqueue.worker.execution import database_failover
+from groupqueue.worker.execution.connection_reuse import closed_in_transaction
 from groupqueue.worker.execution.manual_transactions import TransactionTracker
 
 log = logging.getLogger("groupqueue.worker")
@@ -180,6 +181,7 @@ def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
         if connection.vendor == "postgresql" and connection.connection.info.transaction_status:
             # A rollback would also undo SET and RESET, and could restore the previous tenant.
             connection.close()
+            closed_in_transaction.send(None, connection=connection)
             return
         try:
             connection.rollback()  # Release the snapshot and locks of a handler that only read.

@@ -71,6 +71,7 @@ class Supervisor:
         self._commands_sent: list[str] = []
         self._kill_at: float | None = None
         """The monotonic time at which to kill processes that haven't stopped."""
+        self._reconnect_warnings: set[tuple[str, str]] = set()
         self._signals_seen = 0
         self._has_code_changed = False
         self._started_at = 0.0
@@ -228,10 +229,22 @@ class Supervisor:
                     fields = json.loads(line)
                     if "work" in fields:
                         self.health.add_metrics(*fields["work"])
+                    elif "reconnects" in fields:
+                        self._warn_about_reconnects(*fields["reconnects"])
                     else:
                         slot.status |= fields
             # At EOF the pipe would be reported as readable forever.
             self._unregister(slot.report_fd)
+
+    def _warn_about_reconnects(self, alias: str, fix: str) -> None:
+        if (alias, fix) not in self._reconnect_warnings:
+            self._reconnect_warnings.add((alias, fix))
+            log.warning(
+                "Handlers reconnect to database %r for every message, which is slow; %s",
+                alias,
+                fix,
+                extra={"action": "database_reconnects", "database": alias},
+            )
 
     def _unregister(self, report_fd: int) -> None:
         with contextlib.suppress(KeyError):

@@ -1,0 +1,66 @@
+"""Apply --conn-max-age, and detect handlers that reconnect to a database for every message."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
+from django.dispatch import Signal
+
+REPORT_AFTER_CONNECTIONS = 3
+# Other threads, such as the outbox relay's, connect on a timer rather than for each message.
+_HANDLER_THREADS = ("MainThread", "groupqueue-handler", "groupqueue-sync")
+
+closed_in_transaction = Signal()
+"""Sent with a `connection` that can't be reused because its read-only transaction wasn't ended."""
+
+
+def set_conn_max_age(seconds: float) -> None:
+    """Override CONN_MAX_AGE in this process, except where Django forbids it because of a pool."""
+    for settings in connections.settings.values():
+        if not settings["OPTIONS"].get("pool"):
+            settings["CONN_MAX_AGE"] = seconds
+    for connection in connections.all(initialized_only=True):  # Opened during Django setup.
+        if not connection.settings_dict["OPTIONS"].get("pool"):
+            connection.close_at = time.monotonic() + seconds
+
+
+class ReconnectDetector:
+    """Reports each cause of reconnecting once per database, for as long as it is referenced."""
+
+    def __init__(self, report: Callable[[str, str], None]) -> None:
+        """`report` is called in a handler's thread with the database alias and the fix."""
+        self._report = report
+        self._counts: Counter[tuple[str, str]] = Counter()
+
+    def start(self) -> None:
+        """Start counting connections."""
+        connection_created.connect(self._on_created)
+        closed_in_transaction.connect(self._on_closed_in_transaction)
+
+    def _on_created(self, connection: BaseDatabaseWrapper, **_: object) -> None:
+        if connection.settings_dict["CONN_MAX_AGE"] == 0:
+            self._count(
+                connection, "CONN_MAX_AGE is 0, so start the worker with --conn-max-age 600"
+            )
+
+    def _on_closed_in_transaction(self, connection: BaseDatabaseWrapper, **_: object) -> None:
+        if connection.settings_dict["CONN_MAX_AGE"] != 0:
+            self._count(
+                connection, "AUTOCOMMIT is False, so call transaction.commit() after reads too"
+            )
+
+    def _count(self, connection: BaseDatabaseWrapper, fix: str) -> None:
+        is_cheap = connection.vendor == "sqlite" or connection.settings_dict["OPTIONS"].get("pool")
+        if is_cheap or not threading.current_thread().name.startswith(_HANDLER_THREADS):
+            return
+        key = connection.alias, fix
+        # No lock, which a forked handler could inherit. The supervisor ignores duplicates.
+        count = self._counts[key] = self._counts[key] + 1
+        if count == REPORT_AFTER_CONNECTIONS:
+            self._report(*key)
