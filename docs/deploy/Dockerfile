@@ -17,4 +17,4 @@ COPY . .
 USER 10001:10001
 
 # Use the exec form: a shell wouldn't forward SIGTERM to the worker.
-CMD ["python", "manage.py", "run_group_workers", "--processes", "2", "--shutdown-timeout", "30"]
+CMD ["python", "manage.py", "run_group_workers", "--processes", "2", "--conn-max-age", "600", "--shutdown-timeout", "30"]

@@ -28,6 +28,7 @@ spec:
             - run_group_workers
             - --processes=1
             - --concurrency=4
+            - --conn-max-age=600
             - --shutdown-timeout=30
             - --http=8080
           ports:
