@@ -64,6 +64,10 @@ def _claim(_: Operation, *, has_costly_features: bool) -> int:
     return PER_LEASE + CANDIDATES * TIERS * (2 * PER_DEFERRAL if has_costly_features else 1)
 
 
+def _extend(operation: Operation, *, has_costly_features: bool) -> int:  # noqa: ARG001
+    return PER_LEASE * int(operation.args[5]) + 6 * sum(map(len, operation.reply))
+
+
 def _publish(operation: Operation, *, has_costly_features: bool) -> int:  # noqa: ARG001
     return 3 * len(history.get_sent_messages(operation))
 
@@ -99,6 +103,7 @@ _BOUNDS: dict[str, Bound] = {
     "publish_with": _publish_with,
     "turn": _turn,
     "claim": _claim,
+    "extend": _extend,
     "ack": _at_most(PER_SETTLEMENT),
     "nack": _at_most(PER_SETTLEMENT),
     "recount": _at_most(0),

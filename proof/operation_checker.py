@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from groupqueue.core.messages import Lease, split_slot
+from groupqueue.core.messages import Lease, split_element, split_slot
 from proof import history
 from proof.command_limits import get_command_limit
 from proof.history import Operation, Settlement
@@ -75,6 +75,7 @@ class _Step:
             self._settle(settlement)
         if not self.operation.error:
             self._renew()
+            self._extend()
             self._recount()
         self._check_rejected()
         may_end = LeaseEndRule(self.operation, self.settled)
@@ -184,6 +185,20 @@ class _Step:
             if not is_ok and group in extended - accepted:
                 self._report("I5", f"{subject} was rejected but had an effect")
 
+    def _extend(self) -> None:
+        if self.script != "extend":
+            return
+        for number, *elements in self.operation.reply:
+            group, token = self.args[2 + number * 4], int(self.args[3 + number * 4])
+            held = self.leases.current.get(group)
+            if held is None or not self._is_valid(held, token):
+                text = f"an extension of {format_group(group)} under token {token} was accepted"
+                self._report("I5", f"{text} but does not match the lease")
+            elif elements != [b""]:
+                added = [split_element(element)[0] for element in elements]
+                held.ids += added
+                self._check_leased_messages(held, added)
+
     def _recount(self) -> None:
         if self.script != "recount" or self.operation.status != b"ok":
             return
@@ -220,10 +235,11 @@ class _Step:
 
     def _check_delivery(self, lease: Lease) -> None:
         """Check a lease that was returned to a worker."""
-        states, group = self.states, lease.key
-        held = self.leases.record_delivery(lease, self.operation)
-        if held is None:
-            return
+        if held := self.leases.record_delivery(lease, self.operation):
+            self._check_leased_messages(held, held.ids)
+
+    def _check_leased_messages(self, held: TrackedLease, added: list[str]) -> None:
+        states, group = self.states, held.group
         heads = states.lists.ids(group, len(held.ids))
         if heads != held.ids:
             text = f"{held.ids} were leased from {format_group(group)}, which begins with {heads}"
@@ -235,7 +251,7 @@ class _Step:
                 f" was leased before {first} had ended"
             )
             self._report("I3", text, count="out_of_order")
-        for tracked in filter(None, map(states.messages.get, held.ids)):
+        for tracked in filter(None, map(states.messages.get, added)):
             counter = "redelivered" if tracked.deliveries else "delivered"
             self.checker.findings.counts[counter] += 1
             tracked.deliveries += 1

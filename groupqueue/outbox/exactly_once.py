@@ -50,7 +50,7 @@ def call_once(
         The return value of the call that was committed, or None if all messages were skipped.
 
     Raises:
-        StaleLease: If the lease has ended. Nothing is committed.
+        StaleLease: If a lease has ended. Nothing is committed.
     """
     for _ in range(MAX_TRIES):
         with contextlib.suppress(_Conflict), _attempt(argument, using, is_held) as new:
@@ -91,15 +91,13 @@ def _attempt(
 
     def check_lease() -> None:
         # A handler that has seen `lease_lost` may have returned with half of its work done.
-        if first.lease_lost or not is_held():
+        if any(delivery.lease_lost for delivery in deliveries) or not is_held():
             raise StaleLease(first.lease)
 
     with autocommit(using):
         state = inbox_queries.read(using, deliveries)
-        # A larger token usually means a later lease, but tokens also restart from the clock when
-        # Redis loses its data. Only Redis can tell the two cases apart.
-        if state.fence and state.fence.token > first.fencing_token and not _owns_lock(first):
-            raise StaleLease(first.lease)
+        if state.fences:
+            _check_fences(deliveries, state)
         # A batch can contain an id twice if a publisher sent it again.
         by_id = {delivery.id: delivery for delivery in deliveries}
         new = [delivery for delivery in by_id.values() if delivery.id not in state.handled_ids]
@@ -120,7 +118,7 @@ def _attempt(
                 # A copy, because a batch handler may consume its list.
                 yield list(new) if isinstance(argument, list) else new[0]
                 check_lease()
-                inbox_queries.record(using, new, state.fence)
+                inbox_queries.record(using, new, state.fences)
                 is_recorded = True
                 check_lease()  # The insert may have waited for another transaction.
         except BaseException as error:
@@ -133,6 +131,17 @@ def _attempt(
             raise
         finally:
             once_database.set("")
+
+
+def _check_fences(deliveries: list[Delivery], state: inbox_queries.State) -> None:
+    """Raise StaleLease if a later lease of any of the groups has committed."""
+    leases = {(delivery.place, delivery.fencing_token): delivery for delivery in deliveries}
+    for (place, token), delivery in leases.items():
+        fence = state.fences.get(place)
+        # A larger token usually means a later lease, but tokens also restart from the clock when
+        # Redis loses its data. Only Redis can tell the two cases apart.
+        if fence and fence.token > token and not _owns_lock(delivery):
+            raise StaleLease(delivery.lease)
 
 
 def _owns_lock(delivery: Delivery) -> bool:

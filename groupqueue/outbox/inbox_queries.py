@@ -8,19 +8,28 @@ receiver might otherwise publish a new message for every message that is handled
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from django.db import IntegrityError
+from django.db import IntegrityError, connections
 
+from groupqueue.core.calls import chunked
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import SLOT_SEPARATOR
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord
 
+MAX_ROWS_PER_QUERY = 1000
+
 _FENCES = HandledMessages._meta.db_table
 _RECORDS = InboxRecord._meta.db_table
+_INSERT_FENCES = (
+    f"INSERT INTO {_FENCES}"
+    " (token, recorded_token, message_ids, handled_ms, queue, group_key, place)"
+)
+_INSERT_RECORDS = f"INSERT INTO {_RECORDS} (message_id, group_name, queue_key, seen_ms)"
 
 
 class Fence(NamedTuple):
@@ -34,55 +43,74 @@ class Fence(NamedTuple):
 class State(NamedTuple):
     """The state of the inbox before a handler is called."""
 
-    fence: Fence | None
+    fences: dict[bytes, Fence]
+    """The existing fence rows, by `Delivery.place`."""
     handled_ids: set[str]
 
 
+class _FenceWrite(NamedTuple):
+    key: str
+    place: bytes
+    token: int
+    message_ids: str
+    expected: Fence | None
+
+
 def read(using: str, deliveries: Sequence[Delivery]) -> State:
-    """Read the state for messages of one lease, in a single query."""
-    first = deliveries[0]
-    ids = [delivery.id for delivery in deliveries]
-    fence_key = queries.get_digest(first.place)
-    # Older workers only write fence rows, whose key depends on whether the group was concurrent.
-    group = _group_bytes(first)
-    keys = [
-        queries.get_digest(group),
-        queries.get_digest(group + SLOT_SEPARATOR + first.id.encode()),
-    ]
+    """Read the state for messages of one queue, in a single query."""
+    queue = deliveries[0].queue
+    places = {}
+    for first, *_ in _by_place(deliveries).values():
+        # Older workers only write fence rows, whose key depends on whether the group was
+        # concurrent.
+        group = _group_bytes(first)
+        for place in (group, group + SLOT_SEPARATOR + first.id.encode()):
+            places[queries.get_digest(place)] = place
+    in_keys, keys = _one_of(using, list(places))
+    in_ids, ids = _one_of(using, [delivery.id for delivery in deliveries])
     sql = (
         f"SELECT group_key, token, message_ids, recorded_token FROM {_FENCES}"
-        " WHERE queue = %s AND group_key IN (%s, %s)"
+        f" WHERE queue = %s AND group_key {in_keys}"
         f" UNION ALL SELECT NULL, NULL, message_id, NULL FROM {_RECORDS}"
-        f" WHERE queue_key = %s AND message_id IN ({', '.join(['%s'] * len(ids))})"
+        f" WHERE queue_key = %s AND message_id {in_ids}"
     )
-    rows = queries.select(using, sql, [first.queue, *keys, queue_key(first.queue), *ids])
-    fence = next((Fence(*row[1:]) for row in rows if row[0] == fence_key), None)
-    return State(fence, {message_id for row in rows for message_id in row[2].split()})
+    rows = queries.select(using, sql, [queue, *keys, queue_key(queue), *ids])
+    fences = {places[row[0]]: Fence(*row[1:]) for row in rows if row[0]}
+    return State(fences, {message_id for row in rows for message_id in row[2].split()})
 
 
-def record(using: str, deliveries: Sequence[Delivery], fence: Fence | None) -> None:
+def record(using: str, deliveries: Sequence[Delivery], fences: Mapping[bytes, Fence]) -> None:
     """Record messages as handled, in the handler's transaction.
 
+    Rows are written in key order, so that two calls with overlapping groups cannot deadlock here.
+
     Raises:
-        IntegrityError: If another worker has recorded one of them, or has changed the fence row
-            since `fence` was read.
+        IntegrityError: If another worker has recorded one of them, or has changed a fence row
+            since `fences` was read.
     """
-    first = deliveries[0]
-    ids = [delivery.id for delivery in deliveries]
-    _advance_fence(using, first, ids, fence)
-    if fence and fence.recorded_token != fence.token:
-        # An older worker wrote the row that was just replaced, so its ids may have no records.
-        inherited = set(fence.message_ids.split())
-        recorded = InboxRecord.objects.using(using).filter(
-            queue_key=queue_key(first.queue), message_id__in=inherited
+    queue = deliveries[0].queue
+    writes, groups, inherited = [], {}, {}
+    for place, batch in _by_place(deliveries).items():
+        first, fence, ids = batch[0], fences.get(place), [delivery.id for delivery in batch]
+        groups.update(dict.fromkeys(ids, _group_bytes(first)))
+        if fence:
+            previous = set(fence.message_ids.split())
+            # Older workers expect the handled ids of the current lease here.
+            ids[:0] = [message_id for message_id in first.leased_ids if message_id in previous]
+            if fence.recorded_token != fence.token:
+                # An older worker wrote the row that is replaced, so its ids may have no records.
+                inherited.update(dict.fromkeys(previous, _group_bytes(first)))
+        key = queries.get_digest(place)
+        writes.append(_FenceWrite(key, place, first.fencing_token, " ".join(ids), fence))
+    for chunk in chunked(list(inherited), MAX_ROWS_PER_QUERY):
+        stored = InboxRecord.objects.using(using).filter(
+            queue_key=queue_key(queue), message_id__in=chunk
         )
-        ids += inherited.difference(recorded.values_list("message_id", flat=True))
-    common = (queue_key(first.queue), _group_bytes(first), now_ms())
-    sql = (
-        f"INSERT INTO {_RECORDS} (message_id, queue_key, group_name, seen_ms)"
-        f" VALUES {', '.join(['(%s, %s, %s, %s)'] * len(ids))}"
-    )
-    queries.execute(using, sql, [value for message_id in ids for value in (message_id, *common)])
+        missing = set(chunk).difference(stored.values_list("message_id", flat=True))
+        groups.update({message_id: inherited[message_id] for message_id in missing})
+    write = _write_postgresql if connections[using].vendor == "postgresql" else _write_portable
+    if not write(using, queue, sorted(writes), sorted(groups.items())):
+        raise IntegrityError("another worker has handled a message of the same group")
 
 
 def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
@@ -101,27 +129,92 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _advance_fence(using: str, first: Delivery, ids: Sequence[str], fence: Fence | None) -> None:
-    previous = set(fence.message_ids.split()) if fence else ()
-    # Older workers expect the handled ids of the current lease here.
-    kept = [message_id for message_id in first.leased_ids if message_id in previous]
-    token = first.fencing_token
-    key = (first.queue, queries.get_digest(first.place))
-    values = [token, token, " ".join([*kept, *ids]), now_ms(), *key]
-    if fence is None:
-        sql = (
-            f"INSERT INTO {_FENCES}"
-            " (token, recorded_token, message_ids, handled_ms, queue, group_key, place)"
-            " VALUES (%s, %s, %s, %s, %s, %s, %s)"
+def _write_portable(
+    using: str, queue: str, writes: Sequence[_FenceWrite], records: Sequence[tuple[str, bytes]]
+) -> bool:
+    """Write fences and `(message id, group)` records. Return False if a fence has changed."""
+    for write in writes:
+        if not queries.execute(using, *_fence_statement(queue, write)):
+            return False
+    common = (queue_key(queue), now_ms())
+    for chunk in chunked(records, MAX_ROWS_PER_QUERY):
+        sql = f"{_INSERT_RECORDS} VALUES {', '.join(['(%s, %s, %s, %s)'] * len(chunk))}"
+        queries.execute(using, sql, [value for row in chunk for value in (*row, *common)])
+    return True
+
+
+def _write_postgresql(
+    using: str, queue: str, writes: Sequence[_FenceWrite], records: Sequence[tuple[str, bytes]]
+) -> bool:
+    """Like `_write_portable`, but in one statement."""
+    common = (queue_key(queue), now_ms())
+    if len(records) == 1:  # Planning the general statement costs more than running this one.
+        fences, values = _fence_statement(queue, writes[0])
+        rows = "SELECT %s, %s, %s, %s FROM fences"
+        values += [*records[0], *common]
+    else:
+        fences, values = _upsert_statement(queue, writes)
+        rows = (
+            "SELECT id, decode(name, 'hex'), %s, %s"
+            " FROM unnest(%s::text[], %s::text[]) AS input (id, name)"
+            " WHERE (SELECT count(*) FROM fences) = %s"
         )
-        queries.execute(using, sql, [*values, first.place])
-        return
+        ids, groups = zip(*records, strict=True)
+        values += [*common, _array(ids), _array(map(bytes.hex, groups)), len(writes)]
+    sql = f"WITH fences AS ({fences} RETURNING 1) {_INSERT_RECORDS} {rows}"
+    return queries.execute(using, sql, values) > 0
+
+
+def _fence_statement(queue: str, write: _FenceWrite) -> tuple[str, list[object]]:
+    values = [write.token, write.token, write.message_ids, now_ms(), queue, write.key]
+    if write.expected is None:
+        return f"{_INSERT_FENCES} VALUES (%s, %s, %s, %s, %s, %s, %s)", [*values, write.place]
     sql = (
         f"UPDATE {_FENCES} SET token = %s, recorded_token = %s, message_ids = %s, handled_ms = %s"
         " WHERE queue = %s AND group_key = %s AND token = %s AND message_ids = %s"
     )
-    if not queries.execute(using, sql, [*values, fence.token, fence.message_ids]):
-        raise IntegrityError(f"another worker has handled a message of group {first.group!r}")
+    return sql, [*values, write.expected.token, write.expected.message_ids]
+
+
+def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, list[object]]:
+    """Return PostgreSQL that writes the fences in order, skipping those that have changed."""
+    keys, places, tokens, ids, _ = zip(*writes, strict=True)
+    sql = (
+        f"{_INSERT_FENCES} SELECT token, token, ids, %s, %s, key, decode(place, 'hex')"
+        " FROM unnest(%s::bigint[], %s::text[], %s::text[], %s::text[])"
+        " AS input (token, ids, key, place)"
+    )
+    values = [now_ms(), queue, *map(_array, (tokens, ids, keys, map(bytes.hex, places)))]
+    expected = [f"{key} {fence.token} {fence.message_ids}" for key, *_, fence in writes if fence]
+    if expected:
+        sql += (
+            " ON CONFLICT (queue, group_key) DO UPDATE SET token = excluded.token,"
+            " recorded_token = excluded.token, message_ids = excluded.message_ids,"
+            " handled_ms = excluded.handled_ms"
+            f" WHERE concat_ws(' ', {_FENCES}.group_key, {_FENCES}.token, {_FENCES}.message_ids)"
+            " IN (SELECT unnest(%s::text[]))"
+        )
+        values.append(_array(expected))
+    return sql, values
+
+
+def _one_of(using: str, values: list[str]) -> tuple[str, list[str]]:
+    """Return a membership test and its parameters."""
+    if len(values) > 2 and connections[using].vendor == "postgresql":
+        return "= ANY(%s::text[])", [_array(values)]
+    return f"IN ({', '.join(['%s'] * len(values))})", values
+
+
+def _array(values: Iterable[str | int]) -> str:
+    """Return a PostgreSQL array literal. The driver would adapt each element separately."""
+    return f"{{{json.dumps(list(values), ensure_ascii=False)[1:-1]}}}"
+
+
+def _by_place(deliveries: Sequence[Delivery]) -> dict[bytes, list[Delivery]]:
+    batches: dict[bytes, list[Delivery]] = {}
+    for delivery in deliveries:
+        batches.setdefault(delivery.place, []).append(delivery)
+    return batches
 
 
 def _group_bytes(delivery: Delivery) -> bytes:

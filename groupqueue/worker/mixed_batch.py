@@ -81,6 +81,8 @@ class MixedBatch(InFlight):
             member.done = len(finished.intersection(member.deliveries))
             if member.done:
                 member.has_succeeded = True  # Any remaining messages are released.
+            elif member.is_lost:
+                member.settlement = Settlement.release(member.lease)
             elif self.should_split:
                 member.started_at = None
             else:

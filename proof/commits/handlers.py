@@ -40,6 +40,16 @@ async def handle_async_batch(deliveries: list[Delivery]) -> None:
     await sync_to_async(_write_once)(deliveries)
 
 
+@once_handler("mixed", batch=BATCH_SIZE, across_groups=True)
+def handle_mixed(deliveries: list[Delivery]) -> None:
+    _write_once(deliveries)
+
+
+@once_handler("async_mixed", batch=BATCH_SIZE, across_groups=True)
+async def handle_async_mixed(deliveries: list[Delivery]) -> None:
+    await sync_to_async(_write_once)(deliveries)
+
+
 @once_handler("forward")
 def forward(delivery: Delivery) -> None:
     if PUBLISHING_PAUSED.exists():
@@ -53,6 +63,7 @@ def handle_plain(delivery: Delivery) -> None:
     _write_at_least_once(delivery.payload)
 
 
+@handler("plain_mixed", batch=BATCH_SIZE, across_groups=True)
 @handler("plain_batch", batch=BATCH_SIZE)
 def handle_plain_batch(deliveries: list[Delivery]) -> None:
     for delivery in deliveries:
@@ -77,8 +88,14 @@ def _write_once(deliveries: list[Delivery]) -> None:
     )
     if len(deliveries) > 1:
         record("handlers.batch_of_several")
-    # An error in a batch applies to its first message.
-    inject(deliveries[0])
+    # An error in a batch applies to the first message of a lease.
+    heads = {delivery.place: delivery for delivery in reversed(deliveries)}
+    if len(heads) > 1:
+        record("handlers.mixed_batch")
+        if any(head.payload["fault"] for head in heads.values()):
+            record("handlers.fault_in_mixed_batch")
+    for head in heads.values():
+        inject(head)
 
 
 def _write_at_least_once(payload: Payload) -> None:

@@ -97,6 +97,9 @@ KINDS = (
     Kind("async", "strict", "async", _apublish),
     Kind("batch", "strict", "batch"),
     Kind("async_batch", "strict", "async_batch"),
+    Kind("mixed", "strict", "mixed"),
+    Kind("async_mixed", "strict", "async_mixed"),
+    Kind("plain_mixed", "strict", "plain_mixed", once=False),
     Kind("forwarding", "strict", "forward"),
     Kind("deduplicated", "strict", "once", _publish_twice),
     Kind("expiring", "strict", "once", partial(_publish, expires_in=86_400)),
@@ -109,9 +112,11 @@ KINDS = (
     Kind("eta", "strict", "once", order="eta", delays=_DELAYS),
     Kind("delayed_task", "strict", "sync_task", _enqueue, once=False, order="eta", delays=_DELAYS),
     Kind("wide", "wide", "async", _publish_concurrent, order="none"),
+    Kind("wide_mixed", "wide", "async_mixed", _publish_concurrent, order="none"),
     Kind("wide_delay", "wide", "batch", _publish_concurrent, order="none", delays=_DELAYS),
     # A drained group loses its width, so these groups switch between ordered and concurrent.
     Kind("widened", "wide", "once", order="none"),
+    Kind("ungrouped_mixed", "ungrouped", "mixed", _publish_ungrouped, order="none"),
     Kind("ungrouped", "ungrouped", "once", _publish_ungrouped, order="none"),
 )
 FORWARDED = Kind("forwarded", "forwarded", "async")

@@ -39,7 +39,13 @@ def count_exercised(faults: Iterable[str]) -> dict[str, int]:
     required = {
         "messages": [kind.name for kind in (*KINDS, FORWARDED)],
         "rollbacks": ["transaction", "savepoint"],
-        "handlers": [*HANDLER_FAULTS, "fail_without_once", "batch_of_several"],
+        "handlers": [
+            *HANDLER_FAULTS,
+            "fail_without_once",
+            "batch_of_several",
+            "mixed_batch",
+            "fault_in_mixed_batch",
+        ],
         "operator": ACTIONS,
         "faults": faults,
         "reshards": ["grow", "shrink"],

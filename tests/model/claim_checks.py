@@ -151,6 +151,36 @@ def _apply_lease(model: QueueModel, request: FetchRequest, lease: Lease, allowan
         model.batches[group.key] = -abs(model.batches[group.key])
 
 
+def apply_extension(model: QueueModel, request: FetchRequest, old: Lease, new: Lease) -> None:
+    """Validate the extension of a lease and record it in the model."""
+    group = model.get_leased_group(old)
+    if group is None or group.lease is None:
+        assert new == old, "a stale lease was extended"
+        return
+    size = group.lease.size
+    if size == 1 and group.key in model.batches:
+        assert new == old._replace(is_alone=True)
+        model.batches[group.key] = -abs(model.batches[group.key])
+        return
+    is_blocked = model.is_stopped or group.key in model.suspensions or group.key in model.widths
+    allowance = min(
+        model.get_allowance("", request.queue_burst),
+        model.get_allowance(group.name, request.group_burst),
+    )
+    limit = 0 if is_blocked or group.deliveries != 1 else min(request.batch, size + allowance)
+    added = []
+    for message in group.messages[size:limit]:
+        if message.expires == "passed" or model.is_held(message):
+            break
+        added.append(message.id)
+    assert [message.id for message in new.rest[size - 1 :]] == added
+    if added:
+        group.lease.size = model.batches[group.key] = size + len(added)
+        model.consume_rate("", request.queue_burst, len(added))
+        model.consume_rate(group.name, request.group_burst, len(added))
+        model.counts["delivered"] += len(added)
+
+
 def _get_expected_batch(model: QueueModel, group: Group, limit: int) -> list[Message]:
     """Return the messages that a lease should contain. Redeliveries are never batched."""
     expected = group.messages[:1]

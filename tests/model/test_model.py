@@ -85,6 +85,7 @@ def test_steps_cover_every_script(machine_class: Callable[[], QueueMachine]):
     change_schedule = partial(machine.change_schedule, target_index=0, is_due=False)
     actions: list[Callable[..., None]] = [
         machine._renew,
+        machine._extend,
         machine._recount,
         machine._release,
         machine._recover_leases,

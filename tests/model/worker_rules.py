@@ -16,7 +16,7 @@ from groupqueue.core.messages import Lease
 from groupqueue.core.rates import Rate, Rates
 from groupqueue.exceptions import OutcomeUnknown, StaleLease
 from tests.model.base_rules import DAY_SECONDS, NO_TIER, WORKERS, BaseRules, choices, pick, step
-from tests.model.claim_checks import FetchRequest, apply_fetch
+from tests.model.claim_checks import FetchRequest, apply_extension, apply_fetch
 from tests.model.invariants import take_snapshot
 from tests.model.state import DAY_MS, get_lease_key
 
@@ -264,7 +264,9 @@ class WorkerRules(BaseRules):
         self, *, action_index: int, target_index: int, variant: int, lose_reply: bool
     ) -> None:
         """Run one of a worker's background operations."""
-        lease_actions = [self._renew, self._recover_leases, self._recount] if self.leases else []
+        lease_actions = (
+            [self._renew, self._extend, self._recover_leases, self._recount] if self.leases else []
+        )
         candidates = [self._heartbeat, self._depart, self._adopt, *lease_actions, *lease_actions]
         self._pick_uniformly(candidates, action_index)(target_index, variant, lose_reply=lose_reply)
 
@@ -288,6 +290,24 @@ class WorkerRules(BaseRules):
             expected = self.model.recover(worker, after_token, is_dead=is_dead)
         call = calls.recover(self.prefix, worker, after_token=after_token, is_dead=is_dead)
         assert self._perform(call, lose_reply=lose_reply) == ("0", expected)
+
+    def _extend(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
+        """Add messages to a lease."""
+        lease, max_size, budget = self._pick_lease(target_index), 2 + variant % 3, 4 - variant % 5
+        group = self.model.get_leased_group(lease)
+        call = calls.extend(
+            self.prefix,
+            [(lease, max_size)],
+            visibility_ms=group.lease.visibility_ms if group and group.lease else DAY_MS,
+            rates=Rates(*map(_make_rate, self.bursts)),
+            max_messages=budget,
+        )
+        send = self.transport.perform_with_lost_reply if lose_reply else self.transport.perform
+        [extended] = send(call)
+        limit = min(max_size, 1 + len(lease.rest) + budget)
+        request = FetchRequest("", 0, limit, Preference(), *self.bursts)
+        apply_extension(self.model, request, lease, extended)
+        self.leases = [extended if other == lease else other for other in self.leases]
 
     def _recount(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
         """Toggle whether a leased message counts as delivered."""

@@ -1,0 +1,127 @@
+"""Tests for `once` with batches across groups, on each database."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import IntegrityError, transaction
+
+from groupqueue import Delivery, get_queue, handler, publish
+from groupqueue.conf import get_config
+from groupqueue.outbox import inbox_queries, queries
+from groupqueue.outbox.models import HandledMessages, InboxRecord
+from groupqueue.testing import run_until_empty
+from groupqueue.transport.connections import get_transport
+from groupqueue.worker.dispatch.mixer import Mixer
+from groupqueue.worker.execution.executor import handle, prepare
+from groupqueue.worker.in_flight import InFlight
+from groupqueue.worker.leases import mark_lost
+from tests.outbox.test_exactly_once import release
+from tests.outbox.test_inbox import commit_without_ack, database, effects  # noqa: F401 - fixture
+
+pytestmark = pytest.mark.usefixtures("default_client", "database", "django_db_setup")
+
+GROUPS = ("a", 'b "quoted", {é}\\', "c")
+
+
+def declare(hook: Callable[[], object] = list, *, is_async: bool = False) -> list[list[int]]:
+    calls = []
+
+    def insert(deliveries: list[Delivery]) -> None:
+        calls.append(sorted(delivery.payload for delivery in deliveries))
+        for delivery in deliveries:
+            queries.execute("default", "INSERT INTO notes VALUES (%s)", [delivery.payload])
+        hook()
+
+    register = handler("add", once=True, batch=10, across_groups=True)
+    register(sync_to_async(insert) if is_async else insert)
+    return calls
+
+
+def publish_round(first: int) -> None:
+    for number, group in enumerate(GROUPS, first):
+        publish("add", number, group=group)
+
+
+def claim_all() -> list[InFlight]:
+    leases, now = get_transport().turn("worker", [], 9, visibility=300).leases, time.monotonic()
+    members = [InFlight(get_config(), lease, now + 300, now) for lease in leases]
+    assert all(map(prepare, members))
+    return members
+
+
+def handle_together(members: list[InFlight]) -> list[str]:
+    """Handle leases in one call, splitting it as a worker does. Return their outcomes."""
+    mixer = Mixer()
+    for member in members:
+        mixer.add(member)
+    while mixer.waiting:
+        handle(call := mixer.take())
+        if call not in members:
+            mixer.finish(call)
+    return [member.settlement.outcome for member in members]
+
+
+def test_handled_messages_are_left_out() -> None:
+    calls = declare()
+    publish_round(0)
+    commit_without_ack(legacy=True)
+    members = claim_all()
+    assert handle_together(members) == ["ack"] * 3
+    for member in members:
+        release(member)
+    publish_round(3)
+    publish("add", 6, group="new")
+
+    assert run_until_empty().processed == 7
+
+    assert calls == [[0], [1, 2], [3, 4, 5, 6]]
+    assert InboxRecord.objects.count() == 7
+    fences = HandledMessages.objects.all()
+    assert {bytes(fence.place).decode() for fence in fences} == {*GROUPS, "new"}
+    assert len({fence.token for fence in fences}) == 4
+
+
+def test_one_lost_lease_rolls_back_the_call() -> None:
+    calls = declare(lambda: mark_lost(members[2:]))
+    publish_round(0)
+    members = claim_all()
+
+    assert handle_together(members)[:2] == ["ack", "ack"]
+
+    assert calls[0] == [0, 1, 2]
+    assert effects() == [0, 1]
+
+
+def test_stale_group_is_fenced_without_failing_others() -> None:
+    calls = declare()
+    publish_round(0)
+    members = claim_all()
+    get_queue().purge("c")
+    publish("add", 9, group="c")
+    run_until_empty()
+
+    assert handle_together(members)[:2] == ["ack", "ack"]
+
+    assert calls == [[9], [0], [1]]
+
+
+def test_fence_that_changed_since_the_read_is_a_conflict() -> None:
+    declare(is_async=True)
+    publish_round(0)
+    run_until_empty()
+    publish_round(3)
+    deliveries = [member.delivery for member in claim_all()]
+    fences = inbox_queries.read("default", deliveries).fences
+    changed = fences | {b"c": fences[b"c"]._replace(token=1)}
+
+    for batch in (deliveries, deliveries[2:]):
+        for outdated in (changed, {b"a": fences[b"a"]}, {}):
+            with pytest.raises(IntegrityError), transaction.atomic():
+                inbox_queries.record("default", batch, outdated)
+    inbox_queries.record("default", deliveries, fences)
+
+    assert InboxRecord.objects.count() == 6
