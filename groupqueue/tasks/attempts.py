@@ -14,8 +14,15 @@ from groupqueue.core.delivery import Delivery
 from groupqueue.core.task_results import TaskEvent, TaskRecord, TaskState, Unrecorded
 from groupqueue.exceptions import GroupQueueError, StaleLease
 from groupqueue.queues import get_queue
-from groupqueue.tasks.backport import is_observed
-from groupqueue.tasks.compat import Task, TaskResult, TaskResultStatus, task_finished, task_started
+from groupqueue.tasks.backport import is_logged, is_observed
+from groupqueue.tasks.compat import (
+    Task,
+    TaskContext,
+    TaskResult,
+    TaskResultStatus,
+    task_finished,
+    task_started,
+)
 from groupqueue.tasks.results import (
     build_result,
     deserialize_task,
@@ -27,7 +34,7 @@ log = logging.getLogger("groupqueue.worker")
 
 
 class Attempt:
-    """One delivery of a task. Redis and signal receivers are only called by its methods."""
+    """One delivery of a task."""
 
     worker_id: ClassVar[bytes] = b"run_until_empty"
 
@@ -36,6 +43,9 @@ class Attempt:
         self._config = conf.get_config(delivery.queue)
         self._options = conf.task_options(delivery.payload["using"]["backend"])
         self._entries: tuple[TaskEvent, ...] = ()
+        self._result: TaskResult[..., Any] | None = None
+        self.has_finish_receivers = False
+        """Whether `task_finished` had receivers when the task started."""
         self.stores_result = self._options.result_retention > 0
         """Whether the outcome is written to Redis."""
 
@@ -49,39 +59,46 @@ class Attempt:
         is_inferred = delivery.deliveries == 1 and delivery.is_head
         return self.stores_result and (needs_history or not is_inferred)
 
-    def start(
-        self, task: Task[..., Any], sender: type, *, needs_history: bool
-    ) -> TaskResult[..., Any]:
+    def start(self, task: Task[..., Any], sender: type, *, needs_history: bool) -> None:
         """Mark the task as running and send `task_started`."""
-        task = deserialize_task(self._delivery.payload, task)
+        self.has_finish_receivers = is_observed(task_finished)
         if self.must_record_start(needs_history=needs_history):
             has_crashed = self._delivery.crashes > 0 and not needs_history
             self._record("RUNNING", b"", "crash" if has_crashed else "")
         else:
             self._start_locally()
-        return self._send(task_started, sender, task)
+        # Building a result costs more than a fast task, so only do it if something will read it.
+        if needs_history or self.has_finish_receivers or is_logged():
+            task = deserialize_task(self._delivery.payload, task)
+            self._result = self._send(task_started, sender, task)
 
-    def succeed(
-        self, result: TaskResult[..., Any], sender: type, returned: tuple[Any] | None
-    ) -> None:
+    def get_arguments(self) -> tuple[list[Any], dict[str, Any]]:
+        """Return the positional and keyword arguments for the task function."""
+        if (result := self._result) is None:
+            return self._delivery.payload["args"], self._delivery.payload["kwargs"]
+        context = [TaskContext(task_result=result)] if result.task.takes_context else []
+        return [*context, *result.args], result.kwargs
+
+    def succeed(self, sender: type, returned: tuple[Any] | None) -> None:
         """Record the return value, or a redelivery that `once` skipped if `returned` is None."""
-        has_receivers = is_observed(task_finished)
-        if self.stores_result or has_receivers:
+        if self.stores_result or self.has_finish_receivers:
             try:
                 self._record("SUCCESSFUL", self._encode(returned), "start")
             except GroupQueueError as error:  # This must not cause the task to run again.
                 log.error(
                     "Could not record the result of task %s: %s",
-                    result.id,
+                    self._delivery.id,
                     error,
-                    extra={"action": "result_not_recorded", "message_id": result.id},
+                    extra={"action": "result_not_recorded", "message_id": self._delivery.id},
                 )
                 return
-        if has_receivers:
-            self._send(task_finished, sender, result.task)
+        if self._result is None:
+            return
+        if self.has_finish_receivers:
+            self._send(task_finished, sender, self._result.task)
         else:  # Django's own receiver only logs the status.
-            object.__setattr__(result, "status", TaskResultStatus.SUCCESSFUL)
-            signals.send(task_finished, sender, task_result=result)
+            object.__setattr__(self._result, "status", TaskResultStatus.SUCCESSFUL)
+            signals.send(task_finished, sender, task_result=self._result)
 
     def fail(self, error: BaseException, state: TaskState, unrecorded: Unrecorded) -> bool:
         """Record an error. Return False if another worker has taken over."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import sys
 from collections.abc import Iterator
 from importlib.util import find_spec
@@ -19,6 +20,7 @@ from groupqueue.tasks import compat
 
 _PACKAGE = compat.Task.__module__.removesuffix(".base")
 _HAS_BOTH = _PACKAGE != "django_tasks" and find_spec("django_tasks") is not None
+_framework_log = logging.getLogger(_PACKAGE)
 _SIGNAL_NAMES = {
     compat.task_enqueued: "task_enqueued",
     compat.task_started: "task_started",
@@ -37,6 +39,11 @@ def is_observed(signal: Signal) -> bool:
     return _has_receivers(_PACKAGE, name) or (_HAS_BOTH and _has_receivers("django_tasks", name))
 
 
+def is_logged() -> bool:
+    """Return whether the framework's own receivers log a task's start and success."""
+    return _framework_log.isEnabledFor(logging.INFO)
+
+
 @contextlib.contextmanager
 def shared_exceptions() -> Iterator[None]:
     """Raise Django's task exceptions so that the backport's classes catch them too."""
@@ -45,9 +52,10 @@ def shared_exceptions() -> Iterator[None]:
     except tuple(_EXCEPTION_NAMES) as error:
         module = sys.modules.get("django_tasks.exceptions")
         for error_class, name in _EXCEPTION_NAMES.items():
-            other = getattr(module, name, error_class)
+            other: Any = getattr(module, name, error_class)
             if isinstance(error, error_class) and not isinstance(error, other):
-                error.__class__ = _combine(type(error), other)
+                own: Any = type(error)
+                error.__class__ = _combine(own, other)
         raise
 
 

@@ -242,7 +242,8 @@ def task(
                 f"backend {backend!r} does not support {', '.join(unsupported)}; in tests, use"
                 " groupqueue.tasks.ImmediateBackend or groupqueue.tasks.DummyBackend"
             )
-        return compat.task(**(options | extras))(function)
+        keywords: dict[str, Any] = {**options, **extras}
+        return compat.task(**keywords)(function)
 
     return decorator if function is None else decorator(function)
 

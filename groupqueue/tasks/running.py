@@ -24,10 +24,7 @@ from groupqueue.tasks.attempts import Attempt
 from groupqueue.tasks.backport import is_observed
 from groupqueue.tasks.compat import (
     Task,
-    TaskContext,
-    TaskResult,
     task_backends,
-    task_finished,
     task_started,
 )
 from groupqueue.tasks.loading import load_task
@@ -88,16 +85,17 @@ def _run(
 ) -> None:
     attempt = Attempt(delivery)
     needs_history = bool(once) or task.takes_context or is_observed(task_started)
-    result = attempt.start(task, sender, needs_history=needs_history)
+    attempt.start(task, sender, needs_history=needs_history)
 
     def call(_: Delivery) -> tuple[Any]:
+        args, kwargs = attempt.get_arguments()
         try:
-            return (result.task.call(*_get_args(result), **result.kwargs),)
+            return (task.call(*args, **kwargs),)
         except TypeError:
-            _check_signature(result)
+            _check_signature(task, args, kwargs)
             raise
 
-    attempt.succeed(result, sender, once(call, delivery) if once else call(delivery))
+    attempt.succeed(sender, once(call, delivery) if once else call(delivery))
 
 
 async def _arun(
@@ -105,24 +103,25 @@ async def _arun(
 ) -> None:
     attempt, has_receivers = Attempt(delivery), is_observed(task_started)
     needs_history = bool(once) or task.takes_context or has_receivers
-    result = await _call_sync(
+    await _call_sync(
         partial(attempt.start, task, sender, needs_history=needs_history),
         uses_redis=attempt.must_record_start(needs_history=needs_history),
         has_receivers=has_receivers,
     )
 
     async def call(_: Delivery) -> tuple[Any]:
+        args, kwargs = attempt.get_arguments()
         try:
-            return (await result.task.acall(*_get_args(result), **result.kwargs),)
+            return (await task.acall(*args, **kwargs),)
         except TypeError:
-            _check_signature(result)
+            _check_signature(task, args, kwargs)
             raise
 
     returned = await (once(call, delivery) if once else call(delivery))
     await _call_sync(
-        partial(attempt.succeed, result, sender, returned),
+        partial(attempt.succeed, sender, returned),
         uses_redis=attempt.stores_result,
-        has_receivers=is_observed(task_finished),
+        has_receivers=attempt.has_finish_receivers,
     )
 
 
@@ -133,22 +132,15 @@ async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_recei
     return function()
 
 
-def _get_args(result: TaskResult[..., Any]) -> list[Any]:
-    if result.task.takes_context:
-        return [TaskContext(task_result=result), *result.args]
-    return result.args
-
-
-def _check_signature(result: TaskResult[..., Any]) -> None:
+def _check_signature(task: Task[..., Any], args: list[Any], kwargs: dict[str, Any]) -> None:
     """Raise UnknownTask if the arguments were meant for another version of the task."""
-    function, args = result.task.func, _get_args(result)
     try:
-        inspect.signature(function, follow_wrapped=False).bind(*args, **result.kwargs)
+        inspect.signature(task.func, follow_wrapped=False).bind(*args, **kwargs)
         # A decorator may supply further arguments to the function that it wraps.
-        inspect.signature(function).bind_partial(*args, **result.kwargs)
+        inspect.signature(task.func).bind_partial(*args, **kwargs)
     except TypeError as error:
         raise UnknownTask(
-            f"this worker's version of {result.task.module_path!r} takes other arguments: {error}"
+            f"this worker's version of {task.module_path!r} takes other arguments: {error}"
         ) from None
 
 
