@@ -16,21 +16,25 @@ from proof.commits.models import Effect
 from proof.commits.state import PUBLISHING_PAUSED, is_first_time, record
 
 BATCH_SIZE = 8
+WINDOW_SECONDS = 0.5
 
 once_handler = partial(handler, once=True, on_error={InjectedHalt: "halt"})
 
 
 @once_handler("once")
+@once_handler("coalesce", coalesce=True)
 def handle_once(delivery: Delivery) -> None:
     _write_once([delivery])
 
 
 @once_handler("async")
+@once_handler("coalesce_window", coalesce=True, window=WINDOW_SECONDS)
 async def handle_async(delivery: Delivery) -> None:
     await sync_to_async(_write_once)([delivery])
 
 
 @once_handler("batch", batch=BATCH_SIZE)
+@once_handler("batch_window", batch=BATCH_SIZE, window=WINDOW_SECONDS)
 def handle_batch(deliveries: list[Delivery]) -> None:
     _write_once(deliveries)
 
@@ -41,6 +45,7 @@ async def handle_async_batch(deliveries: list[Delivery]) -> None:
 
 
 @once_handler("mixed", batch=BATCH_SIZE, across_groups=True)
+@once_handler("mixed_window", batch=BATCH_SIZE, across_groups=True, window=WINDOW_SECONDS)
 def handle_mixed(deliveries: list[Delivery]) -> None:
     _write_once(deliveries)
 
@@ -59,6 +64,7 @@ def forward(delivery: Delivery) -> None:
 
 
 @handler("plain")
+@handler("plain_coalesce", coalesce=True)
 def handle_plain(delivery: Delivery) -> None:
     _write_at_least_once(delivery.payload)
 

@@ -69,6 +69,7 @@ class Kind:
     once: bool = True
     order: Order = "fifo"
     delays: tuple[float, ...] = (0.0,)
+    coalesces: bool = False
 
     def publish(self, group: str, *, delay: float = 0.0, fault: str = "") -> None:
         """Publish a message and store its Publication, both in the current transaction."""
@@ -83,6 +84,7 @@ class Kind:
             once=self.once,
             order=self.order,
             delay=delay,
+            coalesces=self.coalesces,
             due_at=time.time() + delay,
         )
         row.message_id = self.send(self.topic, {"number": number, "fault": fault}, row)
@@ -111,6 +113,13 @@ KINDS = (
     Kind("delay", "strict", "batch", order="delay", delays=_DELAYS),
     Kind("eta", "strict", "once", order="eta", delays=_DELAYS),
     Kind("delayed_task", "strict", "sync_task", _enqueue, once=False, order="eta", delays=_DELAYS),
+    Kind("batch_window", "strict", "batch_window"),
+    Kind("mixed_window", "strict", "mixed_window"),
+    # This family has no delays, so the oracle knows which messages are consecutive.
+    Kind("coalesce", "edits", "coalesce", coalesces=True),
+    Kind("coalesce_window", "edits", "coalesce_window", coalesces=True),
+    Kind("plain_coalesce", "edits", "plain_coalesce", once=False, coalesces=True),
+    Kind("between_edits", "edits", "once"),
     Kind("wide", "wide", "async", _publish_concurrent, order="none"),
     Kind("wide_mixed", "wide", "async_mixed", _publish_concurrent, order="none"),
     Kind("wide_delay", "wide", "batch", _publish_concurrent, order="none", delays=_DELAYS),

@@ -17,6 +17,7 @@ class Publication(models.Model):
     order = models.TextField()
     delay = models.FloatField()
     due_at = models.FloatField()
+    coalesces = models.BooleanField()
 
     def __str__(self) -> str:
         return f"{self.kind} {self.number}"

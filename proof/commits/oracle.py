@@ -30,6 +30,8 @@ class Publication(NamedTuple):
     delay: float
     due_at: float
     """The time just before the publish call, plus the delay."""
+    coalesces: bool = False
+    """Whether the next message of the group may supersede it, if that is of the same kind."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.number} ({self.message_id}) of {self.group}"
@@ -54,6 +56,7 @@ class History:
         dead_letters_seen: The reason of each dead letter that the operator found, by message id.
         unprotected: Periods that a failover rolled back after the inbox retention had passed.
             There are none unless the machine stalls during a failover.
+        rolled_back: All periods that a failover rolled back.
     """
 
     def __init__(
@@ -64,12 +67,14 @@ class History:
         dead_lettered: Collection[str] = (),
         dead_letters_seen: Mapping[str, str] | None = None,
         unprotected: Sequence[tuple[float, float]] = (),
+        rolled_back: Sequence[tuple[float, float]] = (),
     ) -> None:
         self.publications = {message.number: message for message in sorted(publications)}
         self.effects = effects
         self.dead_lettered = dead_lettered
         self.dead_letters_seen = dead_letters_seen or {}
         self.unprotected = unprotected
+        self.rolled_back = rolled_back
         self.handled: dict[Publication, list[Effect]] = {}
         """The effects of each message, in the order of their first effects."""
         for effect in effects:
@@ -85,8 +90,18 @@ def find_violations(history: History) -> dict[str, list[str]]:
 
 
 def _find_lost(history: History) -> Iterator[str]:
-    for message in history.publications.values():
-        if message not in history.handled:
+    next_kinds: dict[str, str] = {}
+    handled_later: set[tuple[str, str]] = set()
+    for message in reversed(history.publications.values()):
+        group, kind = message.group, message.kind
+        # A redrive can place a message before any later one.
+        has_successor = next_kinds.get(group) == kind or (
+            message.message_id in history.dead_lettered and (group, kind) in handled_later
+        )
+        next_kinds[group] = kind
+        if message in history.handled:
+            handled_later.add((group, kind))
+        elif not (message.coalesces and has_successor):
             yield f"{message} had no effect"
 
 
@@ -129,9 +144,17 @@ def _find_reordered(history: History) -> Iterator[str]:
         for earlier in waiting[message.group].values():
             if earlier.number > message.number:
                 break
-            if _must_precede(earlier, message):
+            if _must_precede(earlier, message) and not _may_be_restored(history, earlier, message):
                 yield f"{message} overtook {earlier}"
                 break
+
+
+def _may_be_restored(history: History, earlier: Publication, later: Publication) -> bool:
+    """Return whether a failover may have undone the removal of a superseded message."""
+    return earlier.coalesces and any(
+        earlier.due_at <= end and start <= history.handled[later][0].at
+        for start, end in history.rolled_back
+    )
 
 
 def _must_precede(earlier: Publication, later: Publication) -> bool:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from django.apps import apps
-from django.db.models import Count
+from django.db.models import Count, Exists, OuterRef
 
 from proof.commits import oracle
 from proof.commits.handler_faults import HANDLER_FAULTS
@@ -36,6 +36,7 @@ def count_exercised(faults: Iterable[str]) -> dict[str, int]:
     counts = Counter(record.event for record in read_records(CONFIG.records))
     for kind, count in Publication.objects.values_list("kind").annotate(Count("pk")):
         counts[f"messages.{kind}"] = count
+    counts["coalescing.superseded"] = _count_superseded()
     required = {
         "messages": [kind.name for kind in (*KINDS, FORWARDED)],
         "rollbacks": ["transaction", "savepoint"],
@@ -46,6 +47,7 @@ def count_exercised(faults: Iterable[str]) -> dict[str, int]:
             "mixed_batch",
             "fault_in_mixed_batch",
         ],
+        "coalescing": ["superseded"],
         "operator": ACTIONS,
         "faults": faults,
         "reshards": ["grow", "shrink"],
@@ -73,6 +75,7 @@ def build_report(faults: Iterable[str]) -> dict[str, Any]:
         list(map(oracle.Effect._make, effects)),
         dead_lettered={event["id"] for event in events("dead_lettered")},
         dead_letters_seen={event["id"]: event["reason"] for event in events("dead_letter_seen")},
+        rolled_back=[(event["start"], event["end"]) for event in events("rolled_back")],
         unprotected=[
             (event["start"] - INBOX_RETENTION_SECONDS, event["end"] - INBOX_RETENTION_SECONDS)
             for event in events("rolled_back")
@@ -91,6 +94,11 @@ def build_report(faults: Iterable[str]) -> dict[str, Any]:
         "longest_wait_seconds": round(max(waits, default=0), 1),
         **summarize(count_exercised(faults), violations),
     }
+
+
+def _count_superseded() -> int:
+    effects = Effect.objects.filter(number=OuterRef("number"))
+    return Publication.objects.filter(~Exists(effects), coalesces=True).count()
 
 
 def _count_pruned() -> int:

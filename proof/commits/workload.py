@@ -35,11 +35,11 @@ def shuffle_forever(items: Iterable[T], rng: random.Random) -> Iterator[T]:
 
 
 def count_backlog() -> int:
-    """Return how many recent publications have had no effect yet."""
+    """Return how many recent publications still need an effect of their own."""
     newest = Publication.objects.aggregate(newest=Max("number", default=0))["newest"]
     recent = {"number__gt": newest - BACKLOG_WINDOW}
     effects = Effect.objects.filter(number=OuterRef("number"), **recent)
-    return Publication.objects.filter(~Exists(effects), **recent).count()
+    return Publication.objects.filter(~Exists(effects), coalesces=False, **recent).count()
 
 
 class Publisher:

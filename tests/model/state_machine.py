@@ -12,6 +12,7 @@ from hypothesis.stateful import initialize
 from groupqueue.core.calls import Preference, Settlement
 from tests.model.base_rules import CONCURRENT_GROUPS, DAY_SECONDS, GROUPS, WORKERS, tiers
 from tests.model.claim_checks import FetchRequest
+from tests.model.coalescing_rules import CoalescingRules
 from tests.model.corruption_rules import CorruptionRules
 from tests.model.inspection_rules import INSPECTIONS, InspectionRules
 from tests.model.invariants import check_drained, take_snapshot
@@ -33,7 +34,9 @@ FEATURES = (
 MAX_DRAIN_ROUNDS = 500
 
 
-class QueueMachine(PublisherRules, CorruptionRules, OperatorRules, InspectionRules):
+class QueueMachine(
+    PublisherRules, CoalescingRules, CorruptionRules, OperatorRules, InspectionRules
+):
     """A queue's lifecycle, from the first publish until it has drained."""
 
     @initialize(

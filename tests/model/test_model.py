@@ -122,6 +122,10 @@ def test_steps_cover_every_script(machine_class: Callable[[], QueueMachine]):
         claim,
         *(partial(action, 0, 0) for action in actions),
         partial(machine.publish, names=[(group, 0)], arrival="front"),
+        partial(machine.publish, names=[(group, 0)] * 3, arrival="fair"),
+        claim,
+        lambda lose_reply: machine.supersede(target_index=1, position=2),
+        lambda lose_reply: machine.open_window(target_index=1, size=0),
     ]
 
     for step in steps:

@@ -29,6 +29,9 @@ def swapped(first, second, **options):
 
 ONE, TWO = [message(1)], [message(1), message(2)]
 PLAIN = {"once": False}
+EDIT = {"kind": "edit", "coalesces": True}
+EDITS = [message(number, **EDIT) for number in (1, 2, 3)]
+SEPARATED_EDITS = [EDITS[0], message(2), EDITS[2]]
 ETA = {"order": "eta", "delay": 5, "due_at": 6}
 DELAY = {"order": "delay", "delay": 5, "due_at": 6, "transaction": 1}
 
@@ -36,6 +39,11 @@ VIOLATIONS = {
     "lost": History(TWO, effects(2)),
     "lost without once": History([message(1, **PLAIN)], []),
     "lost dead letter": History(ONE, [], dead_lettered={"id-1"}),
+    "lost last edit": History(EDITS, effects(2)),
+    "lost edit before another topic": History(SEPARATED_EDITS, effects(2, 3)),
+    "lost redriven last edit": History(EDITS, effects(2), dead_lettered={"id-3"}),
+    "reordered stale edit": History(EDITS, effects(3, 2), rolled_back=[(0, 1), (101, 102)]),
+    "reordered by a failover": swapped({}, {}, rolled_back=[(99, 101)]),
     "duplicated": History(TWO, effects(1, 2, 1)),
     "duplicated by a redrive": History(ONE, effects(1, 1), dead_lettered={"id-1"}),
     "duplicated in a concurrent group": History([message(1, order="none")], effects(1, 1)),
@@ -61,6 +69,9 @@ VALID = {
     "in order": History(reversed(TWO), effects(1, 2)),
     "repeated without once": History([message(1, **PLAIN), message(2)], effects(1, 2, 1)),
     "repeated beyond the retention": History(ONE, effects(1, 1), unprotected=[(99, 101)]),
+    "superseded": History(EDITS, effects(3)),
+    "superseded after a redrive": History(SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1"}),
+    "edit restored by a failover": History(EDITS, effects(3, 2), rolled_back=[(99, 101)]),
     "different groups": swapped({}, {"group": "other"}),
     "concurrent group": swapped({"order": "none"}, {"order": "none"}),
     "redriven": swapped({}, {}, dead_lettered={"id-1"}, dead_letters_seen={"id-1": "skipped"}),

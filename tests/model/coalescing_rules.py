@@ -1,0 +1,81 @@
+"""Steps that supersede messages and park groups for windows."""
+
+from __future__ import annotations
+
+from hypothesis import strategies as st
+
+from groupqueue.core import calls
+from groupqueue.core.messages import Lease
+from groupqueue.core.rates import Rate, Rates
+from tests.model.base_rules import NO_TIER, choices, step
+from tests.model.state import DAY_MS, Group
+from tests.model.worker_rules import WorkerRules
+
+
+class CoalescingRules(WorkerRules):
+    """Steps for handlers with `coalesce` or `window`."""
+
+    @step(when=lambda self: self.leases, target_index=choices, position=st.integers(0, 3))
+    def supersede(self, *, target_index: int, position: int) -> None:
+        """Read the candidates of a lease, then remove the messages before one of them."""
+        model, lease = self.model, self._pick_lease(target_index)
+        group = model.get_leased_group(lease)
+        reply = self._supersede(calls.Survivor(lease, 0, position))
+        if not group or not group.lease:
+            assert reply == ("stale", [])
+            return
+        if extra := group.lease.size - 1:
+            self._refund(group, extra)
+            model.counts["released"] += extra
+            group.lease.size = 1
+            del model.batches[group.key]
+        survivor, count = lease._replace(rest=()), len(reply.messages)
+        candidates = group.messages[1 : 1 + count]
+        assert [message.id for message in reply.messages] == [m.id for m in candidates]
+        for older, newer in zip(group.messages, candidates, strict=False):
+            assert group.name not in model.widths
+            assert not model.is_held(newer)
+            assert newer.expires in (("", "later") if older.expires else ("",))
+            assert model.published[newer.id] >= model.published[older.id]
+        if count:
+            survivor = lease.of(reply.messages[-1])._replace(is_alone=lease.is_alone)
+            assert self._supersede(calls.Survivor(survivor, count, 0)) == ("ok", [])
+            assert self._supersede(calls.Survivor(survivor, count, 0)) == ("moved", [])
+            model._remove_messages(group, count)
+            model.counts.update(superseded=count, delivered=count, acked=count)
+            group.deliveries, group.lease.is_counted = 1, True
+        self.leases = [survivor if other.token == lease.token else other for other in self.leases]
+
+    @step(when=lambda self: self.leases, target_index=choices, size=st.sampled_from((0, 2, 4)))
+    def open_window(self, *, target_index: int, size: int) -> None:
+        """Park a leased group unless its batch is full, and sweep with a batch size of two."""
+        lease: Lease = self._pick_lease(target_index)
+        group = self.model.get_leased_group(lease)
+        # The model only knows waits of whole days, which an expiry would shorten.
+        if lease.group in self.model.widths or (group and any(m.expires for m in group.messages)):
+            return
+        self.redis.delete(self._key("gathering:", lease.group))
+        window = calls.Window(f"topic-{lease.token}", DAY_MS, size)
+        call = calls.open_windows(self.prefix, window, [lease], rates=self._get_rates())
+        [is_released] = self.transport.perform(call)
+        assert is_released == bool(group and not 0 < size <= len(group.messages))
+        if is_released and group and group.lease:
+            self._refund(group, group.lease.size)
+            self.model.release_lease(group)
+            self.transport.perform(calls.sweep_windows(self.prefix, window._replace(size=2)))
+            self.model.requeue(group, is_parked=len(group.messages) < 2)
+
+    def _supersede(self, survivor: calls.Survivor) -> calls.Candidates:
+        call = calls.supersede(self.prefix, [survivor], rates=self._get_rates())
+        return self.transport.perform(call)[0]
+
+    def _get_rates(self) -> Rates:
+        return Rates(*(Rate(DAY_MS * 1000, burst) if burst else None for burst in self.bursts))
+
+    def _refund(self, group: Group, count: int) -> None:
+        self.min_wakeup_tier = NO_TIER  # The worker fetches again itself.
+        for name, default in zip(("", group.name), self.bursts, strict=True):
+            if burst := self.model.get_burst(name, default):
+                usage = min(burst, self.model.rate_usage.pop(name, 0)) - count
+                if usage > 0:
+                    self.model.rate_usage[name] = usage
