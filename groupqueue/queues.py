@@ -37,7 +37,7 @@ from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, read_jobs
 from groupqueue.core.operations.dead_letters import newest_entries
 from groupqueue.core.operations.error_summary import ErrorOverview
 from groupqueue.core.operations.facade import Operations
-from groupqueue.core.operations.groups import purge_group, retry_group, set_group_tier
+from groupqueue.core.operations.groups import purge_group, set_group_tier
 from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
 from groupqueue.core.operations.integrity import Audit
 from groupqueue.core.router import Shards
@@ -237,7 +237,7 @@ class Queue:
         return await self.arun(self._operations.on_group_shard(calls.resume, group))
 
     def retry(self, group: str) -> bool:
-        """Retry a group's head now, skipping its backoff.
+        """Retry a group's head now, skipping its backoff and the other groups of its tier.
 
         If the group is halted, the message's attempt count is reset.
 
@@ -247,11 +247,11 @@ class Queue:
         Returns:
             False if the group is paused or has nothing to retry, otherwise True.
         """
-        return self.run(self._operations.on_group_shard(retry_group, group))
+        return self.run(self._operations.on_group_shard(calls.retry, group))
 
     async def aretry(self, group: str) -> bool:
         """Async version of `retry`."""
-        return await self.arun(self._operations.on_group_shard(retry_group, group))
+        return await self.arun(self._operations.on_group_shard(calls.retry, group))
 
     def errors(self) -> ErrorOverview:
         """Summarise the errors of groups whose head has failed.
@@ -543,20 +543,25 @@ class Queue:
         """Async version of `release`."""
         return await self.arun(self._operations.on_group_shard(calls.release, group, token))
 
-    def purge(self, group: str) -> int:
+    def purge(self, group: str, *, upto: str | None = None) -> int:
         """Delete all of a group's messages, including leased ones.
 
         Args:
             group: Name of the group.
+            upto: The `cutoff` from `explain`, to keep messages added since. Nothing is deleted if
+                they can no longer be separated from the earlier ones, for example after a redrive.
 
         Returns:
             The number of messages deleted.
-        """
-        return self.run(self._operations.on_group_shard(purge_group, group))
 
-    async def apurge(self, group: str) -> int:
+        Raises:
+            InvalidArgument: If `upto` is not a cutoff.
+        """
+        return self.run(self._operations.on_group_shard(purge_group, group, upto))
+
+    async def apurge(self, group: str, *, upto: str | None = None) -> int:
         """Async version of `purge`."""
-        return await self.arun(self._operations.on_group_shard(purge_group, group))
+        return await self.arun(self._operations.on_group_shard(purge_group, group, upto))
 
     def explain(self, group: str) -> Explanation:
         """Explain why a group is or isn't running. The cost is independent of the queue's size.

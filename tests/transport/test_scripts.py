@@ -281,6 +281,26 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"group": "group-1", "id": "an id", "operation": "once"},
         [],
     ),
+    "retry": (
+        calls.retry("prefix", "g", operation="once"),
+        {"group": "g", "operation": "once"},
+        [],
+    ),
+    "edit": (
+        calls.edit("prefix", "g", "an id", b"old", b"new", operation="once"),
+        {"group": "g", "id": "an id", "old_body": b"old", "new_body": b"new", "operation": "once"},
+        [],
+    ),
+    "purge_upto": (
+        calls.purge_upto("prefix", "g", "1:2:3:4:5", operation="once"),
+        {"group": "g", "cutoff": "1:2:3:4:5", "operation": "once"},
+        [],
+    ),
+    "withdraw": (
+        calls.withdraw("prefix", "g", "an id", "db", operation="once"),
+        {"group": "g", "id": "an id", "database": "db", "operation": "once"},
+        [],
+    ),
     "set_tier": (
         calls.set_tier("prefix", "group-1", 3, "17"),
         {"group": "group-1", "tier": 3, "cursor": "17"},
@@ -565,6 +585,7 @@ def test_only_bounded_commands_are_sent():
     }
     # LRANGE always has an explicit end index.
     ranges = {
+        "purge_upto",
         "cancel",
         "pack",
         "peek",
@@ -601,6 +622,7 @@ def test_failure_03_only_expected_sections_modify_locks():
         # Ending a lease, and deleting a whole group.
         ("DEL", "@end_leases"),
         ("DEL", "@clear_group_state"),
+        ("DEL", "purge_upto"),
         # Repairing a lock that has no expiry or an invalid token.
         ("PEXPIRE", "@repair_group"),
         ("DEL", "@repair_group"),

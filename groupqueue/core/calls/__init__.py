@@ -7,6 +7,7 @@ are documented in the header of `groupqueue/lua/<area>/<script>.lua`.
 from groupqueue.core.calls.base import *
 from groupqueue.core.calls.bulk_jobs import *
 from groupqueue.core.calls.coalescing import *
+from groupqueue.core.calls.corrections import *
 from groupqueue.core.calls.integrity import *
 from groupqueue.core.calls.message_ids import *
 from groupqueue.core.calls.operations import *

@@ -182,7 +182,7 @@ def validate_filter_type(selection: object, filter_class: type) -> None:
 
 def validate_filter_fields(selection: object) -> None:
     """Raise InvalidArgument if a filter has an invalid field."""
-    for name in ("group", "topic", "reason", "error", "error_kind", "upto"):
+    for name in ("group", "topic", "reason", "error", "error_kind", "origin", "upto"):
         value = getattr(selection, name, None)
         if value is not None:
             validate_string(name, value)
@@ -314,6 +314,8 @@ class Explanation:
         abandoned: Workers still handling a delivery whose lease has ended, for example after
             `Queue.release()`. Their results will be rejected. `running` lists only that delivery.
         shard: The group's shard, or None if the queue isn't sharded.
+        cutoff: A value for `Queue.purge(upto=…)` that excludes messages added later.
+        halted_id: The id of the halted head, or of a concurrent group's first halted message.
     """
 
     group: GroupView
@@ -329,6 +331,8 @@ class Explanation:
     traceback: str = field(default="", repr=False)
     abandoned: tuple[WorkerView, ...] = ()
     shard: int | None = None
+    cutoff: str = ""
+    halted_id: str = ""
 
 
 def peek_decoder(codec: Codec) -> Callable[[Any], Peeked]:
@@ -409,6 +413,9 @@ def decode_explanation(reply: Any, shard: int | None = None, registry: Any = Non
         traceback=decode_text(fields["details"].partition(b"\n")[2]),
         abandoned=abandoned,
         shard=shard,
+        cutoff=decode_text(fields.get("cutoff", b"")),
+        halted_id=decode_text(fields.get("halted_id", b""))
+        or (view.head_id if view.state == "halted" else ""),
     )
 
 

@@ -1,38 +1,25 @@
-"""Group operations that take several calls: retry, purge, and changing the tier or rate limit."""
+"""Group operations that take several calls: purging, and changing the tier or rate limit."""
 
 from __future__ import annotations
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.details import Explanation, decode_explanation
+from groupqueue.core.inspection.snapshot import GroupView
 
-# Stored in Redis and compared to recognize an interrupted retry, so it must not change.
-PAUSE_REASON = "it is to be tried now"
 STARTED_PER_CALL = 1000
 """The number of a concurrent group's started messages that one `purge` call deletes."""
 
 
-def retry_group(prefix: str, group: str) -> Flow[bool]:
-    """Make a group due immediately. Return False unless it was parked or halted.
-
-    A halted group's attempt count is reset.
-    """
-    explanation: Explanation = yield calls.explain(prefix, group, decode_explanation)
-    if explanation.state == "halted":
-        return bool((yield calls.resume(prefix, group, halted_at=explanation.group.held_since)))
-    if explanation.group.held_reason == PAUSE_REASON:  # Interrupted, for example by resharding.
-        return bool((yield calls.resume(prefix, group)))
-    if explanation.state not in ("parked", "unhandled"):
-        return False
-    # Resuming a paused group makes it due immediately.
-    return bool(
-        (yield calls.pause(prefix, group, PAUSE_REASON)) and (yield calls.resume(prefix, group))
-    )
+def count_purgeable(group: GroupView) -> int:
+    """Return the number of messages that a group's purge cutoff covers."""
+    return group.depth + min(group.started, STARTED_PER_CALL)
 
 
-def purge_group(prefix: str, group: str) -> Flow[int]:
-    """Delete a group's messages and return the number deleted."""
+def purge_group(prefix: str, group: str, upto: str | None = None) -> Flow[int]:
+    """Delete a group's messages, or those that a cutoff covers, and return the number deleted."""
+    if upto is not None:
+        return int((yield calls.purge_upto(prefix, group, upto)))
     deleted = 0
     while True:
         purged: calls.PurgeResult = yield calls.purge(prefix, [group])

@@ -14,6 +14,8 @@
 --   queue_free_us  when the queue's rate limit allows the next message, or ""
 --   doomed         "<messages awaiting dead-lettering> <id of the failed head>", or ""
 --   details        the time, topic and traceback of the head's last failure, or ""
+--   cutoff         identifies the group's current messages for `purge_upto`
+--   halted_id      the id of a concurrent group's first halted message, or ""
 --   at_it          workers (see `inspect`) that last reported running a handler for the group. Only the first
 --                  200 workers are checked, and false positives are possible.
 -- Invariants: read-only.
@@ -22,6 +24,8 @@
 --@include describe_group
 --@include has_flag
 --@include get_next_allowed_us
+--@include get_purge_cutoff
+--@include get_subgroups
 --@include flatten
 local group, remote_holder = ARGV[1], ARGV[2]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
@@ -52,6 +56,8 @@ for index = 1, #workers, 2 do
   end
 end
 return flatten({
+  cutoff = table.concat(get_purge_cutoff(shard, group), ":"),
+  halted_id = string.sub(get_subgroups(shard, group, "3")[1] or "", -32),
   at_it = busy_workers, now_ms = shard.now_ms, group = flatten(row), ahead = ahead, above = above,
   holder = holder ~= "" and read("HGETALL", prefix .. ":worker:" .. holder) or {},
   heard_ms = remote_holder ~= "" and redis.call("ZSCORE", prefix .. ":workers", holder) or "",

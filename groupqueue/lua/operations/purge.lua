@@ -8,12 +8,9 @@
 -- returns "stale". Pauses are kept. A call scans 1,000 held messages across all groups; any other records are
 -- removed when they are due. It deletes at most 1,000 subgroups, so the caller repeats it for more.
 --@include open_shard
---@include format_int
---@include increment
 --@include read
---@include get_tier
 --@include increment_stat
---@include clear_group_state
+--@include delete_group
 --@include get_parent_group
 --@include offer_slot
 --@include try_read
@@ -43,12 +40,8 @@ end
 
 local is_purged, scanned = {}, 0
 local function purge_group(group)
-  local tier, depth = get_tier(shard, group), try_read("LLEN", prefix .. ":q:" .. group) or 0
-  redis.call("UNLINK", prefix .. ":q:" .. group)
-  clear_group_state(shard, group, tier)
   is_purged[group] = true
-  if depth > 0 then increment(prefix .. ":backlog", tier, format_int(-depth)) end
-  return depth
+  return delete_group(shard, group)
 end
 
 -- A manually added member would keep `places:<group>` from ever being deleted.

@@ -220,6 +220,35 @@ async def _skip(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.skip(shard.prefix, "second", head, operation="p"))
 
 
+async def _halt_second(shard: Shard) -> str:
+    head, _ = await shard.publish("second", b"1", b"2")
+    await shard.transport.settle(Settlement.halt(await shard.transport.claim("w", 60), "why"))
+    return head
+
+
+async def _retry(shard: Shard) -> Operation:
+    await _halt_second(shard)
+    return lambda: shard.transport.perform(calls.retry(shard.prefix, "second", operation="p"))
+
+
+async def _edit(shard: Shard) -> Operation:
+    call = calls.edit(shard.prefix, "second", await _halt_second(shard), b"1", b"3", operation="p")
+    return lambda: shard.transport.perform(call)
+
+
+async def _purge_upto(shard: Shard) -> Operation:
+    await _halt_second(shard)
+    shown = await shard.transport.perform(calls.explain(shard.prefix, "second", decode_explanation))
+    await shard.publish("second")
+    call = calls.purge_upto(shard.prefix, "second", shown.cutoff, operation="p")
+    return lambda: shard.transport.perform(call)
+
+
+async def _withdraw(shard: Shard) -> Operation:
+    call = calls.withdraw(shard.prefix, "second", "0" * 32, "db", operation="p")
+    return lambda: shard.transport.perform(call)
+
+
 async def _set_tier(shard: Shard) -> Operation:
     await shard.publish("second")
     return lambda: shard.transport.perform(calls.set_tier(shard.prefix, "second", 4))
@@ -438,6 +467,10 @@ CASES = {
     "pause": Case("pause", _pause, ("publisher:p",)),
     "resume": Case("resume", _resume, ("publisher:p",)),
     "skip": Case("skip", _skip, ("q:second", "publisher:p")),
+    "retry": Case("retry", _retry, ("q:second", "publisher:p")),
+    "edit": Case("edit", _edit, ("q:second", "publisher:p")),
+    "purge_upto": Case("purge_upto", _purge_upto, ("q:second", "publisher:p")),
+    "withdraw": Case("withdraw", _withdraw, ("relayed:db", "publisher:p")),
     "set_tier": Case("set_tier", _set_tier, ("q:second",)),
     "release": Case("release", _release, ("q:second", "lock:second", "publisher:p")),
     "purge": Case("purge", _purge, ("q:second",)),

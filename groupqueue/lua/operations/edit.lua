@@ -1,0 +1,37 @@
+-- edit: replace the body of a halted head and retry it at the front of its tier.
+-- FLAGS allow-oom
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] group      string
+-- ARGV[2] id         string  expected head id
+-- ARGV[3] old_body   bytes   expected body; guards against overwriting another edit
+-- ARGV[4] new_body   bytes
+-- ARGV[5] operation  string  unique id, used to detect retries
+-- Reply {"ok"} | {"not halted"} | {"changed"} | {"expired"} | {"repeated"}
+-- Invariants: the message keeps its id, timestamps and position.
+--@include open_shard
+--@include read
+--@include get_lease_name
+--@include is_expired
+--@include is_halted_group
+--@include retry_head
+--@include wake_worker
+--@include is_repeated
+--@include record_call
+local group, id = ARGV[1], ARGV[2]
+local old_body, new_body, operation = ARGV[3], ARGV[4], ARGV[5]
+local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
+  "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
+if is_repeated(shard, operation, "1") then return { "repeated" } end
+local name = get_lease_name(shard, group, id)
+if name ~= group then read("ZCARD", shard.prefix .. ":places:" .. group) end
+local list = shard.prefix .. ":q:" .. name
+local head = read("LINDEX", list, 0)
+if not head or string.sub(head, 1, 32) ~= id or not is_halted_group(shard, name) then return { "not halted" } end
+if string.sub(head, 59) ~= old_body then return { "changed" } end
+if is_expired(shard, head) then return { "expired" } end
+redis.call("LPOP", list) -- LSET would need another ACL permission.
+redis.call("LPUSH", list, string.sub(head, 1, 58) .. new_body)
+retry_head(shard, name)
+record_call(shard, operation, "1")
+wake_worker(shard)
+return { "ok" }

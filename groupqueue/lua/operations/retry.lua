@@ -1,0 +1,55 @@
+-- retry: move a halted, parked or failing group to the front of its tier.
+-- FLAGS allow-oom
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] group      string
+-- ARGV[2] operation  string  unique id, used to detect retries
+-- Reply {"ok"} | {"not retryable"} | {"repeated"}
+-- Invariants: leases, holds and rate limits are respected, and so is the pause of a group that is not halted.
+-- Up to 1,000 subgroups are retried with their parent, halted ones first.
+--@include open_shard
+--@include read
+--@include get_tier
+--@include get_width
+--@include get_subgroups
+--@include get_next_allowed_us
+--@include is_held
+--@include is_halted_group
+--@include retry_head
+--@include wake_worker
+--@include is_repeated
+--@include record_call
+local MAX_RETRIED = 1000
+
+local group, operation = ARGV[1], ARGV[2]
+local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
+  "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
+local prefix = shard.prefix
+if is_repeated(shard, operation, "1") then return { "repeated" } end
+if redis.call("HEXISTS", prefix .. ":paused", group) == 1 and not is_halted_group(shard, group) then
+  return { "not retryable" }
+end
+local next_allowed_us = tonumber(get_next_allowed_us(shard, group))
+
+local function is_retryable(name)
+  local head = read("LINDEX", prefix .. ":q:" .. name, 0)
+  if not head or redis.call("EXISTS", prefix .. ":lock:" .. name) == 1 then return false end
+  if is_halted_group(shard, name) then return true end
+  local due_ms = tonumber(redis.call("ZSCORE", prefix .. ":ready:" .. get_tier(shard, name), name) or "")
+  if not due_ms or is_held(shard, head) then return false end
+  local is_parked = due_ms > shard.now
+  if is_parked and math.floor(due_ms * 1000 + 0.5) == next_allowed_us then return false end
+  -- A concurrent group without an error is only parked while it waits for a slot.
+  return redis.call("HEXISTS", prefix .. ":errors", name) == 1 or (is_parked and not get_width(shard, name))
+end
+
+local names = {}
+for _, candidates in ipairs({ { group }, get_subgroups(shard, group, "3"), get_subgroups(shard, group, "0") }) do
+  for _, name in ipairs(candidates) do
+    if #names < MAX_RETRIED and is_retryable(name) then table.insert(names, name) end
+  end
+end
+if #names == 0 then return { "not retryable" } end
+for index = #names, 1, -1 do retry_head(shard, names[index]) end
+record_call(shard, operation, "1")
+wake_worker(shard)
+return { "ok" }
