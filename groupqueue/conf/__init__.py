@@ -18,7 +18,8 @@ from django.core.signals import setting_changed
 from groupqueue import key_isolation
 from groupqueue.conf.schema import KEYS, REQUIRED, TASK_KEYS, Connection, Retention
 from groupqueue.core import validators
-from groupqueue.core.codec import Codec
+from groupqueue.core.codec import Codec, JSONCodec
+from groupqueue.core.history import HistoryLimits
 from groupqueue.core.keys import shard_prefix
 from groupqueue.core.messages import DedupBy
 from groupqueue.core.rates import Rates
@@ -65,6 +66,7 @@ class QueueConfig:
     outbox: tuple[str, ...] = ()
     """Aliases of the databases that have an outbox for this queue."""
     inbox_retention: float = 86400
+    history: HistoryLimits | None = None
 
 
 class TaskOptions(NamedTuple):
@@ -385,6 +387,11 @@ def _build_config(
         show_payloads=options["SHOW_PAYLOADS"],
         outbox=options["OUTBOX"],
         inbox_retention=options["INBOX_RETENTION"],
+        history=HistoryLimits.create(
+            *options["HISTORY"], is_json=type(options["CODEC"]) is JSONCodec
+        )
+        if options["HISTORY"] != Retention()
+        else None,
     )
 
 

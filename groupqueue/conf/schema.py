@@ -252,6 +252,15 @@ def _clean_retention(path: str, value: object) -> Retention:
     )
 
 
+def _clean_history(path: str, value: object) -> Retention:
+    retention = _clean_retention(path, value)
+    if value is not None and retention == Retention():
+        raise validators.invalid_value(
+            path, "a dict with a limit for 'age', 'count' or both", value
+        )
+    return retention
+
+
 _tier = validators.integer(
     f"an integer from {LOWEST_TIER} to {HIGHEST_TIER}", low=LOWEST_TIER, high=HIGHEST_TIER
 )
@@ -335,6 +344,12 @@ KEYS: Mapping[str, Key] = {
         _clean_retention,
         "retention limits for dead letters, as {'age': seconds, 'count': number to keep};"
         " None keeps them all",
+    ),
+    "HISTORY": Key(
+        None,
+        _clean_history,
+        "record finished messages, without payloads, within limits such as {'count': 100000,"
+        " 'age': 86400}; None records nothing",
     ),
     "ARRIVAL": Key(
         "fair",

@@ -9,6 +9,7 @@ from groupqueue.core.calls.bulk_jobs import *
 from groupqueue.core.calls.coalescing import *
 from groupqueue.core.calls.corrections import *
 from groupqueue.core.calls.integrity import *
+from groupqueue.core.calls.lookups import *
 from groupqueue.core.calls.message_ids import *
 from groupqueue.core.calls.operations import *
 from groupqueue.core.calls.periodic import *

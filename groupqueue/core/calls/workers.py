@@ -107,6 +107,7 @@ def turn(
     number: int = 0,
     rates: Rates = NO_RATES,
     decode_leases: bool = True,
+    history: bytes = b"",
 ) -> ScriptCall[Turned]:
     """Settle finished deliveries and claim up to `want` groups in one round trip.
 
@@ -116,7 +117,8 @@ def turn(
 
     `number` is the worker's fetch sequence number, or 0 for none. It lets `recover()` invalidate a
     delayed fetch. `rates` apply unless an operator has overridden them. If `decode_leases` is
-    false, the result contains raw rows instead of leases.
+    false, the result contains raw rows instead of leases. `history` has the entries to record for
+    the settlements; see `worker.history`.
     """
     if not 1 <= batch <= MAX_BATCH:
         raise InvalidArgument(f"batch must be from 1 to {MAX_BATCH}, got {batch}")
@@ -149,6 +151,8 @@ def turn(
         len(settlements),
     ]
     _add_settlements(arguments, settlements)
+    if history:
+        arguments.append(history)
     decode = _decode_fetch if decode_leases else _decode_fetch_rows
     return ScriptCall("turn", prefix, arguments, decode, repeatable=False)
 

@@ -24,6 +24,7 @@ from typing import Literal, TypeVar
 from groupqueue.core import calls
 from groupqueue.core.calls import Argument, Flow, ScriptCall
 from groupqueue.core.operations.bulk_jobs import read_jobs
+from groupqueue.core.operations.history_migration import migrate_history
 from groupqueue.core.router import Shards
 from groupqueue.core.topology import MAX_SHARDS, Layout
 from groupqueue.core.validators import validate_integer
@@ -288,6 +289,8 @@ class Resharding:
                 )
                 yield POLL_INTERVAL_SECONDS
             pause_busy = True
+        for shard in range(self._layout.in_use):
+            yield from migrate_history(self._call_shard, shard, self._target)
 
     def _migrate_from(self, shard: int, *, pause_busy: bool) -> Flow[int]:
         """Send a shard's migration batches and return the number of leased groups that remain."""

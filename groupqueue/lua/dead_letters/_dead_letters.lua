@@ -60,6 +60,7 @@ end
 --@include dead_letter
 --@include decrement_doomed
 --@include place_groups
+--@lazy record_removed
 local DEAD_LETTER_CHUNK_SIZE, DEAD_LETTER_RETRY_MS = 100, 1000
 
 local function dead_letter_remaining(shard, group, tier)
@@ -75,13 +76,15 @@ local function dead_letter_remaining(shard, group, tier)
   local ok, error_text = try_read("XLEN", prefix .. ":dead"), "WRONGKEY " .. prefix .. ":dead is not a stream"
   local limit, done = math.max(1, math.min(DEAD_LETTER_CHUNK_SIZE, shard.drop_budget, tonumber(count), remaining)), 0
   shard.dead_lettered = shard.dead_lettered or {}
+  local elements = {}
   while ok and done < limit do
-    local id = string.sub(redis.call("LINDEX", list, 0), 1, 32)
+    local element = redis.call("LINDEX", list, 0)
     ok, error_text = dead_letter(shard, group, tier, "group", "queued behind failed message " .. head_id)
     if ok then
       done = done + 1
       table.insert(shard.dead_lettered, group)
-      table.insert(shard.dead_lettered, id)
+      table.insert(shard.dead_lettered, string.sub(element, 1, 32))
+      table.insert(elements, element)
       clear_head_state(shard, { group })
     end
   end
@@ -90,6 +93,7 @@ local function dead_letter_remaining(shard, group, tier)
     redis.call("ZADD", prefix .. ":ready:" .. tier, "XX", format_int(shard.now_ms + DEAD_LETTER_RETRY_MS), group)
     return true
   end
+  record_removed(shard, group, elements, "dead")
   -- An empty group clears the mark, whatever the count.
   decrement_doomed(shard, group, done < remaining and done or nil)
   shard.drop_budget = shard.drop_budget - done

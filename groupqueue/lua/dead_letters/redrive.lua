@@ -22,6 +22,7 @@
 --@include get_batch_size
 --@include decrement_doomed
 --@include wake_worker
+--@include watch_message
 local place, count = ARGV[1], tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused", "dead",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
@@ -98,6 +99,7 @@ for index, group in ipairs(groups) do
       redis.call("ZADD", prefix .. ":ready:" .. tier, "NX", due, group.name)
     end
   end
+  for _, element in ipairs(group.elements) do watch_message(shard, group.name, element) end
   if group.width and is_new then set_width(shard, group.name, group.width) end
   increment(prefix .. ":backlog", tier, format_int(#group.elements))
 end

@@ -21,6 +21,7 @@
 --@include read
 --@include is_repeated
 --@include record_call
+--@include record_removed
 local group, id, operation = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "dead", "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
@@ -37,6 +38,7 @@ local tier = get_tier(shard, group)
 local last_error = shard.size.errors > 0 and redis.call("HGET", prefix .. ":errors", group)
 local ok, error_text = dead_letter(shard, group, tier, "skipped", last_error or "")
 if not ok then error(error_text, 0) end
+record_removed(shard, group, { head }, "skipped")
 clear_head_state(shard, { group })
 redis.call("HDEL", prefix .. ":holders", group) -- Left by an expired lease.
 clear_halt(shard, group)

@@ -22,12 +22,12 @@ local KEY_FAMILIES = { -- {type, must expire}
   work = { "hash", true }, job = { "hash", true }, followed = { "hash", true }, result = { "list", true },
   schedule = { "hash", true }, belongings = { "zset", false },
   gathering = { "string", true }, windows = { "zset", true }, sweep = { "string", true },
-  relay = { "string", true }, relayed = { "zset", false },
+  receipt = { "string", true }, relay = { "string", true }, relayed = { "zset", false },
 }
 
 local function classify_key(name)
-  if name == "clock" then return "string", true, name end
-  if name == "deep" then return "zset", true, name end
+  if name == "clock" or name == "watched" or name == "history:state" then return "string", true, name end
+  if name == "deep" or name == "history" then return "zset", true, name end
   if KEY_TYPES[name] then return KEY_TYPES[name], false end
   local family, suffix = string.match(name, "^(%a+):(.*)$")
   local kind = KEY_FAMILIES[family]

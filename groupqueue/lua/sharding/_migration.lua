@@ -255,6 +255,10 @@ function unpackers.key(shard, name, ttl_ms, kind, ...)
   redis.call("DEL", key)
   redis.call(({ string = "SET", list = "RPUSH", hash = "HSET" })[kind], key, ...)
   if ttl_ms ~= "-1" then redis.call("PEXPIRE", key, ttl_ms) end
+  local watched = string.find(name, "^receipt:") and shard.prefix .. ":watched"
+  if watched and tonumber(ttl_ms) > math.max(0, redis.call("PTTL", watched)) then
+    redis.call("SET", watched, "1", "PX", ttl_ms)
+  end
 end
 
 function unpackers.relayed(shard, name, id, deleted)

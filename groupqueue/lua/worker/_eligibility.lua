@@ -57,10 +57,11 @@ end
 --@include get_parent_group
 --@include clear_head_state
 --@include end_leases
+--@include record_removed
 local DROP_CHUNK_SIZE = 100
 
 local function drop_expired(shard, group, tier)
-  local list, dropped = shard.prefix .. ":q:" .. group, 0
+  local list, dropped, elements = shard.prefix .. ":q:" .. group, 0, {}
   local limit = math.max(1, math.min(DROP_CHUNK_SIZE, shard.drop_budget))
   shard.expired = shard.expired or {}
   while dropped < limit do
@@ -70,7 +71,9 @@ local function drop_expired(shard, group, tier)
     table.insert(shard.expired, get_parent_group(group) or group)
     table.insert(shard.expired, string.sub(element, 1, 32))
     dropped = dropped + 1
+    elements[dropped] = element
   end
+  record_removed(shard, group, elements, "expired")
   shard.drop_budget = shard.drop_budget - dropped
   clear_head_state(shard, { group })
   end_leases(shard, { { group, tier, format_score(shard.now), redis.call("LLEN", list) } })

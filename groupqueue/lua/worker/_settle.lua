@@ -18,6 +18,7 @@
 -- With `is_strict`, a group key of the wrong type raises an error. Otherwise only that settlement is
 -- rejected.
 -- Return {status, remaining messages, …}, where status is "ok", "stale" or "moved".
+-- If `shard.removed` is a table, store in it how many messages each settlement removed.
 -- Invariants: all checks precede the first write. A group is settled at most once per call.
 --@include format_int
 --@include increment
@@ -30,6 +31,7 @@
 --@include end_leases
 --@lazy ack_batch_prefix
 --@lazy settle_unacked
+--@lazy write_ack_receipts
 local COUNTERS = { ack = "acked", retry = "retried", release = "released", dead = "dead",
   dead_group = "dead", halt = "halted" }
 
@@ -39,7 +41,9 @@ local function validate_settlements(shard, settlements, is_strict)
   local results, accepted, groups, locks, seen = {}, {}, {}, {}, {}
   local list, lock = shard.prefix .. ":q:", shard.prefix .. ":lock:"
   for number, settlement in ipairs(settlements) do locks[number] = lock .. settlement.group end
-  local tokens = locks[2] and redis.call("MGET", unpack(locks)) or { locks[1] and read_key("GET", locks[1]) }
+  locks[#locks + 1] = shard.prefix .. ":watched" -- Read with the locks to save a command.
+  local tokens = locks[2] and redis.call("MGET", unpack(locks)) or {}
+  if is_strict and not tokens[1] then read("GET", locks[1]) end -- MGET hides a wrong type.
   for number, settlement in ipairs(settlements) do
     local status, group, head = "stale", settlement.group, nil
     settlement.list = list .. group
@@ -63,11 +67,12 @@ local function validate_settlements(shard, settlements, is_strict)
       settlement.tier = get_tier(shard, settlement.group, tiers[index])
     end
   end
-  return results, accepted
+  return results, accepted, tokens[#locks]
 end
 
 local function settle(shard, settlements, is_strict)
-  local results, accepted = validate_settlements(shard, settlements, is_strict)
+  local results, accepted, is_watched = validate_settlements(shard, settlements, is_strict)
+  if is_watched then write_ack_receipts(shard, accepted) end
   local rows, heads, counts, removed = {}, {}, {}, {}
   local function count(counter, number) counts[counter] = (counts[counter] or 0) + number end
   -- Settled groups become due in the given order, 1 µs apart and all before now. This puts a subgroup ahead
@@ -90,7 +95,10 @@ local function settle(shard, settlements, is_strict)
     rows[index] = { settlement.group, settlement.tier, format_score(due), remaining }
     results[number * 2 - 1], results[number * 2] = "ok", remaining
     if popped > 0 then heads[#heads + 1] = settlement.group end
-    if popped + acked > 0 then removed[settlement.tier] = (removed[settlement.tier] or 0) + popped + acked end
+    if popped + acked > 0 then
+      if shard.removed then shard.removed[number] = popped + acked end
+      removed[settlement.tier] = (removed[settlement.tier] or 0) + popped + acked
+    end
     count(COUNTERS[settlement.outcome], popped > 1 and popped or 1)
     if settlement.batch_size then
       count("acked", acked)

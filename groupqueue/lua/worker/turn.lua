@@ -15,6 +15,7 @@
 -- ARGV[12] settlements   integer  0..400
 -- then per settlement: outcome, group, token, id, value, error, details; see worker/_settle.lua.
 -- An ack omits the last three. For a batch, the outcome is "<outcome> <done> <batch size>".
+-- With HISTORY, one more argument follows; see record_settled in history/_history.lua.
 -- Reply {{status, remaining, …}, {lease, …}, wait_ms, expired, dead_lettered}
 --   lease          {group, token, deliveries, failures, tier, element, …}
 --   wait_ms        -2 if nothing was claimed because due scheduled messages are still being promoted
@@ -26,6 +27,7 @@
 --@include open_shard
 --@include read
 --@include settle
+--@lazy record_settled
 --@lazy promote
 --@include claim
 --@include min_wait
@@ -58,8 +60,11 @@ for number = 1, settlement_count do
   settlements[number] = settlement
 end
 if max_groups > 0 and is_fetch_abandoned(shard, worker, fetch_number) then max_groups = 0 end
+local history = ARGV[offset]
+if history then shard.removed = {} end
 -- Settle before any other write, because it raises an error if `dead` has the wrong type.
 local results = settle(shard, settlements, false)
+if history then record_settled(shard, settlements, history, worker) end
 -- Nothing was settled.
 if max_groups > 0 and not shard.tiers_checked then read("HLEN", KEYS[1] .. ":prio") end
 local scheduled_ms = shard.size.scheduled > 0 and promote(shard) or -1

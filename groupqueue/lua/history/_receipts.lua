@@ -1,0 +1,51 @@
+-- Keep the outcome of messages that an operator retried, resumed or redrove, even without HISTORY.
+
+--@define watch_message
+-- Create an empty receipt, which the script that finishes the message fills in.
+--@include get_parent_group
+--@lazy mark_for_migration
+local RECEIPT_TTL_MS = "7200000" -- Longer than a bulk job tracks its messages.
+
+local function watch_message(shard, group, element)
+  local name = "receipt:" .. string.sub(element, 1, 32)
+  redis.call("SET", shard.prefix .. ":" .. name, " " .. (get_parent_group(group) or group), "PX", RECEIPT_TTL_MS)
+  redis.call("SET", shard.prefix .. ":watched", "1", "PX", RECEIPT_TTL_MS)
+  if shard.move then mark_for_migration(shard, group, "key " .. name) end
+end
+
+--@define watch_head
+-- Create a receipt for the first message of a group or subgroup, if it has one.
+--@include try_read
+--@include watch_message
+local function watch_head(shard, group)
+  local head = try_read("LINDEX", shard.prefix .. ":q:" .. group, "0")
+  if head and head ~= "" then watch_message(shard, group, head) end
+end
+
+--@define write_receipts
+-- Store an outcome in the existing receipts of up to 1,000 elements or ids.
+local function write_receipts(shard, elements, outcome)
+  if #elements == 0 then return end
+  local keys = {}
+  for index, element in ipairs(elements) do keys[index] = shard.prefix .. ":receipt:" .. string.sub(element, 1, 32) end
+  for index, receipt in ipairs(redis.call("MGET", unpack(keys))) do
+    if receipt then redis.call("SET", keys[index], outcome .. string.match(receipt, "^%a*(.*)$"), "KEEPTTL") end
+  end
+end
+
+--@define write_ack_receipts
+-- Fill in the receipts of the messages that validated settlements are about to acknowledge.
+--@include format_int
+--@include write_receipts
+local function write_ack_receipts(shard, settlements)
+  local ids = {}
+  for _, settlement in ipairs(settlements) do
+    local done = settlement.batch_size and tonumber(settlement.done) or settlement.outcome == "ack" and 1 or 0
+    if done == 1 then
+      ids[#ids + 1] = settlement.id
+    elseif done > 1 then
+      write_receipts(shard, redis.call("LRANGE", settlement.list, "0", format_int(done - 1)), "handled")
+    end
+  end
+  write_receipts(shard, ids, "handled")
+end

@@ -1,0 +1,39 @@
+"""Prepare the history entries that a fetch records together with its settlements."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from groupqueue.core.calls import Settlement
+from groupqueue.core.history import HistoryLimits, encode_entry
+from groupqueue.worker.in_flight import InFlight
+
+
+def encode_history(
+    limits: HistoryLimits | None,
+    finished: Iterable[InFlight] = (),
+    settlements: Iterable[Settlement] = (),
+) -> bytes:
+    """Return the `history` argument of `calls.turn`, which is empty if HISTORY is off."""
+    if limits is None:
+        return b""
+    entries = map(_encode_entries, finished, settlements)
+    return b"\xfb".join((limits.argument.encode(), *entries, b""))
+
+
+def _encode_entries(in_flight: InFlight, settlement: Settlement) -> bytes:
+    lease, done, timings = settlement.lease, settlement.done, in_flight.timings
+    if timings and done == 1 and settlement.outcome == "ack":  # The hot path.
+        return encode_entry(lease.group, lease.id, b"handled", lease.deliveries, timings[0])
+    timings = timings or []
+    untimed = (in_flight.handler.label if in_flight.handler else "", None)
+    return b"".join(
+        encode_entry(
+            lease.group,
+            lease.rest[index - 1].id if index else lease.id,
+            b"handled" if index < done else b"dead",
+            1 if index else lease.deliveries,
+            timings[index] if index < len(timings) else untimed,
+        )
+        for index in range(done + (settlement.outcome in ("dead", "dead_group")))
+    )
