@@ -39,6 +39,7 @@ from groupqueue.worker.dispatch.windows import skip_windows
 from groupqueue.worker.execution.contexts import fresh_context
 from groupqueue.worker.execution.executor import call, call_async, prepare
 from groupqueue.worker.execution.middleware import get_middleware_stack
+from groupqueue.worker.history import encode_history
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.mixed_batch import MixedBatch
 from groupqueue.worker.options import ClaimShares, WorkerOptions
@@ -305,6 +306,7 @@ class _InlineWorker:
                 1,
                 visibility_ms=LEASE_MS,
                 preference=preference,
+                history=encode_history(self._config.history),
                 rates=self._config.rates,
             )
             reply = self._transport.perform(fetch)
@@ -317,7 +319,15 @@ class _InlineWorker:
         return reply.leases[0] if reply.leases else None
 
     def _settle(self, in_flight: InFlight, settlement: Settlement) -> Settled:
-        fetch = calls.turn(self._leased.pop(in_flight), WORKER_ID, [settlement], 0, visibility_ms=1)
+        history = encode_history(self._config.history, [in_flight], [settlement])
+        fetch = calls.turn(
+            self._leased.pop(in_flight),
+            WORKER_ID,
+            [settlement],
+            0,
+            visibility_ms=1,
+            history=history,
+        )
         return self._transport.perform(fetch).settled[0]
 
     def _finish(self, in_flight: InFlight) -> Failure | None:

@@ -53,6 +53,8 @@ class InFlight:
     """The deliveries passed to handlers so far, or about to be, starting with the head."""
     done: int = 0
     """The number of finished deliveries."""
+    timings: list[tuple[str, float]] | None = None
+    """With HISTORY, the handler's label and duration for each finished or failed delivery."""
     is_suspect: bool = False
     """Whether one more crash would exhaust the message. If so, it runs in isolation so that it
     isn't blamed for another message's crash."""
@@ -113,3 +115,10 @@ class InFlight:
             while count < len(self.deliveries) and self.deliveries[count].is_acknowledged:
                 count += 1
         return count
+
+    def add_timing(self, label: str, seconds: float, count: int = 1) -> None:
+        """Note a handler call that covered the next `count` deliveries, for the history."""
+        if self.timings is None:
+            self.timings = [(label, seconds)] * count
+        else:
+            self.timings += [(label, seconds)] * count

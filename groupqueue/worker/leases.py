@@ -17,6 +17,7 @@ from groupqueue.core.delivery import Delivery
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import get_handler
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.history import encode_history
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.logs import OutageLogger, describe_shard
 from groupqueue.worker.shard_threads import ShardThreads
@@ -143,16 +144,16 @@ class LeaseRenewer(threading.Thread):
 
     def _release_shard(self, name: str, shard: int, add_count: Callable[[int], None]) -> None:
         transport, prefix = self._transports[name], conf.get_config(name).shards.prefix(shard)
-        releases = [
-            in_flight.settlement or _interrupted_settlement(in_flight)
-            for in_flight in self.by_shard().get((name, shard), ())
-            if not in_flight.is_lost
-        ]
-        for chunk in calls.chunked(releases, calls.MAX_LEASES_PER_CALL):
+        held = [item for item in self.by_shard().get((name, shard), ()) if not item.is_lost]
+        for chunk in calls.chunked(held, calls.MAX_LEASES_PER_CALL):
+            releases = [item.settlement or _interrupted_settlement(item) for item in chunk]
+            history = encode_history(conf.get_config(name).history, chunk, releases)
             with _log_release_errors(name, shard, has_leases=True):
-                call = calls.turn(prefix, self._worker_id, chunk, 0, visibility_ms=1)
+                call = calls.turn(
+                    prefix, self._worker_id, releases, 0, visibility_ms=1, history=history
+                )
                 add_count(sum(settled.word == "ok" for settled in transport.perform(call).settled))
-        with _log_release_errors(name, shard, has_leases=bool(releases)):
+        with _log_release_errors(name, shard, has_leases=bool(held)):
             # Stop fetches that are still in transit from claiming messages that nobody would
             # handle.
             token = self._last_tokens.get((name, shard), 0)

@@ -79,6 +79,8 @@ class MixedBatch(InFlight):
             if member.has_succeeded or member.explicit_settlement:
                 continue
             member.done = len(finished.intersection(member.deliveries))
+            if self.timings and (member.done or not self.should_split):
+                member.add_timing(*self.timings[0], max(1, member.done))
             if member.done:
                 member.has_succeeded = True  # Any remaining messages are released.
             elif member.is_lost:

@@ -22,6 +22,7 @@ from groupqueue.worker.dispatch.coalescing import coalesce, release_after_error
 from groupqueue.worker.dispatch.extension import LeaseExtender
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
 from groupqueue.worker.dispatch.windows import open_windows
+from groupqueue.worker.history import encode_history
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer, mark_lost
 from groupqueue.worker.logs import OutageLogger
@@ -153,11 +154,12 @@ class ShardClient:
         if demand.groups:
             self.requested_at = requested_at
         self._fetch_number += 1
+        settlements = [settlement for item in finished if (settlement := item.settlement)]
         get_reply = self.transport.begin(
             calls.turn(
                 self._prefix,
                 self._worker_id,
-                [item.settlement for item in finished if item.settlement is not None],
+                settlements,
                 demand.groups,
                 visibility_ms=self._visibility_ms,
                 free_threads=demand.free_threads,
@@ -166,6 +168,7 @@ class ShardClient:
                 number=self._fetch_number,
                 rates=self.config.rates,
                 decode_leases=False,
+                history=encode_history(self.config.history, finished, settlements),
             )
         )
         return PendingFetch(self, demand, preference, lease_size, finished, requested_at, get_reply)

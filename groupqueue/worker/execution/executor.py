@@ -376,6 +376,8 @@ def _mark_done(in_flight: InFlight, count: int) -> Sequence[dict[str, Any]]:
         durations.append(seconds)
         if count > 1:
             durations.extend([seconds] * (count - 1))
+        if in_flight.queue.history:
+            in_flight.add_timing(in_flight.handler.label, seconds, count)
     if not finished:
         return ()
     return [{"delivery": delivery, "duration_seconds": seconds} for delivery in finished]

@@ -83,6 +83,8 @@ def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] 
     in_flight.settlement = settlement.with_details(handler.label, _format_traceback(error))
     seconds = now - (in_flight.started_at or now)
     in_flight.metrics.failed[handler.label].append(seconds)
+    if in_flight.queue.history:
+        in_flight.add_timing(handler.label, seconds)
     return {
         "delivery": delivery,
         "error": error,
