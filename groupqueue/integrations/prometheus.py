@@ -39,6 +39,7 @@ COUNTERS = {
     "halted": "Messages that halted their groups",
     "dead": "Messages that became dead letters",
     "expired": "Messages that expired before they were handled",
+    "superseded": "Acknowledged messages that were skipped in favour of a newer one",
 }
 TIERS = {
     "messages": "Messages in the groups of a tier",

@@ -172,7 +172,7 @@ def test_publishing_examples(transactional_db: None, default_client: redis.Redis
 def test_handler_examples(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(handlers, "_handlers", {})
 
-    for page in ("handlers", "typed-payloads", "retries", "batches", "long-handlers"):
+    for page in ("handlers", "typed-payloads", "retries", "batches", "coalescing", "long-handlers"):
         run_examples(DOCS / f"how-to/{page}.md")
 
     assert set(handlers.registered()) == {
@@ -182,6 +182,7 @@ def test_handler_examples(monkeypatch: pytest.MonkeyPatch):
         "orders.paid",
         "partners.notified",
         "payments.due",
+        "previews.outdated",
         "reports.requested",
     }
 

@@ -5,12 +5,14 @@ from pathlib import Path
 import pytest
 
 from tests.docs.project import Project
-from tests.markdown import DOCS, PAGES, blocks
+from tests.markdown import DOCS, PAGES, Block, blocks
 
+RECIPES = sorted((DOCS / "recipes").glob("*.md"))
 GUIDES = [
     page
     for page in PAGES
-    if any(Path(block.path or "").match("test_*.py") for block in blocks(page.read_text()))
+    if page not in RECIPES
+    and any(Path(block.path or "").match("test_*.py") for block in blocks(page.read_text()))
 ]
 
 
@@ -25,4 +27,20 @@ def test_guide(project: Project, page: Path):
     project.create()
     project.write(*examples)
 
+    assert project.run_tests() >= sum(example.text.count("def test_") for example in examples)
+
+
+@pytest.mark.timeout(600)
+def test_recipes(project: Project):
+    """Each recipe has its own apps, so one process can run them all."""
+    pytest.importorskip("requests")
+    examples = [example for page in RECIPES for example in blocks(page.read_text(), "python")]
+    apps = sorted({Path(example.path or "").parts[0] for example in examples})
+    settings = f"# mysite/settings.py, at the end\nINSTALLED_APPS += {['groupqueue.outbox', *apps]}"
+    project.create(OUTBOX=True)
+    project.write(*examples, Block("python", settings))
+    for app in apps:
+        (project.directory / app / "__init__.py").touch()
+
+    assert all("def test_" in page.read_text() for page in RECIPES)
     assert project.run_tests() >= sum(example.text.count("def test_") for example in examples)
