@@ -106,6 +106,8 @@ class Handler(Generic[R_co]):
         """The registered handler, which also sends the signals of its variants."""
         self.resolve: Callable[[Delivery], Handler[Any]] | None = None
         """Returns the variant that handles a message. See `set_resolver`."""
+        self.check_arguments: Callable[[Any], str] | None = None
+        """For tasks, returns why a payload's arguments are invalid, or an empty string."""
         self.defers_once = False
         """Whether the function applies `once` itself. See `variant`."""
         self._policy_changes = dict(policy_changes)

@@ -30,6 +30,7 @@ class GroupQueue(models.Model):
         permissions = (
             ("manage_groupqueue", _("Can manage queues, except for viewing payloads")),
             ("see_payloads", _("Can view message payloads and headers")),
+            ("edit_payloads", _("Can edit the payloads of halted messages")),
             ("act_on_groups", _("Can manage individual groups")),
             ("act_in_bulk", _("Can run bulk actions, stop queues and delete messages")),
         )

@@ -58,12 +58,15 @@ class ActionContext:
     source: str
     reason: str = ""
 
-    def record(self, result: ActionResult, target: str = "") -> ActionResult:
+    def record(
+        self, result: ActionResult, target: str = "", *, count: int | None = None
+    ) -> ActionResult:
         """Write a result to the audit log, unless the action changed nothing.
 
         Args:
             result: The result of the action.
             target: The group, message or job that was changed, if there was only one.
+            count: The number of messages, groups or dead letters affected.
 
         Returns:
             The result. If the log can't be written, the change has still been made, so the error
@@ -76,6 +79,7 @@ class ActionContext:
             verb=self.name,
             target=target,
             detail=detail,
+            count=count,
             who=self.user,
             why=self.reason,
             via=self.source,

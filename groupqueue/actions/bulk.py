@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import datetime
+import time
 from collections.abc import Collection, Sequence
+from typing import Any
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.core.calls import Flow, ScriptCall, T, run_flow
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
@@ -32,10 +35,11 @@ def resume_halted(
     exclude groups that have halted since.
     """
     groups = context.queue.halted(selection) if confirmed is None else confirmed
+    queue = _CountingQueue(context.queue, "resume")
     try:
-        count = context.queue.resume_halted(groups, per_second=per_second)
+        count = queue.resume_halted(groups, per_second=per_second)
     except KeyboardInterrupt:
-        return _interrupted(context, selection)
+        return _interrupted(context, selection, queue.count)
     skipped = len(groups) - count
     data = {"groups": count, "left_alone": skipped}
     if not count:
@@ -46,7 +50,7 @@ def resume_halted(
     result = ActionResult("ok", text % {"count": count, "filter": describe_filter(selection)}, data)
     if skipped:
         result = result.with_warning(_("Groups skipped because their state changed: %d.") % skipped)
-    return context.record(result)
+    return context.record(result, count=count)
 
 
 def redrive(
@@ -62,10 +66,11 @@ def redrive(
     that are dead-lettered again.
     """
     until, upto = context.queue.dead_letters(limit=1).until, get_shard_cutoff(context.queue)
+    queue = _CountingQueue(context.queue, "redrive")
     try:
-        count = context.queue.redrive(selection, to_tail=to_tail, per_second=per_second)
+        count = queue.redrive(selection, to_tail=to_tail, per_second=per_second)
     except KeyboardInterrupt:
-        return _interrupted(context, selection)
+        return _interrupted(context, selection, queue.count)
     cutoff = {}
     if until:
         cutoff["until"] = until.isoformat(timespec="milliseconds")
@@ -97,8 +102,9 @@ def submit_job(
     *,
     to_tail: bool = False,
     per_second: float | None = None,
+    count: int | None = None,
 ) -> ActionResult:
-    """Submit a bulk job for a worker to run."""
+    """Submit a bulk job for a worker to run. `count` is the number that the operator confirmed."""
     job = BulkJob(
         kind=kind,
         wanted=selection,
@@ -109,7 +115,9 @@ def submit_job(
     )
     job_id = context.queue.submit(job)
     text = _("Submitted job %(id)s: %(job)s.") % {"id": job_id, "job": describe_job(job)}
-    return context.record(ActionResult("ok", text, {"job": job_id}), _get_target(selection))
+    return context.record(
+        ActionResult("ok", text, {"job": job_id}), _get_target(selection), count=count
+    )
 
 
 def stop_job(context: ActionContext, job_id: str) -> ActionResult:
@@ -146,6 +154,7 @@ def describe_filter(selection: HaltFilter | LetterFilter) -> str:
         "topic": _("topic"),
         "reason": _("reason"),
         "error_kind": _("error"),
+        "origin": _("origin"),
         "error": _("error contains"),
         "since": _("since"),
         "until": _("before"),
@@ -179,12 +188,33 @@ def _record_dead_letters(
         return make_result("none", _("No matching dead letters."), letters=0)
     text = template % {"count": count, "filter": describe_filter(selection)}
     result = ActionResult("ok", text, {"letters": count, **data})
-    return context.record(result, _get_target(selection))
+    return context.record(result, _get_target(selection), count=count)
 
 
-def _interrupted(context: ActionContext, selection: HaltFilter | LetterFilter) -> ActionResult:
+class _CountingQueue(Queue):
+    """Sums the results of one script, so that the progress is known after an interruption."""
+
+    def __init__(self, queue: Queue, script: str) -> None:
+        super().__init__(queue.name)
+        self.count = 0
+        self._queue = queue
+        self._script = script
+
+    def run(self, flow: Flow[T]) -> T:
+        def perform(call: ScriptCall[Any]) -> Any:
+            result = self._queue.perform(call)
+            if call.script == self._script:
+                self.count += result
+            return result
+
+        return run_flow(flow, perform, time.sleep)
+
+
+def _interrupted(
+    context: ActionContext, selection: HaltFilter | LetterFilter, count: int
+) -> ActionResult:
     text = _("Interrupted (%s). Run the same command again to finish.") % describe_filter(selection)
-    return context.record(ActionResult("interrupted", text), _get_target(selection))
+    return context.record(ActionResult("interrupted", text), _get_target(selection), count=count)
 
 
 def _get_target(selection: HaltFilter | LetterFilter) -> str:

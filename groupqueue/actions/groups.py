@@ -27,7 +27,10 @@ def resume(context: ActionContext, group: str) -> ActionResult:
 
 def retry(context: ActionContext, group: str) -> ActionResult:
     """Retry a group's first message now, whether it is halted or waiting for its backoff."""
-    head_id = context.queue.explain(group).group.head_id
+    explanation = context.queue.explain(group)
+    view = explanation.group
+    # The head of a concurrent group is a message that has not started yet.
+    head_id = explanation.halted_id or ("" if view.started else view.head_id)
     if not context.queue.retry(group):
         text = _("Group %(group)s is paused or has no message to retry.")
         return make_result("not retryable", text, group=group)
@@ -43,7 +46,9 @@ def skip(context: ActionContext, group: str, message_id: str) -> ActionResult:
         "moved": _("Nothing was skipped: message %(id)s is not the head of group %(group)s."),
     }
     outcome = context.queue.skip(group, message_id)
-    return context.record(make_result(outcome, texts[outcome], group=group, id=message_id), group)
+    return context.record(
+        make_result(outcome, texts[outcome], group=group, id=message_id), group, count=1
+    )
 
 
 def set_tier(context: ActionContext, group: str, tier: int) -> ActionResult:
@@ -66,11 +71,19 @@ def release(context: ActionContext, group: str, token: int | None) -> ActionResu
     return context.record(result, group)
 
 
-def purge(context: ActionContext, group: str) -> ActionResult:
-    """Delete a group's messages, and warn about any that remain in the outbox."""
+def purge(context: ActionContext, group: str, upto: str | None = None) -> ActionResult:
+    """Delete a group's messages, or those that a cutoff covers, and warn about any that remain."""
     # Count first: once the group has room, its rows start to leave the outbox.
     backlog = get_backlog(context.queue.name, group)
-    if count := context.queue.purge(group):
+    count = context.queue.purge(group, upto=upto)
+    kept = context.queue.peek(group, limit=1).depth if upto else 0
+    if kept and not count:
+        text = _(
+            "Nothing was deleted: group %(group)s has changed since the confirmation. Try again,"
+            " and pause the group first if it is busy."
+        )
+        return make_result("changed", text, group=group, messages=0)
+    if count:
         text = ngettext(
             "Deleted %(messages)d message from group %(group)s.",
             "Deleted %(messages)d messages from group %(group)s.",
@@ -79,6 +92,8 @@ def purge(context: ActionContext, group: str) -> ActionResult:
     else:
         text = _("Group %(group)s has no messages.")
     result = make_result("ok" if count else "empty", text, group=group, messages=count)
+    if kept:
+        result = result.with_warning(_("Messages kept because they weren't confirmed: %d.") % kept)
     if backlog and (backlog.waiting or backlog.trouble):
         warning = ngettext(
             "%d message in the outbox was not deleted and will still be sent.",
@@ -87,4 +102,4 @@ def purge(context: ActionContext, group: str) -> ActionResult:
         )
         result = replace(result, data={**result.data, "outbox": backlog._asdict()})
         result = result.with_warning(backlog.trouble or warning % backlog.waiting)
-    return context.record(result, group)
+    return context.record(result, group, count=count)

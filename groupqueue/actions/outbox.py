@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from contextlib import closing
 from typing import Literal
 
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.core import calls
 from groupqueue.core.text import printable
+from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
-from groupqueue.transport.connections import get_transport
+from groupqueue.outbox.inbox_transaction import autocommit
+from groupqueue.outbox.listing import OutboxRow, list_rows, translate_errors
+from groupqueue.queues import Queue
+from groupqueue.transport.connections import get_transport, new_transport
+
+MAX_SEND_SECONDS = 2.0
 
 
 def relay(context: ActionContext, rejected: Literal["again", "drop"] | None) -> ActionResult:
@@ -22,7 +31,6 @@ def relay(context: ActionContext, rejected: Literal["again", "drop"] | None) -> 
     sent = deleted = 0
     for using in get_outbox_databases(name):
         from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
-        from groupqueue.outbox.inbox_transaction import autocommit  # noqa: PLC0415
         from groupqueue.outbox.relay import TableRelay  # noqa: PLC0415
         from groupqueue.outbox.sender import Sender  # noqa: PLC0415
 
@@ -38,4 +46,84 @@ def relay(context: ActionContext, rejected: Literal["again", "drop"] | None) -> 
     text = _("Messages sent: %d.") % sent
     if deleted:
         text += " " + _("Rejected messages deleted: %d.") % deleted
-    return context.record(ActionResult("ok", text, {"sent": sent, "outbox": remaining._asdict()}))
+    result = ActionResult("ok", text, {"sent": sent, "outbox": remaining._asdict()})
+    return context.record(result, count=sent + deleted)
+
+
+def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
+    """Try to send messages now. Other waiting rows are sent too, to keep their groups in order."""
+    name = context.queue.name
+    if not (rows := list_rows(name, ids=ids).rows):
+        return _not_found()
+    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
+    from groupqueue.outbox.sender import Sender  # noqa: PLC0415
+
+    for using in dict.fromkeys(row.database for row in rows):
+        keys = [row.key for row in rows if row.database == using]
+        with (
+            translate_errors(using),
+            autocommit(using),
+            closing(new_transport(name, patient=False)) as transport,
+        ):
+            for key in keys:  # With IN, MySQL may wait for other transactions' rows.
+                queries.get_queue_rows(using, name).filter(pk=key).update(refused="")
+            Sender(name, using, transport).send_all(MAX_SEND_SECONDS)
+    states = [row.state for row in list_rows(name, ids=ids).rows]
+    data = {
+        "sent": len(rows) - len(states),
+        "rejected": states.count("rejected"),
+        "waiting": states.count("waiting"),
+    }
+    text = _("Messages sent: %(sent)d, rejected: %(rejected)d, still waiting: %(waiting)d.") % data
+    has_changed = states != [row.state for row in rows]
+    result = ActionResult("ok" if has_changed else "not sent", text, data)
+    return context.record(result, _get_target(rows), count=data["sent"])
+
+
+def delete(context: ActionContext, ids: Collection[str], state: str | None = None) -> ActionResult:
+    """Delete messages that haven't been sent, if they are still in the given state."""
+    deleted: list[OutboxRow] = []
+    failure = ""
+    try:
+        for row in list_rows(context.queue.name, ids=ids, state=state).rows:
+            with translate_errors(row.database), autocommit(row.database):
+                if _delete_row(context.queue, row):
+                    deleted.append(row)
+    except GroupQueueError as error:
+        if not deleted:
+            raise
+        failure = str(error)
+    if not deleted:
+        return _not_found()
+    text = _("Deleted from the outbox: %s.") % ", ".join(row.id for row in deleted)
+    result = ActionResult("interrupted" if failure else "ok", text, {"messages": len(deleted)})
+    if skipped := set(ids).difference(row.id for row in deleted):
+        warning = _("Messages skipped because they were sent or changed: %d.") % len(skipped)
+        result = result.with_warning(failure or warning)
+    return context.record(result, _get_target(deleted), count=len(deleted))
+
+
+def _delete_row(queue: Queue, row: OutboxRow) -> bool:
+    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
+
+    using = row.database
+    stored = queries.get_queue_rows(using, queue.name).filter(pk=row.key)
+    if row.rejection:
+        return bool(stored.exclude(refused="")._raw_delete(using))
+    # Senders take no locks, so only Redis can decide between sending and deleting a waiting row.
+    database = queries.get_database_name(using)
+    flow = queue.shards.of_group(
+        row.group, lambda prefix: calls.withdraw(prefix, row.group, row.id, database)
+    )
+    if is_withdrawn := queue.run(flow):
+        stored._raw_delete(using)
+    return is_withdrawn
+
+
+def _not_found() -> ActionResult:
+    return ActionResult("none", _("No matching messages in the outbox. They may have been sent."))
+
+
+def _get_target(rows: Collection[OutboxRow]) -> str:
+    groups = {row.group for row in rows}
+    return groups.pop() if len(groups) == 1 else ""

@@ -15,7 +15,7 @@ def cancel(context: ActionContext, message_id: str) -> ActionResult:
     if not context.queue.cancel(message_id):
         return _not_scheduled(message_id)
     result = make_result("ok", _("Cancelled message %(id)s."), id=message_id)
-    return context.record(result, message_id)
+    return context.record(result, message_id, count=1)
 
 
 def reschedule(

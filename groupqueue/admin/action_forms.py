@@ -9,9 +9,9 @@ from urllib.parse import parse_qsl, unquote
 
 from django.utils.translation import gettext as _
 
-from groupqueue.actions import bulk, groups, queues, scheduling
+from groupqueue.actions import bulk, groups, outbox, payloads, queues, scheduling
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.admin.filters import parse_dead_letter_filter
+from groupqueue.admin.filters import parse_dead_letter_filter, parse_halt_filter
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
 from groupqueue.core.operations.halted_groups import HaltFilter
@@ -37,9 +37,9 @@ class ActionForm:
         return unquote(self.data.get("message", ""), errors="surrogateescape")
 
     @property
-    def token(self) -> int | None:
+    def token(self) -> int:
         """The fencing token of the group's lease when the page was rendered."""
-        return self.get_int("token") if "token" in self.data else None
+        return self.get_int("token")
 
     @property
     def per_second(self) -> float | None:
@@ -56,6 +56,12 @@ class ActionForm:
         """Return a field without surrounding whitespace."""
         return self.data.get(name, "").strip()
 
+    def get_required(self, name: str) -> str:
+        """Return a hidden field that limits an action to what its confirmation showed."""
+        if not (text := self.get_text(name)):
+            raise _outdated_form()
+        return text
+
     def get_int(self, name: str) -> int:
         """Return a required, non-negative integer field."""
         text = self.get_text(name)
@@ -66,11 +72,11 @@ class ActionForm:
 
     def get_selection(self, kind: JobKind) -> HaltFilter | LetterFilter:
         """Return a bulk job's filter, which is URL-encoded to preserve control characters."""
-        if "wanted" not in self.data:
-            raise InvalidArgument(_("The form has no selection. Reload the page and try again."))
-        params = dict(parse_qsl(self.data["wanted"], keep_blank_values=True))
+        params = dict(parse_qsl(self.get_required("wanted"), keep_blank_values=True))
         if kind == "resume":
-            return HaltFilter(topic=params.get("topic"), error_kind=params.get("error_kind"))
+            return parse_halt_filter(params)
+        if not any(params.get(name) for name in ("entry", "upto", "before")):
+            raise _outdated_form()
         return parse_dead_letter_filter(params)
 
 
@@ -78,9 +84,18 @@ class AdminAction(NamedTuple):
     """An action and the permission that it requires."""
 
     run: Callable[[ActionContext, ActionForm], ActionResult]
-    permission: Literal["act", "act_in_bulk"] = "act"
+    permission: Literal["act", "act_in_bulk", "edit_payloads"] = "act"
     follows_message: bool = False
     """Whether the group page then shows the status of the group's first message."""
+
+
+def _outdated_form() -> InvalidArgument:
+    return InvalidArgument(_("The form has no selection. Reload the page and try again."))
+
+
+def _edit(context: ActionContext, form: ActionForm) -> ActionResult:
+    text, digest = form.get_text("payload"), form.get_required("digest")
+    return payloads.edit(context, form.group, text, message_id=form.message_id, digest=digest)
 
 
 def _reason_with_user(context: ActionContext) -> str:
@@ -90,7 +105,10 @@ def _reason_with_user(context: ActionContext) -> str:
 
 def _job_action(kind: JobKind) -> AdminAction:
     def submit(context: ActionContext, form: ActionForm) -> ActionResult:
-        return bulk.submit_job(context, kind, form.get_selection(kind), per_second=form.per_second)
+        count = form.get_int("count") if form.get_text("count") else None
+        return bulk.submit_job(
+            context, kind, form.get_selection(kind), per_second=form.per_second, count=count
+        )
 
     return AdminAction(submit, "act_in_bulk")
 
@@ -106,6 +124,7 @@ GROUP_ACTIONS: Actions = {
     "retry": AdminAction(
         lambda context, form: groups.retry(context, form.group), follows_message=True
     ),
+    "edit": AdminAction(_edit, "edit_payloads", follows_message=True),
     "skip": AdminAction(lambda context, form: groups.skip(context, form.group, form.message_id)),
     "rate": AdminAction(
         lambda context, form: queues.set_rate(
@@ -118,7 +137,10 @@ GROUP_ACTIONS: Actions = {
     "release": AdminAction(
         lambda context, form: groups.release(context, form.group, form.token), follows_message=True
     ),
-    "purge": AdminAction(lambda context, form: groups.purge(context, form.group), "act_in_bulk"),
+    "purge": AdminAction(
+        lambda context, form: groups.purge(context, form.group, form.get_required("upto")),
+        "act_in_bulk",
+    ),
 }
 QUEUE_ACTIONS: Actions = {
     "stop": AdminAction(
@@ -130,6 +152,15 @@ QUEUE_ACTIONS: Actions = {
     "drop": _job_action("drop"),
     "stop-job": AdminAction(
         lambda context, form: bulk.stop_job(context, form.get_text("job")), "act_in_bulk"
+    ),
+    "outbox-retry": AdminAction(
+        lambda context, form: outbox.retry(context, form.get_required("ids").split())
+    ),
+    "outbox-delete": AdminAction(
+        lambda context, form: outbox.delete(
+            context, form.get_required("ids").split(), form.get_required("state")
+        ),
+        "act_in_bulk",
     ),
     "run-now": AdminAction(
         lambda context, form: scheduling.run_periodic(context, form.data.get("topic", ""))

@@ -63,6 +63,8 @@ class Row:
     header: Cell
     cells: Sequence[Cell]
     buttons: Sequence[Button] = ()
+    samples: Sequence[Cell] = ()
+    """Links to examples, listed under the header."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,6 +128,15 @@ class Controls:
 
     template: ClassVar = "groupqueue/admin/controls.html"
     buttons: Sequence[Button]
+    links: Sequence[Cell] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Editor:
+    """A button whose form is always open. It suspends the page's auto-refresh."""
+
+    template: ClassVar = "groupqueue/admin/editor.html"
+    button: Button
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -165,7 +176,7 @@ class Graph:
         return f"0 -2 {GRAPH_WIDTH} {GRAPH_HEIGHT + 4}"
 
 
-Block = Table | DefinitionList | Notice | Text | Controls | Filter | Graph
+Block = Table | DefinitionList | Notice | Text | Controls | Editor | Filter | Graph
 
 
 def numeric(text: str) -> Column:

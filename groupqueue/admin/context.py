@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from groupqueue.queues import PartialQueue
 
@@ -17,6 +17,7 @@ class Permissions:
     """Whether the user can act on individual groups."""
     act_in_bulk: bool = False
     """Whether the user can run bulk actions, stop queues and delete messages."""
+    edit_payloads: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +34,8 @@ class PageContext:
     """Returns the context for another queue in the same request."""
     queue: PartialQueue
     """The queue, configured to time out quickly and skip unavailable shards."""
+    draft: Mapping[str, str] = field(default_factory=dict)
+    """The data of a rejected form that is displayed again."""
 
     def get_int(self, name: str, default: int, *, maximum: int) -> int:
         """Return an integer query parameter, or `default` if it is missing or invalid."""

@@ -1,15 +1,18 @@
-"""Parse dead letter filters from form data."""
+"""Convert between form data and the filters for dead letters and halted groups."""
 
 from __future__ import annotations
 
 import datetime
 from collections.abc import Mapping
+from dataclasses import asdict
+from urllib.parse import urlencode
 
 from django.utils import timezone
 from django.utils.dateparse import parse_date
 from django.utils.translation import gettext as _
 
 from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 
 
@@ -27,13 +30,40 @@ def parse_dead_letter_filter(params: Mapping[str, str]) -> LetterFilter:
         upto=params.get("upto"),
     )
     cutoff = params.get("before", "")
-    return selection.before(datetime.datetime.fromisoformat(cutoff)) if cutoff else selection
+    return selection.before(_parse_cutoff(cutoff)) if cutoff else selection
 
 
 def get_filter_params(params: Mapping[str, str]) -> dict[str, str]:
     """Return the filter parameters that aren't blank."""
     names = ("topic", "error", "reason", "group", "since", "until")
     return {name: params[name].strip() for name in names if params.get(name, "").strip()}
+
+
+def encode_halt_filter(selection: HaltFilter) -> str:
+    """Encode a filter as a query string for `parse_halt_filter`."""
+    return urlencode(
+        {name: value for name, value in asdict(selection).items() if value is not None}
+    )
+
+
+def parse_halt_filter(params: Mapping[str, str]) -> HaltFilter:
+    """Build a filter from form data, which must include a cutoff."""
+    return HaltFilter(
+        topic=params.get("topic"),
+        error=params.get("error"),
+        error_kind=params.get("error_kind"),
+        origin=params.get("origin"),
+        until=_parse_cutoff(params.get("until", "")),
+    )
+
+
+def _parse_cutoff(text: str) -> datetime.datetime:
+    try:
+        return datetime.datetime.fromisoformat(text)
+    except ValueError:
+        raise InvalidArgument(
+            _("The form has no valid cutoff. Reload the page and try again.")
+        ) from None
 
 
 def _parse_day(text: str) -> datetime.datetime:

@@ -180,9 +180,11 @@ PARKED = Listing(
 )
 
 
-def reason_field() -> Field:
+def reason_field(value: str = "") -> Field:
     """Return the field for the reason behind an action."""
-    return Field(name="why", label=_("Reason"), help_text=_("Recorded in the audit log."))
+    return Field(
+        name="why", value=value, label=_("Reason"), help_text=_("Recorded in the audit log.")
+    )
 
 
 def rate_field() -> Field:

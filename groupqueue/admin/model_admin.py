@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cache, partial, wraps
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
@@ -76,7 +77,10 @@ class GroupQueueAdmin(_ModelAdmin):
         """Return whether the user can view queues. Any action permission implies this one."""
         permissions = self.get_user_permissions(request)
         return (
-            super().has_view_permission(request, obj) or permissions.act or permissions.act_in_bulk
+            super().has_view_permission(request, obj)
+            or permissions.act
+            or permissions.act_in_bulk
+            or permissions.edit_payloads
         )
 
     def has_manage_permission(self, request: HttpRequest) -> bool:
@@ -90,6 +94,8 @@ class GroupQueueAdmin(_ModelAdmin):
             see_payloads=has_perm("groupqueue.see_payloads"),
             act=is_manager or has_perm("groupqueue.act_on_groups"),
             act_in_bulk=is_manager or has_perm("groupqueue.act_in_bulk"),
+            edit_payloads=has_perm("groupqueue.edit_payloads")
+            and has_perm("groupqueue.see_payloads"),
         )
 
     def get_urls(self) -> list[URLPattern]:
@@ -175,7 +181,7 @@ class GroupQueueAdmin(_ModelAdmin):
 
     def _handle_action(self, request: HttpRequest, actions: Actions, action: str) -> HttpResponse:
         permissions = self.get_user_permissions(request)
-        if not permissions.act and not permissions.act_in_bulk:
+        if not (permissions.act or permissions.act_in_bulk or permissions.edit_payloads):
             raise PermissionDenied
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
@@ -203,7 +209,17 @@ class GroupQueueAdmin(_ModelAdmin):
             self.log_change(request, GroupQueue(name=name), result.text)
             if actions[action].follows_message:
                 message_id = result.data.get("id", form.message_id)
+        elif action == "edit" and result is None:
+            return self._render_draft(request, form, queue)
         return self._redirect_back(form, queue, message_id)
+
+    def _render_draft(self, request: HttpRequest, form: ActionForm, queue: str) -> HttpResponse:
+        """Show the editor again, so that the user doesn't have to retype an invalid payload."""
+        params = {"group": form.group, "message": form.message_id}
+        context = replace(self._get_page_context(request, queue), params=params, draft=form.data)
+        layout = get_layout_context("edit", context, conf.configured_queues())
+        blocks, _is_available = get_page_blocks(PAGES["edit"], context)
+        return self._render_page(request, {"queue": queue, "blocks": blocks, **layout}, None)
 
     def _run_action(
         self, request: HttpRequest, action: AdminAction, context: ActionContext, form: ActionForm
@@ -230,7 +246,7 @@ class GroupQueueAdmin(_ModelAdmin):
             case "group":
                 params = {"follow": message_id} if message_id else {}
                 url = self._page_url(queue, "group", group=form.group, **params)
-            case "jobs" | "periodic" as page:
+            case "jobs" | "periodic" | "outbox" as page:
                 url = self._page_url(queue, page)
             case _:
                 url = self._page_url(queue, DASHBOARD)

@@ -152,6 +152,16 @@ def add_group(parser: CommandParser) -> None:
     parser.add_argument("group", metavar="GROUP", help="Name of the group.")
 
 
+def add_start(parser: CommandParser, item: str) -> None:
+    """Add the --start option. `item` names what is listed, for the help text."""
+    parser.add_argument(
+        "--start",
+        type=non_negative_int,
+        default=0,
+        help=f"Index of the first {item} to show (default: 0).",
+    )
+
+
 def add_limit(parser: CommandParser, items: str) -> None:
     """Add the --limit option. `items` names what is listed, for the help text."""
     maximum = MAX_GROUPS_LISTED_PER_CALL
@@ -204,6 +214,9 @@ def add_halted_selection(parser: CommandParser) -> None:
     parser.add_argument(
         "--error", metavar="TEXT", help="Select halted groups whose error contains TEXT."
     )
+    parser.add_argument(
+        "--origin", help="Select halted groups by exception and location, as shown by errors."
+    )
     parser.add_argument("--reason", help="Select halted groups by reason, such as max_attempts.")
     parser.add_argument(
         "--topic", help="Select groups halted by a message with this topic or task path."
@@ -226,7 +239,7 @@ def get_halted_selection(options: Options) -> HaltFilter:
     """Build a filter for halted groups. Either --all or a filter option is required."""
     selection = HaltFilter(**{name: options[name] for name in _HALT_FILTERS})
     if (selection == HaltFilter()) != options["all"]:
-        text = "Select groups with GROUP, --error, --reason, --topic, --since or --all."
+        text = "Select groups with GROUP, --error, --origin, --reason, --topic, --since or --all."
         if options["all"]:
             text = "--all cannot be combined with filters."
         raise CommandError(text, returncode=EXIT_USAGE)
@@ -243,7 +256,7 @@ def reject_bulk_options(options: Options) -> None:
             )
 
 
-_HALT_FILTERS = ("error", "reason", "topic", "since")
+_HALT_FILTERS = ("error", "origin", "reason", "topic", "since")
 
 
 def get_dead_letter_filter(options: Options) -> LetterFilter:

@@ -10,10 +10,11 @@ from django.core.management.base import DjangoHelpFormatter
 SECTIONS = {
     "Monitor a queue": ("stats", "watch", "groups", "errors", "log"),
     "Inspect groups and messages": ("find", "explain", "peek"),
-    "Manage groups": ("pause", "resume", "retry", "skip", "release", "set-tier", "purge"),
+    "Manage groups": ("pause", "resume", "retry", "edit", "skip", "release", "set-tier", "purge"),
     "Manage dead letters and bulk jobs": ("dead", "redrive", "drop", "jobs", "stop-job"),
     "Publish and schedule messages": ("publish", "scheduled", "reschedule", "cancel", "schedule"),
-    "Control and maintain a queue": ("stop", "start", "rate", "relay", "reshard", "doctor"),
+    "Manage the outbox": ("outbox", "outbox-retry", "outbox-delete", "relay"),
+    "Control and maintain a queue": ("stop", "start", "rate", "reshard", "doctor"),
 }
 
 EXAMPLES = {
@@ -27,6 +28,9 @@ EXAMPLES = {
     "pause": ('order-17 --why "Refund pending"',),
     "resume": ("--error TimeoutError --per-second 50", "order-17", "--all --background"),
     "retry": ("order-17",),
+    "edit": ("order-17", """order-17 '{"currency": "EUR"}'"""),
+    "errors": ("--topic mail.receipt --error timeout",),
+    "outbox": ("--state rejected",),
     "set-tier": ("order-17 4",),
     "purge": ("order-17 --yes",),
     "dead": ("--topic mail.receipt --since 2h",),

@@ -132,6 +132,22 @@ async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_recei
     return function()
 
 
+def _bind(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> None:
+    inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
+    # A decorator may supply further arguments to the function that it wraps.
+    inspect.signature(function).bind_partial(*args, **kwargs)
+
+
+def _check_arguments(payload: Any) -> str:
+    try:
+        task = load_task(payload["task"])
+        context = [None] if task.takes_context else []
+        _bind(task.func, [*context, *payload["args"]], payload["kwargs"])
+    except Exception as error:  # Importing the task can raise anything.
+        return f"{type(error).__name__}: {error}"
+    return ""
+
+
 def _check_signature(task: Task[..., Any], args: list[Any], kwargs: dict[str, Any]) -> None:
     """Raise UnknownTask if the arguments were meant for another version of the task."""
     try:
@@ -176,4 +192,5 @@ def _clear_variants(**_: object) -> None:
 
 run.set_resolver(itemgetter("task"), partial(_resolve, run))
 arun.set_resolver(itemgetter("task"), partial(_resolve, arun))
+run.check_arguments = arun.check_arguments = _check_arguments
 once_database_finders.append(options.find_once_databases)

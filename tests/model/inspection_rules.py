@@ -228,17 +228,15 @@ class InspectionRules(BaseRules):
         assert bool(actual["stopped"]) == model.is_stopped
 
     def _check_errors(self, _: str, page_size: int) -> None:
-        counts, cursor = dict[str, int](), ""
+        names, cursor = set[str](), ""
         while cursor != "0":
             call = calls.errors(self.prefix, cursor or "0", page_size, _raw_reply)
-            total, next_cursor, _, rows, _ = self.transport.perform(call)
-            for actual in map(calls.pairs_to_dict, rows):
-                counts[to_text(actual["group"])] = actual["retried"] + actual["halted"]
+            total, next_cursor, _, rows = self.transport.perform(call)
+            names |= {to_text(row.partition(b"\xfe")[0]) for row in rows.split(b"\xfd") if row}
             cursor = to_text(next_cursor)
         failed = {name for name, group in self.model.groups.items() if group.error}
         assert total == len(failed)
-        assert counts.keys() <= failed
-        assert sum(counts.values()) >= len(failed) or page_size < len(failed)
+        assert names == failed
 
     def _check_trend(self, _: str, page_size: int) -> None:
         _, messages, _ = self.transport.perform(calls.trend(self.prefix, page_size, 0, _raw_reply))

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.details import decode_explanation
 from groupqueue.core.messages import Lease
 from tests.model.base_rules import (
     CONCURRENT_GROUPS,
@@ -55,6 +56,7 @@ class OperatorRules(BaseRules):
         if "operators" in self.features:
             actions += [self._purge, self._set_tier, self._release, self._skip, self._skip]
             actions += [self._pause, self._pause, self._log_action, self._submit_job]
+            actions += [self._retry, self._edit, self._purge_upto, self._withdraw]
             actions += [self._advance_job] * 4 * bool(self.model.jobs)
             actions += [self._skip] * 5 * len(self._get_paused_and_halted())
         if self.model.suspensions:
@@ -86,6 +88,55 @@ class OperatorRules(BaseRules):
                 and subgroup.key not in self.model.suspensions
             ):
                 self._set_score(subgroup, self._now_ms())  # Skip the one-minute slot recheck delay.
+
+    def _retry(self, target_index: int, _: int, *, lose_reply: bool) -> None:
+        name = pick(self._get_halted_names() or ["unknown"], target_index)
+        call = calls.retry(self.prefix, name)
+        self._assert_applied_once(call, self.model.resume(name), lose_reply=lose_reply)
+        self._check_retried(name)
+
+    def _edit(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
+        """Edit a halted head, sometimes with an outdated body."""
+        name = pick(self._get_halted_names() or ["unknown"], target_index)
+        group = self.model.groups.get(name)
+        if not group:
+            call = calls.edit(self.prefix, name, "0" * 32, b"", b"")
+            self._assert_applied_once(call, "not halted", lose_reply=lose_reply)
+            return
+        head, is_stale = group.head, variant % 3 == 2
+        call = calls.edit(self.prefix, name, head.id, b"?" * is_stale + head.body, head.body + b"0")
+        expected = "changed" if is_stale else "expired" if head.expires == "passed" else "ok"
+        self._assert_applied_once(call, expected, lose_reply=lose_reply)
+        if expected == "ok":
+            head.body += b"0"
+            self.model.resume(name)
+            self._check_retried(name)
+
+    def _get_halted_names(self) -> list[str]:
+        return [
+            key
+            for key, suspension in self.model.suspensions.items()
+            if suspension.halted is not None and key in GROUPS and key not in self.model.widths
+        ]
+
+    def _check_retried(self, name: str) -> None:
+        if group := self.model.groups.get(name):
+            assert self.redis.zrank(self._key(f"ready:{group.tier}"), self._member(group)) == 0
+            self._set_score(group, self._now_ms())  # The model only orders groups by step.
+
+    def _purge_upto(self, target_index: int, _: int, *, lose_reply: bool) -> None:
+        name = self._pick_group(target_index)
+        cutoff = self.transport.perform(calls.explain(self.prefix, name, decode_explanation)).cutoff
+        expected = self.model.purge([name])[1] if self.model.depth(name) else 0
+        assert (
+            self._perform(calls.purge_upto(self.prefix, name, cutoff), lose_reply=lose_reply)
+            == expected
+        )
+
+    def _withdraw(self, target_index: int, _: int, *, lose_reply: bool) -> None:
+        arguments = (self.prefix, self._pick_group(target_index), new_id(), "db")
+        for expected in (True, False):
+            self._assert_applied_once(calls.withdraw(*arguments), expected, lose_reply=lose_reply)
 
     def _pause(self, target_index: int, _: int, *, lose_reply: bool) -> None:
         preferred = [key for key in self._get_leased_keys() if key not in self.model.suspensions]

@@ -99,6 +99,10 @@ def test_steps_cover_every_script(machine_class: Callable[[], QueueMachine]):
         machine._submit_job,
         machine._advance_job,
         machine._skip,
+        machine._retry,
+        machine._edit,
+        machine._withdraw,
+        machine._purge_upto,
         machine._purge,
         machine._change_rate,
     ]

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
-from groupqueue.admin.components import Block, Column, Row, Table
+from groupqueue.admin.components import Block, Column, Row, Table, numeric
 from groupqueue.admin.context import PageContext
 from groupqueue.core.operations.audit_log import Action
 
@@ -29,6 +29,7 @@ def actions_table(actions: Sequence[Action], context: PageContext) -> Table:
             Column(_("User")),
             Column(_("Action")),
             Column(_("Group or message")),
+            numeric(_("Count")),
             Column(_("Details")),
             Column(_("Reason")),
             Column(_("Source")),
@@ -44,6 +45,7 @@ def _row(action: Action, context: PageContext) -> Row:
         formatting.plain(action.who),
         formatting.plain(action.verb),
         formatting.identifier(action.target, link=link),
+        formatting.plain("") if action.count is None else formatting.count(action.count),
         formatting.long_text(action.detail),
         formatting.long_text(action.why),
         formatting.plain(action.via),

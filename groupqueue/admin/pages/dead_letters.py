@@ -28,7 +28,7 @@ from groupqueue.admin.context import PageContext
 from groupqueue.admin.filters import get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
-from groupqueue.core.inspection.dead_letter_ids import split_entry
+from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, split_entry
 from groupqueue.core.inspection.details import DeadLetter, LetterFilter
 from groupqueue.core.text import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
@@ -41,7 +41,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     """Return the newest dead letters that match the filter, with bulk action buttons."""
     blocks: list[Block] = [_filter_form(context)]
     try:
-        selection = parse_dead_letter_filter(context.params)
+        selection = parse_dead_letter_filter(get_filter_params(context.params))
     except InvalidArgument as error:
         return [*blocks, Notice(text=printable(str(error)), style="error")]
     queue = context.queue
@@ -65,14 +65,10 @@ def get_blocks(context: PageContext) -> list[Block]:
         url = context.url("dead", **{**get_filter_params(context.params), "start": str(next_start)})
         next_link = Cell(_("Next page"), link=url)
     if page.until and context.permissions.act_in_bulk and upto is not None and not queue.skipped:
-        count = (
-            formatting.format_number(len(dead_letters))
-            if total <= MAX_SCANNED
-            else _("all matching")
-        )
+        count = len(dead_letters) if total <= MAX_SCANNED else None
         # Exclude messages that are dead-lettered after the page is rendered.
-        cutoff = {"upto": upto} if upto else {"before": page.until.isoformat()}
-        params = get_filter_params(context.params) | cutoff
+        upto = upto or max((dead_letter.entry for dead_letter in dead_letters), key=entry_sort_key)
+        params = get_filter_params(context.params) | {"upto": upto}
         blocks.append(Controls(buttons=_buttons(params, count)))
     return [
         *blocks,
@@ -80,9 +76,10 @@ def get_blocks(context: PageContext) -> list[Block]:
     ]
 
 
-def _buttons(selection: Mapping[str, str], count: str) -> list[Button]:
+def _buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
     """Return buttons that start a bulk job for the selected dead letters."""
-    hidden = {"wanted": urlencode(selection), "back": "jobs"}
+    count = _("all matching") if total is None else formatting.format_number(total)
+    hidden = {"wanted": urlencode(selection), "count": str(total or ""), "back": "jobs"}
     return [
         Button(
             action="redrive",
@@ -136,7 +133,7 @@ def get_detail_blocks(context: PageContext) -> list[Block]:
             (_("Redriven"), formatting.count(dead_letter.redriven)),
             (_("First dead-lettered"), formatting.timestamp(dead_letter.first_died_at)),
         ]
-    buttons = _buttons({"entry": dead_letter.entry}, "1")
+    buttons = _buttons({"entry": dead_letter.entry}, 1)
     blocks: list[Block] = [
         Notice(text=printable(dead_letter.error) or _("No error was recorded."), style="error"),
         *(

@@ -4,21 +4,53 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
-from groupqueue.admin.components import Block, Button, Column, Row, Table, numeric
+from groupqueue.admin.components import (
+    Block,
+    Button,
+    Column,
+    Controls,
+    Field,
+    Filter,
+    Row,
+    Table,
+    numeric,
+)
 from groupqueue.admin.context import PageContext
+from groupqueue.admin.filters import encode_halt_filter
+from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
-from groupqueue.core.operations.error_summary import ErrorKind
+from groupqueue.core.operations.error_summary import ErrorKind, read_errors
+from groupqueue.core.operations.halted_groups import HaltFilter
+
+PAGE_SIZE = 25
 
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a table of errors, ordered by the number of groups affected."""
-    overview = context.queue.errors()
-    note = ""
+    queue, start = context.queue, context.get_int("start", 0, maximum=10**9)
+    labels = {"topic": _("Topic"), "error": _("Error contains")}
+    params = {name: value for name in labels if (value := context.params.get(name, "").strip())}
+    selection = HaltFilter(topic=params.get("topic"), error=params.get("error"))
+    page = queue.run(
+        read_errors(queue.shards, queue.skipped, selection, start=start, limit=PAGE_SIZE)
+    )
+    overview, selection = page.overview, replace(selection, until=page.until)
+    fields = [
+        Field(name=name, label=label, value=params.get(name, "")) for name, label in labels.items()
+    ]
+    blocks: list[Block] = [
+        Filter(fields=fields, label=_("Filter"), clear_url=context.url("errors"))
+    ]
+    if params and (
+        buttons := list(_resume_buttons(selection, page.halted, context, is_exact=page.is_exact))
+    ):
+        blocks.append(Controls(buttons=buttons))
+    note, next_url = "", context.url("errors", **params, start=str(start + PAGE_SIZE))
     if not overview.is_complete:
         note = _("Scanned %(scanned)s of %(total)s groups with errors.") % {
             "scanned": formatting.format_number(overview.groups_seen),
@@ -35,28 +67,46 @@ def get_blocks(context: PageContext) -> list[Block]:
             numeric(_("First seen")),
             numeric(_("Last seen")),
         ),
-        rows=[_row(kind, context) for kind in overview.kinds],
+        rows=[
+            _row(kind, selection, context, is_exact=overview.is_complete) for kind in overview.kinds
+        ],
         note=note,
-        empty=_("No groups have errors."),
+        next_link=Cell(_("Next page"), link=next_url) if start + PAGE_SIZE < page.total else None,
+        empty=_("No matching errors.") if overview.groups else _("No groups have errors."),
     )
-    return [table]
+    return [*blocks, table]
 
 
-def _row(kind: ErrorKind, context: PageContext) -> Row:
+def _row(kind: ErrorKind, selection: HaltFilter, context: PageContext, *, is_exact: bool) -> Row:
     cells = (
-        formatting.plain(kind.name),
+        replace(
+            formatting.plain(kind.name), link=kind.name and context.url("errors", topic=kind.name)
+        ),
         formatting.count(kind.halted, warn=True),
         formatting.count(kind.retried),
         formatting.ago(kind.first_at),
         formatting.ago(kind.last_at),
     )
     link = context.url("group", group=kind.group)
+    samples = [
+        replace(formatting.long_text(sample.error), link=context.url("group", group=sample.group))
+        for sample in kind.samples
+        if kind.origin or sample.error != kind.error
+    ]
+    selection = replace(kind.halts, error=selection.error, until=selection.until)
+    buttons = (
+        *_retry_buttons(kind, context),
+        *_resume_buttons(selection, kind.halted, context, is_exact=is_exact),
+    )
     return Row(
-        replace(formatting.long_text(kind.error), link=link), cells, tuple(_buttons(kind, context))
+        replace(formatting.long_text(kind.origin or kind.error), link=link),
+        cells,
+        buttons,
+        samples=samples,
     )
 
 
-def _buttons(kind: ErrorKind, context: PageContext) -> Iterator[Button]:
+def _retry_buttons(kind: ErrorKind, context: PageContext) -> Iterator[Button]:
     if context.permissions.act:
         yield Button(
             action="retry",
@@ -66,21 +116,29 @@ def _buttons(kind: ErrorKind, context: PageContext) -> Iterator[Button]:
             group=quote(kind.group, safe=""),
             hidden={"back": "group"},
         )
-    if context.permissions.act_in_bulk and kind.halted:
-        count = {"count": formatting.format_number(kind.halted)}
-        yield Button(
-            action="resume-many",
-            label=_("Resume all %(count)s") % count,
-            description=_("Resume all %(count)s groups that are halted with this error") % count,
-            confirmation=_(
-                "Workers will resume %(count)s groups and reset the attempts of their failed"
-                " messages. You can close this page while the job runs."
-            )
-            % count,
-            fields=[rate_field(), reason_field()],
-            hidden={
-                "wanted": urlencode({"topic": kind.name, "error_kind": kind.error}),
-                "back": "jobs",
-            },
-            is_safe=True,
+
+
+def _resume_buttons(
+    selection: HaltFilter, halted: int, context: PageContext, *, is_exact: bool
+) -> Iterator[Button]:
+    if not (context.permissions.act_in_bulk and halted) or context.queue.skipped:
+        return
+    number = formatting.format_number(halted)
+    count = {"count": number if is_exact else _("%s or more") % number}
+    yield Button(
+        action="resume-many",
+        label=_("Resume all %(count)s") % count,
+        description=_("Resume all %(count)s matching halted groups") % count,
+        confirmation=_(
+            "Workers will resume %(count)s groups and reset the attempts of their failed messages."
+            " Groups that halt later are excluded. You can close this page while the job runs."
         )
+        % count,
+        fields=[rate_field(), reason_field()],
+        hidden={
+            "wanted": encode_halt_filter(selection),
+            "count": str(halted) if is_exact else "",
+            "back": "jobs",
+        },
+        is_safe=True,
+    )

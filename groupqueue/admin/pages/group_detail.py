@@ -33,6 +33,7 @@ from groupqueue.admin.pages.dead_letters import dead_letters_table
 from groupqueue.core import serializers
 from groupqueue.core.inspection.details import Explanation, LetterFilter, Peeked
 from groupqueue.core.inspection.message_status import MessageStatus
+from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.core.text import printable
 
 MESSAGES_PER_PAGE = 20
@@ -57,7 +58,11 @@ def get_blocks(context: PageContext) -> list[Block]:
     if view.last_error:
         error = formatting.long_text(view.last_error)
         blocks.append(Notice(text=_("Last error: %s") % error.text, title=error.title))
-    blocks.append(Controls(buttons=list(_buttons(explanation, context))))
+    blocks.append(
+        Controls(
+            buttons=list(_buttons(explanation, context)), links=list(_links(explanation, context))
+        )
+    )
     blocks.append(
         DefinitionList(
             id="details",
@@ -188,11 +193,18 @@ def _messages_table(page: Peeked, start: int, context: PageContext) -> Table:
     )
 
 
+def _links(explanation: Explanation, context: PageContext) -> Iterator[Cell]:
+    if context.permissions.edit_payloads and explanation.halted_id:
+        url = context.url("edit", group=explanation.group.group, message=explanation.halted_id)
+        yield Cell(_("Edit payload"), link=url)
+
+
 def _buttons(explanation: Explanation, context: PageContext) -> Iterator[Button]:
     view = explanation.group
     group, hidden = quote(view.group, safe=""), {"back": "group"}
     head = quote(view.head_id, safe="", errors="surrogateescape")
     params = {"group": formatting.identifier(view.group).text}
+    guards = {"release": {"token": str(view.token)}, "purge": {"upto": explanation.cutoff}}
 
     def button(
         action: str,
@@ -209,12 +221,15 @@ def _buttons(explanation: Explanation, context: PageContext) -> Iterator[Button]
             message_id=head,
             confirmation=confirmation,
             fields=fields,
-            hidden={**hidden, "token": str(view.token)} if action == "release" else hidden,
+            hidden=hidden | guards.get(action, {}),
             is_safe=action not in ("release", "purge"),
         )
 
     if context.permissions.act:
-        if view.state in ("parked", "halted", "unhandled"):
+        is_failing = (view.state == "due" and view.last_error) or (
+            view.halted and not view.held_since
+        )
+        if is_failing or view.state in ("parked", "halted", "unhandled"):
             yield button("retry", _("Retry now"), _("Retry group %(group)s now") % params)
         for row_button in group_buttons(view) if explanation.state != "empty" else ():
             if row_button.action == "pause":
@@ -265,11 +280,11 @@ def _buttons(explanation: Explanation, context: PageContext) -> Iterator[Button]
                     " its result will be rejected."
                 ),
             )
-    if context.permissions.act_in_bulk and view.depth:
+    if context.permissions.act_in_bulk and (count := count_purgeable(view)):
         yield button(
             "purge",
             _("Delete messages"),
             _("Delete all messages in group %(group)s") % params,
-            _("All messages in this group (%(count)s) will be permanently deleted.")
-            % {"count": formatting.format_number(view.depth)},
+            _("Messages to delete permanently: %(count)s. Any that arrive later are kept.")
+            % {"count": formatting.format_number(count)},
         )

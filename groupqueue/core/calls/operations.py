@@ -219,7 +219,7 @@ def trend(prefix: str, minutes: int, last: int, decode: Callable[[Reply], T]) ->
 
 
 def errors(prefix: str, cursor: str, limit: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
-    """Count a page of failing groups by kind of error."""
+    """Read a page of failing groups and their errors."""
     arguments = (cursor, validate_limit(limit, MAX_ERRORS_COUNTED_PER_CALL))
     return ScriptCall("errors", prefix, arguments, decode, repeatable=True)
 

@@ -67,6 +67,7 @@ class GroupView:
         failures: Number of failed attempts to handle the head.
         last_error: The head's last error message.
         error_kind: The first line of that error, with numbers and ids replaced by `#`.
+        origin: The class of that error and where it was raised, if it has a traceback.
         topic: The head's topic, if a worker reported it with a failure.
         name: A task's dotted path, otherwise the topic.
         unhandled_topic: The topic that workers had no handler for, if any.
@@ -97,6 +98,7 @@ class GroupView:
     failures: int
     last_error: str
     error_kind: str
+    origin: str = ""
     topic: str
     name: str = ""
     unhandled_topic: str
@@ -385,6 +387,7 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         failures=decode_int(fields["failures"]),
         last_error=decode_text(fields["error"]),
         error_kind=decode_text(fields["error_kind"]),
+        origin=decode_text(fields.get("origin", b"")),
         topic=topic,
         name=head_name,
         unhandled_topic=decode_text(unhandled_topic),

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.snapshot import decode_text
+from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms
 
 
@@ -19,7 +19,8 @@ class Action:
     Attributes:
         verb: The name of the corresponding subcommand, such as "pause".
         target: The group name or message id. Empty for bulk and queue-wide actions.
-        detail: Additional information, such as a message count or the new rate limit.
+        detail: Additional information, such as a filter or the new rate limit.
+        count: The number of messages, groups or dead letters affected, if applicable.
         who: The user who performed the action.
         why: The reason that the user gave.
         via: The interface used, such as "admin".
@@ -29,6 +30,7 @@ class Action:
     verb: str
     target: str = ""
     detail: str = ""
+    count: int | None = None
     who: str
     why: str = ""
     via: str = ""
@@ -38,6 +40,7 @@ class Action:
 def record_action(prefix: str, action: Action) -> calls.ScriptCall[bool]:
     """Append an action to the log, timestamped by the server."""
     fields = {name: getattr(action, name) for name in _STORED_FIELDS}
+    fields["count"] = "" if action.count is None else str(action.count)
     return calls.note(prefix, {name: value for name, value in fields.items() if value})
 
 
@@ -72,5 +75,6 @@ def _decode_action(entry: bytes, pairs: list[bytes]) -> Action:
     fields = {name: decode_text(value) for name, value in calls.pairs_to_dict(pairs).items()}
     return Action(
         **{name: fields.get(name, "") for name in _STORED_FIELDS},
+        count=decode_int(fields["count"].encode()) if "count" in fields else None,
         at=from_epoch_ms(int(entry.partition(b"-")[0])),
     )

@@ -24,6 +24,7 @@ from groupqueue.core.inspection.message_status import (
 )
 from groupqueue.core.inspection.snapshot import HeldGroups, decode_held_groups
 from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.operations.audit_log import Action, record_action
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobState, JobView, Progress, read_jobs
 from groupqueue.core.operations.bulk_planner import (
     PAUSE_REASON,
@@ -59,10 +60,12 @@ def run_job(shards: Shards, codec: Codec, job_id: str, worker_id: str) -> Flow[N
         try:
             yield from runner.run()
         except TRANSIENT_ERRORS:
+            yield from runner.log_changes()
             raise
         except GroupQueueError as error:
             runner.error = str(error)
             yield from runner.report_progress("failed")
+    yield from runner.log_changes()
 
 
 class _JobRunner:
@@ -82,6 +85,25 @@ class _JobRunner:
         self._failed_groups: set[str] = set()
         self._failed_permanently = 0
         self._seconds_since_poll = 0.0
+        self._definition: BulkJob | None = None
+        self._unlogged = 0
+
+    def log_changes(self) -> Flow[None]:
+        """Record the number of changes since the last call in the audit log."""
+        count, self._unlogged = self._unlogged, 0
+        if not (count and self._definition):
+            return
+        job = self._definition
+        action = Action(
+            verb=job.kind,
+            target=self._job_id,
+            count=count,
+            who=job.who,
+            why=job.why,
+            via="bulk job",
+        )
+        with contextlib.suppress(GroupQueueError):  # A damaged log must not fail the job.
+            yield record_action(self._shards.prefix(0), action)
 
     def report_progress(
         self, state: JobState | None = None, messages: Sequence[tuple[str, str]] = ()
@@ -108,6 +130,7 @@ class _JobRunner:
         self._progress = Progress(*(getattr(job, name) for name in Progress._fields))
         if job.asked is None:
             raise GroupQueueError("a newer version of groupqueue is needed for this job")
+        self._definition = job.asked
         self._upto = parse_cutoff(job.upto)
         self._scan_cursors = dict(self._upto)
         plans = yield from self._shards.each(partial(self._plan_shard, job, job.asked))
@@ -129,6 +152,7 @@ class _JobRunner:
             yield from self._run_step(step, flow)
             if job.asked.per_second:
                 yield from self._throttle(step.size / job.asked.per_second)
+        yield from self.log_changes()
         yield from self._wait_for_outcomes()
         yield from self.report_progress("done")
 
@@ -202,7 +226,7 @@ class _JobRunner:
     def _run_step(self, step: Step, flow: Flow[int]) -> Flow[None]:
         """Run a step, recording its failure without ending the job."""
         try:
-            yield from flow
+            self._unlogged += yield from flow
         except (*TRANSIENT_ERRORS, _LayoutChanged):
             raise
         except GroupQueueError as error:

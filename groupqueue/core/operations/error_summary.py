@@ -1,38 +1,67 @@
-"""Summarize failing groups by topic and kind of error."""
+"""Summarize failing groups by topic, exception class and where it was raised."""
 
 from __future__ import annotations
 
 import datetime
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import NamedTuple
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow, pairs_to_dict
-from groupqueue.core.inspection.snapshot import decode_text
-from groupqueue.core.message_names import split_label
+from groupqueue.core.calls import Flow
+from groupqueue.core.inspection.details import contains_text
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.snapshot import decode_int, decode_text
+from groupqueue.core.message_names import name_readers, split_label
 from groupqueue.core.messages import from_epoch_ms, split_slot
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
+from groupqueue.core.router import Shards
 
 # A page of this size blocks the server for 10 to 30 ms.
 GROUPS_PER_CALL = 2000
 MAX_CALLS = 10
+MAX_SAMPLES = 3
+
+# Rows stay lists of bytes until they are displayed, because there can be 20,000 of them.
+_Row = list[bytes]
+_GROUP, _LABEL, _ERROR, _KIND, _ORIGIN, _HALTED_MS, _FIRST_MS, _LAST_MS = _FIELDS = range(8)
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorSample:
+    """An example of a kind of error.
+
+    Attributes:
+        group: An affected group.
+        error: Its last error message.
+    """
+
+    group: str
+    error: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ErrorKind:
-    """The groups whose first message failed with the same topic and kind of error.
+    """The groups whose first message failed with the same topic and origin.
+
+    Errors without an origin are grouped by `error` instead.
 
     Attributes:
         topic: The topic, or an empty string if no worker reported it.
-        error: The first line of the error, with numbers and ids replaced by `#`.
+        error: The first line of the error, with numbers and ids replaced by `#`. Only the
+            exception class if that line differs between the groups.
         retried: Number of groups that are being retried.
         halted: Number of groups that are halted.
         first_at: Time of the earliest failure.
         last_at: Time of the latest failure.
         group: An example of an affected group.
         name: A task's dotted path, otherwise the topic.
+        origin: The exception class and where it was raised, such as "KeyError at shop/pay.py:17".
+            Empty if there is no traceback.
+        samples: Up to three different errors, each with the attributes `group` and `error`.
     """
 
     topic: str
@@ -43,11 +72,14 @@ class ErrorKind:
     last_at: datetime.datetime | None
     group: str
     name: str = ""
+    origin: str = ""
+    samples: tuple[ErrorSample, ...] = ()
 
     @property
     def halts(self) -> HaltFilter:
         """A filter that matches exactly the groups halted by this kind of error."""
-        return HaltFilter(topic=self.name or self.topic, error_kind=self.error)
+        error_kind = None if self.origin else self.error
+        return HaltFilter(topic=self.name or self.topic, error_kind=error_kind, origin=self.origin)
 
 
 class ErrorOverview(NamedTuple):
@@ -67,58 +99,105 @@ class ErrorOverview(NamedTuple):
     is_complete: bool
 
 
-def count_errors(prefix: str, shards: int = 1) -> Flow[ErrorOverview]:
-    """Count a shard's failing groups, within its share of a 20,000-group scan budget."""
-    kinds: list[ErrorKind] = []
-    cursor, groups, seen, omitted = "0", 0, 0, 0
-    for _ in range(math.ceil(MAX_CALLS / shards)):
-        page: Any = yield calls.errors(prefix, cursor, GROUPS_PER_CALL, list)
-        groups, seen, omitted = page[0], seen + page[2], omitted + page[4]
-        kinds += map(_decode_kind, map(pairs_to_dict, page[3]))
-        cursor = page[1].decode()
-        if cursor == "0":
+class ErrorPage(NamedTuple):
+    """A page of the kinds of error that match a filter."""
+
+    overview: ErrorOverview
+    total: int
+    """The number of kinds on all pages."""
+    halted: int
+    """The number of halted groups on all pages."""
+    is_exact: bool
+    """False if the filter may match more halted groups than were counted."""
+    until: datetime.datetime
+    """A value for `HaltFilter.until` that excludes later halts on every shard's clock."""
+
+
+def read_errors(
+    shards: Shards,
+    skipped: SkippedShards | None,
+    selection: HaltFilter = ALL_HALTED,
+    *,
+    start: int = 0,
+    limit: int | None = None,
+) -> Flow[ErrorPage]:
+    """Summarize the failing groups that match the `topic` and `error` of a filter."""
+    scans = (yield from read_shards(shards, lambda prefix: _scan(prefix, shards), skipped)).values()
+    rows = [row for scan in scans for row in scan.rows]
+    seen, is_complete = len(rows), not skipped and all(scan.is_complete for scan in scans)
+    is_exact = is_complete
+    if selection.error:
+        matches = cache(lambda text: contains_text(decode_text(text), selection.error))
+        rows = [row for row in rows if matches(row[_ERROR] + b"\n" + row[_KIND])]
+    if selection.topic:
+        names = cache(lambda label: split_label(decode_text(label)))
+        # `find_halted` reads the head of a group whose failure has no name.
+        halted_names = {names(row[_LABEL])[1] for row in rows if row[_HALTED_MS]}
+        is_exact &= halted_names.isdisjoint(("", *name_readers))
+        rows = [row for row in rows if selection.topic in names(row[_LABEL])]
+    by_kind = defaultdict[tuple[bytes, bytes], list[_Row]](list)
+    for row in rows:
+        by_kind[row[_LABEL], row[_ORIGIN] or row[_KIND]].append(row)
+    # Sorting by key first keeps ties on the same page between requests.
+    ranked = sorted((by_kind[key] for key in sorted(by_kind)), key=len, reverse=True)
+    kinds = tuple(map(_summarize, ranked[start:][:limit]))
+    return ErrorPage(
+        ErrorOverview(kinds, sum(scan.total for scan in scans), seen, is_complete),
+        total=len(ranked),
+        halted=sum(1 for row in rows if row[_HALTED_MS]),
+        is_exact=is_exact,
+        until=from_epoch_ms(min(scan.started_ms for scan in scans)),
+    )
+
+
+class _Scan(NamedTuple):
+    rows: list[_Row]
+    total: int
+    started_ms: int
+    is_complete: bool
+
+
+def _scan(prefix: str, shards: Shards) -> Flow[_Scan]:
+    """Read a shard's failing groups, within its share of a 20,000-group scan budget."""
+    rows: dict[bytes, _Row] = {}  # Pages may overlap.
+    cursor, total, started_ms = b"0", 0, 0
+    for _ in range(math.ceil(MAX_CALLS / shards.layout.in_use)):
+        total, cursor, now_ms, data = yield calls.errors(
+            prefix, cursor.decode(), GROUPS_PER_CALL, list
+        )
+        started_ms = started_ms or now_ms
+        page = (line.split(b"\xfe") for line in data.split(b"\xfd"))
+        # Only corrupt data contains the separators.
+        rows |= {row[_GROUP]: row for row in page if len(row) == len(_FIELDS)}
+        if cursor == b"0":
             break
-    return ErrorOverview(_merge_kinds(kinds), groups, seen, cursor == "0" and not omitted)
+    return _Scan(list(rows.values()), total, started_ms, cursor == b"0")
 
 
-def merge_errors(overviews: Sequence[ErrorOverview]) -> ErrorOverview:
-    """Merge the error summaries of several shards."""
-    return ErrorOverview(
-        _merge_kinds(kind for overview in overviews for kind in overview.kinds),
-        sum(overview.groups for overview in overviews),
-        sum(overview.groups_seen for overview in overviews),
-        all(overview.is_complete for overview in overviews),
-    )
-
-
-def _merge_kinds(kinds: Iterable[ErrorKind]) -> tuple[ErrorKind, ...]:
-    merged: dict[tuple[str, ...], ErrorKind] = {}
-    for kind in kinds:
-        key = kind.topic, kind.name, kind.error
-        merged[key] = _combine(merged[key], kind) if key in merged else kind
-    return tuple(sorted(merged.values(), key=lambda kind: -kind.retried - kind.halted))
-
-
-def _combine(first: ErrorKind, second: ErrorKind) -> ErrorKind:
-    return replace(
-        first,
-        retried=first.retried + second.retried,
-        halted=first.halted + second.halted,
-        first_at=min(filter(None, (first.first_at, second.first_at)), default=None),
-        last_at=max(filter(None, (first.last_at, second.last_at)), default=None),
-    )
-
-
-def _decode_kind(fields: Mapping[str, Any]) -> ErrorKind:
-    first_ms, last_ms = fields["first_ms"], fields["last_ms"]
-    topic, name = split_label(decode_text(fields["topic"]))
+def _summarize(rows: Sequence[_Row]) -> ErrorKind:
+    first = rows[0]
+    topic, name = split_label(decode_text(first[_LABEL]))
+    is_uniform = all(row[_KIND] == first[_KIND] for row in rows)
+    examples: dict[bytes, bytes] = {}
+    for row in rows:
+        examples.setdefault(row[_ERROR], split_slot(row[_GROUP])[0])
+        if len(examples) == MAX_SAMPLES:
+            break
+    samples = [
+        ErrorSample(decode_text(group), decode_text(error)) for error, group in examples.items()
+    ]
+    times = {row[_FIRST_MS] for row in rows} | {row[_LAST_MS] or row[_HALTED_MS] for row in rows}
+    times.discard(b"")  # The others have the same number of digits, so they compare as bytes.
+    halted = sum(1 for row in rows if row[_HALTED_MS])
     return ErrorKind(
         topic=topic,
         name=name,
-        error=decode_text(fields["error"]),
-        retried=fields["retried"],
-        halted=fields["halted"],
-        first_at=from_epoch_ms(first_ms) if first_ms else None,
-        last_at=from_epoch_ms(last_ms) if last_ms else None,
-        group=decode_text(split_slot(fields["group"])[0]),
+        error=decode_text(first[_KIND] if is_uniform else first[_ORIGIN].partition(b" ")[0]),
+        origin=decode_text(first[_ORIGIN]),
+        retried=len(rows) - halted,
+        halted=halted,
+        first_at=from_epoch_ms(decode_int(min(times))) if times else None,
+        last_at=from_epoch_ms(decode_int(max(times))) if times else None,
+        group=samples[0].group,
+        samples=tuple(samples),
     )

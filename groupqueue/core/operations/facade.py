@@ -31,7 +31,7 @@ from groupqueue.core.operations.dead_letters import (
     newest_entries,
     read_newest,
 )
-from groupqueue.core.operations.error_summary import ErrorOverview, count_errors, merge_errors
+from groupqueue.core.operations.error_summary import ErrorOverview, read_errors
 from groupqueue.core.operations.groups import set_group_rate
 from groupqueue.core.operations.halted_groups import HaltFilter, find_halted
 from groupqueue.core.operations.integrity import Audit, audit_queue, merge_audits, repair_queue
@@ -96,12 +96,7 @@ class Operations:
 
     def errors(self) -> Flow[ErrorOverview]:
         """Count errors in each shard."""
-        shards = self._shards
-        results = yield from read_shards(
-            shards, lambda prefix: count_errors(prefix, shards.layout.in_use), self._skipped
-        )
-        merged = merge_errors(list(results.values()))
-        return merged._replace(is_complete=False) if self._skipped else merged
+        return (yield from read_errors(self._shards, self._skipped)).overview
 
     def halted(self, selection: HaltFilter) -> Flow[list[GroupView]]:
         """Find halted groups in each shard."""

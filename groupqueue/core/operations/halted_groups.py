@@ -15,9 +15,14 @@ from groupqueue.core.inspection.details import (
     validate_filter_fields,
     validate_filter_type,
 )
-from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
+from groupqueue.core.inspection.snapshot import (
+    GroupView,
+    HeldGroups,
+    decode_group,
+    decode_held_groups,
+)
 from groupqueue.core.message_names import name_readers
-from groupqueue.core.messages import SLOT_SEPARATOR
+from groupqueue.core.messages import SLOT_SEPARATOR, Lease, split_element
 
 GROUPS_PER_CALL = calls.MAX_GROUPS_LISTED_PER_CALL
 
@@ -31,9 +36,10 @@ class HaltFilter:
     Attributes:
         error: Case-insensitive substring of the last error or its kind, such as "OperationalError".
         error_kind: Exact kind of the last error, as in `ErrorKind.error`.
+        origin: Exact class and location of the last error, as in `ErrorKind.origin`.
         reason: Exact reason for the halt, such as "max_attempts".
-        topic: Topic of the failed message, or a task's dotted path. With `error_kind`, it is
-            compared to `ErrorKind.topic` and `ErrorKind.name`.
+        topic: Topic of the failed message, or a task's dotted path. With `error_kind` or `origin`,
+            it is compared to `ErrorKind.topic` and `ErrorKind.name`.
         since: Match groups halted at or after this aware datetime.
         until: Match groups halted before this aware datetime.
 
@@ -43,6 +49,7 @@ class HaltFilter:
 
     error: str | None = None
     error_kind: str | None = None
+    origin: str | None = None
     reason: str | None = None
     topic: str | None = None
     since: datetime.datetime | None = None
@@ -58,6 +65,7 @@ class HaltFilter:
             and group.held_since is not None
             and contains_text(f"{group.last_error}\n{group.error_kind}", self.error)
             and self.error_kind in (None, group.error_kind)
+            and self.origin in (None, group.origin)
             and self.reason in (None, group.held_reason)
             and (self.since is None or self.since <= group.held_since)
             and (self.until is None or group.held_since < self.until)
@@ -79,11 +87,24 @@ def find_halted(prefix: str, codec: Codec, selection: HaltFilter) -> Flow[list[G
             topic, name = group.topic, group.name
             # Earlier releases recorded only the topic with a failure.
             is_unnamed = not topic or name in name_readers
-            if selection.topic and is_unnamed and selection.error_kind is None:
+            if selection.topic and is_unnamed and selection.error_kind is selection.origin is None:
                 topic, name = yield from _read_head_names(prefix, codec, group)
             if selection.topic in (None, topic, name):
                 matches[group.group, group.head_id] = group  # Pages may overlap.
     return list(matches.values())
+
+
+def read_halted_head(prefix: str, group: str, message_id: str) -> Flow[Lease | None]:
+    """Read a message, as a lease without a token, if it is the head of a halted group or slot."""
+    subgroup = group + SLOT_SEPARATOR.decode(errors="surrogateescape") + message_id
+    now_ms, rows = yield calls.describe(prefix, [group, subgroup])
+    for view in (decode_group(row, now_ms) for row in rows):
+        if view.state == "halted" and view.head_id == message_id:
+            _, elements = yield calls.peek(prefix, get_stored_name(view), view.started, 1, list)
+            for head_id, published_ms, expires_ms, body in map(split_element, elements):
+                if head_id == message_id:
+                    return Lease(group, 0, head_id, body, view.tier, 1, 0, published_ms, expires_ms)
+    return None
 
 
 def get_stored_name(group: GroupView) -> str:

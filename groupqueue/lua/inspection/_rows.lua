@@ -9,6 +9,7 @@
 --   heard_ms                the holder's last heartbeat, if it is registered
 --   deliveries, failures    the head's counters
 --   error, error_kind       the head's last error and its normalised form; see normalize_error
+--   origin                  that error's class and where it was raised; see get_error_origin
 --   topic                   the head's topic, if it has failed
 --   unhandled               "<ms> <topic>" if no worker had a handler
 --   paused                  the pause or halt record
@@ -26,6 +27,7 @@
 --@include try_read
 --@include get_next_allowed_us
 --@include normalize_error
+--@include get_error_origin
 local function describe_group(shard, group, tier, due)
   local prefix = shard.prefix
   local function field(name)
@@ -48,7 +50,7 @@ local function describe_group(shard, group, tier, due)
     holder = holder, heard_ms = is_leased and read("ZSCORE", prefix .. ":workers", holder) or "",
     deliveries = string.match(field("attempts"), "^%d+") or "", failures = get_failure_count(shard, group),
     error = last_error, error_kind = normalize_error(last_error), topic = string.match(details, "^%d+ ([^\n]*)") or "",
-    unhandled = unhandled, paused = field("paused"),
+    origin = get_error_origin(last_error, details), unhandled = unhandled, paused = field("paused"),
     rate = has_flag(shard, "rates") and field("rates") or "", free_us = get_next_allowed_us(shard, group),
     is_holding = shard.size.held > 0
       and redis.call("HEXISTS", prefix .. ":scheduled:held", string.sub(head, 1, 32)) or 0,
@@ -68,6 +70,26 @@ local function normalize_error(text)
   if not string.find(kind, "%d") then return kind end
   kind = string.gsub(kind, "%f[%w]%a*%d%w*", "#") -- Words that contain a digit.
   return (string.gsub(kind, "#[%x%-.:,#]*#", "#")) -- Sequences of such words, as in a UUID.
+end
+
+--@define get_error_origin
+-- Return an error's class and the innermost frame of its traceback, as in "KeyError at shop/handlers.py:17", or
+-- "" if there is no traceback. The path is shortened because it can differ between hosts and releases.
+local LAST_FRAME_BYTES, locations = 400, {}
+
+local function get_error_origin(text, details)
+  -- A plain search near the end is much faster than a pattern.
+  local start = string.find(details, '  File "', -LAST_FRAME_BYTES, true) or string.find(details, '  File "', 1, true)
+  local last
+  while start do last, start = start, string.find(details, '  File "', start + 8, true) end
+  if not last then return "" end
+  local frame = string.sub(details, last + 8, string.find(details, "\n", last, true) or -1)
+  if not locations[frame] then
+    local path, line = string.match(frame, '^([^"]*)", line (%d+)')
+    if not path then return "" end
+    locations[frame] = " at " .. string.reverse(string.match(string.reverse(path), "^[^/\\]*.?[^/\\]*")) .. ":" .. line
+  end
+  return string.match(text, "^[^:%s]*") .. locations[frame]
 end
 
 --@define get_unhandled_topics

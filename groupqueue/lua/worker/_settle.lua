@@ -318,7 +318,11 @@ local function record_details(shard, group, details)
   local key = shard.prefix .. ":details"
   -- Use pcall because `details` is not type-checked and the script has already written.
   local count = redis.pcall("HLEN", key)
-  if type(count) == "number" and count >= MAX_TRACEBACKS then details = string.match(details, "^[^\n]*") end
+  if type(count) == "number" and count >= MAX_TRACEBACKS then
+    -- Errors are grouped by their innermost frame.
+    local frame = string.match(details, '^.*(  File "[^\n]*)')
+    details = string.match(details, "^[^\n]*") .. (frame and "\n" .. frame or "")
+  end
   redis.pcall("HSET", key, group, format_int(shard.now_ms) .. " " .. details)
 end
 

@@ -12,7 +12,7 @@ from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.queues import Queue
 from groupqueue.time_formats import format_time
 
-_COLUMNS = ("time", "user", "action", "target", "details", "reason", "source")
+_COLUMNS = ("time", "user", "action", "target", "count", "details", "reason", "source")
 
 
 def log(queue: Queue, options: Options) -> Output:
@@ -30,6 +30,7 @@ def _row(action: Action) -> tuple[str, ...]:
         identifier(action.who),
         identifier(action.verb),
         identifier(action.target) or EMPTY_VALUE,
+        EMPTY_VALUE if action.count is None else f"{action.count:,}",
         excerpt(action.detail) or EMPTY_VALUE,
         excerpt(action.why) or EMPTY_VALUE,
         identifier(action.via) or EMPTY_VALUE,

@@ -11,10 +11,14 @@ from django.core.management.base import CommandParser
 
 from groupqueue.actions import bulk, groups, queues, scheduling
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.core.inspection.details import MILLISECOND
+from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.management import arguments
 from groupqueue.management.base import Options, Subcommand, action_handler
 from groupqueue.management.output import excerpt, identifier, pluralize
+from groupqueue.management.subcommands.edit import EDIT
 from groupqueue.management.subcommands.jobs import STOP_JOB
+from groupqueue.management.subcommands.outbox import OUTBOX_DELETE, OUTBOX_RETRY
 from groupqueue.management.subcommands.publish.command import PUBLISH
 from groupqueue.management.subcommands.relay import RELAY
 from groupqueue.management.subcommands.reshard import RESHARD
@@ -33,9 +37,13 @@ def _resume(context: ActionContext, options: Options) -> ActionResult:
         arguments.reject_bulk_options(options)
         return groups.resume(context, options["group"])
     selection, per_second = arguments.get_halted_selection(options), options["per_second"]
-    if options["background"]:
-        return bulk.submit_job(context, "resume", selection, per_second=per_second)
     confirmed = options.get("confirmed_groups")
+    if options["background"] and confirmed != []:
+        if confirmed:
+            until = max(group.held_since for group in confirmed) + MILLISECOND
+            selection = replace(selection, until=until)
+        count = len(confirmed) if confirmed else None
+        return bulk.submit_job(context, "resume", selection, per_second=per_second, count=count)
     return bulk.resume_halted(context, selection, confirmed=confirmed, per_second=per_second)
 
 
@@ -77,7 +85,7 @@ def _release(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _purge(context: ActionContext, options: Options) -> ActionResult:
-    return groups.purge(context, options["group"])
+    return groups.purge(context, options["group"], options.get("confirmed_upto"))
 
 
 @action_handler
@@ -149,7 +157,9 @@ def _release_prompt(queue: Queue, options: Options) -> str:
 
 
 def _purge_prompt(queue: Queue, options: Options) -> str:
-    depth, group = queue.peek(options["group"], limit=1).depth, identifier(options["group"])
+    explanation = queue.explain(options["group"])
+    options["confirmed_upto"] = explanation.cutoff
+    depth, group = count_purgeable(explanation.group), identifier(options["group"])
     return f"Permanently delete {pluralize(depth, 'message')} in group {group}?" if depth else ""
 
 
@@ -267,10 +277,11 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="retry",
-        help="Retry a group's failed message now, skipping its backoff.",
+        help="Retry a group's failed message now, ahead of its tier.",
         handle=_retry,
         add_arguments=arguments.add_group,
     ),
+    EDIT,
     Subcommand(
         name="stop",
         help="Stop delivery for the whole queue.",
@@ -341,4 +352,6 @@ WRITE_SUBCOMMANDS = (
     STOP_JOB,
     RESHARD,
     RELAY,
+    OUTBOX_RETRY,
+    OUTBOX_DELETE,
 )

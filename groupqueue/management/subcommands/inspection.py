@@ -26,6 +26,7 @@ from groupqueue.management.group_tables import group_table
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.audit_log import LOG
 from groupqueue.management.subcommands.jobs import JOBS
+from groupqueue.management.subcommands.outbox import OUTBOX
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, get_effective_rates, status_lines
 from groupqueue.queues import MAX_PAGE_SIZE, Queue
@@ -166,12 +167,7 @@ def _add_groups_arguments(parser: CommandParser) -> None:
 
 
 def _add_paging_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
-        "--start",
-        type=arguments.non_negative_int,
-        default=0,
-        help="Index of the first message to show (default: 0).",
-    )
+    arguments.add_start(parser, "message")
     arguments.add_limit(parser, "messages")
 
 
@@ -227,6 +223,7 @@ READ_SUBCOMMANDS = (
     ),
     LOG,
     JOBS,
+    OUTBOX,
 )
 
 

@@ -7,7 +7,9 @@ from django.utils import timezone
 
 from groupqueue.core import serializers
 from groupqueue.core.inspection.search import MessageLocation
-from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview
+from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview, read_errors
+from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.text import printable
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
 from groupqueue.management.group_tables import group_table
@@ -44,13 +46,33 @@ def find(queue: Queue, options: Options) -> Output:
 
 
 @allow_partial
-def errors(queue: Queue, _: Options) -> Output:
-    """Count failing groups by topic and error."""
-    overview = queue.errors()
-    table = output.table(_ERROR_COLUMNS, list(map(_error_row, overview.kinds)), empty="no errors")
+def errors(queue: Queue, options: Options) -> Output:
+    """Count failing groups by topic, exception class and where it was raised."""
+    selection, start = HaltFilter(topic=options["topic"], error=options["error"]), options["start"]
+    page = queue.run(
+        read_errors(
+            queue.shards, queue.partial().skipped, selection, start=start, limit=options["limit"]
+        )
+    )
+    overview, kinds = page.overview, page.overview.kinds
+    table = output.table(_ERROR_COLUMNS, list(map(_error_row, kinds)), empty="no errors").split(
+        "\n"
+    )
+    lines = table[: len(table) - len(kinds)]
+    for row, kind in zip(table[len(lines) :], kinds, strict=True):
+        lines.append(row)
+        if kind.origin:
+            lines.append(f"  {printable(kind.origin)}")
+            lines += (
+                f"    {identifier(sample.group)}: {excerpt(sample.error)}"
+                for sample in kind.samples
+            )
+    if len(kinds) < page.total:
+        lines.append(f"{len(kinds):,} of {page.total:,} errors; use --start to see others")
     return Output(
-        document=overview._asdict() | {"kinds": list(map(serializers.to_dict, overview.kinds))},
-        text="\n".join((table, *_incomplete_scan_lines(overview))),
+        document=overview._asdict()
+        | {"kinds": list(map(serializers.to_dict, kinds)), "total": page.total, "start": start},
+        text="\n".join((*lines, *_incomplete_scan_lines(overview))),
     )
 
 
@@ -77,7 +99,7 @@ def _error_row(kind: ErrorKind) -> tuple[str | int, ...]:
 
 
 def _incomplete_scan_lines(overview: ErrorOverview) -> list[str]:
-    counted = sum(kind.retried + kind.halted for kind in overview.kinds)
+    counted = overview.groups_seen
     return (
         [] if overview.is_complete else [f"{counted:,} of {overview.groups:,} groups were counted"]
     )
@@ -90,6 +112,15 @@ def _add_find_arguments(parser: CommandParser) -> None:
     arguments.add_limit(parser, "groups and messages")
 
 
+def _add_errors_arguments(parser: CommandParser) -> None:
+    parser.add_argument("--topic", help="Only count groups with this topic or task path.")
+    parser.add_argument("--error", metavar="TEXT", help="Only count errors that contain TEXT.")
+    arguments.add_start(parser, "error")
+    parser.add_argument(
+        "--limit", type=arguments.positive_int, help="Number of errors to show (default: all)."
+    )
+
+
 FIND = Subcommand(
     name="find",
     help="Search for groups by name and for messages by id.",
@@ -100,4 +131,5 @@ ERRORS = Subcommand(
     name="errors",
     help="Count retrying and halted groups by topic and error.",
     handle=errors,
+    add_arguments=_add_errors_arguments,
 )

@@ -93,7 +93,8 @@ if (region && statusLabel && toggle) {
 function isInUse() {
   const selection = document.getSelection();
   const selecting = selection && !selection.isCollapsed && region.contains(selection.anchorNode);
-  return Boolean(selecting || region.querySelector("form:hover, form:focus-within, details[open]"));
+  const form = region.querySelector("form:hover, form:focus-within, details[open], textarea");
+  return Boolean(selecting || form);
 }
 
 async function fetchFragment(url) {

@@ -1,0 +1,205 @@
+"""Edit the payload of a halted message and retry it in place."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import json
+from dataclasses import dataclass
+from typing import Any
+
+from django.db import Error
+from django.utils.translation import gettext as _
+
+from groupqueue import conf
+from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.core import calls
+from groupqueue.core.codec import Content
+from groupqueue.core.delivery import Delivery
+from groupqueue.core.messages import Lease
+from groupqueue.core.operations.halted_groups import read_halted_head
+from groupqueue.core.text import printable
+from groupqueue.exceptions import InvalidArgument, PayloadTooLarge
+from groupqueue.handlers import Handler, get_handler
+from groupqueue.queues import Queue
+from groupqueue.worker.execution.executor import validate_payload
+
+TASK_FIELDS = {"args": list, "kwargs": dict}
+
+
+@dataclass(frozen=True, slots=True)
+class EditableMessage:
+    """A halted message whose payload can be edited."""
+
+    lease: Lease
+    content: Content
+    handler: Handler[Any]
+
+    @property
+    def digest(self) -> str:
+        """The digest of the stored body."""
+        return _get_digest(self.lease.payload)
+
+    @property
+    def is_task(self) -> bool:
+        """Whether only the `args` and `kwargs` of the payload can be edited."""
+        return self.handler.check_arguments is not None
+
+    @property
+    def value(self) -> Any:
+        """The editable part of the payload."""
+        payload = self.content.payload
+        return {name: payload.get(name) for name in TASK_FIELDS} if self.is_task else payload
+
+    @property
+    def text(self) -> str:
+        """`value` as JSON, with invisible characters escaped."""
+        return "".join(
+            character
+            if character.isprintable() or character == "\n"
+            else json.dumps(character)[1:-1]
+            for character in json.dumps(self.value, indent=2, ensure_ascii=False)
+        )
+
+
+def read(queue: Queue, group: str, message_id: str = "") -> EditableMessage | ActionResult:
+    """Return a group's halted message, or a result that explains why it can't be edited."""
+    config, halted_id = conf.get_config(queue.name), queue.explain(group).halted_id
+    flow = queue.shards.of_group(
+        group, lambda prefix: read_halted_head(prefix, group, message_id or halted_id)
+    )
+    if not halted_id or not (lease := queue.run(flow)):
+        return _reject("not halted", group)
+    try:
+        content = config.codec.decode(lease.payload)
+        is_json = json.loads(json.dumps(content.payload, allow_nan=False)) == content.payload
+    except Exception:  # A custom codec can raise anything.
+        is_json = False
+    if not is_json:
+        return _reject("unsupported", group)
+    if _is_redacted(config, content):
+        return _reject("redacted", group)
+    if not (handler := get_handler(content.topic)):
+        return _reject("no handler", group)
+    message = EditableMessage(lease, content, handler)
+    if outcome := _check_handler(message, queue.name):
+        return _reject(outcome, group)
+    return message
+
+
+def edit(
+    context: ActionContext, group: str, text: str, *, message_id: str = "", digest: str | None
+) -> ActionResult:
+    """Replace a halted message's payload with the JSON in `text`, and retry it.
+
+    Pass the id and digest of the `EditableMessage` that the operator saw.
+
+    Raises:
+        InvalidArgument: If `text` is not JSON, or the handler would not accept it.
+        InvalidMessage: If the message is too large or cannot be encoded.
+    """
+    queue = context.queue
+    message = read(queue, group, message_id)
+    if isinstance(message, ActionResult):
+        return message
+    if digest not in (None, message.digest):
+        return _reject("changed", group)
+    lease, body = message.lease, _encode(message, text, conf.get_config(queue.name))
+    flow = queue.shards.of_group(
+        group, lambda prefix: calls.edit(prefix, group, lease.id, lease.payload, body)
+    )
+    if (outcome := queue.run(flow)) != "ok":
+        return _reject(outcome, group)
+    result = make_result(
+        "ok",
+        _("Changed payload %(former)s to %(digest)s and queued message %(id)s for a retry."),
+        group=group,
+        id=lease.id,
+        former=message.digest,
+        digest=_get_digest(body),
+    )
+    return context.record(result, group, count=1)
+
+
+def _encode(message: EditableMessage, text: str, config: conf.QueueConfig) -> bytes:
+    try:
+        payload = json.loads(text, object_pairs_hook=_reject_duplicate_keys)
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(_("The payload is not valid JSON: %s") % error) from None
+    if message.is_task:
+        types = isinstance(payload, dict) and {name: type(item) for name, item in payload.items()}
+        if types != TASK_FIELDS:
+            raise InvalidArgument(
+                _('Only the arguments of a task can be edited: {"args": […], "kwargs": {…}}.')
+            )
+        payload = message.content.payload | payload
+    body = config.codec.encode(message.content.topic, payload, message.content.headers)
+    if len(body) > config.max_payload_bytes:
+        raise PayloadTooLarge(
+            _("The edited message is %(size)d bytes, but MAX_PAYLOAD_BYTES is %(limit)d.")
+            % {"size": len(body), "limit": config.max_payload_bytes}
+        )
+    handler, content = message.handler, config.codec.decode(body)
+    if handler.check_arguments:
+        problem = handler.check_arguments(content.payload)
+    else:
+        lease = message.lease._replace(payload=body)
+        problem = validate_payload(handler, Delivery(lease, content, config.name))
+    if problem:
+        raise InvalidArgument(_("The handler would reject this payload: %s") % problem)
+    return body
+
+
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    values: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in values:
+            raise ValueError(f"duplicate key {key!r}")
+        values[key] = value
+    return values
+
+
+def _is_redacted(config: conf.QueueConfig, content: Content) -> bool:
+    show = config.show_payloads
+    if not callable(show):
+        return not show
+    try:
+        # The function may modify its argument.
+        return bool(show(content.topic, copy.deepcopy(content.payload)) != content.payload)
+    except Exception:  # The admin hides the payload in this case.
+        return True
+
+
+def _check_handler(message: EditableMessage, queue: str) -> str:
+    """Return the reason why the handler would not see an edit, or an empty string."""
+    if message.is_task and not isinstance(message.content.payload, dict):
+        return "unsupported"
+    handler, delivery = message.handler, Delivery(message.lease, message.content, queue)
+    if not (using := (handler.resolve(delivery) if handler.resolve else handler).once):
+        return ""
+    from groupqueue.outbox import inbox_queries  # noqa: PLC0415 - needs the outbox app
+
+    try:
+        return "handled" if delivery.id in inbox_queries.read(using, [delivery]).handled_ids else ""
+    except Error:
+        return "unavailable"
+
+
+def _get_digest(body: bytes) -> str:
+    return hashlib.sha256(body).hexdigest()[:16]
+
+
+def _reject(outcome: str, group: str) -> ActionResult:
+    reasons = {
+        "not halted": _("the message is not halted, or has left the group."),
+        "changed": _("it has changed since it was displayed."),
+        "expired": _("the message has expired."),
+        "unsupported": _("it is corrupt or cannot be represented as JSON."),
+        "redacted": _("SHOW_PAYLOADS hides or redacts it."),
+        "no handler": _("this project has no handler to validate it against."),
+        "handled": _("the inbox records the message as handled, so a retry skips the handler."),
+        "unavailable": _("the inbox could not be queried."),
+    }
+    text = _("Cannot edit the payload in group %(group)s: %(reason)s")
+    params = {"group": printable(group), "reason": reasons[outcome]}
+    return ActionResult(outcome, text % params, {"group": group})

@@ -1,0 +1,49 @@
+"""The page for editing the payload of a halted message."""
+
+from __future__ import annotations
+
+from urllib.parse import quote
+
+from django.core.exceptions import PermissionDenied
+from django.utils.translation import gettext as _
+
+from groupqueue.actions import payloads
+from groupqueue.actions.base import ActionResult
+from groupqueue.admin.components import Block, Button, Editor, Field, Notice, Text
+from groupqueue.admin.context import PageContext
+from groupqueue.admin.group_tables import reason_field
+
+
+def get_blocks(context: PageContext) -> list[Block]:
+    """Return the form, or the reason why the payload can't be edited."""
+    if not context.permissions.edit_payloads:
+        raise PermissionDenied
+    group, draft = context.params["group"], context.draft
+    message = payloads.read(context.queue, group, context.params.get("message", ""))
+    if isinstance(message, ActionResult):
+        return [Notice(text=message.text)]
+    label = _("Task arguments (JSON)") if message.is_task else _("Payload (JSON)")
+    button = Button(
+        action="edit",
+        label=_("Save and retry"),
+        description=_("Save and retry this message"),
+        group=quote(group, safe=""),
+        message_id=quote(message.lease.id, safe="", errors="surrogateescape"),
+        confirmation=_("The message keeps its id and position. The old payload is not kept."),
+        fields=[
+            Field(
+                name="payload",
+                label=label,
+                kind="textarea",
+                value=draft.get("payload", message.text),
+            ),
+            reason_field(draft.get("why", "")),
+        ],
+        # A draft stays tied to the payload that it was based on.
+        hidden={"digest": draft.get("digest", message.digest), "back": "group"},
+        is_safe=True,
+    )
+    blocks: list[Block] = [Editor(button=button)]
+    if draft:
+        blocks.append(Text(id="payload", caption=_("Stored payload"), text=message.text))
+    return blocks

@@ -1,0 +1,84 @@
+"""The `edit` subcommand, which shows or replaces the payload of a halted message."""
+
+from __future__ import annotations
+
+import sys
+
+from django.core.management.base import CommandError, CommandParser
+
+from groupqueue.actions import payloads
+from groupqueue.actions.base import ActionResult
+from groupqueue.management import arguments
+from groupqueue.management.base import (
+    EXIT_NOT_DONE,
+    EXIT_USAGE,
+    Options,
+    Output,
+    Subcommand,
+    get_action_context,
+    render_result,
+)
+from groupqueue.management.output import identifier
+from groupqueue.queues import Queue
+
+
+def _edit(queue: Queue, options: Options) -> Output:
+    group, message_id, text = options["group"], options["id"] or "", options["payload"]
+    if text is None:
+        return _show(queue, group, message_id)
+    if text == "-":
+        try:
+            text = sys.stdin.read()
+        except UnicodeDecodeError as error:
+            raise CommandError(f"Cannot read stdin: {error}", returncode=EXIT_USAGE) from None
+    context = get_action_context(queue, "edit", options["why"])
+    return render_result(
+        payloads.edit(context, group, text, message_id=message_id, digest=options["digest"])
+    )
+
+
+def _show(queue: Queue, group: str, message_id: str) -> Output:
+    message = payloads.read(queue, group, message_id)
+    if isinstance(message, ActionResult):
+        return render_result(message)
+    return Output(
+        document={
+            "group": group,
+            "id": message.lease.id,
+            "digest": message.digest,
+            "payload": message.value,
+        },
+        text=message.text,
+    )
+
+
+def _prompt(queue: Queue, options: Options) -> str:
+    message = payloads.read(queue, options["group"], options["id"] or "")
+    if isinstance(message, ActionResult):
+        raise CommandError(message.text, returncode=EXIT_NOT_DONE)
+    options["id"], options["digest"] = message.lease.id, options["digest"] or message.digest
+    return f"{message.text}\nReplace this payload and retry message {identifier(options['id'])}?"
+
+
+def _add_arguments(parser: CommandParser) -> None:
+    arguments.add_group(parser)
+    parser.add_argument(
+        "payload",
+        nargs="?",
+        metavar="PAYLOAD",
+        help="The new payload as JSON, or - for stdin. Omit it to print the current payload.",
+    )
+    parser.add_argument("--id", help="Only edit the halted message with this id.")
+    parser.add_argument(
+        "--digest", help="Only replace the payload with this digest, as shown with --json."
+    )
+
+
+EDIT = Subcommand(
+    name="edit",
+    help="Edit the payload of a halted message and retry it.",
+    handle=_edit,
+    add_arguments=_add_arguments,
+    get_prompt=_prompt,
+    needs_confirmation=lambda options: options["payload"] is not None,
+)
