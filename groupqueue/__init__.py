@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from groupqueue.core.codec import Content as Content
     from groupqueue.core.codec import JSONCodec as JSONCodec
     from groupqueue.core.delivery import Delivery as Delivery
+    from groupqueue.core.history import History as History
+    from groupqueue.core.history import HistoryEntry as HistoryEntry
     from groupqueue.core.inspection.details import Agenda as Agenda
     from groupqueue.core.inspection.details import DeadLetter as DeadLetter
     from groupqueue.core.inspection.details import Explanation as Explanation
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from groupqueue.core.inspection.snapshot import Snapshot as Snapshot
     from groupqueue.core.inspection.snapshot import TierView as TierView
     from groupqueue.core.inspection.snapshot import WorkerView as WorkerView
+    from groupqueue.core.inspection.topic_backlog import TopicBacklog as TopicBacklog
     from groupqueue.core.inspection.trends import Trend as Trend
     from groupqueue.core.messages import Lease as Lease
     from groupqueue.core.messages import Message as Message
@@ -84,6 +87,9 @@ _EXPORTS = {
     "LetterFilter": "groupqueue.core.inspection.details",
     "Letters": "groupqueue.core.inspection.details",
     "Message": "groupqueue.core.messages",
+    "History": "groupqueue.core.history",
+    "HistoryEntry": "groupqueue.core.history",
+    "TopicBacklog": "groupqueue.core.inspection.topic_backlog",
     "MessageStatus": "groupqueue.core.inspection.message_status",
     "Outgoing": "groupqueue.core.messages",
     "PartialQueue": "groupqueue.queues",
@@ -130,6 +136,8 @@ __all__ = [
     "HaltFilter",
     "Handler",
     "HeldGroups",
+    "History",
+    "HistoryEntry",
     "JSONCodec",
     "JobView",
     "Lease",
@@ -152,6 +160,7 @@ __all__ = [
     "Snooze",
     "StoredMessage",
     "TierView",
+    "TopicBacklog",
     "Trend",
     "Turned",
     "WorkerView",

@@ -14,6 +14,7 @@ from groupqueue import conf, transport
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
+from groupqueue.core.history import History
 from groupqueue.core.inspection.details import (
     ALL_DEAD_LETTERS,
     Agenda,
@@ -22,12 +23,14 @@ from groupqueue.core.inspection.details import (
     Letters,
     Peeked,
 )
+from groupqueue.core.inspection.lookup import Matches, Query, look_up
 from groupqueue.core.inspection.message_status import MessageStatus
 from groupqueue.core.inspection.pagination import read_held, read_scheduled
 from groupqueue.core.inspection.partial_reads import SkippedShards
 from groupqueue.core.inspection.ranking import Order, RankedGroups, rank_groups
 from groupqueue.core.inspection.search import SearchResult, find_in_queue, find_similar_groups
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, Snapshot
+from groupqueue.core.inspection.topic_backlog import TopicBacklog, estimate_backlog
 from groupqueue.core.inspection.trends import Trend, read_trend
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.message_validation import priority_to_tier, validate_group
@@ -199,6 +202,18 @@ class Queue:
     async def atrend(self, *, minutes: int = 60) -> Trend:
         """Async version of `trend`."""
         return await self.arun(read_trend(self.shards, minutes, self._skipped))
+
+    def backlog_by_topic(self) -> tuple[TopicBacklog, ...]:
+        """Estimate the backlog of each topic and task from a sample, in one round trip.
+
+        Returns:
+            The estimates, largest first. Rare topics may be missing.
+        """
+        return self.run(estimate_backlog(self.shards, self._codec, self._skipped))
+
+    async def abacklog_by_topic(self) -> tuple[TopicBacklog, ...]:
+        """Async version of `backlog_by_topic`."""
+        return await self.arun(estimate_backlog(self.shards, self._codec, self._skipped))
 
     def pause(self, group: str, why: str = "") -> bool:
         """Pause a group until it is resumed.
@@ -598,6 +613,25 @@ class Queue:
         """Async version of `peek`."""
         return await self.arun(self._operations.peek(group, start, _validate_page_size(limit)))
 
+    def history(self, group: str, *, limit: int = 20) -> History:
+        """List a group's finished messages. The result is empty unless HISTORY is set.
+
+        Args:
+            group: Name of the group.
+            limit: Maximum number of messages.
+
+        Returns:
+            The newest messages, and how far back the history reaches.
+
+        Raises:
+            InvalidArgument: If `limit` is out of range.
+        """
+        return self.run(self._read_history(group, limit)).history
+
+    async def ahistory(self, group: str, *, limit: int = 20) -> History:
+        """Async version of `history`."""
+        return (await self.arun(self._read_history(group, limit))).history
+
     def follow(self, group: str, message_id: str) -> MessageStatus:
         """Look up the status of a message, for example after resuming its group.
 
@@ -606,8 +640,9 @@ class Queue:
             message_id: Id of the message.
 
         Returns:
-            The status. A message that has left its group is reported as "dead" if it is among the
-            500 newest dead letters, and as "handled" otherwise.
+            The status. "handled" requires a record: either HISTORY is set, or the message was
+            retried, resumed or redriven in the last two hours. Any other message that has left its
+            group is "dead" if it is among the 500 newest dead letters, and "gone" otherwise.
         """
         return self.follow_many([(group, message_id)])[0]
 
@@ -886,6 +921,11 @@ class Queue:
         if self._patient:
             return await queue_transport.perform(call)
         return await queue_transport.perform_within(call, FAIL_FAST_TIMEOUT_SECONDS)
+
+    def _read_history(self, group: str, limit: int) -> Flow[Matches]:
+        query = Query(validate_group(group), _validate_limit(limit), sources=["history"])
+        limits = conf.get_config(self.name).history
+        return look_up(self.shards, self._codec, limits, query, self._skipped)
 
     def _open_transport(self) -> AbstractContextManager[RedisTransport]:
         if self._patient:

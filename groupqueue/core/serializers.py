@@ -8,6 +8,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from groupqueue.core.history import History
 from groupqueue.core.inspection.aggregation import sum_tiers
 from groupqueue.core.inspection.details import DeadLetter, Explanation, Scheduled, StoredMessage
 from groupqueue.core.inspection.snapshot import Snapshot
@@ -21,6 +22,15 @@ def to_dict(instance: Any) -> dict[str, Any]:
         field.name: _to_json_value(getattr(instance, field.name))
         for field in dataclasses.fields(instance)
         if field.name != "message"
+    }
+
+
+def history_to_dict(history: History) -> dict[str, Any]:
+    """Serialize finished messages and how far back the history reaches."""
+    return {
+        "entries": list(map(to_dict, history.entries)),
+        "since": _to_json_value(history.since),
+        "is_complete": history.is_complete,
     }
 
 

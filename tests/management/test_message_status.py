@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from groupqueue import publish
+from typing import Any
+
+import pytest
+
+from groupqueue import Outgoing, publish, publish_many
+from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.message_status import MessageStatus
 from tests.management.conftest import QueueHelper
+from tests.shards.conftest import group_in_shard, reshard
 
 
 def test_status_through_message_lifecycle(helper: QueueHelper) -> None:
@@ -39,7 +45,7 @@ def test_status_through_message_lifecycle(helper: QueueHelper) -> None:
         [("retried", "boom"), waiting],
         [("halted", "bang"), waiting],
         [waiting, waiting],
-        [("dead", "no"), ("handled", "")],
+        [("dead", "no"), ("gone", "")],
     ]
 
 
@@ -54,7 +60,7 @@ def test_follow_many_across_group_types(helper: QueueHelper) -> None:
     messages += [("wide", message_id) for message_id in concurrent]
     statuses = helper.queue.follow_many([*messages, ("later", later), ("never", "0" * 32)])
 
-    states = ["trying", *["waiting"] * 1199, "retried", "waiting", "waiting", "waiting", "handled"]
+    states = ["trying", *["waiting"] * 1199, "retried", "waiting", "waiting", "waiting", "gone"]
     assert [status.state for status in statuses] == states
     assert helper.queue.follow_many([]) == ()
 
@@ -63,3 +69,48 @@ async def test_async_follow(helper: QueueHelper) -> None:
     [message_id] = helper.publish("a")
 
     assert await helper.queue.afollow("a", message_id) == MessageStatus(state="waiting")
+
+
+@pytest.mark.parametrize("action", ["retry", "resume"])
+def test_success_requires_an_acknowledgement(helper: QueueHelper, action: str) -> None:
+    groups = ("handled", "purged")
+    for group in groups:
+        helper.halt(group)
+    messages = [(group, helper.queue.explain(group).group.head_id) for group in groups]
+    for group in groups:
+        getattr(helper.queue, action)(group)
+    helper.queue.purge("purged")
+    helper.transport.ack(helper.claim())
+
+    statuses = helper.queue.follow_many([*messages, ("other", messages[0][1])])
+
+    assert [status.state for status in statuses] == ["handled", "gone", "gone"]
+
+
+def test_redriven_batch_is_followed_across_resharding(helper: QueueHelper, settings: Any) -> None:
+    settings.GROUPQUEUE = dict(settings.GROUPQUEUE)  # Discards the layout afterwards.
+    group, queue = group_in_shard(1, 2), helper.queue
+    helper.dead_letter(group, 1, 2, 3)
+    queue.redrive()
+    messages = [(group, message.id) for message in queue.peek(group).messages]
+    reshard(2)
+    prefix = queue.shards.prefix(1)
+    [lease] = queue.perform(calls.turn(prefix, "w", [], 1, visibility_ms=60_000, batch=3)).leases
+    queue.perform(calls.settle(prefix, Settlement.ack(lease, 2)))
+    queue.purge(group)
+
+    assert [status.state for status in queue.follow_many(messages)] == [
+        "handled",
+        "handled",
+        "gone",
+    ]
+
+
+def test_deep_groups_are_searched_regardless_of_id_order(helper: QueueHelper) -> None:
+    helper.dead_letter("deep")
+    [letter] = helper.queue.dead_letters().letters
+    publish_many([Outgoing("note", 1, group="deep")] * 1100, on_commit=False)
+    helper.queue.redrive(to_tail=True)
+
+    assert helper.queue.follow("deep", letter.message.id).state == "waiting"
+    assert helper.queue.follow("deep", "f" * 32).state == "gone"

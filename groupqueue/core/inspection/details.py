@@ -351,7 +351,7 @@ def dead_letters_decoder(codec: Codec) -> Callable[[Any], Letters]:
 
 def agenda_decoder(codec: Codec) -> Callable[[Any], Agenda]:
     """Return a decoder for `agenda` replies."""
-    return lambda reply: Agenda(reply[0], tuple(_decode_scheduled(row, codec) for row in reply[1]))
+    return lambda reply: Agenda(reply[0], tuple(decode_scheduled(row, codec) for row in reply[1]))
 
 
 def decode_explanation(reply: Any, shard: int | None = None, registry: Any = None) -> Explanation:
@@ -467,7 +467,8 @@ def decode_message(element: bytes, codec: Codec) -> StoredMessage:
     )
 
 
-def _decode_scheduled(row: list[bytes], codec: Codec) -> Scheduled:
+def decode_scheduled(row: list[bytes], codec: Codec) -> Scheduled:
+    """Decode a row of the `agenda` script."""
     message_id, due, record = row
     is_held = record.startswith(b"H")
     # A malformed record is shown as a corrupt message.

@@ -21,7 +21,7 @@ def describe_state(view: GroupView) -> str:
     if view.depth == 0:
         if view.held_since:
             return "the group is empty and paused; new messages will wait until it is resumed"
-        return "no messages: none were published, or all were handled or dead-lettered"
+        return "no messages are waiting in the group"
     failures = "1 failure" if view.failures == 1 else f"{view.failures} failures"
     exhausted = (
         f"its first message failed permanently ({view.held_reason}); resume the group or skip the"

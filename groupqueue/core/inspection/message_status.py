@@ -4,15 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, get_args
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.inspection.lookup import read_outcomes
 from groupqueue.core.inspection.snapshot import decode_text
+from groupqueue.core.inspection.stored_messages import find_stored
 from groupqueue.core.messages import split_element
 
 PAGE_SIZE = 100
 MAX_DEAD_LETTERS_SCANNED = 500
+
+State = Literal[
+    "waiting",
+    "trying",
+    "retried",
+    "halted",
+    "dead",
+    "handled",
+    "superseded",
+    "expired",
+    "gone",
+    "unknown",
+]
+FINAL_OUTCOMES = ("handled", "superseded", "expired")
+"""The outcomes after which a message cannot return. A dead letter may have been redriven."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,45 +38,60 @@ class MessageStatus:
 
     Attributes:
         state: "waiting", "trying" (being handled), "retried" (waiting for a retry), "halted",
-            "dead" or "handled" (no longer in the queue).
+            "dead", "handled", "superseded", "expired", "gone" (not in its group, and there is no
+            record of its outcome) or "unknown" (the search was incomplete).
         error: The last error message, if any.
     """
 
-    state: Literal["waiting", "trying", "retried", "halted", "dead", "handled"]
+    state: State
     error: str = ""
 
+    @property
+    def is_missing(self) -> bool:
+        """Whether neither the message nor a record of its outcome was found."""
+        return self.state in ("gone", "unknown")
 
-HANDLED = MessageStatus(state="handled")
+
+def parse_status(state: str, error: str = "") -> MessageStatus:
+    """Build a status from a script's reply or a recorded outcome."""
+    states = {name: name for name in get_args(State)} | {"skipped": "dead"}
+    return MessageStatus(state=states.get(state, "gone"), error=error)
 
 
 def read_statuses(
     prefix: str, messages: Sequence[tuple[str, str]]
 ) -> Flow[tuple[MessageStatus, ...]]:
-    """Read the status of messages given as (group, id) pairs.
+    """Read the status of messages given as (group, id) pairs, however long their groups are.
 
-    Messages that have left their group are looked up in the newest 500 dead letters.
+    Messages that have left their group are looked up in their receipts, the newest 500 dead
+    letters and the history.
     """
-    statuses = yield from read_queued_statuses(prefix, messages)
-    ids = [message_id for _, message_id in messages]
-    missing = {
-        message_id for message_id, status in zip(ids, statuses, strict=True) if status is None
-    }
-    dead: dict[str, MessageStatus] = {}
-    if missing:
-        dead = (
-            yield from scan_dead_letters(prefix, missing, limit=MAX_DEAD_LETTERS_SCANNED)
-        ).statuses
-    return tuple(
-        status or dead.get(message_id, HANDLED)
-        for message_id, status in zip(ids, statuses, strict=True)
+    messages = [(group, message_id) for group, message_id in messages]  # Lists aren't hashable.
+    statuses = dict(zip(messages, (yield from read_queued_statuses(prefix, messages)), strict=True))
+    if deep := [message for message, status in statuses.items() if status.state == "unknown"]:
+        stored = yield from find_stored(prefix, deep, include_dead=False)
+        # They may have been delivered during the scan.
+        statuses.update(zip(deep, (yield from read_queued_statuses(prefix, deep)), strict=True))
+        for message in deep:
+            if stored is not None and statuses[message].state == "unknown":
+                statuses[message] = parse_status("waiting" if message[1] in stored else "gone")
+    left = [key for key, status in statuses.items() if status.is_missing or status.state == "dead"]
+    dead, _ = yield from scan_dead_letters(
+        prefix, {message_id for _, message_id in left}, limit=MAX_DEAD_LETTERS_SCANNED
     )
+    statuses |= {message: dead[message[1]] for message in left if message[1] in dead}
+    missing = [message for message in left if statuses[message].is_missing]
+    for message, outcome in (yield from read_outcomes(prefix, missing)).items():
+        if outcome in FINAL_OUTCOMES:
+            statuses[message] = parse_status(outcome)
+    return tuple(statuses[message] for message in messages)
 
 
 def read_queued_statuses(
     prefix: str, messages: Sequence[tuple[str, str]]
-) -> Flow[list[MessageStatus | None]]:
-    """Read the status of each message, or None if it is no longer in its group."""
-    statuses: list[MessageStatus | None] = []
+) -> Flow[list[MessageStatus]]:
+    """Read each status from the message's receipt and the first 1,000 messages of its group."""
+    statuses: list[MessageStatus] = []
     while len(statuses) < len(messages):
         batch = messages[len(statuses) : len(statuses) + calls.MAX_FOLLOWED_PER_CALL]
         statuses += yield calls.follow(prefix, batch, _decode_statuses)
@@ -103,13 +135,8 @@ class _DeadLetterRow(NamedTuple):
     status: MessageStatus
 
 
-def _decode_statuses(reply: Any) -> list[MessageStatus | None]:
-    return [
-        None
-        if state == b"gone"
-        else MessageStatus(state=decode_text(state), error=decode_text(error))  # type: ignore[arg-type]
-        for state, error in reply
-    ]
+def _decode_statuses(reply: Any) -> list[MessageStatus]:
+    return [parse_status(decode_text(state), decode_text(error)) for state, error in reply]
 
 
 def _decode_dead_letters(reply: Any) -> list[_DeadLetterRow]:

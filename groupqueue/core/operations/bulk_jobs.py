@@ -85,7 +85,7 @@ class JobView:
         total: Number of groups or dead letters selected. 0 until a worker starts the job.
         done: Number processed so far.
         failed: Number left unchanged because of an error.
-        handled: Number of resumed or redriven messages that have since left the queue.
+        handled: Number of resumed or redriven messages that are known to have been handled.
         failed_again: Number of those messages that have failed or been dead-lettered again.
         waiting: Number of those messages that haven't been attempted yet.
         since: When the job was submitted. Later halts and dead letters aren't affected.

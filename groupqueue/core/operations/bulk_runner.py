@@ -17,7 +17,6 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, parse_cutoff
 from groupqueue.core.inspection.message_status import (
-    HANDLED,
     MessageStatus,
     read_queued_statuses,
     scan_dead_letters,
@@ -290,15 +289,16 @@ class _JobRunner:
             dead |= shard_statuses
         states = Counter[str]()
         for (_, message_id), queued_status in zip(messages, statuses, strict=True):
-            status = dead.get(message_id, queued_status or HANDLED)
+            status = dead.get(message_id, queued_status)
             states[status.state] += 1
-            if status.state in ("handled", "halted", "dead"):
+            if status.state not in ("waiting", "trying", "retried", "unknown"):
                 del self._tracked[message_id]
         self._failed_permanently += states["halted"] + states["dead"]
         self._progress = self._progress._replace(
             handled=self._progress.handled + states["handled"],
             failed_again=self._failed_permanently + states["retried"],
-            waiting=states["waiting"] + states["trying"],
+            # The outcome of a message deep in its group is awaited until the group is shorter.
+            waiting=states["waiting"] + states["trying"] + states["unknown"],
         )
         yield from self.report_progress()
 

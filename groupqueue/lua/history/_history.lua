@@ -134,7 +134,7 @@ end
 
 --@define record_removed
 -- Record up to 1,000 leading messages that left a group without a handler call, in the history and in their
--- receipts. `attempts` belongs to the first and defaults to the head's, so call this before clear_head_state.
+-- receipts. Call this before clear_head_state, which deletes the attempts of the first.
 --@include get_parent_group
 --@include try_read
 --@include open_history
@@ -142,13 +142,13 @@ end
 --@include trim_history
 --@include save_history
 --@include write_receipts
-local function record_removed(shard, group, elements, outcome, attempts)
+local function record_removed(shard, group, elements, outcome)
   if #elements == 0 or shard.has_no_records then return end
   local is_watched, history = try_read("GET", shard.prefix .. ":watched"), open_history(shard)
   shard.has_no_records = not (is_watched or history)
   if is_watched then write_receipts(shard, elements, outcome) end
   if not history then return end
-  attempts = attempts or redis.call("HGET", shard.prefix .. ":attempts", group) or "0"
+  local attempts = redis.call("HGET", shard.prefix .. ":attempts", group) or "0"
   local entries, start = {}, "\253" .. (get_parent_group(group) or group)
   for index, element in ipairs(elements) do
     -- Only the default codec is known to start with the topic rather than with user data.

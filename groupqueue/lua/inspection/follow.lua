@@ -3,13 +3,15 @@
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] count   integer  number of messages, 1..200
 -- then per message: group, id
--- Reply {{"waiting" | "trying" | "retried" | "halted" | "gone", last error}, …}
+-- Reply {{status, last error}, …}
+--   status  waiting | trying | retried | halted, the outcome in the message's receipt, gone (not in its group),
+--           or unknown (not in the part of its group that was read)
 --   The reply may be truncated; the caller requests the remaining messages again.
 -- Invariants: read-only. The first 1,000 messages of each group are searched. A call stops after 2,000
 -- messages or 4 MB.
 --@include open_shard
 --@include reset_read_budget
---@include find_position
+--@include read_window
 --@include try_read
 --@include get_lease_name
 --@include get_batch_size
@@ -18,12 +20,25 @@ local shard = open_shard(KEYS[1], { "failures", "errors", "paused", "scheduled:d
 local prefix = shard.prefix
 reset_read_budget(shard)
 
+-- Return the message's position. Otherwise return nil and whether the whole group was read.
+local function search_group(group, id)
+  local head = try_read("LINDEX", prefix .. ":q:" .. group, 0)
+  if not head then return nil, true end
+  if string.sub(head, 1, 32) == id then return 1 end
+  local headers, is_complete = read_window(shard, group)
+  for position, header in ipairs(headers) do
+    if string.sub(header, 1, 32) == id then return position end
+  end
+  return nil, is_complete
+end
+
 local function get_status(group, id)
   group = get_lease_name(shard, group, id)
-  local head = try_read("LINDEX", prefix .. ":q:" .. group, 0)
-  local position = head and string.sub(head, 1, 32) == id and 1 or head and find_position(shard, group, id)
+  local position, is_complete = search_group(group, id)
   if not position then
-    return redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 and "waiting" or "gone", ""
+    if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 then return "waiting", "" end
+    local outcome, owner = string.match(try_read("GET", prefix .. ":receipt:" .. id) or "", "^(%a+) (.*)$")
+    return owner == group and outcome or is_complete and "gone" or "unknown", ""
   end
   local is_leased = redis.call("EXISTS", prefix .. ":lock:" .. group) == 1
   local status = is_leased and position <= get_batch_size(shard, group) and "trying" or "waiting"

@@ -4,6 +4,7 @@
 -- Make an unleased group or subgroup the first of its tier. A halt is lifted and resets the head's attempts.
 -- The score is just below the current first one rather than 0, which would also overtake the other tiers and
 -- report the message's age as the queue's lag.
+--@include watch_head
 --@include get_tier
 --@include clear_head_state
 --@include get_parent_group
@@ -11,6 +12,7 @@
 --@include offer_slot
 --@include apply_hold
 local function retry_head(shard, group)
+  watch_head(shard, group)
   local prefix, parent = shard.prefix, get_parent_group(group)
   local ready = prefix .. ":ready:" .. get_tier(shard, group)
   if redis.call("HDEL", prefix .. ":paused", group) == 1 then

@@ -20,6 +20,7 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
+--@include watch_head
 local group, halted_ms, operation = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
@@ -35,6 +36,7 @@ local function resume_group(name, now)
   redis.call("HDEL", prefix .. ":paused", name)
   if kind == "halted" then clear_head_state(shard, { name }) end
   redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, name), "XX", due, name)
+  watch_head(shard, name)
   previous_state = previous_state or kind or "paused" -- A manually edited record may have no kind.
 end
 local stored = halted_ms ~= "" and redis.call("HGET", prefix .. ":paused", group)

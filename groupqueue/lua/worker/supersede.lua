@@ -31,6 +31,7 @@
 --@include is_expired
 --@include append_batch
 --@include parse_timestamps
+--@include record_removed
 --@lazy refund_rates
 --@lazy save_gathering
 local queue_rate, group_rate, count = ARGV[1], ARGV[2], tonumber(ARGV[3])
@@ -71,7 +72,7 @@ local function shrink_lease(group)
 end
 
 local function remove_superseded(group, position)
-  redis.call("LPOP", prefix .. ":q:" .. group, format_int(position))
+  record_removed(shard, group, redis.call("LPOP", prefix .. ":q:" .. group, format_int(position)), "superseded")
   clear_head_state(shard, { group })
   redis.call("HSET", prefix .. ":attempts", group, "1")
   increment(prefix .. ":backlog", get_tier(shard, group), format_int(-position))

@@ -1,0 +1,193 @@
+"""Find messages that are not in their group: scheduled, dead-lettered or finished."""
+
+from __future__ import annotations
+
+import datetime
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Any, NamedTuple, TypeVar
+
+from groupqueue.core import calls
+from groupqueue.core.calls import Flow, LookupSource
+from groupqueue.core.codec import Codec
+from groupqueue.core.history import History, HistoryEntry, HistoryLimits, RawEntry, split_pages
+from groupqueue.core.inspection.dead_letter_ids import with_shard
+from groupqueue.core.inspection.details import (
+    DeadLetter,
+    Scheduled,
+    dead_letters_decoder,
+    decode_scheduled,
+)
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.messages import from_epoch_ms
+from groupqueue.core.router import Shards
+
+_Match = TypeVar("_Match", Scheduled, DeadLetter, HistoryEntry)
+
+MIN_ID_LENGTH = 8
+"""The shortest id prefix that matches. Also defined in lua/inspection/lookup.lua."""
+
+
+class Query(NamedTuple):
+    """What to look for, and how much work to spend on it."""
+
+    text: str
+    """A group name or, with `is_search`, also part of one or the start of a message id."""
+    limit: int
+    """The maximum number of matches from each source."""
+    is_search: bool = False
+    max_calls: int | None = None
+    """The maximum number of calls per shard."""
+    sources: Collection[LookupSource] = tuple(calls.FIRST_CURSORS)
+
+    def matches(self, group: bytes, message_id: bytes) -> bool:
+        """Return whether a message matches. A search ignores the case of ASCII letters."""
+        if not self.is_search:
+            return group == self.text.encode()
+        text = self.text.encode().lower()
+        return text in group.lower() or (len(text) >= MIN_ID_LENGTH and message_id.startswith(text))
+
+
+class Matches(NamedTuple):
+    """The messages that match a query. Those of the group with exactly that name come first."""
+
+    scheduled: tuple[Scheduled, ...]
+    dead_letters: tuple[DeadLetter, ...]
+    history: History
+    incomplete: tuple[LookupSource, ...]
+    """The sources that may have more matches."""
+    calls: int
+    """The highest number of calls made to one shard."""
+
+
+def look_up(
+    shards: Shards,
+    codec: Codec,
+    limits: HistoryLimits | None,
+    query: Query,
+    skipped: SkippedShards | None = None,
+) -> Flow[Matches]:
+    """Search a group's shard, or all shards for a search and during resharding."""
+    query = query._replace(sources=[name for name in query.sources if limits or name != "history"])
+
+    def scan(prefix: str) -> Flow[_Scan]:
+        return _scan_shard(shards, prefix, query, limits)
+
+    scans = [] if query.is_search else [(yield from shards.of_group(query.text, scan))]
+    incomplete: set[LookupSource] = set()
+    if query.is_search or shards.layout.is_changing:
+        scans = list((yield from read_shards(shards, scan, skipped)).values())
+        if skipped or shards.layout.is_changing:
+            incomplete.update(query.sources)
+    incomplete.update(*(result.incomplete for result in scans))
+
+    def select(source: LookupSource, matches: Iterable[_Match]) -> tuple[_Match, ...]:
+        ordered = sorted(matches, key=lambda match: match.group != query.text)
+        if len(ordered) > query.limit:
+            incomplete.add(source)
+        return tuple(ordered[: query.limit])
+
+    due = [decode_scheduled(row, codec) for result in scans for row in result.rows["scheduled"]]
+    due = sorted({message.id: message for message in due}.values(), key=lambda item: item.due_at)
+    dead = [
+        replace(letter, entry=with_shard(letter.entry, result.shard, shards.layout.in_use))
+        for result in scans
+        for letter in dead_letters_decoder(codec)([0, result.rows["dead"]]).letters
+    ]
+    dead.sort(key=lambda letter: letter.died_at, reverse=True)
+    entries = select("history", _decode_history(scans, query))
+    since = max((result.since for result in scans if result.since), default=None)
+    return Matches(
+        select("scheduled", due),
+        select("dead", dead),
+        History(entries, since, "history" not in incomplete),
+        tuple(source for source in query.sources if source in incomplete),
+        max(result.calls for result in scans),
+    )
+
+
+def read_outcomes(
+    prefix: str, messages: Collection[tuple[str, str]]
+) -> Flow[Mapping[tuple[str, str], str]]:
+    """Return the latest outcome in a shard's history for each (group, id) pair that has one."""
+    wanted = {
+        (group.encode(errors="replace"), message_id.encode(errors="replace"))
+        for group, message_id in messages
+    }
+    outcomes: dict[tuple[str, str], str] = {}
+    cursor = calls.FIRST_CURSORS["history"]
+    while cursor and wanted:
+        # The server can filter by a single id, which is the usual case.
+        text = next(iter(wanted))[1] if len(wanted) == 1 else b""
+        page = yield calls.lookup(prefix, {"history": cursor}, group=text, text=text, limit=50)
+        cursor, _, pages = page.sources["history"]
+        for raw in split_pages(pages, text):
+            if raw.key in wanted and (entry := raw.decode()):
+                wanted.remove(raw.key)
+                outcomes[entry.group, entry.id] = entry.outcome
+    return outcomes
+
+
+@dataclass(slots=True)
+class _Scan:
+    shard: int
+    rows: defaultdict[LookupSource, list[Any]] = field(default_factory=lambda: defaultdict(list))
+    incomplete: set[LookupSource] = field(default_factory=set)
+    since: datetime.datetime | None = None
+    calls: int = 0
+
+
+def _scan_shard(
+    shards: Shards, prefix: str, query: Query, limits: HistoryLimits | None
+) -> Flow[_Scan]:
+    scan, name = _Scan(shards.number(prefix)), query.text.encode()
+    cursors = {source: calls.FIRST_CURSORS[source] for source in query.sources}
+    while cursors and scan.calls != query.max_calls:
+        scan.calls += 1
+        page: calls.LookupPage = yield calls.lookup(
+            prefix,
+            cursors,
+            group=name,
+            text=name.lower() if query.is_search else b"",
+            limit=query.limit,
+            max_bytes=calls.MAX_LOOKUP_BYTES // (shards.layout.in_use if query.is_search else 1),
+        )
+        cutoff_ms = page.now_ms - limits.max_age_ms if limits else 0
+        if page.oldest_ms:
+            scan.since = from_epoch_ms(max(page.oldest_ms, cutoff_ms))
+        for source in list(cursors):
+            cursors[source], omitted, rows = page.sources[source]
+            scan.rows[source] += (
+                _filter_history(rows, query, cutoff_ms) if source == "history" else rows
+            )
+            is_full = not query.is_search and len(scan.rows[source]) > query.limit
+            if omitted or (is_full and cursors[source]):
+                scan.incomplete.add(source)
+            if is_full or not cursors[source]:
+                del cursors[source]
+    scan.incomplete.update(cursors)
+    return scan
+
+
+def _filter_history(pages: list[bytes], query: Query, cutoff_ms: int) -> Iterator[RawEntry]:
+    """Yield enough exact and partial matches to exceed the limit."""
+    for variant in (query._replace(is_search=False), query)[: 1 + query.is_search]:
+        text = query.text.encode().lower() + (b"" if variant.is_search else b"\xfe")
+        entries = split_pages((page for page in pages if text in page.lower()), text)
+        yield from islice(
+            (
+                raw
+                for raw in entries
+                if raw.time_us >= cutoff_ms * 1000 and variant.matches(*raw.key)
+            ),
+            query.limit + 1,
+        )
+
+
+def _decode_history(scans: Iterable[_Scan], query: Query) -> Iterator[HistoryEntry]:
+    name = query.text.encode()
+    unique = dict.fromkeys(raw for scan in scans for raw in scan.rows["history"])
+    ordered = sorted(unique, key=lambda raw: (raw.key[0] != name, -raw.time_us))
+    return islice(filter(None, map(RawEntry.decode, ordered)), query.limit + 1)

@@ -1,0 +1,58 @@
+"""Estimate the backlog of each topic from a sample of bounded size."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+
+from groupqueue.core import calls
+from groupqueue.core.calls import Flow
+from groupqueue.core.codec import Codec
+from groupqueue.core.inspection.details import decode_message
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.router import Shards
+
+SAMPLE_SIZE, MIN_SHARD_SAMPLE_SIZE = 500, 20
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicBacklog:
+    """The estimated backlog of a topic or task.
+
+    Attributes:
+        topic: The topic. Empty for messages that cannot be decoded.
+        name: A task's dotted path, otherwise the topic.
+        messages: Estimated number of messages in groups, including those being handled.
+    """
+
+    topic: str
+    name: str
+    messages: int
+
+
+def estimate_backlog(
+    shards: Shards, codec: Codec, skipped: SkippedShards | None
+) -> Flow[tuple[TopicBacklog, ...]]:
+    """Sample each shard in one call and return the estimates, largest first."""
+    size = max(MIN_SHARD_SAMPLE_SIZE, SAMPLE_SIZE // shards.layout.in_use)
+    replies = yield from read_shards(
+        shards, lambda prefix: calls.sample(prefix, size, list), skipped
+    )
+    totals: defaultdict[tuple[str, str], float] = defaultdict(float)
+    for reply in replies.values():
+        for messages, rows in reply:
+            total_weight = sum(rows[::2])
+            for weight, element in zip(rows[::2], rows[1::2], strict=True):
+                totals[_read_names(element, codec)] += messages * weight / total_weight
+    return tuple(
+        TopicBacklog(topic=topic, name=name, messages=max(1, round(messages)))
+        for (topic, name), messages in sorted(totals.items(), key=lambda item: (-item[1], item[0]))
+    )
+
+
+def _read_names(element: bytes, codec: Codec) -> tuple[str, str]:
+    try:
+        message = decode_message(element, codec)
+    except Exception:  # A custom codec can raise anything, which must not break the dashboard.
+        return "", ""
+    return message.topic, message.name

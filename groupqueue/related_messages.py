@@ -1,0 +1,64 @@
+"""Collect the messages that are outside their groups, for the admin and the command line."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from groupqueue import conf
+from groupqueue.core import serializers
+from groupqueue.core.history import History
+from groupqueue.core.inspection.details import DeadLetter, Scheduled
+from groupqueue.core.inspection.lookup import Query, look_up
+from groupqueue.core.message_validation import validate_group
+from groupqueue.outbox.search import OutboxMatch, search_outbox
+from groupqueue.queues import Queue
+
+
+class RelatedMessages(NamedTuple):
+    """The matches in the outbox, the schedule, the dead letters and the history."""
+
+    outbox: tuple[OutboxMatch, ...]
+    scheduled: tuple[Scheduled, ...]
+    dead_letters: tuple[DeadLetter, ...]
+    history: History | None
+    """None if HISTORY is off."""
+    incomplete: tuple[str, ...]
+    """The sources that may have more matches: "outbox", "scheduled", "dead" or "history"."""
+    calls: int
+    """The highest number of calls made to one shard."""
+
+    @property
+    def ids(self) -> set[str]:
+        """The ids of all matches."""
+        return {
+            *(row.id for row in self.outbox),
+            *(message.id for message in self.scheduled),
+            *(letter.message.id for letter in self.dead_letters),
+            *(entry.id for entry in (self.history or History()).entries),
+        }
+
+    def to_dict(self) -> dict[str, Any]:
+        """Serialize the matches, without payloads."""
+        return {
+            "outbox": list(map(serializers.to_dict, self.outbox)),
+            "scheduled": list(map(serializers.scheduled_to_dict, self.scheduled)),
+            "dead_letters": list(map(serializers.dead_letter_to_dict, self.dead_letters)),
+            "history": self.history and serializers.history_to_dict(self.history),
+            "incomplete": list(self.incomplete),
+        }
+
+
+def find_related(queue: Queue, query: Query) -> RelatedMessages:
+    """Search the outbox first, because messages move from there to Redis."""
+    validate_group(query.text)
+    config, view = conf.get_config(queue.name), queue.partial()
+    outbox = search_outbox(queue.name, query)
+    matches = view.run(look_up(view.shards, config.codec, config.history, query, view.skipped))
+    return RelatedMessages(
+        outbox.rows,
+        matches.scheduled,
+        matches.dead_letters,
+        matches.history if config.history else None,
+        matches.incomplete if outbox.is_complete else ("outbox", *matches.incomplete),
+        matches.calls,
+    )
