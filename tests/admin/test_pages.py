@@ -82,13 +82,18 @@ def test_errors_page_submits_resume_job(
     [job] = get_queue().jobs()
     assert job.asked == BulkJob(
         kind="resume",
-        wanted=HaltFilter(topic="orders.paid", error_kind="ValueError: no rate"),
+        wanted=HaltFilter(
+            topic="orders.paid",
+            error_kind="ValueError: no rate",
+            origin="",
+            until=job.asked.wanted.until,
+        ),
         per_second=10,
         who="operator-0",
         why="fixed",
     )
     jobs = get_page(manager, admin_url("jobs"))
-    description = jobs.tables["jobs"][0]["Job"].text
+    description = jobs.tables["jobs"][0]["Job"].title
     assert "orders.paid" in description
     assert "ValueError: no rate" in description
     [entry] = get_queue().actions()

@@ -11,7 +11,7 @@ from groupqueue import publish
 from groupqueue.outbox import backlog
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.queues import get_queue
-from tests.admin.conftest import act_url, admin_url, get_page
+from tests.admin.conftest import admin_url, get_page
 from tests.management.conftest import run_cli
 from tests.outbox.conftest import Configure
 from tests.servers import Server
@@ -60,7 +60,8 @@ def test_admin_purge_warns_about_outbox_rows(configure: Configure, admin_client:
     for group in "aaabb":
         publish("t", 1, group=group)
 
-    response = admin_client.post(act_url("purge"), {"queue": "default", "group": "a"}, follow=True)
+    form = get_page(admin_client, admin_url("group"), group="a").action("purge", "a")
+    response = admin_client.post(form.action, form.fields, follow=True)
 
     success, warning = response.context["messages"]
     assert (success.level_tag, warning.level_tag) == ("success", "warning")
