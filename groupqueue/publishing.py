@@ -87,6 +87,7 @@ def publish(
         hold: With `delay` or `eta`, add the message to its group now, so that it blocks later
             messages until it is due.
         dedup_key: Only the first message with this key is stored within the dedup window.
+            To handle the last of several updates instead, give the handler `coalesce=True`.
         dedup_window: Seconds or a timedelta. Defaults to DEDUP_WINDOW.
         dedup_by: "content" rejects a repeated key with different content; "key" treats it as a
             duplicate. Defaults to DEDUP_BY.

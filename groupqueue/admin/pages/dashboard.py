@@ -211,6 +211,7 @@ _COUNTER_LABELS = {
     "duplicates": gettext_lazy("Duplicates skipped"),
     "delivered": gettext_lazy("Delivered"),
     "acked": gettext_lazy("Acknowledged"),
+    "superseded": gettext_lazy("Superseded"),
     "retried": gettext_lazy("Retried"),
     "released": gettext_lazy("Released"),
     "dead": gettext_lazy("Dead-lettered"),

@@ -32,7 +32,9 @@ def describe_state(view: GroupView) -> str:
         + ("; the group will then be paused" if view.held_since else ""),
         "halted": exhausted,
         "paused": "paused by an operator" + (f": {view.held_reason}" if view.held_reason else ""),
-        "parked": f"waiting for the next attempt{f' after {failures}' if view.failures else ''}",
+        "parked": f"waiting for the next attempt after {failures}"
+        if view.failures
+        else "postponed without a failure, for example by its handler's window or a snooze",
         "unhandled": f"no worker that claimed it has a handler for topic {view.unhandled_topic!r}",
         "scheduled": "its first message holds the group until it is due",
         "rate-limited": "delayed by its rate limit" + (f": {view.rate}" if view.rate else ""),
