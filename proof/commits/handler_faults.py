@@ -84,7 +84,8 @@ _halt = partial(_raise, InjectedHalt)
 
 HANDLER_FAULTS: dict[str, HandlerFault] = {
     "fail": partial(_raise, partial(RuntimeError, "injected")),
-    "snooze": partial(_raise, partial(Snooze, 0.1)),
+    # Long enough for the operator to find the parked group and retry it on a slow machine.
+    "snooze": partial(_raise, partial(Snooze, 2)),
     "reject": _reject,
     "halt": _halt,
     "reject_after_commit": partial(_after_commit, _reject),

@@ -96,9 +96,15 @@ class WarmProcess:
 
     def wait(self, timeout: float | None = None) -> int:
         """Wait for the process and return its exit code. Thread-safe."""
-        if not select.select([self._socket], [], [], timeout)[0]:
-            raise subprocess.TimeoutExpired(self.args, timeout or 0)
-        data = self._socket.recv(INT_BYTES, socket.MSG_PEEK)
+        try:
+            if not select.select([self._socket], [], [], timeout)[0]:
+                raise subprocess.TimeoutExpired(self.args, timeout or 0)
+            data = self._socket.recv(INT_BYTES, socket.MSG_PEEK)
+        except (OSError, ValueError):
+            if self.returncode is None:
+                raise
+            # Another thread saw the exit first, and interpreter shutdown has closed the socket.
+            return self.returncode
         self.returncode = int.from_bytes(data, signed=True) if data else -signal.SIGKILL
         return self.returncode
 
