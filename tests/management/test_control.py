@@ -111,15 +111,17 @@ def test_release(helper: QueueHelper) -> None:
     assert (again.code, again.document["outcome"]) == (1, "not leased")
 
 
+@pytest.mark.parametrize("was_leased", [True, False])
 def test_release_only_affects_the_confirmed_lease(
-    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, *, was_leased: bool
 ) -> None:
     helper.publish("group", 1, 2)
-    lease = helper.claim()
+    lease = helper.claim() if was_leased else None
 
     class SlowTerminal(Terminal):
         def readline(self, *_: Any) -> str:
-            helper.transport.ack(lease)
+            if lease:
+                helper.transport.ack(lease)
             helper.claim("worker-2")
             return "yes\n"
 

@@ -141,7 +141,7 @@ def _skip_prompt(_: Queue, options: Options) -> str:
 def _release_prompt(queue: Queue, options: Options) -> str:
     explanation = queue.explain(options["group"])
     if not explanation.group.width:  # A concurrent group can have several leases.
-        options["confirmed_token"] = explanation.group.token
+        options["confirmed_token"] = explanation.group.token or 0  # 0 matches no lease.
     return (
         f"Release group {identifier(options['group'])} ({excerpt(explanation.reason)})? "
         "Its handler may keep running while another worker handles the same message."
