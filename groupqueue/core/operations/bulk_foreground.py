@@ -9,7 +9,12 @@ from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.details import ALL_DEAD_LETTERS, LetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.operations.bulk_jobs import BulkJob
-from groupqueue.core.operations.bulk_planner import plan_dead_letters, plan_resume
+from groupqueue.core.operations.bulk_planner import (
+    PAUSE_REASON,
+    find_paused_groups,
+    plan_dead_letters,
+    plan_resume,
+)
 from groupqueue.core.operations.dead_letters import DeadLetterReader, read_dead_letters
 from groupqueue.core.router import Shards
 
@@ -46,7 +51,11 @@ class ForegroundRunner:
         while reader.has_more:
             # Only a redrive to the front needs all of a group's dead letters in memory.
             refs = yield from reader.read_refs(single_page=job.kind == "drop" or job.to_tail)
-            for step in plan_dead_letters(job, refs):
+            interrupted = set[str]()
+            if job.kind == "redrive" and not (job.to_tail or len(selection.entries) == 1):
+                interrupted = yield from find_paused_groups(prefix, PAUSE_REASON)
+                interrupted &= {selection.group, *(ref.group for ref in refs)}
+            for step in plan_dead_letters(job, refs, interrupted=interrupted):
                 if self._delay_seconds:
                     yield self._delay_seconds
                 self.processed += yield from step.run(prefix)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.details import Explanation, decode_explanation
-from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
 from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.dead_letters import DeadLetterRef
 from groupqueue.core.operations.halted_groups import get_stored_name
@@ -66,6 +66,18 @@ def plan_dead_letters(
                 yield _redrive_step(_redrive, chunk, to_tail=True)
     else:
         yield from _plan_front(refs, 1 if isolate_groups else size, pause_reason, interrupted)
+
+
+def find_paused_groups(prefix: str, reason: str) -> Flow[set[str]]:
+    """Return the groups of one shard that are paused with the given reason."""
+    groups, cursor = set[str](), "0"
+    while cursor:
+        page: HeldGroups = yield calls.held(
+            prefix, cursor, calls.MAX_GROUPS_LISTED_PER_CALL, decode_held_groups
+        )
+        cursor = page.cursor
+        groups |= {group.group for group in page.groups if group.held_reason == reason}
+    return groups
 
 
 def _plan_front(

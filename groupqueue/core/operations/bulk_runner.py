@@ -22,12 +22,12 @@ from groupqueue.core.inspection.message_status import (
     read_queued_statuses,
     scan_dead_letters,
 )
-from groupqueue.core.inspection.snapshot import HeldGroups, decode_held_groups
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobState, JobView, Progress, read_jobs
 from groupqueue.core.operations.bulk_planner import (
     PAUSE_REASON,
     Step,
+    find_paused_groups,
     plan_dead_letters,
     plan_resume,
 )
@@ -171,7 +171,7 @@ class _JobRunner:
         ]
         reason, interrupted = f"{PAUSE_REASON} by job {job.id}", set[str]()
         if job.total and definition.kind == "redrive":  # A previous worker started this job.
-            interrupted = yield from self._find_paused_groups(prefix, reason)
+            interrupted = yield from find_paused_groups(prefix, reason)
         steps = plan_dead_letters(
             definition, refs, isolate_groups=True, pause_reason=reason, interrupted=interrupted
         )
@@ -188,16 +188,6 @@ class _JobRunner:
         layout = self._shards.layout
         if layout.is_changing or layout.shards != len(self._upto):
             raise _LayoutChanged
-
-    def _find_paused_groups(self, prefix: str, reason: str) -> Flow[set[str]]:
-        groups, cursor = set[str](), "0"
-        while cursor:
-            page: HeldGroups = yield calls.held(
-                prefix, cursor, calls.MAX_GROUPS_LISTED_PER_CALL, decode_held_groups
-            )
-            cursor = page.cursor
-            groups |= {group.group for group in page.groups if group.held_reason == reason}
-        return groups
 
     def _run_step(self, step: Step, flow: Flow[int]) -> Flow[None]:
         """Run a step, recording its failure without ending the job."""

@@ -389,7 +389,6 @@ async def test_interrupted_redrive_leaves_group_paused_and_is_resumable(sync_sha
         assert re.match(r"paused \d+ .*dead letters", pause_record)
 
         assert await redrive(shard) == 250 - redriven_count
-        await shard.transport.perform(calls.resume(shard.prefix, "group"))
 
         assert await drain(shard) == list(range(250))
 
