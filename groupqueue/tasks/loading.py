@@ -67,5 +67,8 @@ def _warn_if_outside_project(module: str) -> None:
 def _is_in_project(module: str) -> bool:
     # The settings package belongs to the project but is rarely an app.
     settings_package = os.environ.get("DJANGO_SETTINGS_MODULE", "").partition(".")[0]
-    names = {settings_package, *(config.name for config in apps.get_app_configs())} - {""}
+    configs = list(apps.get_app_configs())
+    # An app may extend another under a new name, as wagtail.search extends modelsearch.
+    extended = {getattr(base, "name", "") for config in configs for base in type(config).__mro__}
+    names = {settings_package, *(config.name for config in configs), *extended} - {""}
     return any(f"{module}.".startswith(f"{name}.") for name in names)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -63,3 +64,8 @@ def kill_worker(context: TaskContext[Any, Any], times: int) -> str:
     if context.attempt <= times:
         os.kill(os.getpid(), signal.SIGKILL)
     return "survived"
+
+
+@task(timeout=0.1, on_exhausted="dead_letter")
+def hang() -> None:
+    threading.Event().wait()

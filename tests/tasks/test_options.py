@@ -30,6 +30,7 @@ from groupqueue.tasks.compat import InvalidTask, TaskResultDoesNotExist
 from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.diagnostics import doctor, preflight
+from groupqueue.worker.supervisor.health import Health
 from tests.table_rows import row
 from tests.tasks import shop
 from tests.tasks.conftest import Define
@@ -101,6 +102,35 @@ def test_many_names_do_not_affect_topic_totals() -> None:
     totals = {item.topic: item.handled for item in trend.topics}
     assert totals == {"django.tasks": 150, "orders.paid": 1}
     assert "job0" in {item.name for item in trend.names}
+
+
+def test_metrics_keep_the_topic_and_add_the_name() -> None:
+    prometheus = pytest.importorskip("groupqueue.integrations.prometheus")
+    health, transport = Health([]), get_transport("default")
+    for label in ("plain", to_label("django.tasks", "shop.job")):
+        health.add_metrics("default", label, "handled=1")
+        transport.perform(calls.report(transport.prefix, [(label, TopicStats(handled=1))]))
+
+    text = prometheus.worker_metrics(health)
+    text += prometheus.queue_metrics({"default": prometheus.read(get_queue())})
+
+    for series in (
+        'handled_messages_total{queue="default",topic="plain"}',
+        'handled_messages_total{name="shop.job",queue="default",topic="django.tasks"}',
+        'topic_handled_per_minute{queue="default",topic="django.tasks"}',
+        'name_handled_per_minute{name="shop.job",queue="default",topic="django.tasks"}',
+    ):
+        assert series in text
+
+
+def test_crashed_first_attempt_is_counted(define: Define, client: redis.Redis) -> None:
+    result = define("@task(group='g')\ndef job(): pass").job.enqueue()
+    client.hset(f"{get_transport('default').prefix}:attempts", "g", 1)  # Left behind by a crash.
+
+    run_until_empty()
+
+    result.refresh()
+    assert result.worker_ids == ["unknown", "run_until_empty"]
 
 
 def test_option_precedence(define: Define, settings: Settings) -> None:

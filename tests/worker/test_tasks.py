@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from groupqueue import get_queue
 from tests import settings
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
@@ -30,3 +31,17 @@ def test_task_is_retried_until_max_crashes(
     assert len(set(survivor.worker_ids)) == 2
     assert (killer.status, killer.attempts) == ("FAILED", 2)
     assert "2 workers crashed" in killer.errors[0].traceback
+
+
+@pytest.mark.long
+def test_task_has_its_own_timeout(harness: WorkerHarness) -> None:
+    from tests.tasks.shop import hang
+
+    harness.configure(MAX_CRASHES=1)
+    result = hang.using(queue_name=harness.queue).enqueue()
+
+    harness.start_worker()
+
+    wait_until(lambda: result.refresh() or result.finished_at, "a result")
+    assert (result.status, result.attempts) == ("FAILED", 1)
+    assert get_queue(harness.queue).snapshot().dead_letters == 1
