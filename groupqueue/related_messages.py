@@ -10,14 +10,15 @@ from groupqueue.core.history import History
 from groupqueue.core.inspection.details import DeadLetter, Scheduled
 from groupqueue.core.inspection.lookup import Query, look_up
 from groupqueue.core.message_validation import validate_group
-from groupqueue.outbox.search import OutboxMatch, search_outbox
+from groupqueue.outbox.listing import OutboxRow
+from groupqueue.outbox.search import search_outbox
 from groupqueue.queues import Queue
 
 
 class RelatedMessages(NamedTuple):
     """The matches in the outbox, the schedule, the dead letters and the history."""
 
-    outbox: tuple[OutboxMatch, ...]
+    outbox: tuple[OutboxRow, ...]
     scheduled: tuple[Scheduled, ...]
     dead_letters: tuple[DeadLetter, ...]
     history: History | None

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from django.core.management.base import DjangoHelpFormatter
 
 SECTIONS = {
-    "Monitor a queue": ("stats", "watch", "groups", "errors", "log"),
-    "Inspect groups and messages": ("find", "explain", "peek"),
+    "Monitor a queue": ("stats", "watch", "groups", "topics", "errors", "log"),
+    "Inspect groups and messages": ("find", "explain", "peek", "history"),
     "Manage groups": ("pause", "resume", "retry", "edit", "skip", "release", "set-tier", "purge"),
     "Manage dead letters and bulk jobs": ("dead", "redrive", "drop", "jobs", "stop-job"),
     "Publish and schedule messages": ("publish", "scheduled", "reschedule", "cancel", "schedule"),
@@ -25,6 +25,7 @@ EXAMPLES = {
     "find": ("order-1",),
     "explain": ("order-17",),
     "peek": ("order-17 --payloads",),
+    "history": ("order-17 --limit 100",),
     "pause": ('order-17 --why "Refund pending"',),
     "resume": ("--error TimeoutError --per-second 50", "order-17", "--all --background"),
     "retry": ("order-17",),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from django.utils.translation import gettext as _
@@ -313,15 +314,26 @@ def topics_table(snapshot: Snapshot, trend: Trend, context: PageContext) -> Tabl
         for stats in (total, *trend.names)
         if stats.topic == total.topic
     }
+    backlog = Counter[str]()
+    for estimate in context.queue.backlog_by_topic():
+        backlog.update(dict.fromkeys((estimate.topic, estimate.name), estimate.messages))
     rows = [
-        _topic_row(topic, summaries.get(topic), longest.get(topic), snapshot, context)
-        for topic in summaries | longest
+        _topic_row(
+            topic,
+            summaries.get(topic),
+            longest.get(topic),
+            snapshot,
+            context,
+            backlog=backlog[topic],
+        )
+        for topic in dict.fromkeys((*summaries, *longest, *backlog))
     ]
     return Table(
         id="topics",
         caption=_("Topics in the last %(minutes)s minutes") % {"minutes": TOPIC_WINDOW_MINUTES},
         columns=(
             Column(_("Topic")),
+            numeric(_("Backlog (estimate)")),
             numeric(_("Handled")),
             numeric(_("Failed")),
             numeric(_("Median")),
@@ -329,7 +341,8 @@ def topics_table(snapshot: Snapshot, trend: Trend, context: PageContext) -> Tabl
             numeric(_("Longest running")),
         ),
         rows=rows,
-        empty=_("No messages were handled."),
+        note=_("The current backlog is estimated from a sample, which may miss rare topics."),
+        empty=_("No messages are waiting or were handled."),
     )
 
 
@@ -339,6 +352,8 @@ def _topic_row(
     running: RunningDelivery | None,
     snapshot: Snapshot,
     context: PageContext,
+    *,
+    backlog: int,
 ) -> Row:
     blank = Cell(formatting.EMPTY_VALUE, style="number quiet")
     running_cell = blank
@@ -351,6 +366,7 @@ def _topic_row(
             link=context.url("group", group=running.group),
         )
     cells = (
+        formatting.count(backlog) if backlog else blank,
         formatting.count(stats.handled) if stats else blank,
         formatting.count(stats.failed, warn=True) if stats else blank,
         formatting.duration(stats.median_seconds) if stats else blank,

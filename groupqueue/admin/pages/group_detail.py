@@ -29,15 +29,22 @@ from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import group_buttons, reason_field, state_cell
 from groupqueue.admin.pages.audit_log import actions_table
-from groupqueue.admin.pages.dead_letters import dead_letters_table
+from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
 from groupqueue.core import serializers
-from groupqueue.core.inspection.details import Explanation, LetterFilter, Peeked
-from groupqueue.core.inspection.message_status import MessageStatus
+from groupqueue.core.inspection.details import Explanation, Peeked
+from groupqueue.core.inspection.lookup import Query
+from groupqueue.core.inspection.message_status import (
+    FINAL_OUTCOMES,
+    MessageStatus,
+    parse_status,
+    read_queued_statuses,
+)
 from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.core.text import printable
+from groupqueue.related_messages import RelatedMessages, find_related
 
 MESSAGES_PER_PAGE = 20
-MAX_DEAD_LETTERS_SCANNED = 300
+MAX_LOOKUP_CALLS = 4
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -46,15 +53,15 @@ def get_blocks(context: PageContext) -> list[Block]:
     start = context.get_int("start", 0, maximum=10**9)
     explanation = queue.explain(name)
     page = queue.peek(name, start=start, limit=MESSAGES_PER_PAGE)
-    dead_letters = queue.dead_letters(
-        LetterFilter(group=name), limit=10, among=MAX_DEAD_LETTERS_SCANNED
-    )
+    message_id = context.params.get("follow", "")
+    status = _read_status(name, message_id, context) if message_id else None
+    related = _find_related(context)
     view = explanation.group
     blocks: list[Block] = [
         Notice(text=_describe_state(explanation), style=_STYLES.get(explanation.state, "quiet"))
     ]
-    if message_id := context.params.get("follow"):
-        blocks.insert(0, _status_notice(queue.follow(name, message_id)))
+    if status:
+        blocks.insert(0, _status_notice(_complete_status(status, message_id, related)))
     if view.last_error:
         error = formatting.long_text(view.last_error)
         blocks.append(Notice(text=_("Last error: %s") % error.text, title=error.title))
@@ -81,11 +88,43 @@ def get_blocks(context: PageContext) -> list[Block]:
             )
         )
     blocks.append(_messages_table(page, start, context))
-    if dead_letters.letters:
-        blocks.append(dead_letters_table(dead_letters.letters, context))
+    blocks += (*related_tables(related, context), *incomplete_notice(related, context))
+    if not related.history and explanation.state == "empty":
+        text = _("There is no record of finished messages, because the HISTORY setting is off.")
+        blocks.append(Notice(text=text, style="quiet"))
     if 0 not in queue.skipped:  # The audit log is stored in shard 0.
         blocks.append(actions_table(queue.actions(group=name, limit=10), context))
     return blocks
+
+
+def _find_related(context: PageContext) -> RelatedMessages:
+    query = Query(context.params["group"], MESSAGES_PER_PAGE, max_calls=MAX_LOOKUP_CALLS)
+    return find_related(context.queue, query)
+
+
+def _read_status(group: str, message_id: str, context: PageContext) -> MessageStatus:
+    """Read a status in one round trip, whereas `Queue.follow` may scan the whole group."""
+    flow = context.queue.shards.of_group(
+        group, lambda prefix: read_queued_statuses(prefix, [(group, message_id)])
+    )
+    return context.queue.run(flow)[0]
+
+
+def _complete_status(
+    status: MessageStatus, message_id: str, related: RelatedMessages
+) -> MessageStatus:
+    """Add what the dead letters, the history and the outbox say about a message."""
+    for letter in related.dead_letters:
+        if letter.message.id == message_id:
+            return MessageStatus(state="dead", error=letter.error or letter.reason)
+    for entry in related.history.entries if related.history else ():
+        if entry.id == message_id and entry.outcome in FINAL_OUTCOMES:
+            return parse_status(entry.outcome)
+    if status.is_missing and any(
+        row.id == message_id and not row.rejection for row in related.outbox
+    ):
+        return MessageStatus(state="waiting")
+    return MessageStatus(state="unknown") if status.is_missing and related.incomplete else status
 
 
 def _status_notice(status: MessageStatus) -> Notice:
@@ -98,8 +137,13 @@ def _status_notice(status: MessageStatus) -> Notice:
         "halted": _("The message failed again and its group is halted: %(error)s") % error,
         "dead": _("The message was dead-lettered: %(error)s") % error,
         "handled": _("The message was handled."),
+        "superseded": _("The message was superseded by a newer one."),
+        "expired": _("The message expired."),
+        "gone": _("The message is not in this group, and there is no record of its outcome."),
+        "unknown": _("No record of the message was found, but the scan was incomplete."),
     }
     styles = {"handled": "success", "waiting": "quiet", "trying": "quiet"}
+    styles |= {"superseded": "quiet", "gone": "warning", "unknown": "warning"}
     return Notice(text=texts[status.state], style=styles.get(status.state, "error"))
 
 
@@ -110,6 +154,7 @@ def get_json(context: PageContext) -> dict[str, Any]:
     return {
         "queue": context.queue_name,
         **serializers.explanation_to_dict(explanation),
+        "related": _find_related(context).to_dict(),
         "traceback": explanation.traceback,
         "messages": [
             serializers.message_to_dict(message) | payloads.get_visible_data(message, context)

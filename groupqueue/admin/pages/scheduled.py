@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
@@ -20,16 +22,27 @@ def get_blocks(context: PageContext) -> list[Block]:
     next_start, next_link = start + len(messages), None
     if next_start < total:
         next_link = Cell(_("Next page"), link=context.url("scheduled", start=str(next_start)))
-    table = Table(
+    note = _("Total messages: %(count)s.") % {"count": formatting.format_number(total)}
+    return [scheduled_table(messages, context, note=note, next_link=next_link)]
+
+
+def scheduled_table(
+    messages: Sequence[Scheduled],
+    context: PageContext,
+    *,
+    note: str = "",
+    next_link: Cell | None = None,
+) -> Table:
+    """Return a table of scheduled messages."""
+    return Table(
         id="scheduled",
         caption=_("Scheduled messages, soonest first"),
         columns=(Column(_("Due")), Column(_("Message")), Column(_("Topic")), Column(_("Group"))),
         rows=[_row(message, context) for message in messages],
-        note=_("Total messages: %(count)s.") % {"count": formatting.format_number(total)},
+        note=note,
         next_link=next_link,
         empty=_("No scheduled messages."),
     )
-    return [table]
 
 
 def _row(scheduled: Scheduled, context: PageContext) -> Row:

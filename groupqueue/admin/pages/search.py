@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
@@ -11,14 +13,16 @@ from groupqueue.admin.components import Block, Column, Notice, Row, Table, numer
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import state_cell
+from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
+from groupqueue.core.inspection.lookup import Query
 from groupqueue.core.inspection.search import MessageLocation, SearchResult
 from groupqueue.core.text import printable
 from groupqueue.exceptions import GroupQueueError
+from groupqueue.related_messages import find_related
 
 MAX_RESULTS = 20
-# Limits Redis calls across all queues to keep the page fast. The current queue gets the remainder.
-MAX_CALLS = 10
-CALLS_PER_OTHER_QUEUE = 2
+# Redis calls per shard, to keep the page fast. Up to a third go to messages outside their groups.
+MAX_CALLS, CALLS_PER_OTHER_QUEUE = 10, 3
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -27,31 +31,34 @@ def get_blocks(context: PageContext) -> list[Block]:
     if not text:
         return [Notice(text=_("Enter part of a group name or a message id."))]
     names = sorted(conf.configured_queues(), key=lambda name: name != context.queue_name)
-    current_queue_calls = max(
-        CALLS_PER_OTHER_QUEUE, MAX_CALLS - CALLS_PER_OTHER_QUEUE * (len(names) - 1)
-    )
     blocks: list[Block] = []
     is_complete = True
     for name in names:
         queue_context = context.for_queue(name)
+        max_calls = MAX_CALLS if name == context.queue_name else CALLS_PER_OTHER_QUEUE
+        query = Query(text, MAX_RESULTS, is_search=True, max_calls=max_calls // 3)
         try:
+            related = find_related(queue_context.queue, query)
             result = queue_context.queue.find(
-                text,
-                limit=MAX_RESULTS,
-                most_calls=current_queue_calls
-                if name == context.queue_name
-                else CALLS_PER_OTHER_QUEUE,
+                text, limit=MAX_RESULTS, most_calls=max_calls - related.calls
             )
         except GroupQueueError as error:
             is_complete = False
             blocks.append(Notice(text=f"{name}: {printable(str(error))}", style="error"))
             continue
-        is_complete = is_complete and result.is_complete
+        is_complete = is_complete and result.is_complete and not related.incomplete
         blocks += _tables(result, queue_context)
-        if any(location.id == text for location in result.messages):
+        blocks += (
+            replace(table, id=f"{table.id}-{name}", caption=f"{table.caption} ({name})")
+            for table in related_tables(related, queue_context)
+        )
+        if text in related.ids or any(location.id == text for location in result.messages):
             break  # Message ids are unique.
-    if not any(isinstance(block, Table) for block in blocks):
-        notice = _("No matching groups or messages. Handled messages are not kept.")
+        blocks += incomplete_notice(related, queue_context)
+    if not any(isinstance(block, Table) and block.rows for block in blocks):
+        notice = _("No record of a matching group or message.")
+        if not all(conf.get_config(name).history for name in names):
+            notice += " " + _("Finished messages are only kept in queues with the HISTORY setting.")
         if not is_complete:
             notice = _(
                 "No matches were found, but the search was incomplete. The selected queue is"

@@ -115,6 +115,8 @@ def find(
     if search.may_be_message_id:
         for source in ("attempts", "moment", "prio"):
             yield from search.scan_messages(source)
+        if not search.messages or len(query) < ID_LENGTH:
+            yield from search.scan_messages("unsorted")
     return search.result()
 
 
@@ -189,7 +191,7 @@ class _Search:
         since_ms = int(self._query[:_TIMESTAMP_DIGITS].ljust(_TIMESTAMP_DIGITS, "0"), 16)
         for _ in range(min(max_calls, self._calls_left) if cursor else 0):
             self._calls_left -= 1
-            next_cursor, seen, rows = yield calls.locate(
+            next_cursor, seen, rows, *truncated = yield calls.locate(
                 self._prefix,
                 source,
                 cursor,
@@ -198,6 +200,7 @@ class _Search:
                 since_ms=since_ms,
             )
             self._groups_seen += seen
+            self._is_complete = self._is_complete and not truncated
             self.messages |= {
                 (location.id, location.entry): location
                 for location in starmap(_decode_location, rows)

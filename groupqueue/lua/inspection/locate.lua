@@ -2,19 +2,21 @@
 -- FLAGS no-writes
 -- KEYS[1] prefix    routing key of the shard
 -- ARGV[1] source    string   moment (scheduled messages, plus dead letters and due groups from since_ms
---                            onwards) | attempts (delivered heads) | prio (all messages in all groups)
+--                            onwards) | attempts (delivered heads) | prio (all groups, assuming that
+--                            they are sorted by id) | unsorted (the first 1,000 messages of all groups)
 -- ARGV[2] cursor    string   scan cursor; starts and ends at "0"
 -- ARGV[3] limit     integer  approximate messages to scan; small hashes are read in full
 -- ARGV[4] id        string   1..32 hex digits
 -- ARGV[5] since_ms  integer  earliest possible publish time for this id
--- Reply {cursor, groups scanned, {{kind, group, id, dead-letter entry id or ""}, …}}
+-- Reply {cursor, groups scanned, {{kind, group, id, dead-letter entry id or ""}, …}, 1 if `unsorted` left messages out}
 --   kind   scheduled | dead | waiting <messages ahead of it>
 --   group  may be a subgroup; see common/_concurrency.lua
--- Invariants: read-only. A call stops after 4 MB. Lists are assumed to be sorted by id, so a message placed
--- after newer ones is not found.
+-- Invariants: read-only. A call stops after 4 MB.
 --@include open_shard
 --@include format_int
 --@include try_read
+--@include reset_read_budget
+--@include read_window
 --@include parse_scheduled_group
 -- Ids use the publisher's clock.
 local MAX_BYTES, CHUNK_SIZE, MAX_RECENT_GROUPS, CLOCK_SKEW_MS = 4194304, 100, "100", 20
@@ -49,6 +51,19 @@ local function search_group(group, head_only)
   end
   if matches_id(candidate) then
     matches[#matches + 1] = { "waiting " .. format_int(low), group, candidate, "" }
+  end
+end
+
+-- Delayed and redriven messages can be behind newer ones, where a binary search misses them.
+local is_truncated
+local function read_group(group)
+  local headers, is_complete = {}, false
+  if shard.read_budget > 0 then headers, is_complete = read_window(shard, group) end
+  remaining, is_truncated = remaining - math.max(1, #headers), is_truncated or not is_complete
+  for position, header in ipairs(headers) do
+    if matches_id(header) then
+      matches[#matches + 1] = { "waiting " .. format_int(position - 1), group, string.sub(header, 1, 32), "" }
+    end
   end
 end
 
@@ -96,10 +111,13 @@ if source == "moment" then
   end
   cursor = search_dead_letters(cursor)
 else
+  local hash, search = source, search_group
+  if source == "unsorted" then hash, search = "prio", read_group end
+  reset_read_budget(shard)
   repeat
-    local page = redis.call("HSCAN", prefix .. ":" .. source, cursor, "COUNT", format_int(CHUNK_SIZE))
+    local page = redis.call("HSCAN", prefix .. ":" .. hash, cursor, "COUNT", format_int(CHUNK_SIZE))
     cursor = page[1]
-    for index = 1, #page[2], 2 do search_group(page[2][index], source == "attempts") end
+    for index = 1, #page[2], 2 do search(page[2][index], source == "attempts") end
   until cursor == "0" or remaining <= 0 or bytes >= MAX_BYTES
 end
-return { cursor, groups, matches }
+return { cursor, groups, matches, is_truncated or nil }

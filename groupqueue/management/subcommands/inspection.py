@@ -10,6 +10,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.core import serializers
 from groupqueue.core.inspection.details import DeadLetter, Explanation, Scheduled, StoredMessage
+from groupqueue.core.inspection.lookup import Query
 from groupqueue.core.inspection.ranking import Order
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text import printable, truncate
@@ -24,16 +25,21 @@ from groupqueue.management.base import (
 )
 from groupqueue.management.group_tables import group_table
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
+from groupqueue.management.related_messages import MAX_LOOKUP_CALLS, format_related
 from groupqueue.management.subcommands.audit_log import LOG
+from groupqueue.management.subcommands.history import HISTORY
 from groupqueue.management.subcommands.jobs import JOBS
 from groupqueue.management.subcommands.outbox import OUTBOX
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, get_effective_rates, status_lines
+from groupqueue.management.subcommands.topics import TOPICS
 from groupqueue.queues import MAX_PAGE_SIZE, Queue
+from groupqueue.related_messages import find_related
 from groupqueue.time_formats import format_duration, format_time
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
 MAX_PAYLOAD_LENGTH = 200
+MAX_RELATED = 10
 
 _DEAD_LETTER_COLUMNS = ("entry", "group", "topic", "reason", "time", "deliveries", "error")
 _MESSAGE_COLUMNS = ("index", "id", "topic", "published", "bytes")
@@ -66,10 +72,11 @@ def groups(queue: Queue, options: Options) -> Output:
 def explain(queue: Queue, options: Options) -> Output:
     """Explain a group's current state."""
     queue = queue.partial()  # Other shards only add details, so don't wait for them.
+    related = find_related(queue, Query(options["group"], MAX_RELATED, max_calls=MAX_LOOKUP_CALLS))
     explanation = queue.explain(options["group"])
     result = Output(
-        document=serializers.explanation_to_dict(explanation),
-        text=output.pairs(_explanation_rows(explanation)),
+        document=serializers.explanation_to_dict(explanation) | {"related": related.to_dict()},
+        text=f"{output.pairs(_explanation_rows(explanation))}\n\n{format_related(related)}".rstrip(),
     )
     return _group_not_found(queue, options, result) if explanation.state == "empty" else result
 
@@ -106,7 +113,7 @@ def _group_not_found(queue: Queue, options: Options, result: Output) -> Output:
     return replace(
         result,
         document=result.document | {"alike": similar},
-        error=f"Group {identifier(options['group'])} has no messages.{suggestion}",
+        error=f"Group {identifier(options['group'])} has no messages waiting.{suggestion}",
         exit_code=EXIT_NOT_DONE,
     )
 
@@ -195,7 +202,9 @@ READ_SUBCOMMANDS = (
         handle=groups,
         add_arguments=_add_groups_arguments,
     ),
+    TOPICS,
     FIND,
+    HISTORY,
     ERRORS,
     Subcommand(
         name="explain",

@@ -6,6 +6,7 @@ from django.core.management.base import CommandParser
 from django.utils import timezone
 
 from groupqueue.core import serializers
+from groupqueue.core.inspection.lookup import Query
 from groupqueue.core.inspection.search import MessageLocation
 from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview, read_errors
 from groupqueue.core.operations.halted_groups import HaltFilter
@@ -14,7 +15,9 @@ from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
 from groupqueue.management.group_tables import group_table
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
+from groupqueue.management.related_messages import MAX_LOOKUP_CALLS, format_related
 from groupqueue.queues import Queue
+from groupqueue.related_messages import find_related
 from groupqueue.time_formats import format_time
 
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")
@@ -24,6 +27,8 @@ _ERROR_COLUMNS = ("topic", "error", "retrying", "halted", "first seen", "last se
 @allow_partial
 def find(queue: Queue, options: Options) -> Output:
     """Search for groups by partial name and for messages by id."""
+    query = Query(options["text"], options["limit"], is_search=True, max_calls=MAX_LOOKUP_CALLS)
+    related = find_related(queue, query)
     result = queue.find(options["text"], limit=options["limit"])
     parts = [
         group_table(result.groups, timezone.now(), empty=""),
@@ -31,13 +36,16 @@ def find(queue: Queue, options: Options) -> Output:
         ""
         if result.is_complete
         else f"scanned {result.looked_at:,} groups; there may be more matches",
+        format_related(related),
     ]
-    has_matches = bool(result.groups or result.messages)
+    has_matches = bool(result.groups or result.messages or related.ids)
     return Output(
         document=result._asdict()
         | {
             "groups": list(map(serializers.to_dict, result.groups)),
             "messages": list(map(serializers.to_dict, result.messages)),
+            "related": related.to_dict(),
+            "is_complete": result.is_complete and not related.incomplete,
         },
         text="\n\n".join(filter(None, parts)),
         error="" if has_matches else "No matches found.",

@@ -1,0 +1,107 @@
+"""The tables of messages outside their groups, shared by the group and search pages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from django.utils.translation import gettext as _
+
+from groupqueue.admin import formatting
+from groupqueue.admin.components import Column, Notice, Row, Table, numeric
+from groupqueue.admin.context import PageContext
+from groupqueue.admin.formatting import Cell
+from groupqueue.admin.pages.dead_letters import dead_letters_table
+from groupqueue.admin.pages.scheduled import scheduled_table
+from groupqueue.core.history import History, HistoryEntry
+from groupqueue.outbox.listing import OutboxRow
+from groupqueue.related_messages import RelatedMessages
+
+
+def related_tables(related: RelatedMessages, context: PageContext) -> Iterator[Table]:
+    """Yield a table for each source with matches, and for the history if it is on."""
+    if related.outbox:
+        yield _outbox_table(related.outbox, context)
+    if related.scheduled:
+        yield scheduled_table(related.scheduled, context)
+    if related.dead_letters:
+        yield dead_letters_table(related.dead_letters, context)
+    if related.history:
+        yield _history_table(related.history, context)
+
+
+def incomplete_notice(related: RelatedMessages, context: PageContext) -> Iterator[Notice]:
+    """Yield a notice that names the sources that may have more matches."""
+    labels = {
+        "outbox": _("outbox"),
+        "scheduled": _("scheduled messages"),
+        "dead": _("dead letters"),
+        "history": _("history"),
+    }
+    if sources := ", ".join(labels[source] for source in related.incomplete):
+        text = _("The scan of queue %(queue)s was incomplete. There may be more in: %(sources)s.")
+        yield Notice(text=text % {"queue": context.queue_name, "sources": sources}, style="quiet")
+
+
+def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
+    labels = (_("Published"), _("Message"), _("Topic"), _("Group"), _("Status"))
+    return Table(
+        id="outbox",
+        caption=_("Messages in the outbox"),
+        columns=list(map(Column, labels)),
+        rows=[
+            Row(
+                formatting.timestamp(row.published_at),
+                (
+                    formatting.identifier(row.id),
+                    formatting.plain(row.topic),
+                    formatting.identifier(row.group, link=context.url("group", group=row.group)),
+                    formatting.long_text(
+                        _("rejected: %s") % row.rejection if row.rejection else _("waiting")
+                    ),
+                ),
+            )
+            for row in rows
+        ],
+    )
+
+
+def _history_table(history: History, context: PageContext) -> Table:
+    reach = _("The history is empty.")
+    if history.since:
+        reach = _("The history reaches back to %s.") % formatting.timestamp(history.since).text
+    missing = _("No record.") if history.is_complete else _("No record in the scanned part.")
+    return Table(
+        id="history",
+        caption=_("Finished messages"),
+        columns=(
+            *map(Column, (_("Finished"), _("Message"), _("Topic"), _("Group"), _("Outcome"))),
+            numeric(_("Attempts")),
+            numeric(_("Duration")),
+            Column(_("Worker")),
+        ),
+        rows=[_history_row(entry, context) for entry in history.entries],
+        note=reach if history.entries else "",
+        empty=f"{missing} {reach}",
+    )
+
+
+def _history_row(entry: HistoryEntry, context: PageContext) -> Row:
+    outcomes = {
+        "handled": _("handled"),
+        "superseded": _("superseded"),
+        "expired": _("expired"),
+        "dead": _("dead-lettered"),
+        "skipped": _("skipped"),
+    }
+    cells = (
+        formatting.identifier(entry.id),
+        formatting.plain(entry.name),
+        formatting.identifier(entry.group, link=context.url("group", group=entry.group)),
+        formatting.plain(outcomes.get(entry.outcome, entry.outcome)),
+        formatting.count(entry.attempts),
+        Cell(formatting.EMPTY_VALUE, style="number quiet")
+        if entry.duration_seconds is None
+        else formatting.duration(entry.duration_seconds),
+        formatting.plain(entry.worker),
+    )
+    return Row(formatting.timestamp(entry.finished_at), cells)
