@@ -33,12 +33,13 @@ def test_guide(project: Project, page: Path):
 @pytest.mark.timeout(600)
 def test_recipes(project: Project):
     """Each recipe has its own apps, so one process can run them all."""
-    pytest.importorskip("requests")
     examples = [example for page in RECIPES for example in blocks(page.read_text(), "python")]
     apps = sorted({Path(example.path or "").parts[0] for example in examples})
     settings = f"# mysite/settings.py, at the end\nINSTALLED_APPS += {['groupqueue.outbox', *apps]}"
     project.create(OUTBOX=True)
     project.write(*examples, Block("python", settings))
+    # requests isn't a test dependency, and the recipe that uses it mocks `post`.
+    (project.directory / "requests.py").write_text("post = None\nclass HTTPError(OSError): ...\n")
     for app in apps:
         (project.directory / app / "__init__.py").touch()
 

@@ -130,7 +130,7 @@ async def _extend(shard: Shard) -> Operation:
 
 async def _supersede(shard: Shard) -> Operation:
     lease, _ = await _two_leases(shard)
-    newest = lease._replace(id=await shard.publish(lease.group))
+    newest = lease._replace(id=(await shard.publish(lease.group))[-1])
     survivor = calls.Survivor(newest, shard.depth(lease.group) - 1, 5, 3_600_000)
     return lambda: shard.transport.perform(calls.supersede(shard.prefix, [survivor]))
 
