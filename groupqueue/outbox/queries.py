@@ -29,7 +29,6 @@ MAX_BATCH_ROWS = 500
 MAX_BATCH_BYTES = 4 * 1024 * 1024
 TYPICAL_HEADER_BYTES = 512
 MAX_HEADER_BYTES = 16_384
-MAX_HEADER_BYTES = 16_384
 
 _TABLE = OutgoingMessage._meta.db_table
 _COLUMNS = ("message_id", "queue", "group_key", "size", "envelope", "published_ms", "refused")
@@ -157,16 +156,6 @@ def read_headers(using: str, keys: Iterable[int]) -> dict[int, Envelope]:
         for key, data in select(using, f"{sql} WHERE id IN {_params(chunk)}", chunk):
             with contextlib.suppress(ValueError, TypeError):  # A manually edited row.
                 envelopes[key] = _deserialize(bytes(data).partition(b"\n")[0], b"")
-    return envelopes
-
-
-def read_headers(using: str, keys: Iterable[int]) -> dict[int, Envelope]:
-    """Return the envelopes of pending or rejected rows by primary key, without their bodies."""
-    envelopes = {}
-    for chunk in chunked(list(keys), MAX_BATCH_ROWS):
-        sql = f"SELECT id, SUBSTR(envelope, 1, {MAX_HEADER_BYTES}) FROM {_TABLE}"
-        for key, data in select(using, f"{sql} WHERE id IN {_params(chunk)}", chunk):
-            envelopes[key] = _deserialize(bytes(data).partition(b"\n")[0], b"")
     return envelopes
 
 

@@ -132,17 +132,11 @@ async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_recei
     return function()
 
 
-def _bind(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> None:
-    inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
-    # A decorator may supply further arguments to the function that it wraps.
-    inspect.signature(function).bind_partial(*args, **kwargs)
-
-
 def _check_arguments(payload: Any) -> str:
     try:
         task = load_task(payload["task"])
         context = [None] if task.takes_context else []
-        _bind(task.func, [*context, *payload["args"]], payload["kwargs"])
+        _check_signature(task, [*context, *payload["args"]], payload["kwargs"])
     except Exception as error:  # Importing the task can raise anything.
         return f"{type(error).__name__}: {error}"
     return ""

@@ -182,8 +182,7 @@ def test_dead_letter_filters_and_actions(admin_client: Client, shard: RedisTrans
     [*_, job] = get_queue().jobs()
     assert job.asked is not None
     # The job excludes messages dead-lettered after the page was rendered.
-    until = dead_letter.died_at + datetime.timedelta(milliseconds=1)
-    assert job.asked.wanted == LetterFilter(topic="stock", until=until)
+    assert job.asked.wanted == LetterFilter(topic="stock", upto=dead_letter.entry)
     for entry, status in [("1-1", 200), ("nonsense", 404), ("", 404)]:
         assert admin_client.get(admin_url("letter"), {"entry": entry}).status_code == status
 

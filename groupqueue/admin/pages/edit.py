@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
-from django.core.exceptions import PermissionDenied
 from django.utils.translation import gettext as _
 
 from groupqueue.actions import payloads
@@ -17,7 +16,7 @@ from groupqueue.admin.group_tables import reason_field
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the form, or the reason why the payload can't be edited."""
     if not context.permissions.edit_payloads:
-        raise PermissionDenied
+        return [Notice(text=_("You don't have permission to view and edit payloads."))]
     group, draft = context.params["group"], context.draft
     message = payloads.read(context.queue, group, context.params.get("message", ""))
     if isinstance(message, ActionResult):
