@@ -201,10 +201,10 @@ class _Metrics(Collector):
     def __init__(self) -> None:
         self._families: dict[str, Metric] = {}
 
-    def gauge(self, name: str, text: str, value: float, **labels: str) -> None:
+    def gauge(self, name: str, text: str, value: float, /, **labels: str) -> None:
         self.family(GaugeMetricFamily, name, text, labels).add_metric([*labels.values()], value)
 
-    def counter(self, name: str, text: str, value: float, **labels: str) -> None:
+    def counter(self, name: str, text: str, value: float, /, **labels: str) -> None:
         self.family(CounterMetricFamily, name, text, labels).add_metric([*labels.values()], value)
 
     def family(self, family_class: type[M], name: str, text: str, labels: Iterable[str]) -> M:
