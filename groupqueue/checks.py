@@ -16,7 +16,9 @@ from django.utils.module_loading import import_string
 
 from groupqueue import conf, handlers, runner_hooks
 from groupqueue.core.payload_types import PayloadMismatch
+from groupqueue.core.retries import RetryPolicy
 from groupqueue.core.schedules import tick_payload
+from groupqueue.core.validators import format_duration
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.transport import embedded
 
@@ -147,6 +149,34 @@ def check_outage_errors(**_kwargs: Any) -> Messages:
         )
         for config in _get_configs()
         if config.policy.outage_errors and config.policy.outage_seconds is None
+    ]
+
+
+@checks.register(TAG)
+def check_retry_limits(**_kwargs: Any) -> Messages:
+    """Check for a time limit that is never reached because the attempts run out first (W013)."""
+    messages: Messages = []
+    for config in _get_configs():
+        messages += get_retry_warnings(f"queue {config.name!r}", [config.policy])
+        for handler in handlers.registered().values():
+            if handler.queue == config.name:
+                policies = handlers.get_time_limited_policies(handler, config.policy)
+                messages += get_retry_warnings(repr(handler), policies)
+    return messages
+
+
+def get_retry_warnings(owner: str, policies: list[RetryPolicy]) -> Messages:
+    """Return W013 for each policy whose attempts run out before its time limit."""
+    return [
+        checks.Warning(
+            f"{owner} gives up after {policy.max_attempts} attempts, before its max_block of"
+            f" {format_duration(policy.max_block_seconds or 0)}, unless the error is transient",
+            hint="To retry for that long, use retry_for (RETRY_FOR for a queue) instead. To keep"
+            " both limits, set max_attempts (MAX_ATTEMPTS) next to it.",
+            id=f"{TAG}.W013",
+        )
+        for policy in policies
+        if policy.gives_up_early()
     ]
 
 

@@ -6,6 +6,8 @@ import datetime
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from groupqueue.durations import DURATION_HINT, Duration, to_seconds
+
 if TYPE_CHECKING:
     from groupqueue.core.messages import Lease
 
@@ -237,8 +239,14 @@ class WrongKeyType(GroupQueueError):
 MAX_DELAY_SECONDS = 10**9
 
 
-def _is_valid_delay(value: object) -> bool:
-    return isinstance(value, int | float) and 0 <= value <= MAX_DELAY_SECONDS
+def _validate_delay(name: str, value: object) -> float:
+    seconds = to_seconds(value)
+    if isinstance(seconds, int | float) and 0 <= seconds <= MAX_DELAY_SECONDS:
+        return seconds
+    hint = f", or {DURATION_HINT}" if isinstance(seconds, str) else ""
+    raise InvalidArgument(
+        f"{name} delay must be from 0 to {MAX_DELAY_SECONDS} seconds{hint}, got {value!r}"
+    )
 
 
 # Raised by handlers --------------------------------------------------------------
@@ -250,7 +258,7 @@ class Retry(GroupQueueError):
     The message stays at the head of its group.
 
     Args:
-        delay: Seconds or a timedelta. Defaults to the configured backoff.
+        delay: Seconds, a timedelta or a string such as `"15m"`. Defaults to the backoff.
         reason: Explanation shown to operators.
 
     Attributes:
@@ -260,24 +268,16 @@ class Retry(GroupQueueError):
         InvalidArgument: If the delay is negative or more than a billion seconds.
     """
 
-    def __init__(
-        self, delay: float | datetime.timedelta | None = None, reason: str = "asked for"
-    ) -> None:
-        if isinstance(delay, datetime.timedelta):
-            delay = delay.total_seconds()
-        if delay is not None and not _is_valid_delay(delay):
-            raise InvalidArgument(
-                f"Retry delay must be from 0 to {MAX_DELAY_SECONDS} seconds, got {delay!r}"
-            )
+    def __init__(self, delay: Duration | None = None, reason: str = "asked for") -> None:
         super().__init__(reason)
-        self.delay_seconds = delay
+        self.delay_seconds = None if delay is None else _validate_delay("Retry", delay)
 
 
 class Snooze(GroupQueueError):
     """Raise in a handler to postpone the message without using up an attempt.
 
     Args:
-        until: Seconds from now, a timedelta or an aware datetime.
+        until: Seconds from now, a timedelta, a string such as `"15m"` or an aware datetime.
 
     Attributes:
         delay_seconds: The delay in seconds.
@@ -287,19 +287,13 @@ class Snooze(GroupQueueError):
             seconds.
     """
 
-    def __init__(self, until: float | datetime.timedelta | datetime.datetime) -> None:
+    def __init__(self, until: Duration | datetime.datetime) -> None:
         if isinstance(until, datetime.datetime):
             if until.tzinfo is None:
                 raise InvalidArgument(f"Snooze requires an aware datetime, got {until!r}")
             until = max(0.0, (until - datetime.datetime.now(tz=datetime.UTC)).total_seconds())
-        if isinstance(until, datetime.timedelta):
-            until = until.total_seconds()
-        if not _is_valid_delay(until):
-            raise InvalidArgument(
-                f"Snooze delay must be from 0 to {MAX_DELAY_SECONDS} seconds, got {until!r}"
-            )
-        super().__init__(f"snoozed for {until:g} seconds")
-        self.delay_seconds = until
+        self.delay_seconds = _validate_delay("Snooze", until)
+        super().__init__(f"snoozed for {self.delay_seconds:g} seconds")
 
 
 class Reject(GroupQueueError):

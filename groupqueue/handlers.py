@@ -26,9 +26,10 @@ from groupqueue.core.message_names import name_readers, to_label
 from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.messages import DedupBy, Envelope
 from groupqueue.core.payload_types import PayloadConverter, PayloadType, get_payload_type
-from groupqueue.core.retries import OnExhausted, RetryPolicy
+from groupqueue.core.retries import UNLIMITED_ATTEMPTS, OnExhausted, RetryPolicy
 from groupqueue.core.schedules import Missed, Overlap, Schedule, build_schedule
 from groupqueue.core.source_locations import CallSite, call_sites, wrapped_callables
+from groupqueue.durations import Duration
 from groupqueue.exceptions import (
     ConfigurationError,
     HandlerError,
@@ -48,7 +49,7 @@ once_database_finders: list[Callable[[], list[str]]] = []
 
 R_co = TypeVar("R_co", covariant=True)
 R = TypeVar("R")
-Backoff = tuple[float, float] | Mapping[str, float]
+Backoff = tuple[Duration, Duration] | Mapping[str, Duration]
 Publish = Callable[..., str]
 APublish = Callable[..., Awaitable[str]]
 ErrorPolicy = OnExhausted | Literal["retry"] | Mapping[str, Any]
@@ -237,13 +238,13 @@ class Handler(Generic[R_co]):
         group: str | None,
         priority: int | None = None,
         headers: Mapping[str, Any] | None = None,
-        delay: float | datetime.timedelta | None = None,
+        delay: Duration | None = None,
         eta: datetime.datetime | None = None,
         hold: bool = False,
         dedup_key: str | None = None,
-        dedup_window: float | datetime.timedelta | None = None,
+        dedup_window: Duration | None = None,
         dedup_by: DedupBy | None = None,
-        expires_in: float | datetime.timedelta | None = None,
+        expires_in: Duration | None = None,
         width: int | None = None,
         queue: str | None = None,
         on_commit: bool = True,
@@ -284,13 +285,13 @@ class Handler(Generic[R_co]):
         group: str | None,
         priority: int | None = None,
         headers: Mapping[str, Any] | None = None,
-        delay: float | datetime.timedelta | None = None,
+        delay: Duration | None = None,
         eta: datetime.datetime | None = None,
         hold: bool = False,
         dedup_key: str | None = None,
-        dedup_window: float | datetime.timedelta | None = None,
+        dedup_window: Duration | None = None,
         dedup_by: DedupBy | None = None,
-        expires_in: float | datetime.timedelta | None = None,
+        expires_in: Duration | None = None,
         width: int | None = None,
         queue: str | None = None,
         on_commit: bool = True,
@@ -326,16 +327,17 @@ def handler(
     batch: None = None,
     across_groups: Literal[False] = False,
     coalesce: bool = False,
-    window: float | datetime.timedelta | str | None = None,
+    window: Duration | None = None,
     max_attempts: int | None = None,
     max_crashes: int | None = None,
     backoff: Backoff | None = None,
-    max_block: float | datetime.timedelta | None = None,
+    max_block: Duration | None = None,
+    retry_for: Duration | None = None,
     on_exhausted: OnExhausted | None = None,
     on_error: Mapping[type[BaseException], ErrorPolicy] | None = None,
-    timeout: float | None = None,
+    timeout: Duration | None = None,
     cron: str | None = None,
-    every: float | datetime.timedelta | str | None = None,
+    every: Duration | None = None,
     timezone: str | None = None,
     group: str | None = None,
     missed: Missed | None = None,
@@ -352,16 +354,17 @@ def handler(
     batch: int,
     across_groups: bool = False,
     coalesce: Literal[False] = False,
-    window: float | datetime.timedelta | str | None = None,
+    window: Duration | None = None,
     max_attempts: int | None = None,
     max_crashes: int | None = None,
     backoff: Backoff | None = None,
-    max_block: float | datetime.timedelta | None = None,
+    max_block: Duration | None = None,
+    retry_for: Duration | None = None,
     on_exhausted: OnExhausted | None = None,
     on_error: Mapping[type[BaseException], ErrorPolicy] | None = None,
-    timeout: float | None = None,
+    timeout: Duration | None = None,
     cron: str | None = None,
-    every: float | datetime.timedelta | str | None = None,
+    every: Duration | None = None,
     timezone: str | None = None,
     group: str | None = None,
     missed: Missed | None = None,
@@ -377,16 +380,17 @@ def handler(
     batch: int | None = None,
     across_groups: bool = False,
     coalesce: bool = False,
-    window: float | datetime.timedelta | str | None = None,
+    window: Duration | None = None,
     max_attempts: int | None = None,
     max_crashes: int | None = None,
     backoff: Backoff | None = None,
-    max_block: float | datetime.timedelta | None = None,
+    max_block: Duration | None = None,
+    retry_for: Duration | None = None,
     on_exhausted: OnExhausted | None = None,
     on_error: Mapping[type[BaseException], ErrorPolicy] | None = None,
-    timeout: float | None = None,
+    timeout: Duration | None = None,
     cron: str | None = None,
-    every: float | datetime.timedelta | str | None = None,
+    every: Duration | None = None,
     timezone: str | None = None,
     group: str | None = None,
     missed: Missed | None = None,
@@ -421,10 +425,12 @@ def handler(
         max_crashes: Overrides the queue's MAX_CRASHES.
         backoff: Overrides the queue's BACKOFF.
         max_block: Overrides the queue's MAX_BLOCK.
+        retry_for: Retry for this long after the first failure, such as `"3d"`, however many
+            attempts that takes. Replaces `max_attempts` and `max_block`.
         on_exhausted: Overrides the queue's ON_EXHAUSTED.
         on_error: Maps exception classes to policies. "retry" uses the handler's normal policy. An
             `on_exhausted` value applies that action without retrying. A dict overrides
-            `max_attempts`, `backoff`, `max_block` or `on_exhausted`.
+            `max_attempts`, `backoff`, `max_block`, `retry_for` or `on_exhausted`.
         timeout: Overrides the queue's HANDLER_TIMEOUT.
         cron: Publish a message to the topic on a cron schedule, such as `"0 3 * * *"`.
         every: Publish a message to the topic at a fixed interval, such as `"15m"`.
@@ -463,6 +469,7 @@ def handler(
         "max_crashes": max_crashes,
         "backoff": backoff,
         "max_block": max_block,
+        "retry_for": retry_for,
         "on_exhausted": on_exhausted,
     }
     overrides = _parse_policy_overrides(topic, "", options)
@@ -519,6 +526,15 @@ def parse_variant_options(name: str, options: Mapping[str, Any]) -> dict[str, An
         "_error_policies": _parse_error_policies(name, rest.pop("on_error", {})),
         "_policy_changes": _parse_policy_overrides(name, "", rest),
     }
+
+
+def get_time_limited_policies(instance: Handler[Any], policy: RetryPolicy) -> list[RetryPolicy]:
+    """Return the effective policy wherever a handler or its `on_error` sets a time limit."""
+    return [
+        replace(instance.policy_for(policy), **changes)
+        for changes in (instance._policy_changes, *instance._error_policies.values())
+        if "max_block_seconds" in changes
+    ]
 
 
 def get_once_databases() -> list[str]:
@@ -716,6 +732,16 @@ def _parse_policy_overrides(topic: str, path: str, options: Mapping[str, Any]) -
         if value is not None
     }
     overrides |= overrides.pop("backoff", {})
+    if seconds := overrides.pop("retry_for", None):
+        for name in ("max_attempts", "max_block"):
+            if name in overrides:
+                raise HandlerError(
+                    f"@handler({topic!r}, {path}retry_for={options['retry_for']!r}) cannot be"
+                    f" combined with {name}={options[name]!r}: use retry_for to limit only the"
+                    " time, or max_block with max_attempts for both"
+                )
+        overrides["max_block_seconds"] = overrides["outage_seconds"] = seconds
+        return overrides | {"max_attempts": UNLIMITED_ATTEMPTS}
     if "max_block" in overrides:
         overrides["max_block_seconds"] = overrides["outage_seconds"] = overrides.pop("max_block")
     if "max_attempts" in overrides:
@@ -751,7 +777,7 @@ def _parse_error_policies(
 
 
 _NO_RETRIES = {"max_attempts": 1, "outage_seconds": None}
-_ERROR_OPTIONS = frozenset({"max_attempts", "backoff", "max_block", "on_exhausted"})
+_ERROR_OPTIONS = frozenset({"max_attempts", "backoff", "max_block", "retry_for", "on_exhausted"})
 
 
 def _validate_option(topic: str, name: str, key: str, value: object) -> Any:

@@ -25,6 +25,7 @@ from groupqueue.core.messages import DedupBy, Envelope, EnvelopeOptions, Outgoin
 from groupqueue.core.replication_timeout import shared_replica_wait
 from groupqueue.core.router import Batch, Shards
 from groupqueue.core.topology import colocate_id
+from groupqueue.durations import Duration
 from groupqueue.exceptions import (
     GroupQueueError,
     InvalidMessage,
@@ -52,13 +53,13 @@ def publish(
     group: str | None,
     priority: int | None = None,
     headers: Mapping[str, Any] | None = None,
-    delay: float | datetime.timedelta | None = None,
+    delay: Duration | None = None,
     eta: datetime.datetime | None = None,
     hold: bool = False,
     dedup_key: str | None = None,
-    dedup_window: float | datetime.timedelta | None = None,
+    dedup_window: Duration | None = None,
     dedup_by: DedupBy | None = None,
-    expires_in: float | datetime.timedelta | None = None,
+    expires_in: Duration | None = None,
     width: int | None = None,
     queue: str = "default",
     on_commit: bool = True,
@@ -82,16 +83,17 @@ def publish(
         priority: 0 to 4, where 4 is the most urgent. Defaults to DEFAULT_PRIORITY. Only applies if
             the group is empty, because a group keeps its tier until it has drained.
         headers: Metadata with string keys, available as `Delivery.headers`.
-        delay: Seconds or a timedelta to wait before the message joins its group.
+        delay: How long to wait before the message joins its group. Like every duration, it can
+            be seconds, a timedelta or a string such as `"15m"`.
         eta: The time at which the message joins its group. Cannot be combined with `delay`.
         hold: With `delay` or `eta`, add the message to its group now, so that it blocks later
             messages until it is due.
         dedup_key: Only the first message with this key is stored within the dedup window.
             To handle the last of several updates instead, give the handler `coalesce=True`.
-        dedup_window: Seconds or a timedelta. Defaults to DEDUP_WINDOW.
+        dedup_window: How long the key is remembered. Defaults to DEDUP_WINDOW.
         dedup_by: "content" rejects a repeated key with different content; "key" treats it as a
             duplicate. Defaults to DEDUP_BY.
-        expires_in: Seconds or a timedelta after which an undelivered message is dropped.
+        expires_in: The duration after which an undelivered message is dropped.
         width: Allow up to this many (1 to 1,000) of the group's messages to run concurrently until
             the group has drained. They start in order, and one that is retried or halted doesn't
             block the others. The most recent value applies; 1 leaves an ordinary group unchanged.
@@ -139,13 +141,13 @@ async def apublish(
     group: str | None,
     priority: int | None = None,
     headers: Mapping[str, Any] | None = None,
-    delay: float | datetime.timedelta | None = None,
+    delay: Duration | None = None,
     eta: datetime.datetime | None = None,
     hold: bool = False,
     dedup_key: str | None = None,
-    dedup_window: float | datetime.timedelta | None = None,
+    dedup_window: Duration | None = None,
     dedup_by: DedupBy | None = None,
-    expires_in: float | datetime.timedelta | None = None,
+    expires_in: Duration | None = None,
     width: int | None = None,
     queue: str = "default",
     on_commit: bool = True,

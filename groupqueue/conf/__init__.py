@@ -23,7 +23,7 @@ from groupqueue.core.history import HistoryLimits
 from groupqueue.core.keys import shard_prefix
 from groupqueue.core.messages import DedupBy
 from groupqueue.core.rates import Rates
-from groupqueue.core.retries import OUTAGE_SECONDS, RetryPolicy
+from groupqueue.core.retries import OUTAGE_SECONDS, UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.router import Shards
 from groupqueue.exceptions import ConfigurationError, UnknownQueue
 
@@ -331,15 +331,23 @@ def _parse_queue(name: object, options: object) -> tuple[QueueConfig | None, lis
         except ConfigurationError as error:
             errors.append(SettingProblem(str(error), f"{key}: {spec.description}."))
     if not errors:
-        errors += _find_conflicts(path, cleaned)
+        errors += _find_conflicts(path, cleaned, options.keys())
     return (None if errors else _build_config(name, cleaned, options.keys())), errors
 
 
-def _find_conflicts(path: str, options: Mapping[str, Any]) -> Iterable[SettingProblem]:
+def _find_conflicts(
+    path: str, options: Mapping[str, Any], explicit_keys: Collection[str]
+) -> Iterable[SettingProblem]:
     """Yield errors for options that are valid individually but not in combination."""
     if (options["HIGH_RATIO"] is None) != (options["PRIORITY_THRESHOLD"] is None):
         text = f"{path} must set both 'HIGH_RATIO' and 'PRIORITY_THRESHOLD', or neither"
         yield SettingProblem(text, f"HIGH_RATIO: {KEYS['HIGH_RATIO'].description}.")
+    for key in ("MAX_ATTEMPTS", "MAX_BLOCK"):
+        if options["RETRY_FOR"] and key in explicit_keys and options[key]:
+            yield SettingProblem(
+                f"{path}['RETRY_FOR'] cannot be combined with {key!r}: {options[key]!r}",
+                "Use RETRY_FOR to limit only the time, or MAX_BLOCK with MAX_ATTEMPTS for both.",
+            )
     if options["OUTBOX"] and not has_outbox():
         yield SettingProblem(
             f"{path}['OUTBOX'] requires the outbox app: {OUTBOX_HINT}", f"{OUTBOX_HINT}."
@@ -350,9 +358,10 @@ def _build_config(
     name: str, options: Mapping[str, Any], explicit_keys: Collection[str]
 ) -> QueueConfig:
     """Build a configuration from validated options. `explicit_keys` are those the user set."""
+    max_block_seconds = options["RETRY_FOR"] or options["MAX_BLOCK"]
     outage_seconds = options["OUTAGE_PATIENCE"]
     if outage_seconds is None and "MAX_ATTEMPTS" not in explicit_keys:
-        outage_seconds = options["MAX_BLOCK"] or OUTAGE_SECONDS
+        outage_seconds = max_block_seconds or OUTAGE_SECONDS
     return QueueConfig(
         name=name,
         connection=options["CONNECTION"],
@@ -364,9 +373,9 @@ def _build_config(
         high_ratio=options["HIGH_RATIO"],
         priority_threshold=options["PRIORITY_THRESHOLD"],
         policy=RetryPolicy(
-            max_attempts=options["MAX_ATTEMPTS"],
+            max_attempts=UNLIMITED_ATTEMPTS if options["RETRY_FOR"] else options["MAX_ATTEMPTS"],
             max_crashes=options["MAX_CRASHES"],
-            max_block_seconds=options["MAX_BLOCK"],
+            max_block_seconds=max_block_seconds,
             outage_seconds=outage_seconds,
             outage_errors=options["OUTAGE_ERRORS"],
             on_exhausted=options["ON_EXHAUSTED"],

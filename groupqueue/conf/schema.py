@@ -5,7 +5,6 @@ Validators check types and import dotted paths, but never open a connection.
 
 from __future__ import annotations
 
-import datetime
 import re
 from collections.abc import Callable, Mapping
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, unwrap
@@ -22,6 +21,7 @@ from groupqueue.core.messages import HIGHEST_TIER, LOWEST_TIER
 from groupqueue.core.rates import Rate, Rates, parse_rate
 from groupqueue.core.retries import EXHAUSTED_POLICIES, FAILOVER_SECONDS, MAX_FAILOVER_SECONDS
 from groupqueue.core.topology import MAX_SHARDS
+from groupqueue.durations import to_seconds
 from groupqueue.exceptions import ConfigurationError, InvalidArgument
 
 Connection = str | Callable[..., Any]
@@ -123,7 +123,7 @@ def _clean_database(path: str, value: object) -> str | None:
 
 
 def _clean_result_retention(path: str, value: object) -> float:
-    if value is not False and value in (0, "0s", datetime.timedelta(0)):
+    if value is not False and to_seconds(value) == 0:
         return 0.0
     try:
         return validators.long_seconds(path, value)
@@ -322,11 +322,17 @@ KEYS: Mapping[str, Key] = {
         "seconds that a failing message may block its group before ON_EXHAUSTED applies;"
         " None for no time limit",
     ),
+    "RETRY_FOR": Key(
+        None,
+        validators.optional(validators.long_seconds),
+        "how long to retry a failing message, such as '3d', however many attempts that takes;"
+        " replaces MAX_ATTEMPTS and MAX_BLOCK",
+    ),
     "OUTAGE_PATIENCE": Key(
         None,
         validators.optional(validators.seconds),
         "seconds to keep retrying after transient errors, such as an unreachable database or API;"
-        " None means one hour, unless MAX_ATTEMPTS or MAX_BLOCK is set",
+        " None means one hour, unless MAX_ATTEMPTS, MAX_BLOCK or RETRY_FOR is set",
     ),
     "OUTAGE_ERRORS": Key(
         (),
@@ -411,7 +417,7 @@ KEYS: Mapping[str, Key] = {
     ),
     "FAILOVER_PATIENCE": Key(
         FAILOVER_SECONDS,
-        validators.number(f"0 to {MAX_FAILOVER_SECONDS} seconds", low=0, high=MAX_FAILOVER_SECONDS),
+        validators.duration(low=0, high=MAX_FAILOVER_SECONDS),
         "seconds that a call waits for a failover or slot migration, with Cluster or Sentinel",
     ),
     "CONFIRM": Key(

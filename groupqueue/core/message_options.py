@@ -9,10 +9,11 @@ from typing import get_args
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, DedupBy, EnvelopeOptions, Outgoing
 from groupqueue.core.validators import (
     validate_choice,
+    validate_duration,
     validate_integer,
-    validate_number,
     validate_utf8,
 )
+from groupqueue.durations import Duration
 from groupqueue.exceptions import InvalidMessage
 
 MAX_DEDUP_KEY_BYTES = 512
@@ -68,7 +69,7 @@ def build_envelope_options(
 
 
 def encode_due_time(
-    delay: float | datetime.timedelta | None, eta: datetime.datetime | None, *, aware_only: bool
+    delay: Duration | None, eta: datetime.datetime | None, *, aware_only: bool
 ) -> str:
     """Encode a due time for the scripts. Raise InvalidMessage if it is missing or invalid."""
     due = _encode_due(delay, eta, aware_only=aware_only)
@@ -77,9 +78,7 @@ def encode_due_time(
     return due
 
 
-def _encode_due(
-    delay: float | datetime.timedelta | None, eta: datetime.datetime | None, *, aware_only: bool
-) -> str:
+def _encode_due(delay: Duration | None, eta: datetime.datetime | None, *, aware_only: bool) -> str:
     if delay is not None and eta is not None:
         raise InvalidMessage("delay and eta are mutually exclusive")
     if delay is not None:
@@ -98,10 +97,9 @@ def _encode_due(
 
 
 def _duration_ms(name: str, value: object, *, minimum: float) -> int:
-    seconds = value.total_seconds() if isinstance(value, datetime.timedelta) else value
     expected = f"a number or timedelta from {minimum} seconds to 100 years"
-    seconds = validate_number(
-        name, seconds, minimum, MAX_DELAY_MS / 1000, expected=expected, error=InvalidMessage
+    seconds = validate_duration(
+        name, value, minimum, MAX_DELAY_MS / 1000, expected=expected, error=InvalidMessage
     )
     return round(seconds * 1000)
 

@@ -11,6 +11,7 @@ from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
 from groupqueue.core.field_aliases import accept_field_alias
+from groupqueue.durations import Duration
 
 LOWEST_TIER, HIGHEST_TIER = 0, 4
 TIERS = range(LOWEST_TIER, HIGHEST_TIER + 1)
@@ -72,7 +73,7 @@ class Message:
 class Outgoing:
     """A message to pass to `publish_many()`.
 
-    Fields are validated on publishing. Durations are given in seconds or as a timedelta.
+    Fields are validated on publishing. Durations are seconds, timedeltas or strings like "15m".
 
     Attributes:
         topic: The topic, which selects the handler.
@@ -102,13 +103,13 @@ class Outgoing:
     group: str | None = field(kw_only=True)
     priority: int | None = field(kw_only=True, default=None)
     headers: Mapping[str, Any] | None = field(kw_only=True, default=None, repr=False)
-    delay: float | datetime.timedelta | None = field(kw_only=True, default=None)
+    delay: Duration | None = field(kw_only=True, default=None)
     eta: datetime.datetime | None = field(kw_only=True, default=None)
     hold: bool = field(kw_only=True, default=False)
     dedup_key: str | None = field(kw_only=True, default=None)
-    dedup_window: float | datetime.timedelta | None = field(kw_only=True, default=None)
+    dedup_window: Duration | None = field(kw_only=True, default=None)
     dedup_by: DedupBy | None = field(kw_only=True, default=None)
-    expires_in: float | datetime.timedelta | None = field(kw_only=True, default=None)
+    expires_in: Duration | None = field(kw_only=True, default=None)
     width: int | None = field(kw_only=True, default=None)
 
     @property

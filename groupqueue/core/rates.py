@@ -5,16 +5,18 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from groupqueue.durations import UNIT_PATTERN, UNIT_SECONDS
 from groupqueue.exceptions import InvalidArgument
 
-_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _MAX_DISPLAY_PERIODS = 100
 MAX_REFILL_DAYS = 3660
 """Ten years. A longer period is probably a typo and would exceed Lua's integer precision."""
 MAX_DIGITS = 18
 """Longer numbers in a reply are treated as corrupt."""
 _RATE = re.compile(
-    r"(?P<count>[0-9]{1,9})/(?P<periods>[0-9]{0,6})(?P<unit>[smhd])(?::(?P<burst>[0-9]{1,9}))?"
+    r"(?P<count>[0-9]{1,9})/(?P<periods>[0-9]{0,6})"
+    rf"(?P<unit>{UNIT_PATTERN})"
+    r"(?::(?P<burst>[0-9]{1,9}))?"
 )
 
 
@@ -35,7 +37,7 @@ class Rate(NamedTuple):
         exact = f"{self.interval_us / 1_000_000:.6f}".rstrip("0").rstrip(".")
         candidates = [f"1/{exact}s"]
         for periods in range(_MAX_DISPLAY_PERIODS, 0, -1):
-            for unit, seconds in _UNIT_SECONDS.items():
+            for unit, seconds in UNIT_SECONDS.items():
                 count = -(periods * seconds * -1_000_000 // self.interval_us)
                 if _interval_us(count, periods * seconds) == self.interval_us:
                     candidates.append(f"{count}/{periods if periods > 1 else ''}{unit}")
@@ -58,8 +60,8 @@ NO_RATES = Rates()
 def parse_rate(text: str) -> Rate:
     """Parse a rate such as "10/m": ten messages per minute, or one every six seconds.
 
-    The unit is s, m, h or d, with an optional multiplier as in "1/5m". "10/m:4" allows bursts of
-    four, following the generic cell rate algorithm (ITU-T I.371).
+    The unit is s, m, h or d, or a word such as "min", with an optional multiplier as in "1/5m".
+    "10/m:4" allows bursts of four, following the generic cell rate algorithm (ITU-T I.371).
 
     Raises:
         InvalidArgument: If the rate is malformed or out of range.
@@ -73,7 +75,7 @@ def parse_rate(text: str) -> Rate:
     burst = int(match["burst"] or 1)
     if not (count and periods and burst):
         raise InvalidArgument(f"invalid rate {text!r}: every number must be at least 1")
-    rate = Rate(_interval_us(count, periods * _UNIT_SECONDS[match["unit"]]), burst)
+    rate = Rate(_interval_us(count, periods * UNIT_SECONDS[match["unit"][0]]), burst)
     if rate.interval_us * burst > MAX_REFILL_DAYS * 86_400_000_000:
         raise InvalidArgument(f"invalid rate {text!r}: the refill period must not exceed ten years")
     return rate

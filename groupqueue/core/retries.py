@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
 from typing import Literal
 
@@ -10,6 +11,8 @@ from groupqueue.core import transient_errors
 OnExhausted = Literal["halt", "dead_letter", "dead_letter_group"]
 EXHAUSTED_POLICIES: tuple[OnExhausted, ...] = ("halt", "dead_letter", "dead_letter_group")
 
+UNLIMITED_ATTEMPTS = sys.maxsize
+"""The attempt limit under `retry_for`, which only limits time."""
 OUTAGE_SECONDS = 3600.0
 FAILOVER_SECONDS, MAX_FAILOVER_SECONDS = 30, 300
 """How long a call waits for a new primary. The server deduplicates retries for ten minutes."""
@@ -48,6 +51,16 @@ class RetryPolicy:
         if self.max_block_seconds is None:
             return float("inf")
         return self.max_block_seconds - blocked_seconds
+
+    def gives_up_early(self) -> bool:
+        """Return whether an inherited attempt limit ends the retries before `max_block` does."""
+        # An explicit attempt limit clears outage_seconds.
+        if self.max_block_seconds is None or self.outage_seconds is None:
+            return False
+        growing = min(self.max_attempts, 60)
+        total = sum(self.backoff_seconds(failures, 1) for failures in range(1, growing))
+        total += (self.max_attempts - growing) * self.backoff_cap_seconds
+        return total < self.max_block_seconds
 
     def outage_left_seconds(self, lasted_seconds: float) -> float:
         """Return the time left in the retry window for transient errors."""

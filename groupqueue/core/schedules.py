@@ -203,10 +203,7 @@ def build_schedule(
 
 
 def _validate_interval(path: str, every: object) -> int:
-    duration = validators.parse_duration(every) if isinstance(every, str) else every
-    if duration is None:
-        raise validators.invalid_value(path, "a duration such as '90s', '15m' or '2h'", every)
-    seconds = validators.long_seconds(path, duration)
+    seconds = validators.long_seconds(path, every)
     if seconds < MIN_INTERVAL_SECONDS:
         raise validators.invalid_value(path, f"at least {MIN_INTERVAL_SECONDS} second", every)
     return round(seconds * 1000)

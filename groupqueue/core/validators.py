@@ -7,15 +7,14 @@ name is a path such as GROUPQUEUE['default']['ARRIVAL'], and they raise Configur
 
 from __future__ import annotations
 
-import datetime
 import difflib
 import math
-import re
 import reprlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeGuard
 
+from groupqueue.durations import DURATION_HINT, UNIT_SECONDS, to_seconds
 from groupqueue.exceptions import ConfigurationError, InvalidArgument
 
 Validator = Callable[[str, object], Any]
@@ -52,6 +51,25 @@ def validate_number(
     if _is_number(value) and low <= value <= high:  # NaN fails both comparisons.
         return float(value)
     raise invalid_value(name, expected or f"a number {_format_range(low, high)}", value, error)
+
+
+def validate_duration(
+    name: str,
+    value: object,
+    low: float,
+    high: float,
+    *,
+    expected: str = "",
+    error: type[Exception] = InvalidArgument,
+) -> float:
+    """Accept a number, timedelta or string from `low` to `high` seconds, and return the seconds."""
+    converted = to_seconds(value)
+    if _is_number(converted) and low <= converted <= high:
+        return float(converted)
+    expected = expected or f"from {low} to {high} seconds"
+    if isinstance(converted, str):
+        expected += f", or {DURATION_HINT}"
+    raise invalid_value(name, expected, value, error)
 
 
 def validate_choice(
@@ -116,36 +134,32 @@ def boolean(path: str, value: object) -> bool:
     raise invalid_value(path, "True or False", value)
 
 
+def duration(*, low: float, high: int) -> Validator:
+    """Return a validator for a duration in a range of seconds."""
+    return partial(validate_duration, low=low, high=high, error=ConfigurationError)
+
+
 def seconds(path: str, value: object) -> float:
-    """Accept a positive number of seconds up to a week, or a timedelta."""
+    """Accept a positive duration of up to a week."""
     return _positive_seconds(path, value, MAX_SECONDS)
 
 
 def long_seconds(path: str, value: object) -> float:
-    """Accept a positive number of seconds up to ten years, or a timedelta."""
+    """Accept a positive duration of up to ten years."""
     return _positive_seconds(path, value, 10 * 366 * 24 * 3600)
 
 
 def _positive_seconds(path: str, value: object, maximum: int) -> float:
-    if isinstance(value, datetime.timedelta):
-        value = value.total_seconds()
-    if not _is_number(value) or not value > 0:
-        raise invalid_value(path, "a positive number of seconds", value)
+    if not _is_number(converted := to_seconds(value)) or not converted > 0:
+        raise invalid_value(path, f"a positive number of seconds or {DURATION_HINT}", value)
     # The server counts in whole milliseconds.
-    expected = f"from 0.001 to {maximum} seconds"
-    return validate_number(path, value, 0.001, maximum, expected=expected, error=ConfigurationError)
-
-
-def parse_duration(text: str) -> float | None:
-    """Convert a duration such as 90s, 15m, 2h or 7d to seconds. Return None if it is malformed."""
-    match = _DURATION.fullmatch(text)
-    return float(match[1]) * _UNIT_SECONDS[match[2]] if match else None
+    return validate_duration(path, value, 0.001, maximum, error=ConfigurationError)
 
 
 def format_duration(seconds: float) -> str:
     """Format a duration for `parse_duration()`, using the largest unit that divides it evenly."""
-    unit = next((unit for unit in "dhm" if seconds % _UNIT_SECONDS[unit] == 0), "s")
-    return f"{seconds / _UNIT_SECONDS[unit]:.15g}{unit}"
+    unit = next((unit for unit in "dhm" if seconds % UNIT_SECONDS[unit] == 0), "s")
+    return f"{seconds / UNIT_SECONDS[unit]:.15g}{unit}"
 
 
 def optional(validate: Validator) -> Validator:
@@ -205,9 +219,6 @@ def _suggest_key(key: object, known: Collection[str]) -> str:
             return f"; did you mean {by_lower[matches[0]]!r}?"
     return f"; valid keys are {', '.join(known)}"
 
-
-_DURATION = re.compile(r"(\d{1,9}(?:\.\d+)?)([smhd])")
-_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 _short_repr = reprlib.Repr()
 _short_repr.maxstring = _short_repr.maxother = 80

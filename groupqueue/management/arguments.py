@@ -15,7 +15,7 @@ from groupqueue.core.calls import MAX_GROUPS_LISTED_PER_CALL
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.core.rates import parse_rate
-from groupqueue.core.validators import parse_duration
+from groupqueue.durations import parse_duration
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.management.base import EXIT_USAGE, Options
 
@@ -39,10 +39,21 @@ def number(
     return parse
 
 
+def duration_between(low: float, high: int = 10**9) -> Callable[[str], float]:
+    """Return an argparse type for a number of seconds or a duration such as 15m."""
+
+    def convert(text: str) -> float:
+        value = parse_duration(text)
+        return float(text) if value is None else value
+
+    expected = f"a number of seconds from {low} to {high}, or a duration such as 90s or 2h"
+    return number(convert, expected, low, high)
+
+
 positive_int = number(int, "a positive integer", 1)
 non_negative_int = number(int, "a non-negative integer", 0)
-seconds = number(float, "a non-negative number of seconds", 0)
-interval = number(float, "at least 0.01 seconds", 0.01)
+duration = seconds = duration_between(0)
+interval = duration_between(0.01)
 per_second = number(float, "a number from 0.001 to 1000000", 0.001, 10**6)
 tier = number(int, "a tier from 0 to 4", 0, 4)
 
@@ -81,15 +92,6 @@ def iso_time(text: str) -> datetime.datetime:
     raise argparse.ArgumentTypeError(f"must be a time such as 2026-01-31T09:30, got {text!r}")
 
 
-def duration(text: str) -> float:
-    """Parse a number of seconds or a duration such as 90s, 15m, 2h or 7d into seconds."""
-    value = parse_duration(text)
-    return _parse_seconds(text) if value is None else value
-
-
-_parse_seconds = number(float, "a number of seconds or a duration such as 90s or 2h", 0)
-
-
 def _parse_iso_time(text: str) -> datetime.datetime | None:
     try:
         value = parse_datetime(text)
@@ -115,7 +117,7 @@ def reject_double_dash_values(options: Options) -> None:
 
 
 def validate_option_types(parser: CommandParser, options: Options) -> None:
-    """Raise CommandError for values that the parser would have rejected.
+    """Convert values in place as the parser would have, or raise CommandError.
 
     Keyword arguments to `call_command()` bypass the parser.
     """
@@ -123,7 +125,9 @@ def validate_option_types(parser: CommandParser, options: Options) -> None:
         value = options.get(action.dest)
         try:
             if callable(action.type) and value is not None:
-                action.type(str(value))
+                if isinstance(value, datetime.timedelta):
+                    value = f"{value.total_seconds():f}s"
+                options[action.dest] = action.type(str(value))
             elif action.const is True and not isinstance(value, bool):
                 raise argparse.ArgumentTypeError(f"must be True or False, got {value!r}")
         except (argparse.ArgumentTypeError, ValueError) as error:

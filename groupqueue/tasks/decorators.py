@@ -8,10 +8,11 @@ import re
 import string
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, overload
 
 from groupqueue.core.retries import OnExhausted
+from groupqueue.durations import Duration
 from groupqueue.handlers import Backoff, ErrorPolicy
 from groupqueue.tasks import compat
 from groupqueue.tasks.backport import shared_exceptions
@@ -21,7 +22,6 @@ from groupqueue.tasks.options import get_options
 P = ParamSpec("P")
 R = TypeVar("R")
 Group = str | Callable[..., str | None]
-Duration = float | timedelta | str
 
 CONFIGURED = ""
 """The rule of a group name that was read from a message: whichever the task has now."""
@@ -49,6 +49,8 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
     """Overrides the queue's BACKOFF."""
     max_block: Duration | None = None
     """Overrides the queue's MAX_BLOCK."""
+    retry_for: Duration | None = None
+    """How long to retry, however many attempts that takes."""
     on_exhausted: OnExhausted | None = None
     """Overrides the queue's ON_EXHAUSTED."""
     on_error: Mapping[Any, ErrorPolicy] | None = field(default=None, hash=False)
@@ -138,6 +140,7 @@ def task(
     max_attempts: int | None = None,
     backoff: Backoff | None = None,
     max_block: Duration | None = None,
+    retry_for: Duration | None = None,
     on_exhausted: OnExhausted | None = None,
     on_error: Mapping[Any, ErrorPolicy] | None = None,
     timeout: Duration | None = None,
@@ -157,6 +160,7 @@ def task(
     max_attempts: int | None = None,
     backoff: Backoff | None = None,
     max_block: Duration | None = None,
+    retry_for: Duration | None = None,
     on_exhausted: OnExhausted | None = None,
     on_error: Mapping[Any, ErrorPolicy] | None = None,
     timeout: Duration | None = None,
@@ -177,6 +181,7 @@ def task(
     max_attempts: int | None = None,
     backoff: Backoff | None = None,
     max_block: Duration | None = None,
+    retry_for: Duration | None = None,
     on_exhausted: OnExhausted | None = None,
     on_error: Mapping[Any, ErrorPolicy] | None = None,
     timeout: Duration | None = None,
@@ -203,6 +208,7 @@ def task(
         max_attempts: Overrides the queue's MAX_ATTEMPTS.
         backoff: Overrides the queue's BACKOFF.
         max_block: Overrides the queue's MAX_BLOCK.
+        retry_for: How long to retry, such as `"3d"`. Replaces `max_attempts` and `max_block`.
         on_exhausted: Overrides the queue's ON_EXHAUSTED.
         on_error: Maps exception classes to policies, as in `groupqueue.handler`.
         timeout: Overrides the queue's HANDLER_TIMEOUT.
@@ -225,6 +231,7 @@ def task(
         "max_attempts": max_attempts,
         "backoff": backoff,
         "max_block": max_block,
+        "retry_for": retry_for,
         "on_exhausted": on_exhausted,
         "on_error": on_error,
         "timeout": timeout,

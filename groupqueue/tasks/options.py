@@ -27,6 +27,7 @@ HANDLER_OPTIONS = (
     "max_attempts",
     "backoff",
     "max_block",
+    "retry_for",
     "on_exhausted",
     "on_error",
     "timeout",
@@ -76,8 +77,8 @@ def apply_settings(path: str, alias: str, declared: Mapping[str, Any]) -> dict[s
     options: dict[str, Any] = {}
     for pattern in sorted(entries, key=len):
         if fnmatchcase(path, pattern):
-            options |= entries[pattern]
-    options |= {**declared, **entries.get(path, {})}
+            options = _override(options, entries[pattern])
+    options = _override(_override(options, declared), entries.get(path, {}))
     return {name: value for name, value in options.items() if value is not None}
 
 
@@ -127,6 +128,15 @@ def find_once_databases() -> list[str]:
         if options.get("once")
     ]
     return [alias for alias in connections if alias in _once_databases or alias in configured]
+
+
+def _override(options: dict[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge two levels of options. `retry_for` and the other retry limits replace each other."""
+    if overrides.get("retry_for"):
+        options = options | {"max_attempts": None, "max_block": None}
+    elif overrides.get("max_attempts") or overrides.get("max_block"):
+        options = options | {"retry_for": None}
+    return {**options, **overrides}
 
 
 def _get_once_database(once: Any, alias: str) -> Any:

@@ -14,6 +14,7 @@ from groupqueue.conf import get_config
 from groupqueue.core.calls import Duplicates, ScriptCall
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.messages import DedupBy, Envelope, Outgoing, from_epoch_ms
+from groupqueue.durations import Duration, to_seconds
 from groupqueue.testing import transactions
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_async_transport, get_transport
@@ -57,13 +58,13 @@ class MessageCriteria(TypedDict, total=False):
     group: str | None
     priority: int | None
     headers: Mapping[str, Any] | None
-    delay: float | datetime.timedelta | None
+    delay: Duration | None
     eta: datetime.datetime | None
     hold: bool
     dedup_key: str | None
-    dedup_window: float | datetime.timedelta | None
+    dedup_window: Duration | None
     dedup_by: DedupBy | None
-    expires_in: float | datetime.timedelta | None
+    expires_in: Duration | None
     width: int | None
 
 
@@ -264,8 +265,7 @@ def _field_matches(message: PublishedMessage, name: str, value: Any) -> bool:
 def _normalize_option(name: str, value: Any) -> Any:
     """Convert an option to the form used by PublishedMessage."""
     if name in ("delay", "dedup_window", "expires_in") and value is not None:
-        seconds = value.total_seconds() if isinstance(value, datetime.timedelta) else value
-        return round(seconds * 1000) / 1000
+        return round(to_seconds(value) * 1000) / 1000
     if name == "eta" and isinstance(value, datetime.datetime):
         return from_epoch_ms(int(encode_due_time(None, value, aware_only=False)))
     return value

@@ -7,7 +7,13 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
 
-from groupqueue.core.validators import validate_integer, validate_number, validate_string
+from groupqueue.core.validators import (
+    validate_duration,
+    validate_integer,
+    validate_number,
+    validate_string,
+)
+from groupqueue.durations import Duration
 from groupqueue.exceptions import GroupQueueError
 
 T = TypeVar("T")
@@ -113,12 +119,12 @@ def validate_per_second(per_second: float | None) -> float | None:
     return None if per_second is None else validate_number("per_second", per_second, 0.001, 10**6)
 
 
-def to_milliseconds(seconds: float, name: str, *, positive: bool = False) -> int:
-    """Validate a duration in seconds and convert it to whole milliseconds."""
+def to_milliseconds(seconds: Duration, name: str, *, positive: bool = False) -> int:
+    """Validate a duration and convert it to whole milliseconds."""
     low = 0.001 if positive else 0
     expected = f"a number of seconds from {low} to {MAX_DURATION_SECONDS:,}"
     return round(
-        validate_number(name, seconds, low, MAX_DURATION_SECONDS, expected=expected) * 1000
+        validate_duration(name, seconds, low, MAX_DURATION_SECONDS, expected=expected) * 1000
     )
 
 

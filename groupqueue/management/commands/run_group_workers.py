@@ -104,7 +104,7 @@ class Command(BaseCommand):
         )
         parser.add_argument(
             "--conn-max-age",
-            type=_age_seconds,
+            type=arguments.duration,
             metavar="SECONDS",
             help="Reuse database connections for this long. Doesn't affect pooled databases"
             " (default: each database's CONN_MAX_AGE).",
@@ -230,9 +230,6 @@ def _name(text: str) -> str:
 
 _count = arguments.number(int, "a positive integer", 1, math.inf)
 _batch = arguments.number(int, f"an integer from 1 to {MAX_BATCH}", 1, MAX_BATCH)
-_seconds = arguments.number(float, "a number of seconds from 0.001 to 1000000000", 0.001, 10**9)
-_age_seconds = arguments.number(float, "a number of seconds from 0 to 1000000000", 0, 10**9)
-_lease_seconds = arguments.number(
-    float, f"a number of seconds from 0.001 to {MAX_SECONDS}", 0.001, MAX_SECONDS
-)
+_seconds = arguments.duration_between(0.001)
+_lease_seconds = arguments.duration_between(0.001, MAX_SECONDS)
 _share = arguments.number(float, "a number from 0 to 1", 0, 1)

@@ -12,7 +12,7 @@ from typing import Any
 from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
-from groupqueue.core.retries import RetryPolicy
+from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.text import format_error
 from groupqueue.exceptions import Reject, Retry, Snooze, StaleLease
 from groupqueue.handlers import Handler
@@ -127,7 +127,7 @@ def _decide_retry(
         return "max_attempts", None
     remaining = policy.block_left_seconds(_seconds_since(lease.failing_since_ms, in_flight, now))
     if remaining <= 0:
-        return "max_block", None
+        return "retry_for" if policy.max_attempts == UNLIMITED_ATTEMPTS else "max_block", None
     if is_outage:
         elapsed = _seconds_since(lease.outage_since_ms, in_flight, now)
         remaining = min(remaining, policy.outage_left_seconds(elapsed))
