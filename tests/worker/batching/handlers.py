@@ -128,3 +128,26 @@ def batch_leave_open(deliveries: list[Delivery]) -> None:
         if delivery.payload.get("error") and delivery.attempt == 1:
             raise RuntimeError("simulated failure")
     traces.record("ended", deliveries[0], rows=query("SELECT COUNT(*) FROM notes"))
+
+
+def process_mixed(deliveries: list[Delivery]) -> None:
+    traces.record("called", deliveries[0], numbers=[item.payload["n"] for item in deliveries])
+    for delivery in deliveries:
+        if "gate" in delivery.payload:
+            wait_until(
+                lambda current=delivery: is_gate_open(current), "the gate", seconds=BLOCK_SECONDS
+            )
+        if delivery.lease_lost:
+            return
+        process(delivery)
+    record_ended(deliveries)
+
+
+handler("mixed", batch=10, across_groups=True)(process_mixed)
+
+
+@handler("mixed.overrun", batch=10, across_groups=True, timeout=0.3)
+def mixed_overrun(deliveries: list[Delivery]) -> None:
+    if len(deliveries) > 1:
+        time.sleep(BLOCK_SECONDS)
+    record_ended(deliveries)

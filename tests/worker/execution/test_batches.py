@@ -422,6 +422,73 @@ def test_lost_lease_stops_batch_and_signals_each_message(
     assert "acked" not in batching.snapshot().counters
 
 
+# Batches across groups --------------------------------------------------------------------
+
+
+@pytest.mark.long
+def test_crash_in_mixed_batch_only_halts_its_cause(batching: WorkerHarness) -> None:
+    batching.configure(MAX_CRASHES=2)
+    for n, group in enumerate("abbc"):
+        batching.publish("mixed", group, n=n, kill=n == 2)
+    batching.start_worker()
+
+    [halted] = batching.traces.wait_for("group_halted")
+
+    assert (halted.n, halted.reason) == (2, "poison")
+    assert sorted(numbers(batching.wait_for_ended(3))) == [0, 1, 3]
+    first, *later = batching.traces.all("called")
+    assert (first.numbers, {len(call.numbers) for call in later}) == ([0, 1, 2, 3], {1})
+
+
+@pytest.mark.long
+def test_timeout_of_mixed_batch_is_reported_once(batching: WorkerHarness) -> None:
+    batching.publish_numbered("mixed.overrun", ["a", "b", "c"], 1)
+    batching.start_worker()
+
+    assert delivery_counts(batching.wait_for_ended(3)) == [(0, 1, 2, 1)] * 3
+    assert len(batching.traces.all("message_failed")) == 1
+
+
+def test_early_return_from_mixed_batch_acks_no_other_group(batching: WorkerHarness) -> None:
+    batching.publish("mixed", "a", n=0)
+    batching.publish("mixed", "b", n=1, gate="gate")
+    batching.publish("mixed", "c", n=2)
+    batching.start_worker()
+    batching.traces.wait_for("called")
+
+    get_queue(batching.queue).release("b")
+    batching.traces.wait_for("lease_lost")
+    batching.open_gate()
+
+    assert sorted(delivery_counts(batching.wait_for_ended(3))) == [(n, 1, 1, 0) for n in range(3)]
+
+
+def test_slow_mixed_batch_releases_other_topics_and_stops_cleanly(batching: WorkerHarness) -> None:
+    batching.publish("mixed", "a", n=0)
+    batching.publish("mixed", "b", n=1, acknowledge=True)
+    batching.publish("note", "plain")
+    batching.publish("mixed", "c", n=2, gate="shut")
+    worker = batching.start_worker("--shutdown-timeout", 0.001)
+    batching.traces.wait_for("called")
+
+    batching.wait_until(lambda _: batching.group("plain").state == "due", "a release")
+    worker.signal()
+
+    assert worker.wait() == 0
+    views = [batching.group(group) for group in ("a", "c", "plain")]
+    assert [(view.state, view.deliveries) for view in views] == [("due", 0)] * 3
+    assert batching.backlog() == 3
+
+
+@pytest.mark.long
+def test_max_messages_limits_mixed_batches(batching: WorkerHarness) -> None:
+    batching.publish_numbered("mixed", list("abcdefgh"), 2)
+
+    assert batching.start_worker("--max-messages", 13).wait() == 0
+
+    assert (len(batching.traces.all("ended")), batching.backlog()) == (13, 3)
+
+
 # Advancing through a lease, in-process ----------------------------------------------------
 
 

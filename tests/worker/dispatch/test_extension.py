@@ -1,0 +1,136 @@
+"""Tests that only batch handlers get leases of several messages."""
+
+from __future__ import annotations
+
+import pytest
+
+from groupqueue import Outgoing, get_queue, handler, handlers, publish_many
+from groupqueue.core import calls
+from groupqueue.core.rates import Rate, Rates
+from groupqueue.exceptions import ServerUnavailable
+from groupqueue.transport.connections import get_transport
+from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.dispatch import extension
+from groupqueue.worker.execution.executor import prepare
+from tests.fuzz.inline_worker import drain_queue
+from tests.outbox.test_exactly_once import claim
+
+pytestmark = pytest.mark.usefixtures("default_client")
+
+PREFIX = "gq:{default:0}"
+
+
+@pytest.fixture(autouse=True)
+def leased(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[int]]:
+    """The size of the lease of each handler call, by topic."""
+    monkeypatch.setattr(handlers, "_handlers", {})
+    monkeypatch.setattr(extension, "HEADS_ONLY_SECONDS", 3600)
+    monkeypatch.setattr("groupqueue.worker.dispatch.prefetch.MAX_PREFETCH", 0)
+    sizes: dict[str, list[int]] = {"plain": [], "small": [], "large": []}
+
+    def record(delivery):
+        sizes[delivery.topic].append(len(delivery.leased_ids))
+
+    handler("plain")(record)
+    handler("small", batch=2)(lambda deliveries: record(deliveries[0]))
+    handler("large", batch=50)(lambda deliveries: record(deliveries[0]))
+    return sizes
+
+
+def send(group: str, topics: list[str]) -> None:
+    publish_many([Outgoing(topic, None, group=group) for topic in topics])
+
+
+def extend(*leases, **options):
+    requests = [(lease, 5) for lease in leases]
+    return get_transport().perform(calls.extend(PREFIX, requests, visibility_ms=1, **options))
+
+
+def test_each_lease_has_its_handlers_size(leased):
+    for topic in leased:
+        send(topic, [topic] * 4)
+
+    drain_queue()
+
+    assert leased == {"plain": [1] * 4, "small": [2, 2], "large": [4]}
+
+
+def test_uniform_batches_need_no_second_call(leased, monkeypatch):
+    scripts, begin = [], RedisTransport.begin
+    monkeypatch.setattr(
+        RedisTransport, "begin", lambda self, call: scripts.append(call.script) or begin(self, call)
+    )
+    send("g", ["small"] * 10 + ["large"] * 5)
+
+    drain_queue()
+
+    assert (leased["small"], leased["large"]) == ([2] * 5, [5])
+    assert scripts.count("extend") == 2  # The first batch of each size.
+
+
+def test_group_with_alternating_topics_is_not_read_repeatedly(leased):
+    send("g", ["plain", "large"] * 30)
+
+    drain_queue()
+
+    assert max(leased["large"][1:]) == extension.MIN_READ_AHEAD
+
+
+def test_lost_reply_is_not_mistaken_for_a_crash(leased, monkeypatch):
+    begin = RedisTransport.begin
+
+    def lose_reply(self, call):
+        if call.script != "extend":
+            return begin(self, call)
+        begin(self, call)()
+        monkeypatch.setattr(RedisTransport, "begin", begin)
+        raise ServerUnavailable("the reply was lost")
+
+    monkeypatch.setattr(RedisTransport, "begin", lose_reply)
+    send("g", ["large"] * 5)
+
+    drain_queue()
+
+    assert leased["large"] == [1, 4]
+
+
+def test_leases_beyond_the_limit_of_one_call_are_extended(monkeypatch):
+    monkeypatch.setattr(calls, "MAX_LEASED_BYTES", 1)
+    for group in "abc":
+        send(group, ["large"] * 3)
+    items = [claim() for _ in "abc"]
+    assert all(map(prepare, items))
+
+    assert extension.LeaseExtender(get_transport().perform, PREFIX, 1).extend(items) == 6
+
+
+@pytest.mark.parametrize(
+    ("options", "added"),
+    [
+        ({}, [4, 4]),
+        ({"max_messages": 5}, [4, 1]),
+        ({"max_bytes": 1}, [4, 0]),
+        ({"rates": Rates(queue=Rate(10**10, 6))}, [4, 2]),
+        ({"rates": Rates(group=Rate(10**10, 3))}, [3, 3]),
+    ],
+)
+def test_script_limits(options, added):
+    for group in "ab":
+        send(group, ["large"] * 6)
+
+    assert [len(lease.rest) for lease in extend(claim().lease, claim().lease, **options)] == added
+
+
+@pytest.mark.parametrize("change", ["released", "paused", "stopped", "widened", "extended"])
+def test_script_adds_nothing_after_a_change(change):
+    send("g", ["large"] * 6)
+    lease = claim().lease
+    {
+        "released": lambda: (get_queue().release("g"), claim()),
+        "paused": lambda: get_queue().pause("g"),
+        "stopped": lambda: get_transport().perform(calls.stop(PREFIX, "")),
+        "widened": lambda: publish_many([Outgoing("large", None, group="g", width=2)]),
+        "extended": lambda: extend(lease, max_messages=1),
+    }[change]()
+
+    assert extend(lease) == [lease]
