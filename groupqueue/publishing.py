@@ -369,7 +369,7 @@ def _write_to_outbox(outbox_db: str, queue: str, envelopes: Sequence[Envelope]) 
 
 
 def _send_now(queue: str, envelopes: Sequence[Envelope], outbox_db: str) -> Duplicates:
-    """Send messages that are not, or no longer, waiting for a commit."""
+    """Send messages now, either because they don't wait for a commit or because it is done."""
     if not outbox_db:
         return _send(queue, envelopes)
     from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - needs the outbox app
@@ -599,7 +599,10 @@ class _Confirmations:
         self.pending_checks = 0
 
     def add_check(self, transaction: BaseDatabaseWrapper) -> None:
-        """Add a hook that no savepoint rollback removes. The last one raises the error."""
+        """Add a commit hook that survives savepoint rollbacks.
+
+        The last of these hooks to run raises NotConfirmed, if necessary.
+        """
         self.pending_checks += 1
         hooks = cast(list[Any], transaction.run_on_commit)
         hooks.append((set(), _AfterSendHook(self._check).run, False))

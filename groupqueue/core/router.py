@@ -263,7 +263,11 @@ class Shards:
     def _split_by_shard(
         self, layout: Layout, envelopes: Sequence[Envelope], migrated_ids: set[str]
     ) -> list[Batch]:
-        """Batch messages by shard. Redirected ones go last, since more may yet be redirected."""
+        """Batch messages by shard.
+
+        Messages that were redirected to a new shard are sent last, because the old shards may still
+        redirect more.
+        """
         if layout.is_single:
             return [Batch(self.prefix(0), (), envelopes)]
         by_shard: dict[tuple[bool, str], list[Envelope]] = {}
@@ -287,7 +291,10 @@ def _route_key(prefix: str, layout: Layout) -> str:
 
 
 def _unconfirmed(call: ScriptCall[T]) -> ScriptCall[T]:
-    """Don't wait for replicas. A layout lost in a failover is propagated again."""
+    """Return a copy of a layout call that doesn't wait for replicas.
+
+    If a failover loses the layout, it is sent to the shard again.
+    """
     return dataclasses.replace(call, confirmed=False)
 
 

@@ -47,7 +47,7 @@ class InboxPruner:
         self._suspended: tuple[Flow[None], ScriptCall[Any] | float] | None = None
 
     def prune(self, transport: RedisTransport, deadline: float) -> None:
-        """Continue the current pass, or start one if it is due. `until` is a monotonic deadline."""
+        """Continue the current pass, or start one if it is due. `deadline` is a monotonic time."""
         now = time.monotonic()
         if self._suspended is None and now < self._next_pass_at:
             return
@@ -69,7 +69,11 @@ class InboxPruner:
             return
 
     def full_pass(self) -> Flow[None]:
-        """Check every expired row. A pause in this flow only marks where it can be suspended."""
+        """Check every expired row.
+
+        A delay yielded by this flow isn't a sleep. It marks a point at which the pass can be
+        suspended.
+        """
         queue = self._config.name
         records = InboxRecord.objects.filter(queue_key=inbox_queries.queue_key(queue))
         yield from self._prune_table(records, "seen_ms", "group_name", "message_id")

@@ -65,7 +65,11 @@ def _prevent_close(connection: BaseDatabaseWrapper) -> Iterator[None]:
 
 
 def _take_write_lock(connection: BaseDatabaseWrapper, is_held: Callable[[], bool]) -> None:
-    """Take SQLite's write lock up front: a transaction that has read can no longer wait for it."""
+    """Take SQLite's write lock at the start of the transaction.
+
+    Once a transaction has read data, SQLite fails with "database is locked" instead of waiting for
+    the lock.
+    """
     # The handlers ahead of this one may together take longer than the connection's own timeout.
     deadline = time.monotonic() + MAX_LOCK_WAIT_SECONDS
     while True:

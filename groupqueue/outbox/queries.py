@@ -160,7 +160,10 @@ def set_commit_time(using: str, message_ids: Collection[str], time_ms: int) -> N
 
 
 def keep_publish_time(using: str, keys: Iterable[int]) -> None:
-    """Make provisional times final, so that no other sender waits for their dead publisher."""
+    """Use the publish time as the commit time of rows whose publisher is presumed dead.
+
+    Other senders then don't wait for that publisher to record a commit time.
+    """
     _update_pending(using, keys, "published_ms = published_ms + 1", [])
 
 

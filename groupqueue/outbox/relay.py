@@ -140,7 +140,10 @@ class TableRelay:
                 self._prune(transport, deadline)
 
     def _acquire_leadership(self, transport: RedisTransport) -> bool:
-        """Acquire or renew the role on all shards. The first shard to respond decides."""
+        """Acquire or renew the relay role on all shards.
+
+        This worker is the leader if the first shard that responds grants it the role.
+        """
         deleted, self._deleted = self._deleted, {}
         self._roles.clear()
         errors = []
@@ -162,7 +165,10 @@ class TableRelay:
         return True
 
     def _has_unattended_shard(self, transport: RedisTransport) -> bool:
-        """Check one shard per poll. Its role is vacant if the leader cannot reach it."""
+        """Return whether a shard has no relay, as happens when the leader cannot reach it.
+
+        Each call checks one shard, in round-robin order.
+        """
         if others := self._shards.prefixes[1:]:
             with contextlib.suppress(GroupQueueError):
                 self._request_role(transport, others[next(self._rotation) % len(others)], [])
@@ -171,7 +177,10 @@ class TableRelay:
         return is_vacant
 
     def _request_role(self, transport: RedisTransport, prefix: str, deleted: list[str]) -> set[str]:
-        """Request a shard's relay role. Return the ids it can drop once their rows are deleted."""
+        """Request a shard's relay role, and return the ids that it has recorded as sent.
+
+        The shard can forget each id once its outbox row has been deleted.
+        """
         if not self._database_name:
             with autocommit(self._using):
                 self._database_name = queries.get_database_name(self._using)

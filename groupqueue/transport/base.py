@@ -182,7 +182,10 @@ class Transport(ABC, Generic[N]):
             ) from TimeoutError()
 
     def _reject_frozen_server(self, call: ScriptCall[Any]) -> None:
-        """Outside a cluster, raise NotReached if the call shouldn't wait for another timeout."""
+        """Raise NotReached instead of waiting again for a server that has already timed out.
+
+        This only applies outside a cluster.
+        """
         outage = self._health.outage(None)
         if outage is None or not outage.is_frozen or call.script in _LEASE_SCRIPTS:
             return

@@ -90,7 +90,11 @@ def _has_sequence_number(call: ScriptCall[Any]) -> bool:
 def _confirm_rejection(
     call: ScriptCall[Any], error: ServerUnavailable, rejection: GroupQueueError
 ) -> Flow[bool]:
-    """Block any earlier attempt still in flight, and return whether the rejection stands."""
+    """Prevent an earlier attempt that is still in transit from taking effect.
+
+    Return False if that attempt has already stored the messages, so that the rejection of the retry
+    can be ignored.
+    """
     try:
         return bool((yield calls.consume_sequence_number(call)))
     except GroupQueueError:

@@ -62,7 +62,10 @@ class FailedNodes:
         self._errors: dict[Address | None, str] = {}
 
     def perform(self, transport: RedisTransport, call: ScriptCall[T]) -> T:
-        """Perform a call without waiting for a cluster failover, unless its node failed before."""
+        """Perform a call without waiting for a cluster failover.
+
+        If the call's node has already failed, raise an error without contacting it again.
+        """
         cluster = transport.cluster
 
         def node() -> Address | None:

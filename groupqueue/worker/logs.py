@@ -24,6 +24,18 @@ LOG_INTERVAL_SECONDS = 30.0
 MAX_LOGGED_INTERRUPTIONS = 20
 LOGGING_TIMEOUT_SECONDS = 1.0
 
+# The keys are stored in heartbeats and passed to signal receivers, so they must not change.
+_STOP_REASONS = {
+    "asked to": "the supervisor requested a shutdown",
+    "SIGTERM": "it received SIGTERM",
+    "supervisor gone": "the supervisor has exited",
+    "pump failed": "the dispatcher raised an unexpected exception",
+    "handler overdue": "a handler timed out",
+    "max_seconds": "it reached the --max-seconds limit",
+    "max_messages": "it reached the --max-messages limit",
+    "burst": "no more groups are due (--burst)",
+}
+
 
 def configure_logging(verbosity: int) -> None:
     """Connect the logging receivers, and add a log handler if the project has none."""
@@ -63,6 +75,11 @@ def get_log_fields(action: str, delivery: Delivery | None, **extra: object) -> d
             "attempt": delivery.attempt,
         }
     return fields
+
+
+def describe_stop_reason(reason: str) -> str:
+    """Return a readable explanation of why a worker process is stopping."""
+    return _STOP_REASONS.get(reason, reason)
 
 
 def _log_started(delivery: Delivery, **_: Any) -> None:
@@ -107,11 +124,12 @@ def _log_expired(message_id: str, group: str, queue: str, **_: Any) -> None:
 
 
 def _log_dead(**fields: Any) -> None:
-    _log_exhausted("message_dead", "Message dead-lettered: group %r, %s: %s", **fields)
+    text = "A message in group %r was dead-lettered (reason: %s). Error: %s"
+    _log_exhausted("message_dead", text, **fields)
 
 
 def _log_group_halted(**fields: Any) -> None:
-    text = "Group %r is halted until an operator resumes it, %s: %s"
+    text = "Group %r is halted until an operator resumes it (reason: %s). Error: %s"
     _log_exhausted("group_halted", text, **fields)
     for handler, schedule in scheduled_handlers(fields["queue"]):
         if schedule.group == fields["group"]:
@@ -154,9 +172,9 @@ def _log_worker_started(worker_id: str, queues: tuple[str, ...], **_: Any) -> No
 
 def _log_worker_stopping(worker_id: str, reason: str, **_: Any) -> None:
     log.info(
-        "Worker %s is stopping (reason: %s)",
+        "Worker %s is stopping: %s",
         worker_id,
-        reason,
+        describe_stop_reason(reason),
         extra=get_log_fields("worker_stopping", None, reason=reason),
     )
 

@@ -84,5 +84,5 @@ class ClaimShares:
         return Preference(self.min_priority, min(max(earned, 0), want), self._threshold)
 
     def charge(self, preference: Preference, claimed: int) -> None:
-        """Update the credit after a fetch."""
+        """Update the number of claims owed to high-priority groups after a fetch."""
         self._credit += claimed * self._share - min(preference.preferred, claimed)

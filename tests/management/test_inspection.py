@@ -391,7 +391,7 @@ def test_explain_shows_groups_ahead(helper: QueueHelper) -> None:
     document = run_cli("explain", "second", "--json").document
 
     assert (document["groups_ahead"], document["groups_above"]) == (1, 1)
-    assert "1 in this tier, 1 in higher" in run_cli("explain", "second").stdout
+    assert "1 waiting longer, 1 in higher" in run_cli("explain", "second").stdout
 
 
 def test_unknown_group_suggests_similar_names(helper: QueueHelper) -> None:

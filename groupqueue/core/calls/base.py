@@ -36,7 +36,7 @@ class ScriptCall(Generic[T]):
     patient: bool = True
     """Whether the transport may retry the call after a timeout or during a failover."""
     confirmed: bool = True
-    """Whether the call waits for replicas if CONFIRM applies to its script."""
+    """Whether to wait for replicas. Only affects the scripts that CONFIRM applies to."""
     replicas: int = 0
     """If positive, the number of replicas that must acknowledge the call. Overrides CONFIRM."""
 

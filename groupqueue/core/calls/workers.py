@@ -156,7 +156,10 @@ def _add_settlements(arguments: list[Argument], settlements: Sequence[Settlement
         outcome, lease, value, error, done, note, details = settlement
         span = settlement.span if lease.rest or lease.is_alone else ""
         if not span and done != (outcome == "ack"):
-            raise InvalidArgument(f"cannot {outcome} with {done} of 1 messages done")
+            raise InvalidArgument(
+                f"done must be {int(outcome == 'ack')} to settle a single-message lease"
+                f" with outcome {outcome!r}, got {done}"
+            )
         action = f"{outcome} {span}" if span else outcome
         arguments += (action, _lease_key(lease), lease.token, encode_name(lease.id))
         if outcome != "ack":

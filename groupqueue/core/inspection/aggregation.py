@@ -71,7 +71,10 @@ def sum_tiers(tiers: Sequence[TierView]) -> dict[str, Any]:
 
 
 def _with_holder_heartbeat(view: GroupView, registry: Snapshot) -> GroupView:
-    """Use shard 0's heartbeat age. Other shards only get heartbeats seconds into a lease."""
+    """Return the view with its lease holder's heartbeat age taken from shard 0.
+
+    Other shards may not receive a heartbeat until several seconds after the lease begins.
+    """
     if registry.shard:  # Shard 0 is unavailable.
         return view
     heartbeat_ages = {worker.id: worker.silent_seconds for worker in registry.workers}

@@ -9,7 +9,7 @@ STALE_HEARTBEAT_SECONDS = 11.0
 
 # Reasons, other than having no free slot, why a concurrent group cannot start its next message.
 _BLOCKED_REASONS = {
-    "scheduled": "the next message holds the group until it is due",
+    "scheduled": "the next message blocks the group until it is due",
     "rate-limited": "the next message is delayed by the rate limit",
 }
 
@@ -34,7 +34,7 @@ def describe_state(view: GroupView) -> str:
         "paused": "paused by an operator" + (f": {view.held_reason}" if view.held_reason else ""),
         "parked": f"waiting for the next attempt{f' after {failures}' if view.failures else ''}",
         "unhandled": f"no worker that claimed it has a handler for topic {view.unhandled_topic!r}",
-        "scheduled": "its first message holds the group until it is due",
+        "scheduled": "its first message blocks the group until it is due",
         "rate-limited": "delayed by its rate limit" + (f": {view.rate}" if view.rate else ""),
         "due": "waiting for a worker",
     }[view.state]

@@ -18,7 +18,7 @@ from groupqueue.core.router import Shards
 from groupqueue.exceptions import InvalidArgument
 
 MAX_READ_AHEAD = 100
-"""The largest offset handled by over-reading from each shard. Larger offsets need a search."""
+"""Up to this offset, each shard is read from the start. Larger offsets need a search."""
 
 _CURSOR = re.compile(r"(\d+)(?:@(\d{1,3}))?", re.ASCII)
 

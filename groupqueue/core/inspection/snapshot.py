@@ -240,7 +240,10 @@ class HeldGroups(NamedTuple):
 def take_snapshot(
     prefix: str, limit: int, workers: int = calls.MAX_WORKERS_LISTED_PER_CALL
 ) -> Flow[Snapshot]:
-    """Take a shard's snapshot. Counting halts takes extra calls if thousands of groups are held."""
+    """Take a shard's snapshot.
+
+    If thousands of groups are paused or halted, counting the halted ones takes extra calls.
+    """
     reply = yield calls.inspect(prefix, limit, list, workers)
     snapshot: Snapshot = snapshot_decoder(limit)(reply)
     halted, cursor = snapshot.halted, pairs_to_dict(reply)["held_cursor"].decode()

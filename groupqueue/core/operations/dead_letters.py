@@ -61,7 +61,10 @@ def read_newest(
     *,
     skipped: SkippedShards | None = None,
 ) -> Flow[Letters]:
-    """Like `read_dead_letters()` across shards, advancing the one with the newest entries first."""
+    """Like `read_dead_letters()`, but across all shards.
+
+    Each page is read from the shard whose unread entries are the newest.
+    """
     readers: dict[int, DeadLetterReader] = {}
     # A heap of (-timestamp, is_match) for entries that may be older than unread ones on other
     # shards.

@@ -138,7 +138,7 @@ class Operations:
         )
         if status == "too deep":
             raise InvalidArgument(
-                f"cannot cancel message {message_id}: it is held too deep in its group"
+                f"cannot cancel message {message_id}: too many messages precede it in its group"
             )
         return status == "ok"
 

@@ -51,7 +51,8 @@ FAULT_KINDS = {
     "bad-rate": FaultKind("error", "has an invalid rate limit: {detail}"),
     "bad-doom": FaultKind(
         "error",
-        "pending dead letters exceed its backlog (count and cause; backlog): {detail}",
+        "has more messages marked for dead-lettering than it contains"
+        " (number marked and id of the failed message; group size): {detail}",
     ),
     "no-place": FaultKind(
         "error", "is a started message of a concurrent group, but its slot is {detail}"

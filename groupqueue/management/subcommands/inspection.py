@@ -251,7 +251,7 @@ def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
     view = explanation.group
     fields = sorted(explanation.holder.keys() - {"behind", "peer", "running"})  # Internal fields.
     holder = " ".join(f"{name}={explanation.holder[name]}" for name in fields)
-    ahead = f"{explanation.groups_ahead:,} in this tier, {explanation.groups_above:,} in"
+    ahead = f"{explanation.groups_ahead:,} waiting longer, {explanation.groups_above:,} in"
     return [
         ("group", printable(view.group)),
         ("state", explanation.state),

@@ -100,7 +100,8 @@ def _check_clock_rollback(client: redis.Redis, prefix: str) -> Finding | None:
     return Finding(
         "clock-back",
         "warning",
-        f"the server's clock moved backwards and is {seconds:.0f} seconds behind its last lease",
+        f"the server's clock moved backwards and is {seconds:.0f} seconds behind"
+        " the time of the last claim",
         "Messages that were already due are delivered on the next claim. Scheduled messages"
         " follow the new time.",
     )

@@ -363,7 +363,7 @@ class Dispatcher:
     def _listen(self, client: ShardClient, seconds: float) -> None:
         """Wait for a wake-up signal directly, avoiding the latency of a listener thread.
 
-        Only used when the sole other possible event is a stop request.
+        Only used when nothing but a wake-up signal or a stop request can end the wait.
         """
         try:
             has_wakeup = client.wait_for_wakeup(seconds, should_continue=self._events.empty)

@@ -67,7 +67,7 @@ class Fetcher:
         self._fetch_lock.acquire(timeout=seconds)
 
     def fetch(self) -> bool:
-        """Fetch from each shard with work to settle or claim. Return whether any had some."""
+        """Fetch from each shard that has work to settle or claim. Return whether any shard did."""
         has_fetched = False
         now = time.monotonic()
         if self._has_claimed:

@@ -42,6 +42,9 @@ class ShardAssignment:
         return base_seconds * unwatched * (0.5 + random.random())  # noqa: S311 - jitter
 
     def next_heartbeat_shards(self) -> set[int]:
-        """Return the next shards to send a heartbeat to: as many as are watched, round-robin."""
+        """Return the next shards to send a heartbeat to, in round-robin order.
+
+        Each call returns as many shards as the worker watches.
+        """
         first, self._cursor = self._cursor, self._cursor + len(self.watched)
         return {self.order[index % self.shards] for index in range(first, self._cursor)}

@@ -262,7 +262,10 @@ class ShardClient:
         return True
 
     def recover(self) -> None:
-        """Release the leases of fetches that got no reply, and stop late ones from claiming."""
+        """Release the leases claimed by fetches that got no reply.
+
+        If such a fetch is still in transit, it claims nothing when it reaches Redis.
+        """
         released = self.transport.recover(
             self._worker_id, self._last_token, self._fetch_number, prefix=self._prefix
         )

@@ -42,7 +42,7 @@ MAX_RUN_SECONDS = 1.0
 
 
 def prepare(in_flight: InFlight) -> bool:
-    """Decode the message and find its handler. Return False if it must be settled unhandled."""
+    """Decode the message and find its handler. Return False if no handler should be called."""
     lease, config = in_flight.lease, in_flight.queue
     try:
         content = config.codec.decode(lease.payload)

@@ -38,7 +38,10 @@ def get_middleware_stack(in_flight: InFlight) -> MiddlewareStack | None:
 
 
 class _ReportingStack(MiddlewareStack):
-    """Shows middleware the outcome, and fails the attempt if a required one raises on exit."""
+    """Passes the outcome of a handler call to middleware.
+
+    The attempt fails if a required middleware raises an exception on exit.
+    """
 
     def __init__(self, middleware: Sequence[Any], call: Call, in_flight: InFlight) -> None:
         super().__init__(middleware, call)

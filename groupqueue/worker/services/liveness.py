@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.logs import describe_stop_reason
 
 REPORT_SECONDS = 1.0
 # Multiplied by the number of queues, because each queue's server can block a thread.
@@ -62,7 +63,7 @@ class LivenessReporter(threading.Thread):
     def _readiness_error(self) -> str:
         """Return why this process can't claim messages, or an empty string."""
         if self._dispatcher.stop_reason:
-            return f"stopping (reason: {self._dispatcher.stop_reason})"
+            return f"stopping: {describe_stop_reason(self._dispatcher.stop_reason)}"
         unavailable = [
             f"{name} (shard {client.shard})" if len(rotation.active) > 1 else name
             for name, rotation in self._dispatcher.rotations.items()

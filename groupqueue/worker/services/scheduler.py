@@ -1,7 +1,7 @@
 """Publish periodic messages from workers, without a leader.
 
 Every worker submits every tick, in order. The `tick` script publishes the first submission and
-ignores the others. A schedule depends only on the shard of its group, including for the time.
+ignores the others. A schedule depends only on the shard of its group, whose clock it also uses.
 """
 
 from __future__ import annotations
@@ -207,7 +207,10 @@ class _Cursor:
         return now_ms >= self.due_ms or now_ms < last_ms - ON_TIME_SECONDS * 1000
 
     def next_tick(self, now: datetime.datetime) -> datetime.datetime | None:
-        """Return the oldest tick not yet submitted, or the latest one if that was missed."""
+        """Return the oldest tick not yet submitted, unless it counts as missed.
+
+        In that case, return the most recent tick instead.
+        """
         times = self.schedule.times
         if self.last_tick is None:
             pending_since: datetime.datetime | None = from_epoch_ms(self.since_ms)

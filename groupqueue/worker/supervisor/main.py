@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 
 from groupqueue.worker import child
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS
+from groupqueue.worker.logs import describe_stop_reason
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor.entry_point import EntryPoint, import_path
@@ -399,4 +400,4 @@ def _describe_exit(slot: ProcessSlot, code: int) -> str:
     if code < 0:
         return f"signal {signal.Signals(-code).name}"
     reason = slot.status.get("reason")
-    return f"exit code {code}, {reason}" if reason else f"exit code {code}"
+    return f"exit code {code}, {describe_stop_reason(reason)}" if reason else f"exit code {code}"

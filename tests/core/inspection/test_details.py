@@ -70,7 +70,7 @@ def test_state_and_reason():
         (own_rate, "rate-limited", "10/m$"),
         # Parked for longer than its rate limit requires.
         (PARKED | {"free_us": b"1796008021296999"}, "parked", "next attempt$"),
-        (PARKED | {"is_holding": 1}, "scheduled", "holds the group"),
+        (PARKED | {"is_holding": 1}, "scheduled", "blocks the group"),
         ({"doomed": b"17 an-id"}, "due", "17 .*dead-lettered.* an-id"),
         ({"queue_free_us": b"1796007992497000"}, "due", r"rate limit.* 1\.2 seconds"),
         ({"queue_free_us": b"1796007991296000"}, "due", "for a worker$"),
