@@ -492,9 +492,10 @@ def test_publish_signatures_match() -> None:
 
 
 def test_handler_overloads_match() -> None:
-    overloads = [get_parameters(overload, "batch") for overload in get_overloads(handler)]
+    narrowed = ("batch", "across_groups", "coalesce")
+    overloads = [get_parameters(overload, *narrowed) for overload in get_overloads(handler)]
 
-    assert overloads == [get_parameters(handler, "batch")] * 2
+    assert overloads == [get_parameters(handler, *narrowed)] * 2
 
 
 # Discovery -----------------------------------------------------------------------------

@@ -30,6 +30,7 @@ def test_guide(project: Project, page: Path):
     assert project.run_tests() >= sum(example.text.count("def test_") for example in examples)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_recipes(project: Project):
     """Each recipe has its own apps, so one process can run them all."""

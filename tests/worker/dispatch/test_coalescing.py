@@ -126,7 +126,7 @@ def test_invalid_options_are_rejected(options, named):
         handler("topic", **options)
 
 
-@pytest.mark.parametrize("window", [90, datetime.timedelta(seconds=90)])
+@pytest.mark.parametrize("window", [90, "90s", datetime.timedelta(seconds=90)])
 def test_window_accepts_durations(window):
     assert handler("topic", coalesce=True, window=window)(print).window_ms == 90_000
 
