@@ -56,7 +56,7 @@ class HandlerPool:
         self._is_closed = False
         self._lock = threading.Lock()
         self._threads = self._idle_threads = 1  # The thread that calls `serve`.
-        self._has_logged_thread_limit = False
+        self._has_hit_thread_limit = False
         self._loop = EventLoop(self._finish_async, on_loop_ended)
 
     def serve(self) -> None:
@@ -74,7 +74,7 @@ class HandlerPool:
         if in_flight.handler is not None and in_flight.handler.is_async:
             # Fill the slots from here, so that a blocked loop counts as stalled.
             self._fill_slots()
-        else:
+        elif not self._is_notified:
             self._notify()
 
     def _fill_slots(self) -> None:
@@ -145,6 +145,9 @@ class HandlerPool:
             except BaseException as error:
                 log_internal_error(error)
             self._finish(in_flight)
+            if self._has_hit_thread_limit:  # Leases in `_queue` may have no other thread.
+                self._notify()
+                return
             in_flight = self._next_sync_lease()
 
     def _mark_busy(self) -> None:
@@ -161,8 +164,8 @@ class HandlerPool:
                     daemon=True,
                 ).start()
             except RuntimeError:
-                if not self._has_logged_thread_limit:
-                    self._has_logged_thread_limit = True
+                if not self._has_hit_thread_limit:
+                    self._has_hit_thread_limit = True
                     log.exception(
                         "Could not start a handler thread; lower --concurrency or raise the"
                         " system's thread limit",

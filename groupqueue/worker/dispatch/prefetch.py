@@ -96,10 +96,9 @@ class PrefetchQueue:
         self.record_duration(time.monotonic() - self._started_at.pop(in_flight))
 
     def record_duration(self, seconds: float) -> None:
-        """Update the average time per lease."""
-        with self._lock:
-            previous = min(self._average_seconds, PREFETCH_WINDOW_SECONDS)
-            self._average_seconds = max(seconds / 2, previous + (seconds - previous) / 5)
+        """Update the average time per lease. Needs no lock: a lost sample is harmless."""
+        previous = min(self._average_seconds, PREFETCH_WINDOW_SECONDS)
+        self._average_seconds = max(seconds / 2, previous + (seconds - previous) / 5)
 
     def _watch(self) -> None:
         """Release waiting leases whenever the handlers are stalled."""
