@@ -69,7 +69,7 @@ def validate_duration(
     expected = expected or f"from {low} to {high} seconds"
     if isinstance(converted, str):
         expected += f", or {DURATION_HINT}"
-    raise invalid_value(name, expected, value, error)
+    raise invalid_value(name, expected, value if isinstance(value, str) else converted, error)
 
 
 def validate_choice(

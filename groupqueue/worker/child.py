@@ -1,7 +1,7 @@
 """The entry point of a worker process. The supervisor runs this file as a script.
 
 Standard input is a pipe from the supervisor. It carries the startup parameters, then the options,
-then "drain" or "stop" commands. EOF means that the supervisor has exited. No project code is
+then commands such as "drain". EOF means that the supervisor has exited. No project code is
 imported, and no connection is opened, until the supervisor's import path is known.
 
 If the supervisor was started from the command line, the same script runs again here, so that any

@@ -9,6 +9,9 @@ EXIT_TIMEOUT = 75
 EXIT_INTERNAL_ERROR = 70
 """An internal error stopped message handling. The process is restarted (EX_SOFTWARE)."""
 
+RECYCLING = "recycling"
+"""The stop reason of a process that is replaced after reaching a per-process limit."""
+
 FINAL_STOP_REASONS = frozenset({"burst", "max_messages", "max_seconds"})
 """Stop reasons after which a process isn't restarted. Exit code 0 isn't enough to decide, because a
 handler may call `os._exit(0)`, or a single process may have been sent SIGTERM."""

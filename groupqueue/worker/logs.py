@@ -14,6 +14,7 @@ from django.dispatch import Signal
 from groupqueue import conf, signals
 from groupqueue.core.delivery import Delivery
 from groupqueue.periodic import log_halted, scheduled_handlers
+from groupqueue.worker import log_escaping
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -39,6 +40,7 @@ _STOP_REASONS = {
 
 def configure_logging(verbosity: int) -> None:
     """Connect the logging receivers, and add a log handler if the project has none."""
+    log_escaping.install()
     root = logging.getLogger("groupqueue")
     if not root.hasHandlers():
         handler = logging.StreamHandler()

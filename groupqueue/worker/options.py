@@ -27,6 +27,9 @@ class WorkerOptions:
     burst: bool = False
     max_messages: int | None = None
     max_seconds: float | None = None
+    max_messages_per_child: int | None = None
+    max_memory_per_child: int | None = None
+    """The limit on resident memory, in bytes."""
     shutdown_timeout: float = 30.0
     conn_max_age: float | None = None
     http: str | None = None

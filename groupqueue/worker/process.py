@@ -29,13 +29,19 @@ from groupqueue.worker.dispatch.windows import WindowSweeper
 from groupqueue.worker.execution import contexts
 from groupqueue.worker.execution.connection_reuse import ReconnectDetector, set_conn_max_age
 from groupqueue.worker.execution.databases import check_pooled_connections, watch_connections
-from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_INTERNAL_ERROR, EXIT_TIMEOUT
+from groupqueue.worker.exit_codes import (
+    EXIT_CONFIGURATION,
+    EXIT_INTERNAL_ERROR,
+    EXIT_TIMEOUT,
+    RECYCLING,
+)
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer
 from groupqueue.worker.logs import OutageLoggers, configure_logging, log_interrupted
 from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import install_signal_handler
+from groupqueue.worker.recycling import RecyclingLimits
 from groupqueue.worker.services.bulk_jobs import BulkJobService
 from groupqueue.worker.services.heartbeats import HeartbeatSender
 from groupqueue.worker.services.liveness import LivenessReporter
@@ -128,7 +134,7 @@ class WorkerProcess:
         )
         self._reconnects = ReconnectDetector(lambda *details: self._report({"reconnects": details}))
         self._exit_code = 0
-        self._is_draining = self._has_stopped = False
+        self._is_draining = self._has_exit_deadline = self._has_stopped = False
         self._drain_lock = threading.Lock()
         # Held by whichever thread exits the process.
         self._exit_lock = threading.Lock()
@@ -163,6 +169,8 @@ class WorkerProcess:
         if self._options.burst:  # A burst may end before the lease renewer runs the scheduler.
             self._heartbeats.tick()
         WindowSweeper(self._options).start()
+        if self._options.max_messages_per_child or self._options.max_memory_per_child:
+            self._dispatcher.recycling = RecyclingLimits(self._options, self._report)
         dispatcher_thread = threading.Thread(
             target=self._run_dispatcher, name="groupqueue-dispatcher", daemon=True
         )
@@ -205,17 +213,19 @@ class WorkerProcess:
         """Stop claiming, and exit once the running handlers are settled.
 
         Unfinished messages are released after `seconds`, which defaults to --shutdown-timeout.
-        Later calls have no effect.
+        Recycling has no time limit until the process is also told to stop for another reason.
         """
         self._dispatcher.stop(reason)
         with self._drain_lock:
+            timeout = self._options.shutdown_timeout if seconds is None else seconds
+            if reason != RECYCLING and not self._has_exit_deadline:
+                self._has_exit_deadline = True
+                self._force_exit_after(timeout)
             if self._is_draining:
                 return
             self._is_draining = True
-            timeout = self._options.shutdown_timeout if seconds is None else seconds
-            timer = threading.Timer(timeout, self.force_exit)
-            timer.daemon = True
-            timer.start()
+            if reason == RECYCLING and self._dispatcher.deadline is not None:
+                self._force_exit_after(self._dispatcher.deadline - time.monotonic() + timeout)
             # The lease renewer also calls this method, and must not wait for receivers.
             self._signal_thread.send_signal(
                 signals.worker_stopping,
@@ -224,6 +234,11 @@ class WorkerProcess:
                 queues=self._options.queues,
                 reason=reason,
             )
+
+    def _force_exit_after(self, seconds: float) -> None:
+        timer = threading.Timer(seconds, self.force_exit)
+        timer.daemon = True
+        timer.start()
 
     def force_exit(self) -> NoReturn:
         """Release every lease without counting a delivery, and exit immediately."""
@@ -289,14 +304,18 @@ class WorkerProcess:
         self._commands.put("supervisor gone")
 
     def _process_commands(self) -> None:
-        """Drain on any command. Exit immediately on "stop" or a second SIGTERM."""
+        """Drain on any command but "defer". Exit immediately on "stop" or a second SIGTERM."""
         signals_seen = 0
         while True:
             command = self._commands.get()
             signals_seen += command == "SIGTERM"
             if command == "stop" or signals_seen > 1:
                 self.force_exit()
-            self.drain("asked to" if command == "drain" else command)
+            if command == "defer" and self._dispatcher.recycling:
+                self._dispatcher.recycling.is_deferred = True
+                self._dispatcher.wake()
+            else:
+                self.drain({"drain": "asked to", "recycle": RECYCLING}.get(command, command))
 
     def _on_timeout(self, in_flight: InFlight) -> None:
         """Restart the process after a handler timeout, because a thread can't be killed.

@@ -175,6 +175,7 @@ def test_option_list_is_complete() -> None:
         "BACKOFF",
         "ON_EXHAUSTED",
         "MAX_BLOCK",
+        "RETRY_FOR",
         "OUTAGE_PATIENCE",
         "OUTAGE_ERRORS",
         "RATE",
@@ -213,7 +214,7 @@ def test_invalid_value_error_includes_path_limit_and_value(settings: Settings) -
     nan = float("nan")
     for key, limit, values in [
         ("SHOW_PAYLOADS", "function", ["no"]),
-        ("VISIBILITY_TIMEOUT", "positive", ["30s", True, None, 0, -1.5, nan]),
+        ("VISIBILITY_TIMEOUT", "positive", ["30x", "0s", True, None, 0, -1.5, nan]),
         ("VISIBILITY_TIMEOUT", "0.001 to 604800", [float("inf"), 0.0001]),
         ("DEFAULT_PRIORITY", "0 to 4", [5, 1.0, True]),
         ("PRIORITY_SHARE", "0 to 1", [80, "0.8", False, nan]),
@@ -257,7 +258,7 @@ def test_invalid_nested_value_error_includes_full_path(settings: Settings) -> No
         ("DEAD_RETENTION", "days", 1, "age, count"),
         ("TEST", "NAME", "gq", "PREFIX"),
         ("TEST", "PREFIX", "a:", "'a:'"),
-        ("BACKOFF", "base", "1s", "'1s'"),
+        ("BACKOFF", "base", "1x", "'1x'"),
         ("BACKOFF", "bass", 1, "'base'"),
     ]:
         error = get_error(settings, **{key: {name: value}})

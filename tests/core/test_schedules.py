@@ -80,7 +80,7 @@ def test_interval_is_aligned_to_epoch() -> None:
         ({"cron": 3, "timezone": "UTC"}, "cron=…) .*cron expression .* 3$"),
         ({"cron": "0 3 * * *", "timezone": "Berlin"}, "timezone=…) must be the name of .*'Berlin'"),
         ({"cron": "0 3 * * *", "timezone": "../x"}, "timezone=…) must be the name of a time zone"),
-        ({"every": "15 minutes"}, "every=…) .*'15 minutes'"),
+        ({"every": "15 months"}, "every=…) .*'15 months'"),
         ({"every": 0.5}, "every=…) .*1 second.* 0.5"),
         ({"every": "1h", "cron": "0 3 * * *"}, "cron=…) .*every"),
         ({"every": "1h", "timezone": "UTC"}, "timezone=…) .*cron"),

@@ -96,6 +96,18 @@ class Command(BaseCommand):
         )
         parser.add_argument("--max-seconds", type=_seconds, help="Exit after this many seconds.")
         parser.add_argument(
+            "--max-messages-per-child",
+            type=_count,
+            metavar="N",
+            help="Gracefully replace a process after it has handled this many messages.",
+        )
+        parser.add_argument(
+            "--max-memory-per-child",
+            type=_memory_bytes,
+            metavar="SIZE",
+            help="Gracefully replace a process whose resident memory exceeds SIZE, such as 512M.",
+        )
+        parser.add_argument(
             "--shutdown-timeout",
             type=_seconds,
             default=30.0,
@@ -216,6 +228,17 @@ def _address(text: str) -> str:
         return text
     raise argparse.ArgumentTypeError(
         f"must be [HOST:]PORT with a port from 1 to 65535, got {text!r}"
+    )
+
+
+def _memory_bytes(text: str) -> int:
+    """Parse a size such as 512M. The minimum catches bare numbers meant as kilobytes."""
+    if match := re.fullmatch(r"(\d{1,15}(?:\.\d+)?) ?(?:([KMG])I?B?)?", text.upper()):
+        size = int(float(match[1]) * 1024 ** " KMG".index(match[2] or " "))
+        if size >= 2**20:
+            return size
+    raise argparse.ArgumentTypeError(
+        f"must be a size of at least 1M, such as 512M or 1.5G, got {text!r}"
     )
 
 

@@ -25,6 +25,7 @@ from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer
 from groupqueue.worker.mixed_batch import MixedBatch
 from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.recycling import RecyclingLimits
 
 FAILURE_OUTCOMES = ("retry", "dead", "dead_group", "halt")
 
@@ -98,6 +99,7 @@ class Dispatcher:
         """The monotonic time of the last loop iteration."""
         self.processed = 0
         self.failed = 0
+        self.recycling: RecyclingLimits | None = None
         self.refill: Callable[[], bool] = lambda: False
         """Called before a burst ends. Returns whether it added more messages."""
 
@@ -117,6 +119,11 @@ class Dispatcher:
     def clients(self) -> list[ShardClient]:
         """The clients of the active shards of all queues."""
         return [client for rotation in self.rotations.values() for client in rotation.active]
+
+    @property
+    def deadline(self) -> float | None:
+        """The monotonic time at which --max-seconds ends, if it is set."""
+        return self._limits.deadline
 
     @property
     def has_free_thread(self) -> bool:
@@ -172,6 +179,8 @@ class Dispatcher:
         is_drained = self._limits.is_burst and is_idle and self._is_drained()
         if reason := self._limits.reached(is_idle=is_idle, is_drained=is_drained):
             self.stop_reason = reason
+        elif self.recycling:
+            self.recycling.check()
 
     def _is_drained(self) -> bool:
         """Return whether a burst is over. If not, poll the shards that may have more messages."""
@@ -200,6 +209,8 @@ class Dispatcher:
         if self.stop_reason or self._mixer.waiting or not self._quarantine.is_empty:
             return 0
         capacity = self._threads + (self._prefetched.spare if self._prefetched else 0)
+        if self.recycling:
+            capacity = self.recycling.limit_capacity(capacity)
         # Claim half the capacity at a time, so that one half is fetched while the other is handled.
         limit = max(self._threads, (capacity + 1) // 2)
         wanted = max(0, min(capacity - self._slots_used, limit, calls.MAX_LEASES_PER_CALL))
@@ -386,6 +397,8 @@ class Dispatcher:
         self.failed += settlement.outcome in FAILURE_OUTCOMES
         started = max(1, settlement.done + (settlement.outcome != "ack"))
         self._limits.count(started - 1 - len(in_flight.lease.rest))
+        if self.recycling and (settlement.done or in_flight.error is not None):
+            self.recycling.messages += started
         self._get_client(in_flight).finished.append(in_flight)
         if self._limits.is_burst:
             # The handler may have published to any queue or shard.

@@ -47,13 +47,13 @@ class Health:
 
     def longest_running(self) -> list[RunningCall]:
         """Return the longest running call of each process."""
-        statuses = [slot.status for slot in self._slots if slot.process is not None]
+        statuses = [slot.status for slot in list(self._slots) if slot.process is not None]
         return [RunningCall(*call) for status in statuses for call in status.get("longest", ())]
 
     def _collect_errors(self, check: Callable[[ProcessSlot], str]) -> list[str]:
         return [
             f"process {slot.number + 1}: {error}"
-            for slot in self._slots
+            for slot in list(self._slots)
             if not slot.is_done and (error := check(slot))
         ]
 
@@ -70,4 +70,9 @@ def _liveness_error(slot: ProcessSlot) -> str:
 def _readiness_error(slot: ProcessSlot) -> str:
     if slot.restart_at is not None:
         return "restarting after a crash"
+    is_new = (
+        "hindrance" not in slot.status and time.monotonic() - slot.started_at < MAX_SILENCE_SECONDS
+    )
+    if slot.is_retiring or (slot.is_replacement and (is_new or not slot.started_at)):
+        return ""  # Routine recycling must not fail the probe.
     return _liveness_error(slot) or str(slot.status.get("hindrance", "starting"))

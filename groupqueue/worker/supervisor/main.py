@@ -20,10 +20,12 @@ from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL
 from groupqueue.worker.logs import describe_stop_reason
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import handle_signals
+from groupqueue.worker.supervisor import project_metrics
 from groupqueue.worker.supervisor.entry_point import EntryPoint, import_path
 from groupqueue.worker.supervisor.health import Health
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 from groupqueue.worker.supervisor.reaper import Reaper
+from groupqueue.worker.supervisor.recycler import Recycler
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -67,6 +69,7 @@ class Supervisor:
             for number in range(options.processes)
         ]
         self.health = Health(self._slots)
+        self._recycler = Recycler(self._slots, start=self._start, send=self._send)
         self._summary = Summary()
         self._reaper = Reaper(options.queues)
         self._commands_sent: list[str] = []
@@ -102,6 +105,8 @@ class Supervisor:
                     self._kill_after_deadline()
                     for slot in self._slots:
                         self._check_process(slot)
+                    if not self._commands_sent:
+                        self._recycler.step()
             finally:
                 self._stop_all()
                 self._reaper.wait(REAPER_TIMEOUT_SECONDS)
@@ -230,6 +235,8 @@ class Supervisor:
                     fields = json.loads(line)
                     if "work" in fields:
                         self.health.add_metrics(*fields["work"])
+                    elif "initial_bytes" in fields:
+                        self._recycler.warn_about_initial_memory(fields["initial_bytes"])
                     elif "reconnects" in fields:
                         self._warn_about_reconnects(*fields["reconnects"])
                     else:
@@ -280,6 +287,15 @@ class Supervisor:
         has_finished = code == 0 and slot.status.get("reason") in FINAL_STOP_REASONS
         if has_finished or self._commands_sent:
             slot.is_done = True
+        elif slot.is_retiring:
+            slot.is_done = True
+            if code or "reason" not in slot.status:
+                log.error(
+                    "Worker process died (%s) while it was being replaced",
+                    _describe_exit(slot, code),
+                    extra={"action": "retiring_process_died", "exit_code": code},
+                )
+            self._recycler.replace(slot)
         elif messages_left == 0:
             slot.is_done = True
             log.error(
@@ -302,6 +318,7 @@ class Supervisor:
             return
         delay = _restart_delay_seconds(slot.consecutive_crashes)
         slot.restart_at = time.monotonic() + delay
+        slot.is_replacement = False
         self._summary.restarts += 1
         fields = {"action": "process_replaced", "exit_code": code, "pause_seconds": delay}
         if code == 0 and slot.status.get("reason") == "SIGTERM":
@@ -335,6 +352,8 @@ class Supervisor:
         )
         if not exited_cleanly and "worker_id" in slot.status:
             self._reaper.reap(slot.status["worker_id"], slot.status.get("shards", {}))
+        if slot.process is not None:
+            project_metrics.remove_live_gauges(slot.process.pid)
         slot.process = slot.report_fd = None
         self._summary.processed += slot.status.get("processed", 0)
         self._summary.failed += slot.status.get("failed", 0)

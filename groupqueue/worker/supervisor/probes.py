@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import NamedTuple
 
+from groupqueue.worker.supervisor import project_metrics
 from groupqueue.worker.supervisor.health import Health
 
 # Stops an idle client from holding a thread forever.
@@ -94,4 +95,5 @@ def _metrics_response(health: Health) -> ProbeResponse:
     except ImportError:
         text = "metrics need prometheus-client: pip install 'groupqueue[prometheus]'\n"
         return ProbeResponse(HTTPStatus.NOT_IMPLEMENTED, text)
-    return ProbeResponse(HTTPStatus.OK, prometheus.worker_metrics(health), prometheus.CONTENT_TYPE)
+    text = prometheus.worker_metrics(health) + project_metrics.render()
+    return ProbeResponse(HTTPStatus.OK, text, prometheus.CONTENT_TYPE)

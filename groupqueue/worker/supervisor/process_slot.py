@@ -32,3 +32,9 @@ class ProcessSlot:
     entry_point: EntryPoint | None = None
     """The script that the process runs, or None if it only calls `django.setup()`."""
     is_done: bool = field(default=False)
+    is_retiring: bool = False
+    """Whether the process is finishing its handlers in order to be replaced."""
+    is_replaced: bool = False
+    """Whether the replacement has a slot."""
+    is_replacement: bool = False
+    """Whether the process took over from a retiring one."""

@@ -44,7 +44,7 @@ def test_burst_handles_missed_tick(
 
 
 def test_system_check_reports_invalid_schedule(harness: WorkerHarness) -> None:
-    harness.add_app("ticking", HANDLERS.format(every="15 minutes", queue=harness.queue))
+    harness.add_app("ticking", HANDLERS.format(every="15 months", queue=harness.queue))
 
     checked = subprocess.run(
         [sys.executable, "-m", "django", "check"],
@@ -55,7 +55,7 @@ def test_system_check_reports_invalid_schedule(harness: WorkerHarness) -> None:
     )
 
     assert checked.returncode != 0
-    assert "'15 minutes'" in checked.stderr.splitlines()[-1]
+    assert "'15 months'" in checked.stderr.splitlines()[-1]
 
 
 def test_halted_schedule_is_logged_immediately(harness: WorkerHarness) -> None:

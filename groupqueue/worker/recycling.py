@@ -1,0 +1,68 @@
+"""Decide when a worker process asks its supervisor to be replaced."""
+
+from __future__ import annotations
+
+import resource
+import sys
+import time
+from collections.abc import Callable
+
+from groupqueue.worker.options import WorkerOptions
+
+MEMORY_CHECK_SECONDS = 0.01
+
+
+class RecyclingLimits:
+    """Enforces --max-messages-per-child and --max-memory-per-child.
+
+    A process that reaches a limit stops claiming until the supervisor answers "recycle" or "defer".
+    After "defer", it works normally until its turn comes.
+    """
+
+    def __init__(self, options: WorkerOptions, report: Callable[[dict[str, object]], None]) -> None:
+        """Create this once the process has started, so that it measures the initial memory."""
+        self.messages = 0
+        """The number of messages that the process has attempted, whatever their outcome."""
+        self.is_deferred = False
+        self._max_messages = options.max_messages_per_child or sys.maxsize
+        self._max_bytes = options.max_memory_per_child
+        self._threads = options.concurrency
+        self._report = report
+        self._has_asked = False
+        self._next_check_at = 0.0
+        if self._max_bytes and (used_bytes := get_resident_bytes()) > self._max_bytes:
+            report({"initial_bytes": used_bytes})
+            self._max_bytes = None  # A replacement would be no smaller.
+
+    def check(self) -> None:
+        """Ask for a replacement if a limit has been reached."""
+        if self._has_asked or not self.messages:
+            return
+        if self.messages >= self._max_messages:
+            self._ask("reached --max-messages-per-child")
+        elif self._max_bytes and (now := time.monotonic()) >= self._next_check_at:
+            self._next_check_at = now + MEMORY_CHECK_SECONDS
+            if (used_bytes := get_resident_bytes()) > self._max_bytes:
+                self._ask(f"uses {used_bytes / 2**20:.0f}M, more than --max-memory-per-child")
+
+    def limit_capacity(self, capacity: int) -> int:
+        """Reduce the number of leases to hold, so that none is prefetched beyond the limit."""
+        if self.is_deferred:
+            return capacity
+        if self._has_asked or self.messages >= self._max_messages:
+            return 0
+        return min(capacity, max(self._threads, self._max_messages - self.messages))
+
+    def _ask(self, reason: str) -> None:
+        self._has_asked = True
+        self._report({"recycle": f"{reason} (messages: {self.messages:,})"})
+
+
+def get_resident_bytes() -> int:
+    """Return the resident memory of this process, or its peak on systems without /proc."""
+    try:
+        with open("/proc/self/statm", "rb", buffering=0) as file:
+            return int(file.read().split()[1]) * resource.getpagesize()
+    except OSError:
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak if sys.platform == "darwin" else peak * 1024

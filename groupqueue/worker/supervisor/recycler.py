@@ -1,0 +1,86 @@
+"""Replace worker processes that have reached a message or memory limit, one at a time."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from groupqueue.worker.supervisor.process_slot import ProcessSlot
+
+log = logging.getLogger("groupqueue.worker")
+
+
+class Recycler:
+    """Answers the requests of `RecyclingLimits`. A replacement gets a new slot in `slots`."""
+
+    def __init__(
+        self,
+        slots: list[ProcessSlot],
+        *,
+        start: Callable[[ProcessSlot], None],
+        send: Callable[[ProcessSlot, str], None],
+    ) -> None:
+        self._slots = slots
+        self._start = start
+        self._send = send
+        self._has_warned = False
+
+    def step(self) -> None:
+        """Replace the oldest process that has asked, if possible, and defer the others."""
+        self._slots[:] = [slot for slot in self._slots if not (slot.is_retiring and slot.is_done)]
+        for slot in list(self._slots):
+            if slot.process is None or slot.is_retiring or "recycle" not in slot.status:
+                continue
+            # Without this limit, slow handlers could accumulate any number of processes.
+            has_predecessor = any(
+                other.is_retiring and other.number == slot.number for other in self._slots
+            )
+            if not has_predecessor and not any(map(_is_being_replaced, self._slots)):
+                self._retire(slot, slot.process.pid)
+            elif "deferred" not in slot.status:
+                slot.status["deferred"] = True
+                self._send(slot, "defer")
+                log.log(
+                    logging.WARNING if has_predecessor else logging.DEBUG,
+                    "Worker process %s %s; waiting for an earlier replacement to finish",
+                    slot.process.pid,
+                    slot.status["recycle"],
+                    extra={"action": "recycling_deferred", "pid": slot.process.pid},
+                )
+
+    def replace(self, slot: ProcessSlot) -> None:
+        """Start the replacement for a retiring process, unless that has been done."""
+        if not slot.is_replaced:
+            slot.is_replaced = True
+            self._slots.append(ProcessSlot(slot.number, slot.options, is_replacement=True))
+            self._start(self._slots[-1])
+
+    def warn_about_initial_memory(self, used_bytes: int) -> None:
+        """Log, once, that the memory limit is too low to be enforced."""
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "A new worker process already uses %.0fM, so it ignores --max-memory-per-child;"
+                " raise the limit",
+                used_bytes / 2**20,
+                extra={"action": "memory_limit_too_low"},
+            )
+
+    def _retire(self, slot: ProcessSlot, pid: int) -> None:
+        log.info(
+            "Worker process %s %s; replacing it",
+            pid,
+            slot.status["recycle"],
+            extra={"action": "process_recycled", "pid": pid},
+        )
+        slot.is_retiring = True
+        self._send(slot, "recycle")
+        # What is left of a burst or of --max-messages is only known once the process has exited.
+        if not slot.options.burst and slot.options.max_messages is None:
+            self.replace(slot)
+
+
+def _is_being_replaced(slot: ProcessSlot) -> bool:
+    if slot.is_retiring:
+        return not slot.is_replaced
+    return slot.is_replacement and not slot.is_done and "started" not in slot.status

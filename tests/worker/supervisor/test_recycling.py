@@ -1,0 +1,117 @@
+"""Tests for --max-messages-per-child, --max-memory-per-child and the project's own metrics."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.supervisor.health import Health
+from groupqueue.worker.supervisor.process_slot import ProcessSlot
+from groupqueue.worker.supervisor.recycler import Recycler
+from tests.worker.harness import WorkerHarness
+from tests.worker.supervisor.test_probes import HttpWorker
+
+LEAKING = """
+from prometheus_client import Counter, Gauge, values
+from groupqueue import handler
+
+values.ValueClass = values.get_value_class()  # The fork server may have imported it already.
+calls = Counter("shop_calls", "Calls")
+live = Gauge("shop_live", "Calls in live processes", multiprocess_mode="livesum")
+leaked = []
+
+@handler("leak")
+def leak(delivery):
+    calls.inc()
+    live.inc()
+    leaked.append(b"x" * delivery.payload["megabytes"] * 2**20)
+"""
+
+
+def test_processes_are_replaced_one_at_a_time() -> None:
+    options, start, send = WorkerOptions(queues=()), mock.Mock(), mock.Mock()
+    status = {"started": True, "recycle": "limit", "hindrance": ""}
+    slots = [ProcessSlot(n, options, mock.Mock(), status=dict(status)) for n in range(2)]
+    first, second = slots
+    recycler = Recycler(slots, start=start, send=send)
+
+    def step() -> list[object]:
+        send.reset_mock()
+        recycler.step()
+        return [call.args for call in send.call_args_list]
+
+    assert step() == [(first, "recycle"), (second, "defer")]
+    assert step() == []
+    assert Health(slots).readiness_errors() == []
+
+    third = slots[2]
+    third.process, third.status = mock.Mock(), dict(status)
+    assert step() == [(second, "recycle"), (third, "defer")]
+    slots[3].status["started"] = True
+    assert step() == []  # Its predecessor is still running.
+    first.is_done = True
+    assert step() == [(third, "recycle")]
+    assert first not in slots
+
+
+def test_invalid_limits_are_rejected() -> None:
+    for size in ("512", "0M", "lots", "5T"):
+        with pytest.raises(CommandError, match=f"512M.*'{size}'"):
+            call_command("run_group_workers", max_memory_per_child=size)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limit", ["--burst", "--max-messages=5"])
+def test_finite_run_continues_in_replacements(harness: WorkerHarness, limit: str) -> None:
+    harness.publish_numbered("note", "ab" if limit != "--burst" else "a", 5)
+
+    worker = harness.start_worker(limit, "--max-messages-per-child=2", "--max-memory-per-child=1M")
+
+    assert worker.wait() == 0
+    assert list(Counter(trace["pid"] for trace in harness.wait_for_ended(5)).values()) == [2, 2, 1]
+    assert worker.log.count("ignores --max-memory-per-child") == 1
+    assert "ERROR" not in worker.log
+
+
+@pytest.mark.long
+def test_shutdown_timeout_only_applies_once_the_worker_stops(harness: WorkerHarness) -> None:
+    harness.publish("gate", "finishes")
+    harness.publish("gate.async", "interrupted", gate="never")
+    worker = harness.start_worker(
+        "--concurrency=3", "--max-messages-per-child=1", "--shutdown-timeout=0.001s"
+    )
+    harness.wait_for_started(2)
+    harness.publish("note", "other")
+    old, new = harness.wait_for_processes(2)
+    harness.publish_numbered("note", ["later"], 3)
+    assert {trace["pid"] for trace in harness.wait_for_ended(3, group="later")} == {new}
+
+    harness.open_gate()
+    assert harness.wait_for_ended(group="finishes")[0]["pid"] == old
+
+    worker.signal()
+    assert worker.wait() == 0
+    assert harness.group("interrupted").deliveries == 0
+    assert "ERROR" not in worker.log
+
+
+@pytest.mark.long
+def test_project_metrics_outlive_a_leaking_process(
+    harness: WorkerHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    harness.add_app("leaking", LEAKING)
+    harness.publish("leak", "g", megabytes=200)
+    worker = HttpWorker(harness, "--max-memory-per-child=200M")
+    harness.wait_for_processes(2)
+
+    harness.publish("leak", "g", megabytes=0)
+
+    worker.wait_for("/metrics", 200, "shop_calls_total 2.0")
+    worker.wait_for("/metrics", 200, "shop_live 1.0")
+    worker.wait_for("/metrics", 200, "groupqueue_worker_ready 1.0")
