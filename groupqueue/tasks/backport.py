@@ -1,6 +1,6 @@
-"""Support code that still uses the django-tasks backport on Django 6.0+, as Wagtail does.
+"""Connect to the signals and exceptions of both Django and the django-tasks backport.
 
-The backport has its own signals and exceptions. They only matter once something has imported it.
+Packages such as Wagtail still use the backport on Django 6.0+. It only matters once imported.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from importlib.util import find_spec
 from typing import Any
 
 from django.dispatch import Signal
+from django.utils.log import RequireDebugTrue
 
-from groupqueue import signals
+from groupqueue import conf, signals
 from groupqueue.tasks import compat
 
 _PACKAGE = compat.Task.__module__.removesuffix(".base")
@@ -41,7 +42,16 @@ def is_observed(signal: Signal) -> bool:
 
 def is_logged() -> bool:
     """Return whether the framework's own receivers log a task's start and success."""
-    return _framework_log.isEnabledFor(logging.INFO)
+    logger = _framework_log if _framework_log.isEnabledFor(logging.INFO) else None
+    # Django enables INFO by default, but its console handler drops the records unless DEBUG is on.
+    while logger:
+        for handler in logger.handlers:
+            if handler.level <= logging.INFO and (
+                RequireDebugTrue not in map(type, handler.filters) or conf.is_debug()
+            ):
+                return True
+        logger = logger.parent if logger.propagate else None
+    return False
 
 
 @contextlib.contextmanager

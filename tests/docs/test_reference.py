@@ -54,7 +54,8 @@ def test_signals_and_arguments():
 
 
 def test_system_check_ids():
-    declared = set(re.findall(r"\b[EW]\d{3}\b", inspect.getsource(checks)))
+    source = inspect.getsource(checks) + (PACKAGE / "tasks/checks.py").read_text()
+    declared = set(re.findall(r"\b[EW]\d{3}\b", source))
     table = [coded(identifier)[0] for identifier, _ in rows(DOCS / "reference/checks.md", "Checks")]
 
     assert len(table) == len(set(table))

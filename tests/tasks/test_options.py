@@ -133,6 +133,16 @@ def test_crashed_first_attempt_is_counted(define: Define, client: redis.Redis) -
     assert result.worker_ids == ["unknown", "run_until_empty"]
 
 
+def test_framework_logs_the_start_and_success(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", compat.Task.__module__.removesuffix(".base"))
+    shop.note.enqueue("x")
+
+    run_until_empty()
+
+    assert "state=RUNNING" in caplog.text
+    assert "state=SUCCESSFUL" in caplog.text
+
+
 def test_option_precedence(define: Define, settings: Settings) -> None:
     jobs = define("@task(max_attempts=2, group='declared')\ndef job(n): 1 / 0")
     entries = {

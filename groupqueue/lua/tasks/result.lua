@@ -47,8 +47,8 @@ local token, last_error = try_read("GET", prefix .. ":lock:" .. group), redis.ca
 local location = get_location(group)
 -- To save a round trip, workers record a first delivery only when it ends.
 if location == "head" and tonumber(token or "") and (try_read("HGET", prefix .. ":attempts", group) or "1") == "1" then
-  local latest_token, latest_status = string.match(record[3] and record[#record] or "", "^(%d+) (%a+) ")
-  if latest_token ~= token and latest_status ~= "SUCCESSFUL" then
+  local latest = record[3] and record[#record] or ""
+  if string.match(latest, "^%d+") ~= token and not string.find(latest, "^%d+ SUCCESSFUL ") then
     table.insert(record, format_start_entry(shard, group, token))
   end
 end
