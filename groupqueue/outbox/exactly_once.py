@@ -26,6 +26,8 @@ from groupqueue.queues import get_queue
 
 MAX_TRIES = 3
 
+Reader = Callable[[str, list[Delivery]], inbox_queries.State]
+
 
 class _Conflict(Exception):
     """Another worker changed the inbox during the call, which was rolled back."""
@@ -37,6 +39,7 @@ def call_once(
     using: str,
     *,
     is_held: Callable[[], bool],
+    first_read: Reader | None = None,
 ) -> Any:
     """Call a handler with those of its messages that have not been handled yet.
 
@@ -45,6 +48,7 @@ def call_once(
         argument: A delivery, or the list of deliveries for a batch handler.
         using: Alias of the database.
         is_held: Returns whether the lease is still valid by the worker's clock.
+        first_read: Reads the inbox for the first try. May return a prefetched state.
 
     Returns:
         The return value of the call that was committed, or None if all messages were skipped.
@@ -52,8 +56,8 @@ def call_once(
     Raises:
         StaleLease: If a lease has ended. Nothing is committed.
     """
-    for _ in range(MAX_TRIES):
-        with contextlib.suppress(_Conflict), _attempt(argument, using, is_held) as new:
+    for read in _get_readers(first_read):
+        with contextlib.suppress(_Conflict), _attempt(argument, using, is_held, read) as new:
             return handler(new) if new else None
     raise StaleLease(_as_list(argument)[0].lease)
 
@@ -64,10 +68,11 @@ async def acall_once(
     using: str,
     *,
     is_held: Callable[[], bool],
+    first_read: Reader | None = None,
 ) -> Any:
     """Async version of `call_once`. The transaction is in the thread that runs the queries."""
-    for _ in range(MAX_TRIES):
-        attempt = _attempt(argument, using, is_held)
+    for read in _get_readers(first_read):
+        attempt = _attempt(argument, using, is_held, read)
         new = await sync_to_async(attempt.__enter__)()
         end = sync_to_async(attempt.__exit__)
         with contextlib.suppress(_Conflict):
@@ -81,9 +86,13 @@ async def acall_once(
     raise StaleLease(_as_list(argument)[0].lease)
 
 
+def _get_readers(first_read: Reader | None) -> list[Reader]:
+    return [first_read or inbox_queries.read, *[inbox_queries.read] * (MAX_TRIES - 1)]
+
+
 @contextlib.contextmanager
 def _attempt(
-    argument: Delivery | list[Delivery], using: str, is_held: Callable[[], bool]
+    argument: Delivery | list[Delivery], using: str, is_held: Callable[[], bool], read: Reader
 ) -> Iterator[Delivery | list[Delivery] | None]:
     """Yield the unhandled messages, if any, inside a transaction that records them."""
     deliveries = _as_list(argument)
@@ -95,7 +104,7 @@ def _attempt(
             raise StaleLease(first.lease)
 
     with autocommit(using):
-        state = inbox_queries.read(using, deliveries)
+        state = read(using, deliveries)
         if state.fences:
             _check_fences(deliveries, state)
         # A batch can contain an id twice if a publisher sent it again.

@@ -47,6 +47,12 @@ class State(NamedTuple):
     """The existing fence rows, by `Delivery.place`."""
     handled_ids: set[str]
 
+    def of(self, delivery: Delivery) -> State:
+        """Return what reading just one of the messages would have returned."""
+        places = [place for place in _possible_places(delivery) if place in self.fences]
+        fences = {place: self.fences[place] for place in places}
+        return State(fences, self.handled_ids & {delivery.id})
+
 
 class _FenceWrite(NamedTuple):
     key: str
@@ -59,15 +65,14 @@ class _FenceWrite(NamedTuple):
 def read(using: str, deliveries: Sequence[Delivery]) -> State:
     """Read the state for messages of one queue, in a single query."""
     queue = deliveries[0].queue
-    places = {}
-    for first, *_ in _by_place(deliveries).values():
-        # Older workers only write fence rows, whose key depends on whether the group was
-        # concurrent.
-        group = _group_bytes(first)
-        for place in (group, group + SLOT_SEPARATOR + first.id.encode()):
-            places[queries.get_digest(place)] = place
+    message_ids = [delivery.id for delivery in deliveries]
+    places = {
+        queries.get_digest(place): place
+        for batch in _by_place(deliveries).values()
+        for place in _possible_places(batch[0])
+    }
     in_keys, keys = _one_of(using, list(places))
-    in_ids, ids = _one_of(using, [delivery.id for delivery in deliveries])
+    in_ids, ids = _one_of(using, message_ids)
     sql = (
         f"SELECT group_key, token, message_ids, recorded_token FROM {_FENCES}"
         f" WHERE queue = %s AND group_key {in_keys}"
@@ -76,7 +81,8 @@ def read(using: str, deliveries: Sequence[Delivery]) -> State:
     )
     rows = queries.select(using, sql, [queue, *keys, queue_key(queue), *ids])
     fences = {places[row[0]]: Fence(*row[1:]) for row in rows if row[0]}
-    return State(fences, {message_id for row in rows for message_id in row[2].split()})
+    stored_ids = {message_id for row in rows for message_id in row[2].split()}
+    return State(fences, stored_ids.intersection(message_ids))
 
 
 def record(using: str, deliveries: Sequence[Delivery], fences: Mapping[bytes, Fence]) -> None:
@@ -208,6 +214,12 @@ def _one_of(using: str, values: list[str]) -> tuple[str, list[str]]:
 def _array(values: Iterable[str | int]) -> str:
     """Return a PostgreSQL array literal. The driver would adapt each element separately."""
     return f"{{{json.dumps(list(values), ensure_ascii=False)[1:-1]}}}"
+
+
+def _possible_places(delivery: Delivery) -> tuple[bytes, bytes]:
+    # Older workers only write fence rows, whose key depends on whether the group was concurrent.
+    group = _group_bytes(delivery)
+    return group, group + SLOT_SEPARATOR + delivery.id.encode()
 
 
 def _by_place(deliveries: Sequence[Delivery]) -> dict[bytes, list[Delivery]]:

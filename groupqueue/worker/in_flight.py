@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from groupqueue.conf import QueueConfig
 from groupqueue.core.calls import Settlement
@@ -13,6 +13,9 @@ from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
 from groupqueue.handlers import Handler
 from groupqueue.worker.metrics import HandlerMetrics
+
+if TYPE_CHECKING:
+    from groupqueue.outbox.inbox_queries import State
 
 
 def always_false() -> bool:
@@ -55,6 +58,10 @@ class InFlight:
     """The number of finished deliveries."""
     timings: list[tuple[str, float]] | None = None
     """With HISTORY, the handler's label and duration for each finished or failed delivery."""
+    prefetched_with: Iterable[InFlight] = ()
+    """A live view of the leases that are waiting for a handler slot."""
+    inbox_state: State | None = None
+    """The head's inbox state, if it was read while the lease was waiting."""
     is_suspect: bool = False
     """Whether one more crash would exhaust the message. If so, it runs in isolation so that it
     isn't blamed for another message's crash."""

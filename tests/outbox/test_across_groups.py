@@ -1,4 +1,4 @@
-"""Tests for `once` with batches across groups, on each database."""
+"""Tests for `once` with the leases of several groups, on each database."""
 
 from __future__ import annotations
 
@@ -125,3 +125,21 @@ def test_fence_that_changed_since_the_read_is_a_conflict() -> None:
     inbox_queries.record("default", deliveries, fences)
 
     assert InboxRecord.objects.count() == 6
+
+
+def test_prefetched_state_saves_reads_and_may_be_outdated(monkeypatch) -> None:
+    calls = declare()
+    publish_round(0)
+    first, second, overtaken = members = claim_all()
+    first.prefetched_with = members[1:]
+    handle(first)
+    release(overtaken)
+    run_until_empty()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(inbox_queries, "read", None)  # Any further read fails.
+        handle(second)
+    handle(overtaken)
+
+    assert calls == [[0], [2], [1], [2]]
+    assert effects() == [0, 1, 2]

@@ -66,6 +66,7 @@ class PrefetchQueue:
 
     def add(self, in_flight: InFlight) -> None:
         """Queue a lease for the next free slot."""
+        in_flight.prefetched_with = self._waiting
         self._waiting.append(in_flight)
         if not self._not_empty.is_set():
             self._not_empty.set()

@@ -96,7 +96,7 @@ def prepare(in_flight: InFlight) -> bool:
 
 def prepare_again(in_flight: InFlight) -> bool:
     """Replace the deliveries of a lease that has no finished messages. See `prepare`."""
-    in_flight.deliveries = []
+    in_flight.deliveries, in_flight.inbox_state = [], None
     return prepare(in_flight)
 
 
@@ -307,11 +307,13 @@ def _get_callable(in_flight: InFlight, handler: Handler[Any]) -> Callable[[Any],
     if not handler.once:
         return handler
     from groupqueue.outbox.exactly_once import acall_once, call_once  # noqa: PLC0415 - optional app with models
+    from groupqueue.worker.execution.inbox_prefetch import read_inbox  # noqa: PLC0415 - likewise
 
     once = functools.partial(
         acall_once if handler.is_async else call_once,
         using=handler.once,
         is_held=lambda: in_flight.expires_at > time.monotonic(),
+        first_read=functools.partial(read_inbox, in_flight),
     )
     if handler.defers_once:
         function: Callable[..., Any] = handler.function

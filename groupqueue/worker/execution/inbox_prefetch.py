@@ -1,0 +1,34 @@
+"""Read the inbox for prefetched leases in one query. Requires the outbox app.
+
+Any read after the claim is recent enough: if another worker commits in the meantime, recording the
+message fails and the call is rolled back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from groupqueue.core.delivery import Delivery
+from groupqueue.outbox import inbox_queries
+from groupqueue.worker.in_flight import InFlight
+
+
+def read_inbox(
+    in_flight: InFlight, using: str, deliveries: Sequence[Delivery]
+) -> inbox_queries.State:
+    """Return the inbox state for a call, and store that of the single messages waiting after it."""
+    # A middleware may point the alias at a different database for each message.
+    if len(in_flight.deliveries) > 1 or in_flight.queue.middleware:
+        return inbox_queries.read(using, deliveries)
+    if state := in_flight.inbox_state:
+        return state
+    others = [
+        other
+        for other in list(in_flight.prefetched_with)
+        if other.handler and other.handler.once == using and other.queue is in_flight.queue
+        if len(other.deliveries) == 1 and other.inbox_state is None
+    ]
+    state = inbox_queries.read(using, [*deliveries, *(other.deliveries[0] for other in others)])
+    for other in others:
+        other.inbox_state = state.of(other.deliveries[0])
+    return state.of(deliveries[0])
