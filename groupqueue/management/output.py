@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
+from groupqueue.core.inspection.snoozes import SnoozeSummary
 from groupqueue.core.text import printable, truncate
 from groupqueue.time_formats import format_duration, format_time
 
@@ -72,6 +73,14 @@ def relative_time(then: datetime.datetime | None, now: datetime.datetime) -> str
         return EMPTY_VALUE
     elapsed = (now - then).total_seconds()
     return f"in {format_duration(-elapsed)}" if elapsed < 0 else f"{format_duration(elapsed)} ago"
+
+
+def describe_snoozed(snoozed: SnoozeSummary) -> str:
+    """Describe how many groups are snoozing, and for how long."""
+    return (
+        f"snoozing groups: {'' if snoozed.is_complete else 'at least '}{snoozed.groups:,}, longest"
+        f" {identifier(snoozed.longest_group)} for {format_duration(snoozed.longest_seconds)}"
+    )
 
 
 def describe_unhandled(topic: UnhandledTopic) -> str:

@@ -80,6 +80,7 @@ def _compare_counters(model: QueueModel, snapshot: Snapshot) -> None:
     assert snapshot.hash("errors") == errors
     unhandled = {key: record.split()[1] for key, record in snapshot.hash("unhandled").items()}
     assert unhandled == {key: g.unhandled for key, g in groups if g.unhandled}
+    assert {g.head.id + key for key, g in groups if g.is_snoozed} <= set(snapshot.zset("snoozed"))
     holders = {key: group.lease.worker for key, group in groups if group.lease}
     actual = snapshot.hash("holders")
     assert {key: actual.get(key) for key in holders} == holders

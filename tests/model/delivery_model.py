@@ -167,10 +167,12 @@ class DeliveryModel(State):
             self._remove_messages(group, done)
         elif outcome == "release":
             group.decrement_deliveries()
+            group.is_snoozed |= topic == "snooze"
             if error:
                 group.error = error
                 self._record_unhandled(group, topic or None)
         else:
+            group.is_snoozed = False
             group.failures += value != "poison"
             group.error = error
             self._record_unhandled(group, None)

@@ -18,7 +18,7 @@ HASHES = (
     "backlog", "stats", "meta",
 )  # fmt: skip
 # Keys that remain after a shard has drained.
-PERMANENT_KEYS = {"backlog", "fence", "stats", "wake", "meta", "log", "jobs"}
+PERMANENT_KEYS = {"backlog", "fence", "stats", "wake", "meta", "log", "jobs", "snoozed"}
 EXPIRING_PREFIXES = (
     "batch:",
     "dedup:",

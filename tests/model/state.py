@@ -101,6 +101,7 @@ class Group:
     error: str | None = None
     unhandled: str | None = None
     """The head's topic, if no worker had a handler for it."""
+    is_snoozed: bool = False
     unhandled_since: int = 0
 
     @property
@@ -120,7 +121,7 @@ class Group:
     def reset_head_state(self) -> None:
         """Clear the head's counters and last error."""
         self.deliveries, self.failures, self.error = 0, 0, None
-        self.unhandled = None
+        self.unhandled, self.is_snoozed = None, False
 
 
 @dataclass

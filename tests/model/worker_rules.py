@@ -126,6 +126,8 @@ class WorkerRules(BaseRules):
             return Settlement.ack(lease, 1 + done)
         if outcome == "retry":
             return Settlement.retry(lease, delay, reason, done=done)
+        if outcome == "release" and self.rng.randrange(2):
+            return Settlement.snooze(lease, delay, done=done)
         if outcome == "release":
             return Settlement.release(lease, delay, "", done=done)
         if outcome == "unhandled":  # The reason doubles as the topic name.

@@ -77,6 +77,10 @@ async def test_key_types_match_server(sync_shard: Shard):
     shard.redis.flushdb()
     await shard.publish("group")
     [lease] = (await shard.transport.turn("w", [], 1, visibility=30)).leases
+    await shard.transport.settle(Settlement.snooze(lease, 0))
+    shard.redis.zincrby(shard.named("snoozed"), -3_600_000, lease.id + lease.group)
+    await shard.transport.perform(calls.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=60_000))
+    [lease] = (await shard.transport.turn("w", [], 1, visibility=30)).leases
     await shard.transport.settle(Settlement.unhandled(lease, 0, "gone"))
     record_key_types()
     [lease] = (await shard.transport.turn("w", [], 1, visibility=30)).leases

@@ -27,7 +27,7 @@ class Settlement(NamedTuple):
         error: Error message shown to operators.
         done: Number of leading messages to acknowledge.
         note: For a retry, "outage" if the error was transient. For a release, the topic that the
-            worker has no handler for.
+            worker has no handler for, or "snooze".
         details: The topic, followed by the traceback on subsequent lines.
     """
 
@@ -101,6 +101,11 @@ class Settlement(NamedTuple):
             lease: The lease to settle.
         """
         return cls("release", lease, "front")
+
+    @classmethod
+    def snooze(cls, lease: Lease, delay_seconds: float, *, done: int = 0) -> Settlement:
+        """Release the message and record when it was first snoozed. See `release()`."""
+        return cls.release(lease, delay_seconds, done=done)._replace(note="snooze")
 
     @classmethod
     def unhandled(cls, lease: Lease, delay_seconds: float, topic: str) -> Settlement:

@@ -362,6 +362,8 @@ class Heartbeat(NamedTuple):
     """The approximate number of live workers with the same `peer` field, including this one."""
     behind: Sequence[int] = ()
     """Shards on which other workers have recently left due groups unclaimed."""
+    snoozes: Sequence[int | bytes] = ()
+    """The encoded summary of snoozing groups, if this worker should log it."""
 
 
 def heartbeat(

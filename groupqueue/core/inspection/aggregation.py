@@ -9,6 +9,7 @@ from typing import Any
 
 from groupqueue.core.calls import MAX_WORKERS_LISTED_PER_CALL
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, TierView, UnhandledTopic
+from groupqueue.core.inspection.snoozes import merge_snoozes
 from groupqueue.core.messages import from_epoch_ms
 
 MAX_UNHANDLED_TOPICS = 100
@@ -56,6 +57,7 @@ def merge_snapshots(
         rate=next((snapshot.rate for snapshot in snapshots if snapshot.rate), ""),
         is_rate_limited=any(snapshot.is_rate_limited for snapshot in snapshots),
         unhandled=_merge_unhandled(snapshots),
+        snoozed=merge_snoozes(snapshot.snoozed for snapshot in snapshots),
         clock_back_seconds=max(snapshot.clock_back_seconds for snapshot in snapshots),
         shards=tuple(snapshots),
         unavailable_shards=tuple(unavailable),

@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, pairs_to_dict
+from groupqueue.core.inspection.snoozes import SnoozeSummary, decode_snoozes
 from groupqueue.core.message_names import split_label
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, from_epoch_ms, split_element, split_slot
 from groupqueue.core.rates import MAX_DIGITS, format_rate
@@ -193,6 +194,8 @@ class Snapshot:
         shards: The snapshot of each shard, if the queue is sharded.
         shard: The shard number, for a snapshot in `shards`.
         unavailable_shards: Shards missing from the totals and from `shards`. See `Queue.partial()`.
+        snoozed: If any groups are snoozing, an object with their number (`groups`, `is_complete`),
+            the `longest_group` and its `longest_seconds`.
     """
 
     taken_at: datetime.datetime
@@ -217,6 +220,7 @@ class Snapshot:
     shards: tuple[Snapshot, ...] = ()
     shard: int = 0
     unavailable_shards: tuple[int, ...] = ()
+    snoozed: SnoozeSummary | None = None
 
     @property
     def has_worker_registry(self) -> bool:
@@ -295,6 +299,7 @@ def snapshot_decoder(limit: int) -> Any:
             is_rate_limited=decode_int(fields["queue_free_us"]) > now_ms * 1000
             and any(pairs_to_dict(row)["due"] for row in fields["tiers"]),
             unhandled=tuple(map(_decode_unhandled_topic, fields["unhandled"])),
+            snoozed=decode_snoozes(fields.get("snoozed", ())),
             clock_back_seconds=clock_rollback_seconds(fields["last_token"], now_ms),
         )
 

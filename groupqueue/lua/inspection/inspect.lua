@@ -20,6 +20,7 @@
 --   rate             the queue's rate override, or ""
 --   queue_free_us    when the queue's rate limit allows the next message, or ""
 --   unhandled        for each topic without a handler: topic, groups, since_ms
+--   snoozed          see summarize_snoozes in common/_snoozes.lua
 --   last_token       the last fencing token, or ""
 -- Invariants: read-only. To bound the cost, a call scans at most 2,000 leases, 2,000 paused or halted groups,
 -- 10,000 groups without a handler, and 100 groups per tier published with arrival "front".
@@ -31,6 +32,7 @@
 --@include get_next_allowed_us
 --@include flatten
 --@include get_tier
+--@include summarize_snoozes
 --@lazy get_unhandled_topics
 local MAX_SCANNED, MAX_IN_FRONT, HEARTBEAT_TIMEOUT_MS = 2000, 100, 15000
 
@@ -141,7 +143,7 @@ end
 return flatten({
   now_ms = shard.now_ms, tiers = tiers, waiting = waiting, leased = leased_rows, parked = parked, held = held,
   workers = workers, counters = redis.call("HGETALL", prefix .. ":stats"), leases_seen = scanned,
-  halted = #halted, held_cursor = cursor, dead_letters = shard.size.dead,
+  halted = #halted, held_cursor = cursor, dead_letters = shard.size.dead, snoozed = summarize_snoozes(shard),
   stopped = has_flag(shard, "stopped") and redis.call("HGET", prefix .. ":meta", "stopped") or "",
   rate = has_flag(shard, "rates") and redis.call("HGET", prefix .. ":rates", "") or "", unhandled = topics,
   queue_free_us = get_next_allowed_us(shard, ""), last_token = try_read("GET", prefix .. ":fence") or "",

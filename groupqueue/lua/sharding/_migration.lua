@@ -53,6 +53,7 @@ end
 --@include get_tier
 --@include set_flag
 --@include get_gathering
+--@include take_snooze
 --@include pack_related
 local GROUP_STATE_HASHES = { "attempts", "failures", "outages", "errors", "unhandled", "details", "paused", "rates",
   "doomed", "wide" }
@@ -88,6 +89,8 @@ local function pack_list(shard, batch, name)
     local element = redis.call("LPOP", list)
     local id = string.sub(element, 1, 32)
     batch.add("message", element)
+    local snoozed_ms = packed == 0 and take_snooze(shard, name, id)
+    if snoozed_ms then batch.add("snooze", id .. name, snoozed_ms) end
     packed = packed + 1
     pack_related(shard, batch, "key", "redriven:" .. id)
     if shard.size.held > 0 then pack_related(shard, batch, "scheduled", id, "scheduled:held") end
@@ -231,6 +234,10 @@ end
 
 function unpackers.field(shard, group, hash, value)
   redis.call("HSET", shard.prefix .. ":" .. hash, group, value)
+end
+
+function unpackers.snooze(shard, member, since_ms)
+  redis.pcall("ZADD", shard.prefix .. ":snoozed", since_ms, member)
 end
 
 function unpackers.lane(shard, subgroup, group, slot)

@@ -12,7 +12,8 @@
 --               the next one
 --   value       the delay in ms (retry, release) or the reason (dead, dead_group, halt). A retry may append
 --               "outage" for a transient error, and a release the topic that has no handler. A release with the
---               value "front" makes the group due since its head was published
+--               value "front" makes the group due since its head was published. A release without an error
+--               may append "snooze"
 --   error       the error text shown to operators; may be "" for a release
 --   details     the topic, followed by the traceback on the next lines; may be "" or nil
 -- With `is_strict`, a group key of the wrong type raises an error. Otherwise only that settlement is
@@ -126,6 +127,7 @@ end
 --@include set_flag
 --@include dead_letter
 --@include get_parent_group
+--@lazy record_snooze
 local outcomes = {}
 
 function outcomes.retry(shard, settlement)
@@ -145,6 +147,8 @@ function outcomes.release(shard, settlement)
   end
   if settlement.error ~= "" then
     record_error(shard, settlement.group, settlement.error, topic ~= "" and topic)
+  elseif topic == "snooze" then
+    record_snooze(shard, settlement.group)
   end
   return 0, settlement.now + tonumber(delay_ms)
 end
@@ -198,6 +202,9 @@ function outcomes.dead_group(shard, settlement)
 end
 
 local function settle_unacked(shard, settlement)
+  if settlement.outcome ~= "release" then
+    redis.pcall("ZREM", shard.prefix .. ":snoozed", settlement.id .. settlement.group)
+  end
   return outcomes[settlement.outcome](shard, settlement)
 end
 

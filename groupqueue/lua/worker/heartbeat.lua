@@ -9,6 +9,7 @@
 -- Reply {"ok", stored schema version, live workers, groups without a handler, clock jump, {unclaimed job, …}}
 --   The clock jump is in ms, or 0; see correct_clock_jump in worker/_eligibility.lua.
 --   With a `peer` field, two more values follow: peers, {shard, …}; see sample_peers in worker/_registry.lua.
+--   After those comes a summary of snoozing groups if it is time to log one; see review_snoozes.
 -- Invariants: expired registrations are removed, as are those from before a backward clock jump. The first
 -- worker sets the schema version. Fencing tokens only increase. A delayed heartbeat does not re-register a
 -- dead worker.
@@ -19,6 +20,7 @@
 --@include is_timestamp
 --@include get_unclaimed_jobs
 --@lazy sample_peers
+--@lazy review_snoozes
 local MAX_CLOCK_JUMP_MS = 3660 * 86400000 -- Anything further ahead is a manual edit.
 local ALL_FETCHES = "9007199254740992" -- Stored by `recover` when a worker has exited.
 
@@ -49,5 +51,8 @@ local peers, behind
 for offset = 5, #ARGV, 2 do
   if ARGV[offset] == "peer" then peers, behind = sample_peers(shard, worker) end
 end
+local snoozes = (try_read("ZCARD", prefix .. ":snoozed") or 0) > 0 and review_snoozes(shard) or nil
+if snoozes then peers, behind = peers or 1, behind or {} end
 return { "ok", redis.call("HGET", prefix .. ":meta", "schema"), redis.call("ZCARD", prefix .. ":workers"),
-  try_read("HLEN", prefix .. ":unhandled") or 0, tonumber(jump_ms or "0"), get_unclaimed_jobs(shard), peers, behind }
+  try_read("HLEN", prefix .. ":unhandled") or 0, tonumber(jump_ms or "0"), get_unclaimed_jobs(shard), peers, behind,
+  snoozes }

@@ -32,6 +32,7 @@
 --@include append_batch
 --@include parse_timestamps
 --@include record_removed
+--@include take_snooze
 --@lazy refund_rates
 --@lazy save_gathering
 local queue_rate, group_rate, count = ARGV[1], ARGV[2], tonumber(ARGV[3])
@@ -71,8 +72,11 @@ local function shrink_lease(group)
   released = released + extra
 end
 
-local function remove_superseded(group, position)
-  record_removed(shard, group, redis.call("LPOP", prefix .. ":q:" .. group, format_int(position)), "superseded")
+local function remove_superseded(group, position, survivor_id)
+  local removed = redis.call("LPOP", prefix .. ":q:" .. group, format_int(position))
+  local snoozed_ms = take_snooze(shard, group, string.sub(removed[1], 1, 32))
+  if snoozed_ms then redis.call("ZADD", prefix .. ":snoozed", snoozed_ms, survivor_id .. group) end
+  record_removed(shard, group, removed, "superseded")
   clear_head_state(shard, { group })
   redis.call("HSET", prefix .. ":attempts", group, "1")
   increment(prefix .. ":backlog", get_tier(shard, group), format_int(-position))
@@ -87,7 +91,7 @@ local function supersede(group, token, position, id, limit, window_ms)
   if not survivor or string.sub(survivor, 1, 32) ~= id then return { "moved" } end
   if position > 0 then
     if is_expired(shard, survivor) or get_width(shard, group) then return { "moved" } end
-    remove_superseded(group, position)
+    remove_superseded(group, position, id)
     if window_ms > 0 then save_gathering(shard, group, { id = id, due_ms = 0, checked = 0 }, window_ms) end
   end
   return read_candidates(group, survivor, limit)

@@ -36,6 +36,9 @@ from groupqueue.transport.shard_placement import Placement, get_placement
 MAX_FAULTS_SHOWN = 50
 WAIT_WARNING_SECONDS = 60.0
 """Warn about messages that wait longer than this. Allows time for all workers to restart."""
+SLOW_MESSAGE_SECONDS = 600.0
+"""Warn about a message that has been running or snoozing for this long."""
+MAX_HANDLERS_SHOWN = 10
 
 _FAULT_COLUMNS = ("level", "fault", "location", "description")
 
@@ -168,6 +171,10 @@ def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
             "Start a worker that has the handler, and the groups will resume automatically. If the"
             " topic is misspelled, skip the messages.",
         )
+    if snapshot.snoozed and snapshot.snoozed.longest_seconds >= SLOW_MESSAGE_SECONDS:
+        hint = "Later messages in these groups wait too. Check what the handler is waiting for."
+        yield Finding("snoozing", "warning", output.describe_snoozed(snapshot.snoozed), hint)
+    yield from _check_running_handlers(snapshot)
     if snapshot.halted:
         yield Finding(
             "halted",
@@ -195,6 +202,23 @@ def _has_live_worker(snapshot: Snapshot) -> bool:
     if snapshot.worker_count > len(snapshot.workers):
         return snapshot.workers_alive > 0
     return any(worker.silent_seconds < STALE_HEARTBEAT_SECONDS for worker in snapshot.workers)
+
+
+def _check_running_handlers(snapshot: Snapshot) -> Iterator[Finding]:
+    slow = [
+        (seconds, delivery.name, delivery.group, worker.id)
+        for worker in snapshot.workers
+        if worker.silent_seconds < STALE_HEARTBEAT_SECONDS
+        for delivery in worker.running
+        if (seconds := (worker.seen_at - delivery.since).total_seconds()) >= SLOW_MESSAGE_SECONDS
+    ]
+    for seconds, name, group, worker_id in sorted(slow, reverse=True)[:MAX_HANDLERS_SHOWN]:
+        text = (
+            f"handler {name!r} has been running for {format_duration(seconds)} in group {group!r}"
+            f" on worker {worker_id}"
+        )
+        hint = "If it is stuck, restart that process and give the handler a timeout."
+        yield Finding("long-running", "warning", text, hint)
 
 
 def _check_outbox(queue: Queue) -> list[Finding]:

@@ -134,6 +134,7 @@ def _format_stats(
                     *_resharding_lines(queue),
                     *_clock_warning_lines(snapshot),
                     *map(output.describe_unhandled, snapshot.unhandled),
+                    *([output.describe_snoozed(snapshot.snoozed)] if snapshot.snoozed else []),
                     *_outbox_lines(backlog or Backlog()),
                 )
             ),

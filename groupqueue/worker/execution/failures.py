@@ -65,7 +65,7 @@ def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] 
         _record_split(in_flight, handler, error)
         return None
     if isinstance(error, Snooze):
-        in_flight.settlement = Settlement.release(
+        in_flight.settlement = Settlement.snooze(
             in_flight.lease, error.delay_seconds, done=in_flight.done
         )
         return None

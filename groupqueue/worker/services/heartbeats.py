@@ -21,9 +21,11 @@ from groupqueue.conf.schema import Retention
 from groupqueue.core import calls
 from groupqueue.core.histogram import encode_stats
 from groupqueue.core.inspection.snapshot import encode_running
+from groupqueue.core.inspection.snoozes import decode_snoozes
 from groupqueue.core.message_names import to_label
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
+from groupqueue.time_formats import format_duration
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.leases import LeaseRenewer
 from groupqueue.worker.logs import OutageLogger, describe_shard
@@ -181,6 +183,20 @@ class HeartbeatSender:
     def _process_reply(self, reply: calls.Heartbeat, name: str, shard: int) -> None:
         rotation = self._dispatcher.rotations[name]
         self._check_clock(name, shard, reply.clock_back_ms)
+        if snoozes := decode_snoozes(reply.snoozes):
+            log.warning(
+                "Group %r in %s has been snoozing for %s (snoozing groups: %s)",
+                snoozes.longest_group,
+                describe_shard(name, shard),
+                format_duration(snoozes.longest_seconds),
+                snoozes.groups if snoozes.is_complete else f"at least {snoozes.groups}",
+                extra={
+                    "action": "group_snoozing",
+                    "queue": name,
+                    "group": snoozes.longest_group,
+                    "seconds": snoozes.longest_seconds,
+                },
+            )
         if isinstance(reply.schema, str) or reply.schema > calls.SCHEMA_VERSION:
             self._on_unknown_schema(reply.schema)
             self._schedulers.pop(name, None)

@@ -73,7 +73,7 @@ def test_finite_run_continues_in_replacements(harness: WorkerHarness, limit: str
     worker = harness.start_worker(limit, "--max-messages-per-child=2", "--max-memory-per-child=1M")
 
     assert worker.wait() == 0
-    assert list(Counter(trace["pid"] for trace in harness.wait_for_ended(5)).values()) == [2, 2, 1]
+    assert list(Counter(trace.pid for trace in harness.wait_for_ended(5)).values()) == [2, 2, 1]
     assert worker.log.count("ignores --max-memory-per-child") == 1
     assert "ERROR" not in worker.log
 
@@ -89,10 +89,10 @@ def test_shutdown_timeout_only_applies_once_the_worker_stops(harness: WorkerHarn
     harness.publish("note", "other")
     old, new = harness.wait_for_processes(2)
     harness.publish_numbered("note", ["later"], 3)
-    assert {trace["pid"] for trace in harness.wait_for_ended(3, group="later")} == {new}
+    assert {trace.pid for trace in harness.wait_for_ended(3, group="later")} == {new}
 
     harness.open_gate()
-    assert harness.wait_for_ended(group="finishes")[0]["pid"] == old
+    assert harness.wait_for_ended(group="finishes")[0].pid == old
 
     worker.signal()
     assert worker.wait() == 0

@@ -1,0 +1,97 @@
+-- Track how long handlers have been snoozing messages.
+-- `snoozed` maps "<head id><group>" to the time of the first snooze. To keep acknowledgements fast, they leave
+-- the entry behind: readers compare it to the group's head, and stale entries are pruned in passing. The key is
+-- informational, so a wrong type is left for the audit to report.
+
+--@define read_snoozes
+-- Check up to `count` entries from a rank onwards. Return the current ones as {{group, since_ms}, …}, and the
+-- stale members.
+--@include format_int
+--@include try_read
+local MAX_SNOOZED_BYTES = 16777216
+
+local function read_snoozes(shard, start, count)
+  local entries = try_read("ZRANGE", shard.prefix .. ":snoozed", format_int(start), format_int(start + count - 1),
+    "WITHSCORES") or {}
+  local current, stale, bytes = {}, {}, 0
+  for index = 1, #entries, 2 do
+    local group = string.sub(entries[index], 33)
+    local head = try_read("LINDEX", shard.prefix .. ":q:" .. group, "0") or ""
+    if string.sub(head, 1, 32) == string.sub(entries[index], 1, 32) then
+      current[#current + 1] = { group, math.max(0, math.min(tonumber(entries[index + 1]) or 0, shard.now_ms)) }
+    else
+      stale[#stale + 1] = entries[index]
+    end
+    bytes = bytes + #head
+    if bytes > MAX_SNOOZED_BYTES then break end
+  end
+  return current, stale
+end
+
+--@define prune_snoozes
+-- Delete the stale entries among `count` consecutive ones, chosen by the clock.
+--@include try_read
+--@include read_snoozes
+local function prune_snoozes(shard, count)
+  local key = shard.prefix .. ":snoozed"
+  local pages = math.ceil((try_read("ZCARD", key) or 0) / count)
+  if pages == 0 then return end
+  local _, stale = read_snoozes(shard, shard.now_us % pages * count, count)
+  if #stale > 0 then redis.call("ZREM", key, unpack(stale)) end
+end
+
+--@define record_snooze
+-- Note the first snooze of a group's head. Each new entry pays for some pruning, which bounds the stale share.
+--@include format_int
+--@include prune_snoozes
+local function record_snooze(shard, group)
+  local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. group, "0") or "", 1, 32)
+  if redis.pcall("ZADD", shard.prefix .. ":snoozed", "NX", format_int(shard.now_ms), id .. group) == 1 then
+    prune_snoozes(shard, 4)
+  end
+end
+
+--@define take_snooze
+-- Delete a message's entry and return the time of its first snooze, if it has one.
+--@include try_read
+local function take_snooze(shard, group, id)
+  local since_ms = try_read("ZSCORE", shard.prefix .. ":snoozed", id .. group)
+  if since_ms then redis.call("ZREM", shard.prefix .. ":snoozed", id .. group) end
+  return since_ms
+end
+
+--@define summarize_snoozes
+-- Return {groups, the group that has snoozed longest, for how many ms, 1 if all entries were checked}, or {}.
+-- Paused groups are left out.
+--@include try_read
+--@include read_snoozes
+local MAX_SNOOZES_CHECKED = 1000
+
+local function summarize_snoozes(shard)
+  local current, stale = read_snoozes(shard, 0, MAX_SNOOZES_CHECKED)
+  local count, oldest = 0, nil
+  for _, entry in ipairs(current) do
+    if try_read("HEXISTS", shard.prefix .. ":paused", entry[1]) ~= 1 then count, oldest = count + 1, oldest or entry end
+  end
+  if not oldest then return {} end
+  local is_complete = #current + #stale == redis.call("ZCARD", shard.prefix .. ":snoozed")
+  return { count, oldest[1], shard.now_ms - oldest[2], is_complete and 1 or 0 }
+end
+
+--@define review_snoozes
+-- Prune the entries. If a group has snoozed for ten minutes, return their summary to one caller per hour.
+--@include format_int
+--@include prune_snoozes
+--@include summarize_snoozes
+local LONG_SNOOZE_MS, SNOOZE_LOG_INTERVAL_MS = 600000, "3600000"
+
+local function review_snoozes(shard)
+  local key = shard.prefix .. ":snoozed"
+  prune_snoozes(shard, 500)
+  if redis.call("EXISTS", shard.prefix .. ":snoozed:logged") == 1 then return nil end
+  if redis.call("ZCOUNT", key, "-inf", format_int(shard.now_ms - LONG_SNOOZE_MS)) == 0 then return nil end
+  local summary = summarize_snoozes(shard)
+  if (summary[3] or 0) < LONG_SNOOZE_MS then return nil end
+  redis.call("SET", shard.prefix .. ":snoozed:logged", "1", "PX", SNOOZE_LOG_INTERVAL_MS)
+  return summary
+end

@@ -1,0 +1,77 @@
+"""Tests for reports about snoozing groups and long-running handlers."""
+
+from __future__ import annotations
+
+from groupqueue.core import calls
+from groupqueue.core.calls import Settlement
+from groupqueue.core.inspection.snapshot import encode_running
+from groupqueue.core.operations.resharding import Resharding
+from groupqueue.core.router import Shards
+from tests.management.conftest import QueueHelper, run_cli
+
+
+def snooze(helper: QueueHelper, *, hours_ago: int = 0, delay: int = 0) -> None:
+    lease = helper.claim()
+    helper.transport.settle(Settlement.snooze(lease, delay))
+    member = lease.id + lease.group
+    helper.client.zincrby(f"{helper.queue.prefix}:snoozed", -hours_ago * 3_600_000, member)
+
+
+def beat(helper: QueueHelper, *running: tuple[str, str, float]) -> calls.Heartbeat:
+    fields = {"running": encode_running(running)}
+    call = calls.heartbeat(helper.queue.prefix, "worker-1", fields, kept_ms=60_000)
+    return helper.transport.perform(call)
+
+
+def test_snoozing_is_reported_from_the_first_snooze(helper: QueueHelper) -> None:
+    helper.publish("sleepy", 1, 2)
+    snooze(helper)
+    assert run_cli("stats", "--json").document["snoozed"]["groups"] == 1
+    assert "sleepy" not in run_cli("doctor").stdout
+    assert not beat(helper).snoozes
+
+    snooze(helper, hours_ago=3)
+    snooze(helper)
+    for command in ("stats", "doctor"):
+        assert "sleepy for 3 h" in run_cli(command).stdout
+    assert [bool(beat(helper).snoozes) for _ in range(2)] == [True, False]
+    assert not helper.queue.audit().faults
+
+    helper.transport.ack(helper.claim())
+    assert helper.queue.snapshot().snoozed is None
+    beat(helper)
+    assert not helper.client.exists(f"{helper.queue.prefix}:snoozed")
+
+
+def test_failed_and_paused_groups_are_not_snoozing(helper: QueueHelper) -> None:
+    helper.publish("failed")
+    snooze(helper)
+    helper.transport.nack(helper.claim(), "1h")
+    helper.publish("paused")
+    snooze(helper)
+    helper.queue.pause("paused")
+
+    assert helper.queue.snapshot().snoozed is None
+
+
+def test_snoozes_survive_resharding(helper: QueueHelper, settings) -> None:
+    for hours in range(8):
+        helper.publish(f"g{hours}", 1, 2)
+        snooze(helper, hours_ago=hours, delay=3600)
+
+    shards = Shards("default", prefix=helper.queue.prefix.partition(":{")[0])
+    calls.run_flow(Resharding(shards, 3, print).flow(), helper.transport.perform, print)
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"SHARDS": 3}}
+
+    snoozed = helper.queue.snapshot().snoozed
+    assert (snoozed.groups, snoozed.longest_group) == (8, "g7")
+    assert snoozed.longest_seconds // 3600 == 7
+
+
+def test_doctor_reports_long_running_handlers(helper: QueueHelper) -> None:
+    beat(helper, ("export", "stuck-group", 660), ("export", "busy-group", 500))
+
+    text = run_cli("doctor").stdout
+
+    assert "11 min 0 s in group 'stuck-group'" in text
+    assert "busy-group" not in text
