@@ -97,7 +97,7 @@ def _tag_delivery(scope: sentry_sdk.Scope, delivery: Delivery) -> None:
         {
             "message_id": delivery.id,
             "topic": delivery.topic,
-            "name": delivery.name,
+            **({} if delivery.name == delivery.topic else {"name": delivery.name}),
             "group": delivery.group,
             "queue": delivery.queue,
             "attempt": delivery.attempt,

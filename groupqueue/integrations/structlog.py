@@ -30,10 +30,11 @@ class StructlogMiddleware:
             "message_id": delivery.id,
             "group": delivery.group,
             "topic": delivery.topic,
-            "message_name": delivery.name,
             "queue": delivery.queue,
             "attempt": delivery.attempt,
         }
+        if delivery.name != delivery.topic:
+            fields["message_name"] = delivery.name
         if call.handler.batch is not None:
             fields["messages"] = len(call.deliveries)
         with bound_contextvars(**fields):
