@@ -11,9 +11,11 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall, T, run_flow
 from groupqueue.core.inspection.details import LetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.core.text import printable
@@ -134,6 +136,12 @@ def get_shard_cutoff(queue: Queue) -> str | None:
     Shards can have different clocks, so one timestamp can't serve as the cutoff for all of them.
     """
     return queue.newest_entries() if queue.shards.layout.in_use > 1 else None
+
+
+def get_halt_cutoff(queue: Queue) -> datetime.datetime:
+    """Return a value for `HaltFilter(until=…)` that excludes later halts on every shard's clock."""
+    replies = queue.run(queue.shards.each(lambda prefix: calls.trend(prefix, 1, 0, list)))
+    return from_epoch_ms(min(reply[0] for reply in replies))
 
 
 def describe_job(job: BulkJob) -> str:

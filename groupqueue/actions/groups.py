@@ -8,6 +8,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.core import calls
 from groupqueue.outbox.backlog import get_backlog
 
 
@@ -59,10 +60,15 @@ def set_tier(context: ActionContext, group: str, tier: int) -> ActionResult:
     return context.record(make_result("ok", text, group=group, tier=tier), group)
 
 
-def release(context: ActionContext, group: str, token: int | None) -> ActionResult:
-    """Release the lease with the given fencing token, or all of the group's leases for None."""
+def release(
+    context: ActionContext, group: str, token: int | None, *, max_token: int | None = None
+) -> ActionResult:
+    """Release the lease with the given fencing token, or all leases up to `max_token` for None."""
     holder = context.queue.explain(group).group.holder
-    if not context.queue.release(group, token):
+    flow = context.queue.shards.of_group(
+        group, lambda prefix: calls.release(prefix, group, token, max_token=max_token)
+    )
+    if not context.queue.run(flow):
         text = _("Nothing was released: group %(group)s is not leased, or has a different lease.")
         return make_result("not leased", text, group=group, holder=holder)
     result = make_result("ok", _("Released group %(group)s."), group=group, holder=holder)

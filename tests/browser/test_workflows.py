@@ -58,7 +58,7 @@ def test_investigate_backlog(root: Page) -> None:
 
 def test_retry_one_group_then_resume_all(root: Page, site: Site) -> None:
     root.locator('#queues a[href*="/errors/"]').first.click()
-    row = root.locator("#errors").get_by_role("row", name=re.compile("order # has no VAT rate"))
+    row = root.locator("#errors").get_by_role("row", name=re.compile("has no VAT rate"))
     site.fix("invoice")
     row.get_by_role("button", name="Retry group").click()
     expect(root.get_by_text("The message was handled.")).to_be_visible()

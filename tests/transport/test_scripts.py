@@ -312,8 +312,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "release": (
-        calls.release("prefix", "group-1", 7001, operation="once"),
-        {"group": "group-1", "token": 7001, "operation": "once"},
+        calls.release("prefix", "group-1", 7001, max_token=9, operation="once"),
+        {"group": "group-1", "token": 7001, "max_token": 9, "operation": "once"},
         [],
     ),
     "purge": (

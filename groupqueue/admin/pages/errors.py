@@ -28,6 +28,7 @@ from groupqueue.core.operations.error_summary import ErrorKind, read_errors
 from groupqueue.core.operations.halted_groups import HaltFilter
 
 PAGE_SIZE = 25
+MAX_CALLS = 5
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -37,7 +38,14 @@ def get_blocks(context: PageContext) -> list[Block]:
     params = {name: value for name in labels if (value := context.params.get(name, "").strip())}
     selection = HaltFilter(topic=params.get("topic"), error=params.get("error"))
     page = queue.run(
-        read_errors(queue.shards, queue.skipped, selection, start=start, limit=PAGE_SIZE)
+        read_errors(
+            queue.shards,
+            queue.skipped,
+            selection,
+            start=start,
+            limit=PAGE_SIZE,
+            max_calls=MAX_CALLS,
+        )
     )
     overview, selection = page.overview, replace(selection, until=page.until)
     fields = [

@@ -115,10 +115,20 @@ def set_tier(prefix: str, group: str, tier: int, cursor: str = "0") -> ScriptCal
 
 
 def release(
-    prefix: str, group: str, token: int | None = None, *, operation: str = ""
+    prefix: str,
+    group: str,
+    token: int | None = None,
+    *,
+    max_token: int | None = None,
+    operation: str = "",
 ) -> ScriptCall[bool]:
     """Release a group's lease. The result is False if it has none, or `token` doesn't match."""
-    arguments = (encode_name(group), "" if token is None else token, operation or new_id())
+    arguments = (
+        encode_name(group),
+        "" if token is None else token,
+        operation or new_id(),
+        "" if max_token is None else max_token,
+    )
     return ScriptCall("release", prefix, arguments, decode_success, repeatable=True)
 
 

@@ -315,6 +315,7 @@ class Explanation:
             `Queue.release()`. Their results will be rejected. `running` lists only that delivery.
         shard: The group's shard, or None if the queue isn't sharded.
         cutoff: A value for `Queue.purge(upto=…)` that excludes messages added later.
+        last_token: The shard's latest fencing token. Later leases have greater tokens.
         halted_id: The id of the halted head, or of a concurrent group's first halted message.
     """
 
@@ -332,6 +333,7 @@ class Explanation:
     abandoned: tuple[WorkerView, ...] = ()
     shard: int | None = None
     cutoff: str = ""
+    last_token: int = 0
     halted_id: str = ""
 
 
@@ -414,6 +416,7 @@ def decode_explanation(reply: Any, shard: int | None = None, registry: Any = Non
         abandoned=abandoned,
         shard=shard,
         cutoff=decode_text(fields.get("cutoff", b"")),
+        last_token=decode_int(fields.get("last_token")),
         halted_id=decode_text(fields.get("halted_id", b""))
         or (view.head_id if view.state == "halted" else ""),
     )

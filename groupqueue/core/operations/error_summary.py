@@ -120,9 +120,12 @@ def read_errors(
     *,
     start: int = 0,
     limit: int | None = None,
+    max_calls: int = MAX_CALLS,
 ) -> Flow[ErrorPage]:
     """Summarize the failing groups that match the `topic` and `error` of a filter."""
-    scans = (yield from read_shards(shards, lambda prefix: _scan(prefix, shards), skipped)).values()
+    scans = (
+        yield from read_shards(shards, lambda prefix: _scan(prefix, shards, max_calls), skipped)
+    ).values()
     rows = [row for scan in scans for row in scan.rows]
     seen, is_complete = len(rows), not skipped and all(scan.is_complete for scan in scans)
     is_exact = is_complete
@@ -157,11 +160,11 @@ class _Scan(NamedTuple):
     is_complete: bool
 
 
-def _scan(prefix: str, shards: Shards) -> Flow[_Scan]:
-    """Read a shard's failing groups, within its share of a 20,000-group scan budget."""
+def _scan(prefix: str, shards: Shards, max_calls: int) -> Flow[_Scan]:
+    """Read a shard's failing groups, within its share of `max_calls`."""
     rows: dict[bytes, _Row] = {}  # Pages may overlap.
     cursor, total, started_ms = b"0", 0, 0
-    for _ in range(math.ceil(MAX_CALLS / shards.layout.in_use)):
+    for _ in range(math.ceil(max_calls / shards.layout.in_use)):
         total, cursor, now_ms, data = yield calls.errors(
             prefix, cursor.decode(), GROUPS_PER_CALL, list
         )

@@ -15,12 +15,14 @@
 --   doomed         "<messages awaiting dead-lettering> <id of the failed head>", or ""
 --   details        the time, topic and traceback of the head's last failure, or ""
 --   cutoff         identifies the group's current messages for `purge_upto`
+--   last_token     the shard's latest fencing token, or ""
 --   halted_id      the id of a concurrent group's first halted message, or ""
 --   at_it          workers (see `inspect`) that last reported running a handler for the group. Only the first
 --                  200 workers are checked, and false positives are possible.
 -- Invariants: read-only.
 --@include open_shard
 --@include read
+--@include try_read
 --@include describe_group
 --@include has_flag
 --@include get_next_allowed_us
@@ -57,6 +59,7 @@ for index = 1, #workers, 2 do
 end
 return flatten({
   cutoff = table.concat(get_purge_cutoff(shard, group), ":"),
+  last_token = try_read("GET", prefix .. ":fence") or "",
   halted_id = string.sub(get_subgroups(shard, group, "3")[1] or "", -32),
   at_it = busy_workers, now_ms = shard.now_ms, group = flatten(row), ahead = ahead, above = above,
   holder = holder ~= "" and read("HGETALL", prefix .. ":worker:" .. holder) or {},

@@ -166,6 +166,8 @@ end
 local MAX_PAUSE_MS = 100 * 366 * 86400000
 
 local function is_valid_due_time(shard, state, score)
+  -- retry_head steps 1 µs ahead of the first group, whose score may be 0.
+  if (tonumber(score) or 0) < 0 then return tonumber(score) > -1 end
   return is_timestamp(score, not state.held_until and shard.now_ms + MAX_PAUSE_MS or nil)
 end
 

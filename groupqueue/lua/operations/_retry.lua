@@ -23,7 +23,7 @@ local function retry_head(shard, group)
   end
   if parent then redis.call("ZADD", prefix .. ":places:" .. parent, "XX", "0", group) end
   local first_ms = tonumber(redis.call("ZRANGE", ready, "0", "0", "WITHSCORES")[2] or "") or shard.now
-  local due = string.format("%.3f", math.min(first_ms, shard.now) - 0.001)
+  local due = string.format("%.3f", math.max(-0.999, math.min(first_ms, shard.now) - 0.001))
   redis.call("ZADD", ready, "XX", apply_hold(shard, group, due), group)
 end
 

@@ -11,7 +11,7 @@ from django.core.management.base import CommandParser
 
 from groupqueue.actions import bulk, groups, queues, scheduling
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.core.inspection.details import MILLISECOND
+from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
 from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.management import arguments
 from groupqueue.management.base import Options, Subcommand, action_handler
@@ -39,9 +39,7 @@ def _resume(context: ActionContext, options: Options) -> ActionResult:
     selection, per_second = arguments.get_halted_selection(options), options["per_second"]
     confirmed = options.get("confirmed_groups")
     if options["background"] and confirmed != []:
-        if confirmed:
-            until = max(group.held_since for group in confirmed) + MILLISECOND
-            selection = replace(selection, until=until)
+        selection = replace(selection, until=options.get("confirmed_until"))
         count = len(confirmed) if confirmed else None
         return bulk.submit_job(context, "resume", selection, per_second=per_second, count=count)
     return bulk.resume_halted(context, selection, confirmed=confirmed, per_second=per_second)
@@ -79,8 +77,8 @@ def _skip(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _release(context: ActionContext, options: Options) -> ActionResult:
-    token = options["token"] or options.get("confirmed_token")
-    return groups.release(context, options["group"], token)
+    max_token = options.get("confirmed_token")
+    return groups.release(context, options["group"], options["token"], max_token=max_token)
 
 
 @action_handler
@@ -133,7 +131,10 @@ def _stop_prompt(queue: Queue, _: Options) -> str:
 
 def _resume_prompt(queue: Queue, options: Options) -> str:
     selection = arguments.get_halted_selection(options)
-    halted = options["confirmed_groups"] = queue.halted(selection)
+    until = options["confirmed_until"] = (
+        bulk.get_halt_cutoff(queue) if options["background"] else None
+    )
+    halted = options["confirmed_groups"] = queue.halted(replace(selection, until=until))
     if not halted:
         return ""
     count = pluralize(len(halted), "halted group")
@@ -148,8 +149,7 @@ def _skip_prompt(_: Queue, options: Options) -> str:
 
 def _release_prompt(queue: Queue, options: Options) -> str:
     explanation = queue.explain(options["group"])
-    if not explanation.group.width:  # A concurrent group can have several leases.
-        options["confirmed_token"] = explanation.group.token or 0  # 0 matches no lease.
+    options["confirmed_token"] = explanation.last_token
     return (
         f"Release group {identifier(options['group'])} ({excerpt(explanation.reason)})? "
         "Its handler may keep running while another worker handles the same message."
@@ -171,6 +171,7 @@ def _drop_prompt(queue: Queue, options: Options) -> str:
     selection = arguments.get_dead_letter_selection(options)
     newest = queue.dead_letters(limit=1)
     if not newest.total:
+        options["confirmed_upto"] = NO_ENTRY
         return ""
     options["confirmed_until"] = newest.until
     options["confirmed_upto"] = bulk.get_shard_cutoff(queue)

@@ -1,0 +1,126 @@
+"""Tests for editing the payload of a halted message."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+import redis
+from django.test import Client
+
+from groupqueue import Delivery, Reject, get_queue, handler, handlers, publish
+from groupqueue.core import calls
+from groupqueue.testing import fake_redis, reset_fake_redis, run_until_empty
+from tests.admin.conftest import SignIn, admin_url, get_page
+from tests.admin.html_parser import Page
+from tests.management.conftest import run_cli
+
+FIXED = '{"currency": "EUR"}'
+
+
+@dataclass
+class Payment:
+    currency: str
+
+
+@pytest.fixture(autouse=True)
+def handled(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> list[Delivery]:
+    monkeypatch.setattr(handlers, "_handlers", {})
+    deliveries = []
+
+    @handler("pay")
+    def pay(delivery: Delivery[Payment]) -> None:
+        if delivery.payload.currency != "EUR":
+            raise Reject("currency")
+        deliveries.append(delivery)
+
+    return deliveries
+
+
+def halt(**options: Any) -> str:
+    message_id = publish(
+        "pay", {"currency": "</textarea>\u202e"}, group="g", on_commit=False, **options
+    )
+    run_until_empty(raise_errors=False)
+    return message_id
+
+
+def configure(settings: Any, **options: object) -> None:
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+
+
+@pytest.mark.parametrize(
+    ("width", "options"), [(None, {"SHARDS": 2}), (2, {"CONNECTION": fake_redis})]
+)
+def test_edit_in_place(
+    sign_in: SignIn,
+    handled: list[Delivery],
+    settings: Any,
+    width: int | None,
+    options: dict[str, Any],
+) -> None:
+    reset_fake_redis()
+    configure(settings, **options)
+    client = sign_in("edit_payloads", "see_payloads")
+    first = halt(width=width, headers={"tenant": "a"})
+    second = publish("pay", Payment("EUR"), group="g", on_commit=False)
+    assert admin_url("edit") in get_page(client, admin_url("group"), group="g").html
+    page = get_page(client, admin_url("edit"), group="g")
+    assert "&lt;/textarea&gt;\\u202e" in page.html
+    [form] = page.actions()
+
+    page = Page(client.post(form.action, form.fields | {"payload": "my draft"}))
+    assert "my draft</textarea>" in page.html
+    response = client.post(form.action, page.actions()[0].fields | {"payload": FIXED})
+    run_until_empty()
+
+    assert f"follow={first}" in response["Location"]
+    assert [delivery.id for delivery in handled] == [first, second]
+    assert handled[0].headers["tenant"] == "a"
+    [entry] = get_queue().actions()
+    assert form.fields["digest"] in entry.detail
+    assert "EUR" not in entry.detail
+
+
+def test_permissions(admin_client: Client, sign_in: SignIn) -> None:
+    halt()
+    [form] = get_page(admin_client, admin_url("edit"), group="g").actions()
+
+    for permission in ("see_payloads", "edit_payloads"):
+        client = sign_in("manage_groupqueue", permission)
+        assert "currency" not in get_page(client, admin_url("edit"), group="g").html
+        assert client.post(form.action, form.fields | {"payload": FIXED}).status_code == 403
+
+
+def test_invalid_payloads(settings: Any) -> None:
+    halt()
+    configure(settings, MAX_PAYLOAD_BYTES=100)
+    values = ("", "1", "NaN", '"\\ud800"', f'"{"x" * 100}"', '"a", "currency": "b"', "[" * 10**5)
+
+    for value in values:
+        assert run_cli("edit", "g", f'{{"currency": {value}}}', "--yes").code == 2, value[:20]
+    assert get_queue().explain("g").state == "halted"
+
+
+def test_stale_edit() -> None:
+    message_id, queue = halt(), get_queue()
+    digest = run_cli("edit", "g", "--json").document["digest"]
+    command = ("edit", "g", '{"currency": "ERU"}', "--digest", digest, "--yes", "--json")
+
+    assert [run_cli(*command).document["outcome"] for _ in range(2)] == ["ok", "not halted"]
+    run_until_empty(raise_errors=False)
+    assert run_cli(*command).document["outcome"] == "changed"
+    assert queue.perform(calls.edit(queue.prefix, "g", message_id, b"old", b"new")) == "changed"
+
+
+def test_redacted_payload(settings: Any) -> None:
+    halt()
+    for show, outcome in [
+        (False, "redacted"),
+        (lambda _, payload: payload.update(currency="…") or payload, "redacted"),
+        (lambda _, payload: payload["missing"], "redacted"),
+        (lambda _, payload: payload, "ok"),
+    ]:
+        configure(settings, SHOW_PAYLOADS=show)
+        assert run_cli("edit", "g", FIXED, "--yes", "--json").document["outcome"] == outcome

@@ -1,0 +1,164 @@
+"""Tests for retrying a group first and purging it up to a cutoff."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from groupqueue import Outgoing, get_queue, publish, publish_many
+from groupqueue.core import calls
+from groupqueue.core.calls import Settlement
+from groupqueue.exceptions import InvalidArgument
+from tests.management.conftest import QueueHelper, Terminal, run_cli
+from tests.management.test_search import wait_for_next_ms
+from tests.shards.conftest import group_in_shard, reshard
+
+
+@pytest.fixture(autouse=True)
+def _check_integrity(helper: QueueHelper, settings: Any) -> Iterator[None]:
+    yield
+    assert not get_queue().audit().faults
+
+
+@pytest.mark.parametrize("arrival", ["fair", "front"])
+def test_retry_overtakes_its_tier(helper: QueueHelper, settings: Any, arrival: str) -> None:
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"ARRIVAL": arrival}}
+    helper.halt("halted")
+    helper.park("parked")
+    helper.publish("due")
+    lease = helper.claim()
+    publish("note", 1, group="ahead", on_commit=False)
+    helper.transport.nack(lease, 0, error="boom")
+
+    for group, failures in [("halted", 0), ("parked", 1), ("due", 1)]:
+        assert run_cli("retry", group).code == 0
+        assert not helper.queue.audit().faults
+        lease = helper.claim()
+        assert (lease.group, lease.failures) == (group, failures)
+        assert not helper.queue.retry(group)
+    assert not helper.queue.retry("ahead")
+
+
+def test_retry_respects_pauses_and_holds(helper: QueueHelper) -> None:
+    helper.park("paused")
+    helper.queue.pause("paused")
+    publish("note", 1, group="held", delay=600, hold=True, on_commit=False)
+
+    assert not any(map(helper.queue.retry, ("paused", "held", "empty")))
+
+
+def test_retry_includes_started_messages(helper: QueueHelper) -> None:
+    ids = [publish("note", n, group="wide", width=2, on_commit=False) for n in range(3)]
+    helper.transport.settle(Settlement.halt(helper.claim(), "why", "boom"))
+    helper.transport.nack(helper.claim(), 600, error="boom")
+
+    assert run_cli("retry", "wide", "--json").document["id"] == ids[0]
+    assert [helper.claim().id, helper.claim().id] == ids[:2]
+
+
+@pytest.mark.parametrize("width", [None, 3])
+@pytest.mark.parametrize("later", [0, 1, 50])
+def test_purge_keeps_later_messages(helper: QueueHelper, later: int, width: int | None) -> None:
+    publish_many([Outgoing("note", "old", group="g", width=width)] * 5, on_commit=False)
+    call = calls.purge_upto(helper.queue.prefix, "g", helper.queue.explain("g").cutoff)
+    helper.transport.ack(helper.claim())
+    helper.claim()
+    publish_many([Outgoing("note", n, group="g") for n in range(later)], on_commit=False)
+
+    assert [helper.queue.perform(call), helper.queue.perform(call)] == [4, 4]
+    assert helper.waiting("g") == list(range(later))
+    assert bool(helper.transport.claim("worker", 60)) == bool(later)
+
+
+def test_purge_only_rejects_redrives_into_its_group(helper: QueueHelper) -> None:
+    helper.dead_letter("g", "redriven")
+    helper.publish("g", 1, 2)
+    publish("note", 1, group="other", delay=600, hold=True, on_commit=False)
+    cutoffs = {group: helper.queue.explain(group).cutoff for group in ("g", "other")}
+    helper.transport.ack(helper.claim())
+    helper.queue.redrive()
+
+    assert [helper.queue.purge(group, upto=upto) for group, upto in cutoffs.items()] == [0, 1]
+    assert helper.waiting("g") == ["redriven", 2]
+    assert helper.queue.scheduled().total == 0
+    with pytest.raises(InvalidArgument):
+        helper.queue.purge("g", upto="")
+
+
+def test_purge_keeps_messages_that_started_later(helper: QueueHelper) -> None:
+    cutoffs = []
+    for number in range(2):
+        publish("note", number, group="g", width=2, on_commit=False)
+        cutoffs.append(helper.queue.explain("g").cutoff)
+        helper.claim()
+        cutoffs.append(helper.queue.explain("g").cutoff)
+
+    assert [helper.queue.purge("g", upto=upto) for upto in cutoffs] == [0, 0, 0, 2]
+
+
+def test_resharding_invalidates_a_cutoff(helper: QueueHelper, settings: Any) -> None:
+    group = group_in_shard(1, 2)
+    helper.halt(group)
+    cutoff = helper.queue.explain(group).cutoff
+    reshard(2)
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"SHARDS": 2}}
+
+    assert helper.queue.retry(group)
+    assert helper.queue.purge(group, upto=cutoff) == 0
+    assert helper.queue.purge(group, upto=helper.queue.explain(group).cutoff) == 1
+
+
+def confirm_after(monkeypatch: pytest.MonkeyPatch, change: Callable[[], object]) -> None:
+    class SlowUser(Terminal):
+        def readline(self, *_: object) -> str:
+            change()
+            return "y\n"
+
+    monkeypatch.setattr(sys, "stdin", SlowUser())
+
+
+def test_prompt_limits_the_release(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+    publish_many([Outgoing("note", 1, group="g", width=3)] * 3, on_commit=False)
+    helper.claim()
+    helper.claim()
+    confirm_after(monkeypatch, helper.claim)
+
+    assert run_cli("release", "g").code == 0
+    assert helper.queue.explain("g").group.in_flight == 1
+
+
+def test_prompt_limits_the_job(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+    helper.halt("shown")
+    wait_for_next_ms(helper.client)
+    confirm_after(monkeypatch, lambda: helper.halt("later"))
+
+    assert run_cli("resume", "--all", "--background").code == 0
+    [job] = helper.queue.jobs()
+    assert [view.group for view in helper.queue.halted(job.asked.wanted)] == ["shown"]
+
+
+def test_prompt_limits_the_purge(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+    helper.halt("g")
+    confirm_after(monkeypatch, lambda: helper.publish("g", "later"))
+
+    assert run_cli("purge", "g").code == 0
+    assert helper.waiting("g") == ["later"]
+    assert run_cli("log", "--json").document["actions"][0]["count"] == 1
+
+
+def test_interrupted_resume_logs_its_count(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(_: float) -> None:
+        raise KeyboardInterrupt
+
+    helper.halt("a")
+    helper.halt("b")
+    with monkeypatch.context() as patch:
+        patch.setattr("time.sleep", interrupt)
+        assert run_cli("resume", "--all", "--per-second", 1, "--yes").code == 1
+
+    assert helper.queue.actions()[0].count == 1
