@@ -21,6 +21,7 @@ def test_migrate_creates_permissions() -> None:
         "view_groupqueue",
         "manage_groupqueue",
         "see_payloads",
+        "edit_payloads",
         "act_on_groups",
         "act_in_bulk",
     }

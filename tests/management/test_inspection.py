@@ -41,6 +41,7 @@ GROUP_FIELDS = {
     "failures",
     "last_error",
     "error_kind",
+    "origin",
     "topic",
     "unhandled_topic",
     "unhandled_since",

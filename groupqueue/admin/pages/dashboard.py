@@ -45,7 +45,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     last_hour, recent = queue.trend(), queue.trend(minutes=TOPIC_WINDOW_MINUTES)
     tiers = snapshot.tiers
     backlog = get_backlog(context.queue_name)
-    blocks: list[Block] = [*_notices(snapshot, context), *_outbox_notices(backlog)]
+    blocks: list[Block] = [*_notices(snapshot, context), *outbox_notices(backlog, context)]
     if context.permissions.act_in_bulk:
         blocks.append(Controls(buttons=list(_buttons(context.queue_name, snapshot))))
     blocks += [
@@ -164,20 +164,23 @@ def _outbox_row(backlog: Backlog | None) -> list[tuple[str, Cell]]:
     return [] if backlog is None else [(_("In the outbox"), formatting.count(backlog.waiting))]
 
 
-def _outbox_notices(backlog: Backlog | None) -> Iterator[Notice]:
+def outbox_notices(backlog: Backlog | None, context: PageContext) -> Iterator[Notice]:
+    """Yield notices about rejected and overdue outbox rows."""
     if backlog is None:
         return
+    link = context.url("outbox")
     if backlog.trouble:
         yield Notice(text=printable(backlog.trouble), style="error")
     if backlog.longest_wait_seconds > OUTBOX_WARNING_SECONDS:
         text = _("Messages waiting in the outbox for up to %(time)s: %(count)s")
         duration = formatting.format_duration(backlog.longest_wait_seconds)
         yield Notice(
-            text=text % {"count": formatting.format_number(backlog.waiting), "time": duration}
+            text=text % {"count": formatting.format_number(backlog.waiting), "time": duration},
+            link=link,
         )
     if backlog.refused:
         text = _("Outbox messages rejected because of their dedup keys: %(count)s")
-        yield Notice(text=text % {"count": formatting.format_number(backlog.refused)})
+        yield Notice(text=text % {"count": formatting.format_number(backlog.refused)}, link=link)
 
 
 def _buttons(queue: str, snapshot: Snapshot) -> Iterator[Button]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
@@ -10,9 +12,15 @@ from groupqueue.admin.components import Block, Column, Row, Table
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import trend_graph
-from groupqueue.admin.pages.dashboard import resharding_notice, stopped_notice, summary_rows
+from groupqueue.admin.pages.dashboard import (
+    outbox_notices,
+    resharding_notice,
+    stopped_notice,
+    summary_rows,
+)
 from groupqueue.core.text import printable
 from groupqueue.exceptions import GroupQueueError, WrongShards
+from groupqueue.outbox.backlog import get_backlog
 from groupqueue.transport.shard_placement import is_on_known_node
 
 MAX_GRAPHS = 4
@@ -28,6 +36,8 @@ def get_blocks(context: PageContext) -> list[Block]:
     for name in conf.configured_queues():
         queue_context, connection = context.for_queue(name), conf.get_config(name).connection
         header = Cell(name, link=queue_context.url("now"))
+        for notice in outbox_notices(get_backlog(name), queue_context):
+            notices.append(replace(notice, text=f"{name}: {notice.text}"))
         if connection in unreachable:  # Don't wait for the same server to time out twice.
             rows.append(Row(header, [unreachable[connection]]))
             continue

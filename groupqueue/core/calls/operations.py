@@ -126,8 +126,8 @@ def release(
     arguments = (
         encode_name(group),
         "" if token is None else token,
-        operation or new_id(),
         "" if max_token is None else max_token,
+        operation or new_id(),
     )
     return ScriptCall("release", prefix, arguments, decode_success, repeatable=True)
 

@@ -3,8 +3,8 @@
 -- KEYS[1] prefix     routing key of the shard
 -- ARGV[1] group      string
 -- ARGV[2] token      integer or ""  the lease to end; "" for all of the group's leases
--- ARGV[3] operation  string         unique id, used to detect retries
--- ARGV[4] max_token  integer or ""  keep leases with a greater token
+-- ARGV[3] max_token  integer or ""  keep leases with a greater token
+-- ARGV[4] operation  string         unique id, used to detect retries
 -- Reply {"ok", token} | {"not leased"} | {"repeated"}
 -- Invariants: the delivery is not counted. Lock and score change together. A retry does not end a newer
 -- lease.
@@ -17,8 +17,8 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
-local group, expected_token, operation = ARGV[1], ARGV[2], ARGV[3]
-local max_token = ARGV[4]
+local group, expected_token = ARGV[1], ARGV[2]
+local max_token, operation = ARGV[3], ARGV[4]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -27,7 +27,7 @@ local rows, released_token = {}, ""
 local function find_lease(name)
   local token = read("GET", prefix .. ":lock:" .. name)
   if not token or (expected_token ~= "" and expected_token ~= token) then return end
-  if (tonumber(token) or 0) > (tonumber(max_token or "") or math.huge) then return end
+  if (tonumber(token) or 0) > (tonumber(max_token) or math.huge) then return end
   released_token = token
   local depth = read("LLEN", prefix .. ":q:" .. name)
   table.insert(rows, { name, get_tier(shard, name), format_score(shard.now - 0.001), depth })

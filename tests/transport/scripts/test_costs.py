@@ -134,6 +134,8 @@ async def run_operations(recorder: CommandRecorder) -> dict[str, list[list[str]]
 def is_bounded(command: str, key: str = "", *arguments: str) -> bool:
     """Return whether a command's cost and reply are independent of the queue's size."""
     numbers = [int(part) for part in arguments if re.fullmatch(r"-?\d+", part)]
+    if command == "LINDEX" and numbers == [-1]:
+        return True
     if command in ("LINDEX", "LRANGE", "ZRANGE") and "BYSCORE" not in arguments:
         return all(0 <= number < MAX_RANGE_SIZE for number in numbers)
     if command in ("ZRANGE", "HSCAN"):

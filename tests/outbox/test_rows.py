@@ -1,0 +1,65 @@
+"""Tests for listing, retrying and deleting outbox rows."""
+
+from __future__ import annotations
+
+import pytest
+import redis
+from django.test import Client
+
+from groupqueue import get_queue, publish
+from groupqueue.outbox.models import OutgoingMessage
+from tests.admin.conftest import admin_url, get_page
+from tests.management.conftest import run_cli
+from tests.outbox.conftest import Configure
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def test_page_deletes_only_displayed_rows(configure: Configure, admin_client: Client) -> None:
+    configure(MAX_GROUP_DEPTH=1)
+    ids = [publish("t", number, group="<g>") for number in range(3)]
+    page = get_page(admin_client, admin_url("outbox"))
+    later = publish("t", 3, group="<g>")
+    assert [row["Message"].title for row in page.tables["waiting"]] == ids[1:]
+    assert "<g>" not in page.html
+    [row] = run_cli("outbox", "--start", 1, "--limit", 1, "--json").document["messages"]
+    assert row["id"] == ids[2]
+
+    form = page.controls()[-1]
+    admin_client.post(form.action, form.fields)
+
+    assert OutgoingMessage.objects.get().message_id == later
+    assert get_queue().actions()[0].count == 2
+
+
+@pytest.mark.usefixtures("configure")
+def test_rejected_rows(admin_client: Client, default_client: redis.Redis) -> None:
+    _, first, second = (publish("t", number, group="g", dedup_key="k") for number in range(3))
+    assert admin_url("outbox") in get_page(admin_client, admin_url("overview")).html
+    assert first in run_cli("outbox", "--state", "rejected").stdout
+    assert run_cli("outbox-retry", first).code == 1
+    default_client.delete(f"{get_queue().prefix}:dedup:k")
+
+    form = get_page(admin_client, admin_url("outbox")).controls()[0]
+    admin_client.post(form.action, form.fields)
+
+    assert get_queue().peek("g").messages[-1].id == first
+    assert (
+        run_cli("outbox-delete", first, second, "\0", "--yes", "--json").document["messages"] == 1
+    )
+
+
+def test_row_is_either_sent_or_deleted(configure: Configure) -> None:
+    configure(MAX_GROUP_DEPTH=1, SHARDS=2)
+    for number in range(3):
+        publish("t", number, group="g")
+    deleted, sent = OutgoingMessage.objects.order_by("pk")
+    configure(SHARDS=2)
+
+    assert run_cli("outbox-delete", deleted.message_id, "--yes").code == 0
+    deleted.save()  # As seen by a sender that read the row before it was deleted.
+    run_cli("relay")
+    sent.save()  # As left by a sender that has yet to delete it.
+
+    assert run_cli("outbox-delete", sent.message_id, "--yes").code == 1
+    assert [message.payload for message in get_queue().peek("g").messages] == [0, 2]
