@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import cache, partial, wraps
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlencode
+from urllib.parse import parse_qsl, urlencode
 
 from django.contrib import admin, messages
 from django.contrib.admin.utils import unquote as unquote_object_id
@@ -36,6 +36,7 @@ from groupqueue.admin.action_forms import (
     AdminAction,
 )
 from groupqueue.admin.context import PageContext, Permissions
+from groupqueue.admin.error_redaction import RedactingQueue, reject_error_filters, should_redact
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
 from groupqueue.admin.rendering import get_layout_context, get_page_blocks
 from groupqueue.core.text import printable
@@ -195,6 +196,7 @@ class GroupQueueAdmin(_ModelAdmin):
             return HttpResponseBadRequest("A group is required.", content_type="text/plain")
         if queue not in conf.configured_queues():
             raise Http404(f"Unknown queue {queue!r}.")
+        reject_error_filters(queue, permissions, dict(parse_qsl(form.get_text("wanted"))))
         context = ActionContext(
             queue=get_queue(queue, patient=False),
             name=action,
@@ -256,16 +258,18 @@ class GroupQueueAdmin(_ModelAdmin):
         params = {name: value for name, value in request.GET.dict().items() if name != "part"}
         params.pop("queue", None)
         permissions = self.get_user_permissions(request)
+        reject_error_filters(queue, permissions, params)
 
         @cache
         def for_queue(name: str) -> PageContext:
+            queue_class = RedactingQueue if should_redact(name, permissions) else PartialQueue
             return PageContext(
                 queue_name=name,
                 params=params,
                 permissions=permissions,
                 url=partial(self._page_url, name),
                 for_queue=for_queue,
-                queue=PartialQueue(name, patient=False),
+                queue=queue_class(name, patient=False),
             )
 
         return for_queue(queue)

@@ -63,6 +63,7 @@ class QueueConfig:
     confirm: int
     middleware: tuple[Any, ...] = ()
     show_payloads: bool | Callable[[str, Any], Any] = True
+    show_errors: bool | Callable[[str], str] = True
     outbox: tuple[str, ...] = ()
     """Aliases of the databases that have an outbox for this queue."""
     inbox_retention: float = 86400
@@ -394,6 +395,7 @@ def _build_config(
         confirm=options["CONFIRM"],
         middleware=options["MIDDLEWARE"],
         show_payloads=options["SHOW_PAYLOADS"],
+        show_errors=options["SHOW_ERRORS"],
         outbox=options["OUTBOX"],
         inbox_retention=options["INBOX_RETENTION"],
         history=HistoryLimits.create(

@@ -206,12 +206,12 @@ def _clean_middleware(path: str, value: object) -> object:
     return instance
 
 
-def _clean_show_payloads(path: str, value: object) -> bool | Callable[[str, Any], Any]:
+def _clean_visibility(path: str, value: object) -> bool | Callable[..., Any]:
     resolved = value
     if isinstance(value, str) and "." in value:
         resolved = _import(path, value)
     if isinstance(resolved, bool) or callable(resolved):
-        return cast("bool | Callable[[str, Any], Any]", resolved)
+        return cast("bool | Callable[..., Any]", resolved)
     raise validators.invalid_value(path, "True, False, or a function or its dotted path", value)
 
 
@@ -400,9 +400,15 @@ KEYS: Mapping[str, Key] = {
     ),
     "SHOW_PAYLOADS": Key(
         True,
-        _clean_show_payloads,
+        _clean_visibility,
         "whether the admin shows payloads to authorised users; True, False, or a function that"
         " takes the topic and payload and returns the value to display",
+    ),
+    "SHOW_ERRORS": Key(
+        True,
+        _clean_visibility,
+        "whether the admin shows exception text to users who can't see full payloads; True, False,"
+        " or a function that takes the text and returns the text to display",
     ),
     "OUTBOX": Key(
         False,

@@ -55,6 +55,15 @@ def get_payload_type(function: object) -> PayloadType:
         return PayloadType(None, f"its payload type cannot be used: {reason}")
 
 
+def get_field_names(function: object) -> set[str]:
+    """Return the annotated fields of a handler's payload type, or none if it isn't a class."""
+    try:
+        classes = _find_payload_type(function).__mro__
+        return {name for base in classes for name in inspect.get_annotations(base)}
+    except Exception:  # get_payload_type() reports unusable types.
+        return set()
+
+
 # Finding the type ------------------------------------------------------------------------
 
 

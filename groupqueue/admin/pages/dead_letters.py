@@ -25,6 +25,7 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.context import PageContext
+from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filters import get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
@@ -209,6 +210,8 @@ def _filter_form(context: PageContext) -> Filter:
         "since": _("From date"),
         "until": _("To date"),
     }
+    if should_redact(context.queue_name, context.permissions):
+        del labels["error"]
     return Filter(
         fields=[
             Field(

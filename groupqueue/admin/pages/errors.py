@@ -21,6 +21,7 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.context import PageContext
+from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filters import encode_halt_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
@@ -35,6 +36,8 @@ def get_blocks(context: PageContext) -> list[Block]:
     """Return a table of errors, ordered by the number of groups affected."""
     queue, start = context.queue, context.get_int("start", 0, maximum=10**9)
     labels = {"topic": _("Topic"), "error": _("Error contains")}
+    if should_redact(context.queue_name, context.permissions):
+        del labels["error"]
     params = {name: value for name in labels if (value := context.params.get(name, "").strip())}
     selection = HaltFilter(topic=params.get("topic"), error=params.get("error"))
     page = queue.run(
@@ -131,6 +134,8 @@ def _resume_buttons(
 ) -> Iterator[Button]:
     if not (context.permissions.act_in_bulk and halted) or context.queue.skipped:
         return
+    if selection.error_kind and should_redact(context.queue_name, context.permissions):
+        return  # The redacted text would match nothing.
     number = formatting.format_number(halted)
     count = {"count": number if is_exact else _("%s or more") % number}
     yield Button(

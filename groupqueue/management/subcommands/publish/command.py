@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
+import itertools
 import json
 import re
 import shutil
@@ -15,8 +17,9 @@ from typing import Any, BinaryIO, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser
 
+from groupqueue.conf import get_config
 from groupqueue.core.messages import Outgoing
-from groupqueue.core.payload_types import PayloadMismatch
+from groupqueue.core.payload_types import PayloadMismatch, get_field_names
 from groupqueue.exceptions import (
     GroupQueueError,
     InvalidArgument,
@@ -39,8 +42,11 @@ from groupqueue.management.subcommands.publish.readers import (
     InputFormat,
     InputRecord,
     detect_format,
+    match_columns,
     read_records,
 )
+from groupqueue.management.subcommands.publish.row_warnings import find_suspicious_rows
+from groupqueue.management.subcommands.publish.size_limits import get_max_record_length
 from groupqueue.publishing import publish_and_count_duplicates, publish_many, validate_message
 from groupqueue.queues import Queue
 
@@ -92,6 +98,8 @@ def publish(queue: Queue, options: Options) -> Output:
 
 def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
     """Validate the whole file, then publish the messages that aren't published yet."""
+    group_columns = sorted(set(re.findall(r"\{([^{}.[!:]+)", options["group"] or "")))
+    required_columns = {*group_columns, *(options["as_json"] or ())}
     input_format = detect_format(
         file,
         name=options["file"],
@@ -99,14 +107,14 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
         encoding=options["encoding"],
         delimiter=options["delimiter"],
         header_line=options["header_line"],
-        required_columns={
-            *re.findall(r"\{([^{}.[!:]+)", options["group"] or ""),
-            *(options["as_json"] or ()),
-        },
+        required_columns=required_columns,
+        max_length=_get_max_length(queue),
     )
     if unknown := set(options["as_json"] or ()) - set(input_format.columns):
         raise InvalidArgument(f"--as-json: unknown column {min(unknown)!r} in {input_format}")
-    summary = _validate_records(queue, options, _read(file, input_format, options))
+    if input_format.delimiter:
+        input_format = _match_payload_type(queue, options, file, input_format, required_columns)
+    summary = _validate_records(queue, options, _read(queue, file, input_format, options))
     if summary.rejected and not options["skip_refused"]:
         return _rejected_output(summary, input_format)
     if not summary.messages:
@@ -121,9 +129,43 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
         scope,
         get_run_name(file, scope),
         by_content=bool(rejected),
-        records=lambda: _exclude_lines(_read(file, input_format, options), rejected),
+        records=lambda: _exclude_lines(_read(queue, file, input_format, options), rejected),
         build_message=lambda payload, key: _build_message(options, payload, key=key),
     )
+    rows = (
+        find_suspicious_rows(run.records(), group_columns) if input_format.delimiter else iter(())
+    )
+    shown = [{"line": line, "why": text} for line, text in itertools.islice(rows, MAX_ERRORS_SHOWN)]
+    warnings = [excerpt(f"line {row['line']}: {row['why']}", 200) for row in shown]
+    if omitted := sum(1 for _ in rows):
+        warnings.append(f"and {omitted:,} more")
+    output = _send_or_preview(run, options, summary, input_format)
+    if not warnings:
+        return output
+    document = {**output.document, "warnings": shown}
+    return dataclasses.replace(output, document=document, warnings=tuple(warnings))
+
+
+def _match_payload_type(
+    queue: Queue, options: Options, file: BinaryIO, input_format: InputFormat, required: set[str]
+) -> InputFormat:
+    """Spell the columns as the handler's payload type does, if more rows are valid that way."""
+    handler = get_handler(options["topic"])
+    names = get_field_names(handler.function) if handler else set()
+    columns = match_columns(input_format.columns, names | required)
+    if columns == input_format.columns:
+        return input_format
+
+    def count_valid(candidate: InputFormat) -> int:
+        return _validate_records(queue, options, _read(queue, file, candidate, options)).messages
+
+    # The type may already have aliases for the file's spelling.
+    return max(input_format, input_format._replace(columns=columns), key=count_valid)
+
+
+def _send_or_preview(
+    run: Run, options: Options, summary: FileSummary, input_format: InputFormat
+) -> Output:
     if not options["dry_run"]:
         return _send(run, options, summary, input_format)
     try:
@@ -244,8 +286,16 @@ def _validate_records(
     return FileSummary(count, len(groups), rejected, first)
 
 
-def _read(file: BinaryIO, input_format: InputFormat, options: Options) -> Iterator[InputRecord]:
-    return read_records(file, input_format, as_json=options["as_json"] or ())
+def _get_max_length(queue: Queue) -> int:
+    return get_max_record_length(get_config(queue.name).max_payload_bytes)
+
+
+def _read(
+    queue: Queue, file: BinaryIO, input_format: InputFormat, options: Options
+) -> Iterator[InputRecord]:
+    return read_records(
+        file, input_format, max_length=_get_max_length(queue), as_json=options["as_json"] or ()
+    )
 
 
 def _exclude_lines(records: Iterator[InputRecord], rejected: set[int]) -> Iterator[InputRecord]:
@@ -374,7 +424,7 @@ def _add_arguments(parser: CommandParser) -> None:
     )
     parser.add_argument(
         "--format",
-        choices=("lines", "array", "csv"),
+        choices=("csv", "json", "jsonl", "lines", "array"),
         help="File format (default: detected from the name and content).",
     )
     parser.add_argument("--encoding", help="File encoding, such as cp1252 (default: UTF-8).")

@@ -14,15 +14,26 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, NamedTuple
 
 from groupqueue.exceptions import InvalidArgument
+from groupqueue.management.subcommands.publish.size_limits import (
+    ArrayReader,
+    describe_limit,
+    read_lines,
+)
 
 CSV_EXTENSIONS = (".csv", ".tsv", ".tab", ".txt")
 DELIMITERS = ",;\t|"
 SAMPLE_LINES = 200
-MAX_CELL_LENGTH = 2**24
 MAX_TITLE_ROWS = 5
-_NUMERIC = re.compile(r"\W*\d[\W\d]*")
+NUMERIC = re.compile(r"\W*\d[\W\d]*")
 _YEAR = re.compile(r"(19|20)\d\d(-\d\d)?$")  # Years and months are plausible column names.
 _CODE_FENCE = re.compile(r"(```+|~~~+) ?\w*")
+_EXPORT_HINT = 'export the sheet as "CSV UTF-8" with File > Save As, and publish that file'
+_BINARY_FORMATS = {
+    b"PK\x03\x04": "a spreadsheet workbook (such as Excel's .xlsx) or another ZIP archive;"
+    f" {_EXPORT_HINT}",
+    b"\xd0\xcf\x11\xe0": f"an Excel workbook (.xls, or an encrypted .xlsx); {_EXPORT_HINT}",
+    b"\x1f\x8b": "compressed with gzip; decompress it first",
+}
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -36,6 +47,8 @@ class InputRecord(NamedTuple):
     line: int
     payload: Any
     error: str = ""
+    missing_cells: int = 0
+    """How many cells a CSV row lacks compared to the header."""
 
 
 class InputFormat(NamedTuple):
@@ -77,26 +90,31 @@ def detect_format(
     delimiter: str | None,
     header_line: int | None,
     required_columns: Collection[str],
+    max_length: int,
 ) -> InputFormat:
     """Detect the parts of a file's format that weren't specified.
 
-    `required_columns` helps to locate the CSV header.
+    `required_columns` helps to locate the CSV header. `max_length` limits a record's characters.
 
     Raises:
         InvalidArgument: If the header or delimiter is ambiguous, or a column name is repeated.
     """
     detected = _detect_encoding(file, encoding)
-    if format_name is None and not name.lower().endswith(CSV_EXTENSIONS):
+    if format_name == "json" or not (format_name or name.lower().endswith(CSV_EXTENSIONS)):
+        is_document = format_name == "json" or name.lower().endswith(".json")
         with _open_text(file, detected) as text:
-            if _is_object(text):
+            if _is_object(text, max_length):
                 return InputFormat(detected, is_object=True)
         with _open_text(file, detected) as text:
-            return InputFormat(detected, is_array=_is_array(text, name))
-    if format_name in ("lines", "array"):
+            return InputFormat(
+                detected, is_array=_is_array(text, max_length, is_document=is_document)
+            )
+    if format_name in ("lines", "jsonl", "array"):
         return InputFormat(detected, is_array=format_name == "array")
+    csv.field_size_limit(min(max_length, 2**31 - 1))
     offset = max(0, (header_line or 1) - 1)
     with _open_text(file, detected) as text:
-        sample = list(itertools.islice(text, offset + SAMPLE_LINES))
+        sample = _read_sample(text, offset, max_length)
     first_line = sample[0].strip().lower() if sample else ""
     if len(first_line) == 5 and first_line.startswith("sep="):  # Excel's delimiter declaration.
         delimiter, sample[0] = delimiter or first_line[4], "\n"
@@ -106,13 +124,23 @@ def detect_format(
         header_line = _detect_header_line(
             rows, _most_common_width(sample, delimiter)[1], required_columns
         )
-    return InputFormat(
-        detected, delimiter, header_line, _parse_header(header_line, rows.get(header_line, []))
-    )
+    columns = _parse_header(header_line, rows.get(header_line, []))
+    return InputFormat(detected, delimiter, header_line, match_columns(columns, required_columns))
+
+
+def match_columns(columns: Sequence[str], names: Collection[str]) -> list[str]:
+    """Respell the columns that differ from one of `names` only in case, unless it is ambiguous."""
+    counts = Counter(map(str.casefold, columns))
+
+    def respell(column: str) -> str:
+        matches = [name for name in names if name.casefold() == column.casefold()]
+        return matches[0] if len(matches) == counts[column.casefold()] == 1 else column
+
+    return list(map(respell, columns))
 
 
 def read_records(
-    file: BinaryIO, input_format: InputFormat, *, as_json: Collection[str] = ()
+    file: BinaryIO, input_format: InputFormat, *, max_length: int, as_json: Collection[str] = ()
 ) -> Iterator[InputRecord]:
     """Yield a file's records from the beginning, skipping blank lines.
 
@@ -121,17 +149,20 @@ def read_records(
     file.seek(0)
     with _open_text(file, input_format.encoding) as text:
         if input_format.is_array:
-            yield from itertools.starmap(InputRecord, enumerate(_read_array(text.read()), 1))
+            yield from itertools.starmap(InputRecord, enumerate(ArrayReader(text, max_length), 1))
             return
         if input_format.is_object:
             yield _read_json(1, text.read())
             return
         if not input_format.delimiter:
-            for number, content in enumerate(text, 1):
-                if content.strip():
+            for number, content in enumerate(read_lines(text, max_length), 1):
+                if len(content) > max_length:
+                    yield InputRecord(number, None, describe_limit(max_length))
+                elif content.strip():
                     yield _read_json(number, content)
             return
-        for line, row, problem in _read_rows(text, input_format.delimiter):
+        lines = read_lines(text, max_length)
+        for line, row, problem in _read_rows(lines, input_format.delimiter, max_length):
             if problem:
                 yield InputRecord(line, None, problem)
             elif line > input_format.header_line and any(row):
@@ -144,6 +175,9 @@ def read_records(
 def _detect_encoding(file: BinaryIO, encoding: str | None) -> str:
     file.seek(0)
     start = file.read(4)
+    for signature, description in _BINARY_FORMATS.items():
+        if start.startswith(signature):
+            raise InvalidArgument(f"the file is {description}")
     detected = next((name for bom, name in _BYTE_ORDER_MARKS if start.startswith(bom)), "")
     if encoding and not detected:  # A byte order mark takes precedence over --encoding.
         detected = encoding
@@ -181,7 +215,7 @@ def _undecodable_line(file: BinaryIO, encoding: str) -> int:
     """Return the number of the first line that can't be decoded."""
     file.seek(0)
     decoder, number = codecs.getincrementaldecoder(encoding)(), 1
-    for line in file:
+    while line := file.readline(2**16):
         try:
             number += decoder.decode(line).count("\n")
         except UnicodeError:
@@ -192,29 +226,35 @@ def _undecodable_line(file: BinaryIO, encoding: str) -> int:
 # JSON -----------------------------------------------------------------------------------
 
 
-def _is_array(text: io.TextIOWrapper, name: str) -> bool:
-    """Return whether a file is a JSON array. A one-line array counts only in a .json file."""
-    lines = filter(str.strip, text)
-    first = next(lines, "").strip()
-    if not first.startswith("["):
+def _is_array(text: io.TextIOWrapper, max_length: int, *, is_document: bool) -> bool:
+    """Return whether a file is a JSON array. A one-line array counts only with `is_document`."""
+    lines = filter(str.strip, read_lines(text, max_length))
+    first = next(lines, "")
+    if not first.lstrip().startswith("["):
         return False
-    if _read_json(1, first).error:
-        return first == "[" or not _read_json(1, first + text.read()).error
-    return name.lower().endswith(".json") and next(lines, None) is None
-
-
-def _is_object(text: io.TextIOWrapper) -> bool:
-    first = next(filter(str.strip, text), "").lstrip()
-    if not (first.startswith("{") and _read_json(1, first).error):
+    if len(first) > max_length or not _read_json(1, first).error:
+        return is_document and next(lines, None) is None
+    if first.strip() == "[":
+        return True
+    text.seek(0)
+    try:
+        for _ in ArrayReader(text, max_length):
+            pass
+    except InvalidArgument:
         return False
-    return not _read_json(1, first + text.read()).error
+    return True
 
 
-def _read_array(content: str) -> list[Any]:
-    _, items, problem = _read_json(1, content)
-    if not isinstance(items, list):
-        raise InvalidArgument(f"the file is not a JSON array: {problem or 'it must start with ['}")
-    return items
+def _is_object(text: io.TextIOWrapper, max_length: int) -> bool:
+    first = next(filter(str.strip, read_lines(text, max_length)), "")
+    if len(first) > max_length or not first.lstrip().startswith("{"):
+        return False
+    if not _read_json(1, first).error:
+        return False
+    content = first + text.read(max_length)
+    if len(content) > max_length and first.strip() == "{":
+        raise InvalidArgument(f"the JSON object is {describe_limit(max_length)}")
+    return len(content) <= max_length and not _read_json(1, content).error
 
 
 def _read_json(number: int, line: str) -> InputRecord:
@@ -227,12 +267,38 @@ def _read_json(number: int, line: str) -> InputRecord:
 # CSV ------------------------------------------------------------------------------------
 
 
-def _read_rows(lines: Iterable[str], delimiter: str) -> Iterator[tuple[int, list[str], str]]:
+def _read_sample(text: io.TextIOWrapper, offset: int, max_length: int) -> list[str]:
+    """Return the lines from which the delimiter and header are detected."""
+    sample: list[str] = []
+    length = 0
+    for line in itertools.islice(read_lines(text, max_length), offset + SAMPLE_LINES):
+        sample.append(line)
+        if len(line) > max_length:
+            raise InvalidArgument(f"line {len(sample)} is {describe_limit(max_length)}")
+        length += len(line)
+        if length > max_length and len(sample) > offset:
+            break
+    return sample
+
+
+def _read_rows(
+    lines: Iterable[str], delimiter: str, max_length: int | None = None
+) -> Iterator[tuple[int, list[str], str]]:
     """Yield (first line number, cells, error) for each row."""
-    csv.field_size_limit(MAX_CELL_LENGTH)
-    reader = csv.reader(lines, delimiter=delimiter, strict=True, skipinitialspace=delimiter != " ")
+    line = length = 0
+
+    def measure(content: str) -> str:
+        nonlocal length
+        length += len(content)
+        if max_length and length > max_length:  # Skipping it would require parsing its quotes.
+            raise InvalidArgument(f"the row on line {line} is {describe_limit(max_length)}")
+        return content
+
+    reader = csv.reader(
+        map(measure, lines), delimiter=delimiter, strict=True, skipinitialspace=delimiter != " "
+    )
     while True:
-        line = reader.line_num + 1
+        line, length = reader.line_num + 1, 0
         try:
             row = [cell.strip() for cell in next(reader)]
             yield line, [] if len(row) == 1 and _CODE_FENCE.fullmatch(row[0]) else row, ""
@@ -275,9 +341,10 @@ def _detect_header_line(
     """
     if not rows:
         raise InvalidArgument("no header found; the first row must contain the column names")
+    folded = set(map(str.casefold, required_columns))
     matching = [
         line for line, row in rows.items() if required_columns and set(required_columns) <= set(row)
-    ]
+    ] or [line for line, row in rows.items() if folded and folded <= set(map(str.casefold, row))]
     first, *others = matching or [
         line for line, row in rows.items() if _width(row) >= min(width, 2)
     ]
@@ -287,8 +354,8 @@ def _detect_header_line(
             raise InvalidArgument(
                 f"the header could be line {first} or line {line}; use --header-line"
             )
-    is_below_values = any(_NUMERIC.fullmatch(row[0]) for line, row in rows.items() if line < first)
-    has_values = any(_NUMERIC.fullmatch(cell) and not _YEAR.match(cell) for cell in rows[first])
+    is_below_values = any(NUMERIC.fullmatch(row[0]) for line, row in rows.items() if line < first)
+    has_values = any(NUMERIC.fullmatch(cell) and not _YEAR.match(cell) for cell in rows[first])
     if is_below_values or (has_values and not matching):
         raise InvalidArgument(
             f"line {first} may not be the header; use --header-line, or add a header row"
@@ -299,7 +366,7 @@ def _detect_header_line(
 def _looks_like_header(line: int, rows: Mapping[int, Sequence[str]], first: int) -> bool:
     """Return whether a row has distinct text cells and follows a title or precedes numbers."""
     names = rows[line][: _width(rows[line])]
-    if not all(names) or len(set(names)) < len(names) or any(map(_NUMERIC.fullmatch, names)):
+    if not all(names) or len(set(names)) < len(names) or any(map(NUMERIC.fullmatch, names)):
         return False
     between = [row for number, row in rows.items() if first < number < line]
     if not between and line > first + 1 and line + 1 in rows:
@@ -308,7 +375,7 @@ def _looks_like_header(line: int, rows: Mapping[int, Sequence[str]], first: int)
 
     def numeric_flags(sample: Iterable[Sequence[str]], column: int) -> set[bool]:
         cells = (row[column] for row in sample if column < len(row))
-        return {bool(_NUMERIC.fullmatch(cell)) for cell in cells if cell}
+        return {bool(NUMERIC.fullmatch(cell)) for cell in cells if cell}
 
     return any(
         numeric_flags(below, column) == {True} and True not in numeric_flags(between, column)
@@ -330,7 +397,8 @@ def _read_row(
     line: int, row: Sequence[str], columns: Sequence[str], as_json: Collection[str]
 ) -> InputRecord:
     # In concatenated files, a repeated header may start with a byte order mark.
-    if [cell.lstrip("\ufeff").strip('"') for cell in row[: _width(row)]] == list(columns):
+    cells = [cell.lstrip("\ufeff").strip('"').casefold() for cell in row[: _width(row)]]
+    if cells == list(map(str.casefold, columns)):
         return InputRecord(line, None, "repeated header row")
     payload: dict[str, Any] = {}
     for number, (name, cell) in enumerate(itertools.zip_longest(columns, row, fillvalue=""), 1):
@@ -344,4 +412,4 @@ def _read_row(
                 return InputRecord(line, None, f"invalid JSON in column {name}: {cell[:50]!r}")
         elif name:
             payload[name] = cell
-    return InputRecord(line, payload)
+    return InputRecord(line, payload, missing_cells=max(0, len(columns) - len(row)))

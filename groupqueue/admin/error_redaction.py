@@ -1,0 +1,101 @@
+"""Apply `SHOW_ERRORS`: keep exception text from users who aren't allowed to see payloads."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import re
+from collections.abc import Mapping
+from typing import Any, TypeVar, cast
+
+from django.core.exceptions import PermissionDenied
+from django.utils.translation import gettext as _
+
+from groupqueue import conf
+from groupqueue.admin.context import Permissions
+from groupqueue.core.calls import Flow
+from groupqueue.core.inspection.details import DeadLetter, Explanation, LetterFilter, StoredMessage
+from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.operations.audit_log import Action
+from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.queues import PartialQueue
+
+T = TypeVar("T")
+
+log = logging.getLogger("groupqueue")
+
+_ERROR_FIELDS = frozenset({"error", "error_kind", "last_error", "traceback"})
+# Any other reason may be the text of a `Reject`.
+_BUILT_IN_REASONS = frozenset({
+    "", "codec", "corrupt", "group", "max_attempts", "max_block", "outage", "payload", "poison",
+    "rejected", "retry_for", "skipped",
+})  # fmt: skip
+# Their log entries quote the filter.
+_BULK_VERBS = ("resume", "resume-many", "redrive", "drop")
+_EXCEPTION_CLASS = re.compile(r"[A-Z]\w*: ", re.ASCII)
+
+
+def should_redact(queue: str, permissions: Permissions) -> bool:
+    """Return whether a user must not see a queue's exception text."""
+    config = conf.get_config(queue)
+    sees_payloads = permissions.see_payloads and config.show_payloads is True
+    return config.show_errors is not True and not sees_payloads
+
+
+def reject_error_filters(queue: str, permissions: Permissions, params: Mapping[str, str]) -> None:
+    """Raise PermissionDenied for a filter whose matches would reveal hidden text."""
+    is_by_text = params.get("error", "").strip() or params.get("error_kind")
+    if is_by_text and should_redact(queue, permissions):
+        raise PermissionDenied("Filtering by error text requires access to payloads.")
+
+
+class RedactingQueue(PartialQueue):
+    """Redacts everything that it reads, so that no page or JSON view can forget to."""
+
+    def run(self, flow: Flow[T]) -> T:
+        """Run an operation and redact its result."""
+        return cast("T", self._redact(super().run(flow)))
+
+    def _redact(self, value: Any) -> Any:
+        if isinstance(value, str | int | float | StoredMessage):
+            return value
+        if dataclasses.is_dataclass(value) and not isinstance(value, type):
+            names = [field.name for field in dataclasses.fields(value) if field.init]
+            fields = {name: self._redact_field(value, name) for name in names}
+            return dataclasses.replace(value, **fields)
+        if hasattr(value, "_fields"):
+            return value._make(self._redact_field(value, name) for name in value._fields)
+        if type(value) is dict:
+            return {key: self._redact(item) for key, item in value.items()}
+        return type(value)(map(self._redact, value)) if type(value) in (list, tuple) else value
+
+    def _redact_field(self, owner: Any, name: str) -> Any:
+        value = getattr(owner, name)
+        if not (value and isinstance(value, str)):
+            return self._redact(value)
+        match owner, name:
+            case Explanation(group=view), "reason":
+                reason = self._redact_field(view, "held_reason")
+                return value.replace(view.held_reason, reason)
+            case (GroupView(state="halted"), "held_reason") | (
+                DeadLetter() | HaltFilter() | LetterFilter(),
+                "reason",
+            ):
+                is_sensitive = value not in _BUILT_IN_REASONS
+            case Action(verb=verb), "detail":
+                is_sensitive = verb in _BULK_VERBS and "'" in value
+            case _:
+                is_sensitive = name in _ERROR_FIELDS
+        if not is_sensitive:
+            return value
+        return self._redact_text(value, keep_class=name in ("error", "error_kind", "last_error"))
+
+    def _redact_text(self, text: str, *, keep_class: bool) -> str:
+        if callable(redact := conf.get_config(self.name).show_errors):
+            try:
+                if isinstance(redacted := redact(text), str) and redacted.strip():
+                    return redacted
+            except Exception:
+                log.exception("SHOW_ERRORS raised an exception; hiding the error")
+        match = _EXCEPTION_CLASS.match(text) if keep_class else None
+        return (match[0] if match else "") + _("(hidden)")
