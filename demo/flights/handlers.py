@@ -7,9 +7,10 @@ from demo.flights.models import Flight
 from groupqueue import Delivery, handler
 
 
-@handler("flights.departed", batch=100)
+# Injected faults are slow and should each concern one aircraft.
+@handler("flights.departed", batch=100, across_groups=not fault_injection.IS_ENABLED)
 def record_flights(deliveries: list[Delivery]) -> None:
-    """Save a batch of one aircraft's flights atomically.
+    """Save a batch of flights atomically. Each aircraft's flights are in order.
 
     If the worker crashes between the commit and the acknowledgement, the messages are delivered
     again. The unique constraint on the message id prevents duplicate rows.
