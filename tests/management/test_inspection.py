@@ -43,6 +43,7 @@ GROUP_FIELDS = {
     "error_kind",
     "origin",
     "topic",
+    "name",
     "unhandled_topic",
     "unhandled_since",
     "held_since",
@@ -54,7 +55,7 @@ GROUP_FIELDS = {
     "halted",
     "is_started",
 }
-MESSAGE_FIELDS = {"id", "topic", "published_at", "size_bytes"}
+MESSAGE_FIELDS = {"id", "topic", "name", "published_at", "size_bytes"}
 DEAD_LETTER_FIELDS = {
     "entry",
     "group",
