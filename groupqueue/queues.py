@@ -44,6 +44,7 @@ from groupqueue.core.operations.groups import purge_group, set_group_tier
 from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
 from groupqueue.core.operations.integrity import Audit
 from groupqueue.core.router import Shards
+from groupqueue.durations import Duration
 
 if TYPE_CHECKING:
     from groupqueue.transport.redis import RedisTransport
@@ -489,14 +490,14 @@ class Queue:
         self,
         message_id: str,
         *,
-        delay: float | datetime.timedelta | None = None,
+        delay: Duration | None = None,
         eta: datetime.datetime | None = None,
     ) -> bool:
         """Change when a scheduled message is due.
 
         Args:
             message_id: Id of the message.
-            delay: Seconds or a timedelta from now.
+            delay: Seconds, a timedelta or a string such as `"15m"`, from now.
             eta: The new due time.
 
         Returns:
@@ -511,7 +512,7 @@ class Queue:
         self,
         message_id: str,
         *,
-        delay: float | datetime.timedelta | None = None,
+        delay: Duration | None = None,
         eta: datetime.datetime | None = None,
     ) -> bool:
         """Async version of `reschedule`."""
@@ -979,5 +980,5 @@ def _validate_page_size(limit: int) -> int:
     return calls.validate_limit(limit, MAX_PAGE_SIZE)
 
 
-def _encode_due(delay: float | datetime.timedelta | None, eta: datetime.datetime | None) -> str:
+def _encode_due(delay: Duration | None, eta: datetime.datetime | None) -> str:
     return encode_due_time(delay, eta, aware_only=conf.is_aware())

@@ -1,20 +1,29 @@
-"""The system check for TASK_OPTIONS."""
+"""System checks for task options."""
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from django.core import checks
 
 from groupqueue import conf
-from groupqueue.checks import TAG
+from groupqueue.checks import TAG, get_retry_warnings
 from groupqueue.core.validators import reject_unknown_keys
 from groupqueue.exceptions import ConfigurationError, UnknownTask
+from groupqueue.handlers import parse_variant_options
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.tasks.decorators import validate_templates
 from groupqueue.tasks.loading import load_task
-from groupqueue.tasks.options import OPTIONS, validate_options
+from groupqueue.tasks.options import (
+    OPTIONS,
+    apply_settings,
+    find_time_limited_tasks,
+    get_options,
+    validate_options,
+)
 
 
 @checks.register(TAG)
@@ -36,6 +45,31 @@ def check_task_options(**_kwargs: Any) -> list[checks.CheckMessage]:
                 hint = "Use a task's dotted path, or a pattern such as 'shop.*'."
                 messages.append(checks.Warning(f"{where}: {error}", hint=hint, id=f"{TAG}.W012"))
     return messages
+
+
+@checks.register(TAG)
+def check_task_retry_limits(**_kwargs: Any) -> list[checks.CheckMessage]:
+    """Check for a `max_block` that is never reached because the attempts run out first (W013)."""
+    messages: list[checks.CheckMessage] = []
+    for alias, backend in conf.task_backends(include_subclasses=True).items():
+        with contextlib.suppress(ConfigurationError):  # Reported by the other checks.
+            queue = next(iter(backend.get("QUEUES") or ["default"]))
+            for pattern, options in conf.task_options(alias).task_options.items():
+                if options.get("max_block"):
+                    messages += _check_limits(pattern, queue, apply_settings(pattern, alias, {}))
+            for task in find_time_limited_tasks():
+                if task.backend == alias:
+                    path = task.module_path
+                    messages += _check_limits(path, task.queue_name, get_options(task, alias))
+    return messages
+
+
+def _check_limits(name: str, queue: str, options: Mapping[str, Any]) -> list[checks.CheckMessage]:
+    limits = {
+        key: options.get(key) for key in ("max_attempts", "backoff", "max_block", "retry_for")
+    }
+    changes = parse_variant_options(name, limits)["_policy_changes"]
+    return get_retry_warnings(f"task {name!r}", [replace(conf.get_config(queue).policy, **changes)])
 
 
 def _validate_entry(where: str, pattern: str, options: Mapping[str, Any]) -> None:

@@ -38,6 +38,7 @@ OPTIONS = ("group", "dedup_key", "expires_in", *HANDLER_OPTIONS)
 
 _DECLARED = "_groupqueue_options"
 _once_databases: set[str] = set()
+_time_limited_tasks: dict[str, Task[..., Any]] = {}
 
 
 def get_own_options(task: Task[..., Any]) -> dict[str, Any]:
@@ -55,6 +56,8 @@ def record_declaration(task: Task[..., Any]) -> None:
     declared = vars(task.func).setdefault(_DECLARED, {})
     if task.module_path not in declared:
         vars(task.func)[_DECLARED] = {task.module_path: options}
+    if "max_block" in options:
+        _time_limited_tasks.setdefault(task.module_path, task)
     if once := options.get("once"):
         _once_databases.add(_get_once_database(once, task.backend))
 
@@ -128,6 +131,12 @@ def find_once_databases() -> list[str]:
         if options.get("once")
     ]
     return [alias for alias in connections if alias in _once_databases or alias in configured]
+
+
+def find_time_limited_tasks() -> list[Task[..., Any]]:
+    """Return the tasks that are declared with `max_block`."""
+    _import_task_modules()
+    return list(_time_limited_tasks.values())
 
 
 def _override(options: dict[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from groupqueue.core.calls import Preference, ScriptCall, Settlement, Turned
 from groupqueue.core.calls.base import arun_flow
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rates import NO_RATES, Rates
+from groupqueue.durations import Duration
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.driver.client_conversion import to_async_client
@@ -91,7 +92,9 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         self._sequences.release(name, sequence)
         return duplicates
 
-    async def claim(self, worker_id: str, visibility: float, min_priority: int = 0) -> Lease | None:
+    async def claim(
+        self, worker_id: str, visibility: Duration, min_priority: int = 0
+    ) -> Lease | None:
         """Async version of `RedisTransport.claim()`."""
         return await self.perform(self._claim_call(worker_id, visibility, min_priority))
 
@@ -99,7 +102,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         """Async version of `RedisTransport.ack()`."""
         return await self.perform(self._ack_call(lease))
 
-    async def nack(self, lease: Lease, delay: float = 0, *, error: str = "") -> int:
+    async def nack(self, lease: Lease, delay: Duration = 0, *, error: str = "") -> int:
         """Async version of `RedisTransport.nack()`."""
         return await self.perform(self._nack_call(lease, delay, error))
 
@@ -113,7 +116,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         settlements: Sequence[Settlement],
         want: int,
         *,
-        visibility: float,
+        visibility: Duration,
         free_threads: int | None = None,
         preference: Preference = Preference(),  # noqa: B008 - an immutable tuple
         batch: int = 1,
@@ -139,7 +142,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
         return await arun_flow(flow, self.perform, asyncio.sleep)
 
     async def renew(
-        self, leases: Sequence[Lease], visibility: float, *, prefix: str = ""
+        self, leases: Sequence[Lease], visibility: Duration, *, prefix: str = ""
     ) -> list[Lease]:
         """Async version of `RedisTransport.renew()`."""
         flow = self._renew_flow(leases, visibility, prefix)

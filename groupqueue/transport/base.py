@@ -20,6 +20,7 @@ from groupqueue.core.message_validation import priority_to_tier, validate_group
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.retries import FAILOVER_SECONDS
 from groupqueue.core.validators import validate_integer, validate_string
+from groupqueue.durations import Duration
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
 from groupqueue.transport import scripts, validators
 from groupqueue.transport.driver import replication
@@ -247,7 +248,7 @@ class Transport(ABC, Generic[N]):
                 return
 
     def _renew_flow(
-        self, leases: Sequence[Lease], visibility: float, prefix: str
+        self, leases: Sequence[Lease], visibility: Duration, prefix: str
     ) -> Flow[list[Lease]]:
         validators.check_list(leases, Lease, "leases")
         visibility_ms = calls.to_milliseconds(visibility, "visibility", positive=True)
@@ -300,7 +301,7 @@ class Transport(ABC, Generic[N]):
         )
 
     def _claim_call(
-        self, worker_id: str, visibility: float, min_priority: int
+        self, worker_id: str, visibility: Duration, min_priority: int
     ) -> ScriptCall[Lease | None]:
         validators.check_worker_id(worker_id)
         return calls.claim(
@@ -314,7 +315,7 @@ class Transport(ABC, Generic[N]):
         validators.check_lease(lease)
         return calls.ack(self.prefix, lease)
 
-    def _nack_call(self, lease: Lease, delay: float, error: str) -> ScriptCall[int]:
+    def _nack_call(self, lease: Lease, delay: Duration, error: str) -> ScriptCall[int]:
         validators.check_lease(lease)
         validate_string("error", error)
         delay_ms = calls.to_milliseconds(delay, "delay")
@@ -330,7 +331,7 @@ class Transport(ABC, Generic[N]):
         settlements: Sequence[Settlement],
         want: int,
         *,
-        visibility: float,
+        visibility: Duration,
         hands: int | None,
         **options: Any,
     ) -> Flow[Turned]:

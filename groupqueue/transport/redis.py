@@ -16,6 +16,7 @@ from groupqueue.core.calls import Preference, ScriptCall, Settlement, Turned
 from groupqueue.core.calls.base import run_flow
 from groupqueue.core.messages import Envelope, Lease
 from groupqueue.core.rates import NO_RATES, Rates
+from groupqueue.durations import Duration
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.driver.clients import SOCKET_TIMEOUT_SECONDS, clone_client
@@ -131,7 +132,7 @@ class RedisTransport(Transport[Node]):
         self._sequences.release(name, sequence)
         return duplicates
 
-    def claim(self, worker_id: str, visibility: float, min_priority: int = 0) -> Lease | None:
+    def claim(self, worker_id: str, visibility: Duration, min_priority: int = 0) -> Lease | None:
         """Lease the first message of the group that has waited longest.
 
         Args:
@@ -158,7 +159,7 @@ class RedisTransport(Transport[Node]):
         """
         return self.perform(self._ack_call(lease))
 
-    def nack(self, lease: Lease, delay: float = 0, *, error: str = "") -> int:
+    def nack(self, lease: Lease, delay: Duration = 0, *, error: str = "") -> int:
         """Record a failed delivery and schedule a retry.
 
         Args:
@@ -194,7 +195,7 @@ class RedisTransport(Transport[Node]):
         settlements: Sequence[Settlement],
         want: int,
         *,
-        visibility: float,
+        visibility: Duration,
         free_threads: int | None = None,
         preference: Preference = Preference(),  # noqa: B008 - an immutable tuple
         batch: int = 1,
@@ -244,7 +245,9 @@ class RedisTransport(Transport[Node]):
         )
         return run_flow(flow, self.perform, time.sleep)
 
-    def renew(self, leases: Sequence[Lease], visibility: float, *, prefix: str = "") -> list[Lease]:
+    def renew(
+        self, leases: Sequence[Lease], visibility: Duration, *, prefix: str = ""
+    ) -> list[Lease]:
         """Extend leases.
 
         Args:

@@ -34,6 +34,7 @@ _STOP_REASONS = {
     "handler overdue": "a handler timed out",
     "max_seconds": "it reached the --max-seconds limit",
     "max_messages": "it reached the --max-messages limit",
+    "recycling": "it is being replaced",
     "burst": "no more groups are due (--burst)",
 }
 

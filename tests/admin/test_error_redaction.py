@@ -1,0 +1,77 @@
+"""Tests for the SHOW_ERRORS setting."""
+
+from __future__ import annotations
+
+import pytest
+
+from groupqueue.actions import bulk
+from groupqueue.admin.pages import PAGES
+from groupqueue.core.calls import Settlement
+from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.management.base import get_action_context
+from groupqueue.queues import get_queue
+from tests.admin.conftest import admin_url, control_url, publish_and_claim
+
+SECRET = "annlee"
+ERROR = f"KeyError: {SECRET}"
+
+
+@pytest.fixture
+def show_errors(shard, settings):
+    """Fill the queue with errors, and return a function that changes the setting."""
+    traceback = f'  File "shop/pay.py", line 3, in pay\n{ERROR}'
+    for settle in (Settlement.dead, Settlement.halt):
+        lease = publish_and_claim(shard, "order", 0, messages=1)
+        shard.settle(settle(lease, f"no {SECRET}", ERROR).with_details("pay", traceback))
+    shard.settle(Settlement.halt(publish_and_claim(shard, "bare", 0, messages=1), "payload", ERROR))
+    shard.nack(publish_and_claim(shard, "parked", 0, messages=1), 300, error=ERROR)
+    context = get_action_context(get_queue(), "resume")
+    bulk.submit_job(context, "resume", HaltFilter(error=SECRET), per_second=None)
+
+    def configure(value, **keys):
+        keys["SHOW_ERRORS"] = value
+        settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | keys}
+
+    return configure
+
+
+def get_group_page(client, **params) -> str:
+    return client.get(admin_url("group"), {"group": "order", **params}).content.decode()
+
+
+def test_no_page_reveals_hidden_text(show_errors, admin_client):
+    head_id = get_queue().explain("order").group.head_id
+    values = {"entry": get_queue().dead_letters().letters[0].entry}
+
+    def find_revealing_pages() -> set[str]:
+        texts = {"json": get_group_page(admin_client, format="json")}
+        for name, page in PAGES.items():
+            key = page.required_param or "unused"
+            params = {key: values.get(key, "order"), "follow": head_id}
+            response = admin_client.get(admin_url(name), params)
+            assert response.status_code == 200 or name == "edit"
+            texts[name] = response.content.decode()
+        return {name for name, text in texts.items() if SECRET in text}
+
+    assert find_revealing_pages() >= {"errors", "dead", "letter", "group", "json", "jobs", "log"}
+    show_errors(False, SHOW_PAYLOADS=False)
+    assert find_revealing_pages() == set()
+
+
+def test_text_depends_on_permission_and_function(show_errors, viewer, admin_client):
+    show_errors(lambda text: text.replace(SECRET, "***"))
+    assert "KeyError: ***" in get_group_page(viewer)
+    assert ERROR in get_group_page(admin_client)
+
+    for value in (False, lambda _: 1 / 0, lambda _: None):
+        show_errors(value)
+        assert "KeyError: (hidden)" in get_group_page(viewer)
+
+
+def test_hidden_text_cannot_be_searched(show_errors, admin_client):
+    show_errors(False, SHOW_PAYLOADS=False)
+
+    for page in ("errors", "dead"):
+        assert admin_client.get(admin_url(page), {"error": "ann"}).status_code == 403
+    form = {"queue": "default", "wanted": "error=ann"}
+    assert admin_client.post(control_url("redrive"), form).status_code == 403

@@ -1,0 +1,106 @@
+"""Tests for the warnings, size limits and column matching of `publish --file`."""
+
+from __future__ import annotations
+
+import io
+import json
+import tracemalloc
+import zipfile
+from dataclasses import dataclass
+
+import pytest
+
+from groupqueue import Delivery, handler, handlers
+from groupqueue.exceptions import InvalidArgument
+from groupqueue.management.subcommands.publish.size_limits import ArrayReader
+from tests.management.test_publish import publish
+from tests.table_rows import row
+
+
+@dataclass
+class Order:
+    number: str
+    customer: str
+
+
+def test_suspicious_rows_are_reported_by_line(helper, tmp_path):
+    path = tmp_path / "orders.csv"
+    for rows, lines in [
+        ("17,1,2\n18,1,2\n19,12", [4]),
+        ("17,1,2\n18,1\n19,12", []),
+        ("17,1,2\n18,1,2\n19,12,", []),
+        ("-,-,EUR\n17,1,2\n18,1,2", [2]),
+        ("id,,EUR\n17,1,2\n18,1,2", [2]),
+        ("17.0,1,2\n18,1,2.0\n1.2E+15,1,2\n-,1,2", [2, 4, 5]),
+    ]:
+        with row(rows):
+            path.write_text(f"number,items,total\n{rows}")
+            result = publish(path, "--json")
+            assert result.code == 0
+            assert [item["line"] for item in result.document.get("warnings", ())] == lines
+            assert all(f"line {line}:" in result.stderr for line in lines)
+
+
+def test_columns_match_regardless_of_case(helper, tmp_path, monkeypatch):
+    path = tmp_path / "orders.csv"
+    path.write_text("Number,NUMBER\n17,18\n")
+    assert "Number, NUMBER" in publish(path).error
+
+    monkeypatch.setattr(handlers, "_handlers", {})
+
+    @handler("orders")
+    def handle(delivery: Delivery[Order]) -> None: ...
+
+    path.write_text("NUMBER,Customer,Total,Note\n17,Ann,3,x\n")
+    assert publish(path, "--as-json", "total").code == 0
+    assert helper.waiting("order-17") == [
+        {"number": "17", "customer": "Ann", "total": 3, "Note": "x"}
+    ]
+
+
+def test_format_names(helper, tmp_path):
+    path = tmp_path / "orders.txt"
+    for name, content in [("jsonl", "%s\n"), ("json", "[%s]"), ("json", "%s")]:
+        path.write_text(content % '{"number": 17}')
+        assert publish(path, "--format", name).code == 0
+    assert helper.waiting("order-17") == [{"number": 17}] * 3
+
+
+def test_workbook_is_recognised(helper, tmp_path):
+    with zipfile.ZipFile(tmp_path / "orders.xlsx", "w") as archive:
+        archive.writestr("xl/workbook.xml", "")
+    assert "CSV UTF-8" in publish(tmp_path / "orders.xlsx").error
+
+
+def test_long_record_is_rejected_without_loading_it(helper, tmp_path, settings):
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"MAX_PAYLOAD_BYTES": 999}}
+    size = 20 * 2**20
+    for name, start, where in [
+        ("a.jsonl", '{"number": 1}\n{"number": "', "line 2"),
+        ("a.json", '[{"number": 1}, "', "item 2"),
+        ("a.json", '{\n"number": "', "object"),
+        ("a.csv", "number,text\n1,", "line 2"),
+        ("a.csv", "number,text\n" + "1,a\n" * 200, "line 202"),
+    ]:
+        path = tmp_path / name
+        path.write_text(start + "x" * size)
+        tracemalloc.start()
+        try:
+            error = publish(path).error
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+            path.unlink()
+        assert where in error
+        assert "MAX_PAYLOAD_BYTES" in error
+        assert peak < size
+
+
+def test_array_is_read_across_buffer_boundaries():
+    items = [123456, "a,]", {"b": [1]}, None, 1.5e10] * 5
+    for max_length in range(14, 30):
+        text = io.StringIO(" " * 40 + json.dumps(items) + "\n")
+        assert list(ArrayReader(text, max_length)) == items
+    for content in ("", "[", "[1", "[1,]", "[1 2]", "[,1]", "[1]]"):
+        with row(content), pytest.raises(InvalidArgument):
+            list(ArrayReader(io.StringIO(content), 20))
