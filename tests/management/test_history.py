@@ -157,7 +157,7 @@ def test_wrong_key_type_does_not_stop_delivery(helper: QueueHelper, key: str) ->
     run_until_empty()
 
     assert helper.waiting("a") == []
-    assert [fault.level for fault in helper.queue.audit().faults] == ["wrong-type"]
+    assert [fault.word for fault in helper.queue.audit().faults] == ["wrong-type"]
 
 
 def test_count_limit_keeps_the_newest(helper: QueueHelper, configure: Configure) -> None:
