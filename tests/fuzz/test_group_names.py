@@ -29,7 +29,7 @@ from tests.servers import Server
 pytestmark = fuzz_timeout
 
 PERMANENT_KEYS = {"backlog", "dead", "fence", "log", "meta", "stats", "wake"}
-EXPIRING_PREFIXES = ("dedup:", "publisher:", "redriven:", "stats:", "work:")
+EXPIRING_PREFIXES = ("dedup:", "publisher:", "receipt:", "redriven:", "stats:", "watched", "work:")
 EDGE_CASES = (
     "\0", "\ud7ff", "\U0010ffff", "{a}:{b}", "..", "%00%2F", " ", "\r\n", "-", "é" * 256, "g" * 512,
 )  # fmt: skip

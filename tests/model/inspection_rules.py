@@ -20,7 +20,18 @@ T = TypeVar("T")
 
 INSPECTIONS = (
     *("peek", "explain", "follow", "agenda", "letters", "actions", "jobs", "held", "survey"),
-    *("inspect", "audit", "repair", "errors", "trend", "find", "rank", "scan_ids"),
+    *(
+        "inspect",
+        "audit",
+        "repair",
+        "errors",
+        "trend",
+        "find",
+        "rank",
+        "scan_ids",
+        "lookup",
+        "sample",
+    ),
 )
 
 
@@ -106,7 +117,12 @@ class InspectionRules(BaseRules):
         expected.append(("0" * 32, "gone"))
         messages = [(name, message_id) for message_id, _ in expected]
         rows = self.transport.perform(calls.follow(self.prefix, messages, _raw_reply))
-        assert [to_text(status) for status, _ in rows] == [status for _, status in expected]
+        for (status, _), (message_id, expected_status) in zip(rows, expected, strict=True):
+            # A dead letter may have a receipt, which must not claim another outcome.
+            is_dead = any(letter.message.id == message_id for letter in model.dead)
+            assert to_text(status) in (
+                ("gone", "dead", "skipped") if is_dead else [expected_status]
+            )
 
     def _get_expected_status(self, group: Group, position: int) -> str:
         """Return the status that `follow` should report for the message at `position`."""
@@ -256,6 +272,20 @@ class InspectionRules(BaseRules):
         assert set(queued.ids) == {message.id for message in (group.messages if group else ())}
         dead = self.transport.perform(calls.scan_ids(self.prefix, "dead", [("", "")]))
         assert set(dead.ids) == {dead_letter.message.id for dead_letter in self.model.dead}
+
+    def _check_lookup(self, name: str, _: int) -> None:
+        call = calls.lookup(self.prefix, calls.FIRST_CURSORS, group=name.encode(), limit=1000)
+        sources = self.transport.perform(call).sources
+        assert {to_text(row[0]) for row in sources["scheduled"].rows} == {
+            message.id for message in self.model.scheduled.values() if message.group == name
+        }
+        assert len(sources["dead"].rows) == sum(letter.group == name for letter in self.model.dead)
+
+    def _check_sample(self, _: str, page_size: int) -> None:
+        parts = self.transport.perform(calls.sample(self.prefix, page_size, _raw_reply))
+        ids = [message.id for group in self.model.groups.values() for message in group.messages]
+        assert sum(messages for messages, _ in parts) == len(ids)
+        assert {get_message_id(element) for _, rows in parts for element in rows[1::2]} <= set(ids)
 
     def _check_rank(self, _: str, page_size: int) -> None:
         stem, _, queue = self.prefix.removesuffix(":0}").partition(":{")

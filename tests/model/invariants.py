@@ -26,6 +26,7 @@ EXPIRING_PREFIXES = (
     "gathering:",
     "job:",
     "publisher:",
+    "receipt:",
     "redriven:",
     "relay:",
     "result:",
@@ -35,6 +36,7 @@ EXPIRING_PREFIXES = (
     "stats:",
     "tat:",
     "turn:",
+    "watched",
     "work:",
     "worker:",
 )

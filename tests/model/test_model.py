@@ -35,7 +35,7 @@ SOCKET_TIMEOUT_SECONDS = 600.0
 """Long enough to survive a stalled machine."""
 SHARDING_SCRIPTS = {
     *("layout", "lagging", "leavers", "pack", "unpack"),
-    *("seal", "replicated", "move_status", "clear_retired"),
+    *("seal", "replicated", "move_status", "clear_retired", "move_history"),
 }
 """The model has a single shard. These scripts are covered by tests/shards."""
 

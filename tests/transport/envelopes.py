@@ -163,7 +163,8 @@ def stat(shard: Shard, name: str) -> int:
 
 def leftover_keys(shard: Shard) -> set[str]:
     """Return the keys that are neither permanent nor set to expire."""
-    expiring = {name for name in shard.names() if name.startswith(("publisher:", "stats:", "deep"))}
+    prefixes = ("publisher:", "stats:", "deep", "receipt:", "watched")
+    expiring = {name for name in shard.names() if name.startswith(prefixes)}
     assert all(shard.redis.pttl(shard.named(name)) > 0 for name in expiring)
     return shard.names() - expiring - PERMANENT_KEYS
 

@@ -250,6 +250,11 @@ OPERATIONS: dict[str, Prepare] = {
     "drop": _drop,
     "relay": _relay,
     "scan_ids": _script_call(lambda prefix: calls.scan_ids(prefix, "groups", [("group", "")])),
+    "lookup": _script_call(lambda prefix: calls.lookup(prefix, calls.FIRST_CURSORS)),
+    "sample": _script_call(lambda prefix: calls.sample(prefix, 20, len)),
+    "move_history": _script_call(
+        lambda prefix: calls.move_history(prefix, b"9 60000 1", [(1, b"0")])
+    ),
     "follow": _script_call(lambda prefix: calls.follow(prefix, [("group", "0" * 32)], len)),
     "submit": _script_call(lambda prefix: calls.submit(prefix, "id", "to do")),
     "jobs": _script_call(lambda prefix: calls.jobs(prefix, "", "0", len)),

@@ -332,6 +332,25 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"from": "+", "to": "7-0", "limit": 100, "order": "newest"},
         [],
     ),
+    "lookup": (
+        calls.lookup("prefix", {"dead": b"+", "history": b"7"}, group=b"A", text=b"a", max_bytes=9),
+        {
+            "group": b"A",
+            "text": b"a",
+            "limit": 1,
+            "max_bytes": 9,
+            "scheduled": b"",
+            "dead": b"+",
+            "history": b"7",
+        },
+        [],
+    ),
+    "sample": (calls.sample("prefix", 20, len), {"size": 20}, []),
+    "move_history": (
+        calls.move_history("prefix", b"9 9 1", [(7, b"new")], [b"old"]),
+        {"limits": b"9 9 1"},
+        [{"score": "", "page": b"old"}, {"score": 7, "page": b"new"}],
+    ),
     "follow": (
         calls.follow("prefix", [("group-1", "an id"), ("group-2", "another")], len),
         {"count": 2},
@@ -537,6 +556,8 @@ def test_only_scripts_that_add_messages_are_denied_on_oom():
             "lagging",
             "letters",
             "locate",
+            "lookup",
+            "sample",
             "move_status",
             "scan_ids",
             "peek",
@@ -593,12 +614,13 @@ def test_only_bounded_commands_are_sent():
         "@append_batch",
         "@read_task_record",
         "@read_window",
+        "@write_ack_receipts",
     }
     assert senders["LRANGE"] <= ranges
     assert not any(re.search(r'"LRANGE".*, -1', lua_files.read_code(part)) for part in ranges)
     assert senders["HSCAN"] <= {
         *("adopt", "errors", "find", "held", "inspect", "jobs", "locate", "purge", "rank"),
-        *("leavers", "move_status", "recover", "survey"),
+        *("leavers", "lookup", "move_status", "recover", "survey"),
         *("@count_messages", "@get_unhandled_topics"),
     }
     # read_hash is only used for the small counter hashes.

@@ -304,6 +304,19 @@ async def _drop(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _lookup(shard: Shard) -> Operation:
+    return lambda: shard.transport.perform(calls.lookup(shard.prefix, calls.FIRST_CURSORS))
+
+
+async def _sample(shard: Shard) -> Operation:
+    await _two_leases(shard)
+    return lambda: shard.transport.perform(calls.sample(shard.prefix, 20, len))
+
+
+async def _move_history(shard: Shard) -> Operation:
+    return lambda: shard.transport.perform(calls.move_history(shard.prefix, b"9 9 1", [(1, b"0")]))
+
+
 async def _follow(shard: Shard) -> Operation:
     _, second = await _two_leases(shard)
     call = calls.follow(shard.prefix, [("second", second.id)], len)
@@ -481,6 +494,9 @@ CASES = {
     "redrive to the tail": Case("redrive", _redrive_to_the_tail, ("q:second", "lock:second")),
     "drop": Case("drop", _drop),
     "scan_ids": Case("scan_ids", _scan_ids),
+    "lookup": Case("lookup", _lookup, ("history",)),
+    "sample": Case("sample", _sample),
+    "move_history": Case("move_history", _move_history, ("history",)),
     "follow": Case("follow", _follow),
     "submit": Case("submit", _submit, ("job:id",)),
     "jobs": Case("jobs", _jobs, ("job:id", "followed:id")),
