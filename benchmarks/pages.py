@@ -1,7 +1,8 @@
 """Measure the response time of each admin page on a large queue.
 
-There are 100,000 groups with 1,000,000 messages, 10,000 halted groups, 1,000 dead letters and 200
-workers. Exits with 1 when a page takes more than 300 ms or 10 round trips per shard.
+There are 100,000 groups with 1,000,000 messages, 10,000 halted groups, 1,000 dead letters, 100,000
+history entries and 200 workers. Exits with 1 when a page takes more than 300 ms or 10 round trips
+per shard of a queue.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ import statistics
 import sys
 import tempfile
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 
 import django
+from django.conf import settings
 from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.test import Client
@@ -28,6 +30,8 @@ from benchmarks.server import Server, add_server_options
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.histogram import TopicStats
+from groupqueue.core.history import RawEntry, encode_entry, encode_page
+from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.topology import Layout
 from groupqueue.queues import get_queue
@@ -59,6 +63,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             "SHOP_REDIS": server.url(),
             "SHOP_SHARDS": str(options.shards),
         }
+        settings.GROUPQUEUE["default"]["HISTORY"] = {"count": GROUPS}
         django.setup()
         _fill(options.scale, options.workers)
         missed = 0
@@ -79,6 +84,7 @@ def _fill(scale: float, workers: int) -> None:
     for shard, names in groups.items():
         with closing(RedisTransport(client, shards.prefix(shard))) as transport:
             _fill_shard(transport, names, scale / shards.setting, int(workers * scale))
+            _fill_history(transport, names)
     if shards.setting > 1:
         get_queue().perform(
             calls.layout(shards.prefix(0), Layout(shards.setting, version=1).stored)
@@ -117,6 +123,22 @@ def _fill_shard(
             transport.perform(calls.report(transport.prefix, work))
 
 
+def _fill_history(transport: RedisTransport, groups: Sequence[str]) -> None:
+    """Record one message per group, each as if from its own fetch, which takes the most space."""
+    for chunk in calls.chunked(groups, 64):
+        now_us, call = time.time_ns() // 1000, ("orders.paid", 0.01)
+        entries = [
+            RawEntry(
+                now_us + index,
+                b"web-1:4242:0123abcd",
+                encode_entry(group, new_id(), b"handled", 1, call)[1:],
+            )
+            for index, group in enumerate(chunk)
+        ]
+        pages = [(now_us, encode_page(entries))]
+        transport.perform(calls.move_history(transport.prefix, b"%d 3600000 1" % GROUPS, pages))
+
+
 def _get_urls(landing: str) -> Iterator[str]:
     """Yield the URLs of the landing page's tabs and of some detail and search pages."""
     yield from dict.fromkeys(re.findall(r'href="([^"]+\?queue=default)"', landing))
@@ -136,12 +158,12 @@ def _get_urls(landing: str) -> Iterator[str]:
 def _measure_pages() -> Iterator[tuple[str, float, int]]:
     """Request each page several times and yield its URL, median time and round trips."""
     call_command("migrate", run_syncdb=True, verbosity=0)
-    client, sent_calls = Client(headers={"host": "127.0.0.1"}), list[object]()
+    client, sent_calls = Client(headers={"host": "127.0.0.1"}), Counter[str]()
     client.force_login(get_user_model().objects.create_superuser("root"))
     evaluate = RedisTransport._evaluate
 
     def record_call(transport: RedisTransport, call: calls.ScriptCall[object]) -> object:
-        sent_calls.append(call)
+        sent_calls[call.prefix.rpartition(":")[0]] += 1  # By queue.
         return evaluate(transport, call)
 
     RedisTransport._evaluate = record_call  # type: ignore[method-assign,assignment]
@@ -155,7 +177,7 @@ def _measure_pages() -> Iterator[tuple[str, float, int]]:
             times.append(time.perf_counter() - started)
             if response.status_code != 200:
                 raise RuntimeError(f"{url}: status {response.status_code}")
-        yield url, statistics.median(times), len(sent_calls)
+        yield url, statistics.median(times), max(sent_calls.values(), default=0)
 
 
 if __name__ == "__main__":
