@@ -42,7 +42,7 @@ class InFlight:
     shard: int = 0
     """The shard that holds the lease. Its token is only valid there."""
     claim_size: int = 1
-    """The number of messages that the claim asked for."""
+    """The number of messages that the claim asked for, or the maximum if there were no more."""
     batch_size: int = 1
     """The number of messages that the head's handler can take in one call."""
     is_deferred: bool = False

@@ -422,6 +422,12 @@ def test_i4_i5_overlapping_leases_and_stale_tokens():
     )
 
 
+def test_extension_must_match_the_lease_and_the_list():
+    extension = ("extend", (30_000, 9, 9, "", "", 1, "g", 7, 1, 5), [[1, element(B)]])
+    assert_violation("I5 an extension", leased_again().add(*extension), **HOLDS_A_AGAIN)
+    assert_violation("I3 which begins with", leased().add(*extension), **HOLDS_A)
+
+
 def test_i6_i7_audit_findings_and_delivery_limits():
     assert_violation("I6 orphaned group", History(), audit=["orphaned group"])
     assert_violation("I7 expected 2 and 1", leased().nack(A, 7).claim(A, 8), **HOLDS_A_AGAIN)

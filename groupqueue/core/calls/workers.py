@@ -107,13 +107,14 @@ def turn(
     number: int = 0,
     rates: Rates = NO_RATES,
     decode_leases: bool = True,
+    mark_last: bool = False,
     history: bytes = b"",
 ) -> ScriptCall[Turned]:
     """Settle finished deliveries and claim up to `want` groups in one round trip.
 
     `free_threads` is the number of groups that the worker can start immediately, all of them by
     default. Half of any further due groups are left for other workers, which may be idle. Each
-    lease covers up to `batch` messages.
+    lease covers up to `batch` messages. If that is 1, `mark_last` enables `is_last_message()`.
 
     `number` is the worker's fetch sequence number, or 0 for none. It lets `recover()` invalidate a
     delayed fetch. `rates` apply unless an operator has overridden them. If `decode_leases` is
@@ -142,7 +143,7 @@ def turn(
         visibility_ms,
         want,
         free_threads,
-        batch,
+        0 if mark_last and batch == 1 else batch,
         min_tier,
         preferred,
         threshold,
@@ -412,6 +413,11 @@ def decode_token(row: LeaseRow) -> int:
     return int(row[1])
 
 
+def is_last_message(row: LeaseRow) -> bool:
+    """Return whether a raw lease is known to cover its group's only message."""
+    return isinstance(row[-1], int)
+
+
 def decode_lease(row: LeaseRow) -> Lease:
     """Decode a lease."""
     group, token, deliveries, failures, tier, element = row[:6]
@@ -443,7 +449,7 @@ def decode_lease(row: LeaseRow) -> Lease:
         )
     if slot:
         lease = lease._replace(lane=slot.decode(errors="surrogateescape"))
-    if len(row) > 6:
+    if len(row) > 6 and not is_last_message(row):
         is_alone = row[6:] == [b""]
         rest = () if is_alone else tuple(map(Leased, row[6:]))
         lease = lease._replace(rest=rest, is_alone=is_alone)

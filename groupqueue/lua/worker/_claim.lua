@@ -8,6 +8,7 @@
 --   free_threads   how many groups the worker can start immediately. Beyond that, it leaves half of the due
 --                  groups if another worker may be waiting; nil disables sharing
 --   batch          the maximum number of messages per lease
+--   mark_last      whether to append 0 to a lease of its group's only message, which `extend` can't change
 --   min_tier       the lowest tier to claim from
 --   preferred      how many of the first claims go to urgent groups; the rest go to the longest-waiting
 --                  groups
@@ -69,6 +70,10 @@ local function lease(shard, request, group, tier)
   local count = row[7] == "" and 1 or #row - 5 -- "" marks an isolated head; see extend_batch.
   shard.lease_budget, shard.leased = shard.lease_budget - count, shard.leased + count
   if rate then consume_rate(shard, rate, count) end
+  if request.mark_last and redis.call("LLEN", prefix .. ":q:" .. group) == 1
+    and redis.call("EXISTS", prefix .. ":batch:" .. group) == 0 then
+    row[7] = 0
+  end
   return row, width
 end
 

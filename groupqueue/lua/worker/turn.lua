@@ -6,7 +6,7 @@
 -- ARGV[3] visibility_ms  integer  lease duration
 -- ARGV[4] max_groups     integer  groups to claim, 0..400
 -- ARGV[5] free_threads   integer  groups the worker can start immediately; see worker/_claim.lua
--- ARGV[6] batch          integer  maximum messages per lease, 1..1000
+-- ARGV[6] batch          integer  maximum messages per lease, 1..1000; 0 means 1 with `mark_last`
 -- ARGV[7] min_tier       0..4     lowest tier to claim from
 -- ARGV[8] preferred      integer  how many of the claims go to urgent groups
 -- ARGV[9] threshold      -1..4    which tiers count as urgent; see worker/_claim.lua
@@ -72,7 +72,8 @@ local is_promoting = max_groups > 0 and scheduled_ms == 0
 if is_promoting then max_groups = 0 end -- Priorities are only known once all due messages are promoted.
 local leases, wait_ms = claim(shard, {
   worker = worker, visibility_ms = visibility_ms, max_groups = max_groups, free_threads = free_threads,
-  batch = batch, min_tier = min_tier, preferred = preferred,
+  batch = math.max(1, batch), mark_last = batch == 0,
+  min_tier = min_tier, preferred = preferred,
   threshold = threshold, queue_rate = queue_rate, group_rate = group_rate,
 })
 wait_ms = min_wait(wait_ms, scheduled_ms)

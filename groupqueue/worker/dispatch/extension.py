@@ -7,6 +7,7 @@ of batch handlers in a second call.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Sequence
 
@@ -36,6 +37,9 @@ class LeaseExtender:
         self.claim_size = 1
         """Messages to claim per group. Above 1 while all heads need the same batch size, which
         saves the second call."""
+        self.expects_batches = False
+        """Whether it is worth asking a fetch which leases cannot be extended."""
+        self._batch_seen_at = -math.inf
         self._perform = perform
         self._prefix = prefix
         self._visibility_ms = visibility_ms
@@ -46,6 +50,9 @@ class LeaseExtender:
     def record_fetch(self, claimed: int, batches: Sequence[InFlight]) -> None:
         """Update `claim_size` after a fetch of `claimed` leases, which included `batches`."""
         now = time.monotonic()
+        if batches:
+            self._batch_seen_at = now
+        self.expects_batches = now - self._batch_seen_at < HEADS_ONLY_SECONDS
         sizes = set(map(self._max_size, batches))
         if self.claim_size > 1:
             sizes.add(self.claim_size)

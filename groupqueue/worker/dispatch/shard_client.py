@@ -168,6 +168,7 @@ class ShardClient:
                 number=self._fetch_number,
                 rates=self.config.rates,
                 decode_leases=False,
+                mark_last=self.extender.expects_batches and self._batch is None,
                 history=encode_history(self.config.history, finished, settlements),
             )
         )
@@ -228,7 +229,7 @@ class ShardClient:
             fetch.demand.is_stopping,
             self._metrics,
             self.shard,
-            fetch.lease_size,
+            calls.MAX_BATCH if len(row) > 6 and calls.is_last_message(row) else fetch.lease_size,
         )
 
     def is_settling(self, in_flight: InFlight) -> bool:

@@ -55,11 +55,24 @@ def test_each_lease_has_its_handlers_size(leased):
     assert leased == {"plain": [1] * 4, "small": [2, 2], "large": [4]}
 
 
-def test_uniform_batches_need_no_second_call(leased, monkeypatch):
+@pytest.fixture
+def scripts(monkeypatch) -> list[str]:
     scripts, begin = [], RedisTransport.begin
     monkeypatch.setattr(
         RedisTransport, "begin", lambda self, call: scripts.append(call.script) or begin(self, call)
     )
+    return scripts
+
+
+def test_shallow_groups_need_no_second_call(scripts):
+    for number, topic in enumerate(["plain", "large"] * 5):
+        send(str(number), [topic])
+
+    assert drain_queue().processed == 10
+    assert scripts.count("extend") == 1
+
+
+def test_uniform_batches_need_no_second_call(leased, scripts):
     send("g", ["small"] * 10 + ["large"] * 5)
 
     drain_queue()
