@@ -16,7 +16,8 @@ def render() -> str:
     from prometheus_client import generate_latest, multiprocess  # noqa: PLC0415 - optional
 
     try:
-        return generate_latest(multiprocess.MultiProcessCollector(None, directory)).decode()
+        collector = multiprocess.MultiProcessCollector(None, directory)  # type: ignore[no-untyped-call]
+        return generate_latest(collector).decode()
     except Exception as error:  # A damaged file must not hide the worker's own metrics.
         log.warning(
             "Could not read the metrics in %s: %s",
@@ -33,7 +34,7 @@ def remove_live_gauges(pid: int) -> None:
         with contextlib.suppress(ImportError, OSError):
             from prometheus_client import multiprocess  # noqa: PLC0415 - optional
 
-            multiprocess.mark_process_dead(pid, directory)
+            multiprocess.mark_process_dead(pid, directory)  # type: ignore[no-untyped-call]
 
 
 def _get_directory() -> str:
