@@ -20,7 +20,7 @@ from contextlib import closing
 from pathlib import Path
 
 import django
-from django.conf import settings
+from django.conf import settings  # noqa: TID251 - changed before groupqueue reads them
 from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.test import Client

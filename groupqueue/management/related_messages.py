@@ -47,7 +47,7 @@ def format_related(related: RelatedMessages) -> str:
 
 def format_history(history: History) -> str:
     """Return a table of finished messages, and how far back the history reaches."""
-    rows = [
+    rows: list[tuple[str | int, ...]] = [
         (
             format_time(entry.finished_at),
             *_names(entry.id, entry.group, entry.name),

@@ -347,7 +347,7 @@ def test_failure_30_call_count_is_independent_of_group_count(
 
     page = get_page(viewer, page_url)
 
-    assert calls_made == ["inspect", "trend", "trend"]
+    assert calls_made == ["inspect", "trend", "trend", "sample"]
     assert page.totals["tiers"]["Groups"].text == "100,000"
     assert page.totals["tiers"]["Due"].text == "100,000"
     assert len(page.tables["waiting"]) == ROWS_PER_LIST
@@ -364,7 +364,7 @@ def test_only_selected_queue_is_read(
 
     page = get_page(viewer, page_url, queue="invoices")
 
-    assert calls_made == ["inspect", "trend", "trend"]
+    assert calls_made == ["inspect", "trend", "trend", "sample"]
     assert page.groups("waiting") == ["invoice-9"]
     tabs = [
         (attributes["href"], attributes.get("aria-current"))

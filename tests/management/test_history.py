@@ -13,7 +13,9 @@ from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.history import RawEntry, encode_entry, encode_page, split_pages
 from groupqueue.core.operations.resharding import Resharding
-from groupqueue.testing import run_until_empty
+from groupqueue.testing import fake_redis, reset_fake_redis, run_until_empty
+from groupqueue.worker.history import encode_history
+from groupqueue.worker.in_flight import InFlight
 from tests.management.conftest import QueueHelper, run_cli
 from tests.shards.conftest import reshard
 
@@ -168,6 +170,41 @@ def test_count_limit_keeps_the_newest(helper: QueueHelper, configure: Configure)
 
     assert list(dict(outcomes("a"))) == ids[-70:]
     assert len(stored_pages(helper)) == 4  # Two merged pages and two single entries.
+
+
+def test_fetch_records_only_its_accepted_settlements(helper: QueueHelper) -> None:
+    publish_many([Outgoing("note", 1, group=f"g{n}") for n in range(300)], on_commit=False)
+    config, leases = conf.get_config(), helper.transport.turn("w", [], 300, visibility=60).leases
+    acks = [calls.Settlement.ack(lease) for lease in leases]
+    history = encode_history(
+        config.history, [InFlight(config, lease, 0, 0) for lease in leases], acks
+    )
+    helper.queue.release("g7")
+
+    for _ in range(2):  # As after a lost reply.
+        helper.queue.perform(
+            calls.turn(config.prefix, "w", acks, 0, visibility_ms=1, history=history)
+        )
+
+    recorded = sorted(entry.key[1].decode() for entry in split_pages(stored_pages(helper)))
+    assert recorded == sorted(lease.id for lease in leases if lease.group != "g7")
+
+
+def test_fake_redis(
+    helper: QueueHelper, configure: Configure, request: pytest.FixtureRequest
+) -> None:
+    configure(CONNECTION=fake_redis, HISTORY={"count": 2, "age": "1h"})
+    reset_fake_redis()
+    request.addfinalizer(reset_fake_redis)
+    handler("note", batch=70)(lambda _: None)
+    helper.publish("a")
+    run_until_empty()
+    ids = publish_many([Outgoing("note", 1, group="a")] * 70, on_commit=False)
+    assert [topic.messages for topic in helper.queue.backlog_by_topic()] == [70]
+    run_until_empty()
+
+    assert list(dict(outcomes("a"))) == list(ids[-2:])
+    assert run_cli("find", "a").code == 0
 
 
 def test_age_limit(helper: QueueHelper) -> None:

@@ -359,6 +359,7 @@ def test_explain_shows_state_and_reason(helper: QueueHelper) -> None:
             "leased_since",
             "holder_fields",
             "abandoned",
+            "related",
             "stopped_since",
             "stopped_reason",
         }

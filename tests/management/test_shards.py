@@ -58,7 +58,7 @@ async def test_group_operations_use_its_shard(sharded: ShardedQueue) -> None:
     ) == (2, "paused", 4, "1/m")
     assert await queue.askip(group, first) == "ok"
     statuses = await queue.afollow_many([(group, first), (GROUPS[0], first), (group, second)])
-    assert [status.state for status in statuses] == ["dead", "handled", "waiting"]
+    assert [status.state for status in statuses] == ["dead", "gone", "waiting"]
     assert await queue.aresume(group)
     assert (await queue.apeek(group)).depth == await queue.apurge(group) == 1
     await get_async_transport().close()
@@ -191,6 +191,12 @@ def test_migrated_dead_letter_keeps_original_time(sharded: ShardedQueue) -> None
     assert sharded.entries == ["500-0@1"]
 
 
+def acknowledge_next(sharded: ShardedQueue, shard: int) -> None:
+    prefix = sharded.queue.shards.prefix(shard)
+    if lease := sharded.queue.perform(calls.claim(prefix, "w", visibility_ms=60_000)):
+        sharded.queue.perform(calls.ack(prefix, lease))
+
+
 def test_redrive_job_spans_shards(sharded: ShardedQueue) -> None:
     queue, pauses = sharded.queue, list[float]()
     for shard, entry in enumerate(("500-0", "5-0", "900-0")):
@@ -200,8 +206,8 @@ def test_redrive_job_spans_shards(sharded: ShardedQueue) -> None:
 
     def work(seconds: float) -> None:
         pauses.append(seconds)
-        queue.purge(GROUPS[0])
-        queue.purge(GROUPS[1])
+        acknowledge_next(sharded, 0)
+        acknowledge_next(sharded, 1)
         queue.skip(GROUPS[2], queue.explain(GROUPS[2]).group.head_id)
 
     job = execute_job(sharded, job_id, work)
@@ -218,10 +224,13 @@ def test_resume_job_spans_shards(sharded: ShardedQueue) -> None:
     job_id = sharded.queue.submit(BulkJob(kind="resume", wanted=HaltFilter()))
 
     def work(_: float) -> None:
-        for group in GROUPS:
-            sharded.queue.purge(group)
+        sharded.queue.purge(GROUPS[0])
+        acknowledge_next(sharded, 1)
+        acknowledge_next(sharded, 2)
 
-    assert execute_job(sharded, job_id, work).handled == 3
+    job = execute_job(sharded, job_id, work)
+
+    assert (job.done, job.handled, job.waiting) == (3, 2, 0)
     assert [view.group for view in sharded.queue.halted()] == [later]
 
 

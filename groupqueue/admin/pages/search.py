@@ -56,7 +56,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             break  # Message ids are unique.
         blocks += incomplete_notice(related, queue_context)
     if not any(isinstance(block, Table) and block.rows for block in blocks):
-        notice = _("No record of a matching group or message.")
+        notice = _("No matching groups or messages are on record.")
         if not all(conf.get_config(name).history for name in names):
             notice += " " + _("Finished messages are only kept in queues with the HISTORY setting.")
         if not is_complete:

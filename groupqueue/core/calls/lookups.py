@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, TypeVar
 
-from groupqueue.core.calls.base import Reply, ScriptCall, decode_success
+from groupqueue.core.calls.base import Argument, Reply, ScriptCall, decode_success
 
 _T = TypeVar("_T")
 LookupSource = Literal["scheduled", "dead", "history"]
@@ -41,7 +41,8 @@ def lookup(
     max_bytes: int = MAX_LOOKUP_BYTES,
 ) -> ScriptCall[LookupPage]:
     """Search the next page of each source that has a cursor."""
-    arguments = (group, text, limit, max_bytes, *(cursors.get(name, b"") for name in FIRST_CURSORS))
+    arguments: list[Argument] = [group, text, limit, max_bytes]
+    arguments += (cursors.get(name, b"") for name in FIRST_CURSORS)
     return ScriptCall("lookup", prefix, arguments, _decode_lookup, repeatable=True)
 
 
