@@ -157,7 +157,8 @@ def check_retry_limits(**_kwargs: Any) -> Messages:
     """Check for a time limit that is never reached because the attempts run out first (W013)."""
     messages: Messages = []
     for config in _get_configs():
-        messages += get_retry_warnings(f"queue {config.name!r}", [config.policy])
+        if not config.has_explicit_max_attempts:
+            messages += get_retry_warnings(f"queue {config.name!r}", [config.policy])
         for handler in handlers.registered().values():
             if handler.queue == config.name:
                 policies = handlers.get_time_limited_policies(handler, config.policy)

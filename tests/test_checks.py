@@ -254,7 +254,7 @@ def test_invalid_task_backend_options_are_errors(settings: Settings) -> None:
         "default": backend,
         "others": {"BACKEND": "django.tasks.backends.dummy.DummyBackend", "OPTIONS": {"A": 1}},
         "unknown": {**backend, "OPTIONS": {"ON_COMIT": False}},
-        "wrong": {**backend, "QUEUES": ["mail"], "OPTIONS": {"RESULT_RETENTION": "1 day"}},
+        "wrong": {**backend, "QUEUES": ["mail"], "OPTIONS": {"RESULT_RETENTION": "1 month"}},
     }
 
     messages = get_messages()
@@ -262,7 +262,7 @@ def test_invalid_task_backend_options_are_errors(settings: Settings) -> None:
     assert ids(messages) == ["groupqueue.E008"] * 3
     expected = [
         ("TASKS['unknown']['OPTIONS']['ON_COMIT']", "'ON_COMMIT'"),
-        ("TASKS['wrong']['OPTIONS']['RESULT_RETENTION']", "'1 day'"),
+        ("TASKS['wrong']['OPTIONS']['RESULT_RETENTION']", "'1 month'"),
         ("TASKS['wrong']['QUEUES']", "'mail'"),
     ]
     for message, (path, value) in zip(messages, expected, strict=True):

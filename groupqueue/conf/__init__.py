@@ -61,6 +61,7 @@ class QueueConfig:
     handler_timeout: float | None
     failover_patience: float
     confirm: int
+    has_explicit_max_attempts: bool = False
     middleware: tuple[Any, ...] = ()
     show_payloads: bool | Callable[[str, Any], Any] = True
     show_errors: bool | Callable[[str], str] = True
@@ -382,6 +383,7 @@ def _build_config(
             on_exhausted=options["ON_EXHAUSTED"],
             **options["BACKOFF"],
         ),
+        has_explicit_max_attempts="MAX_ATTEMPTS" in explicit_keys,
         arrival=options["ARRIVAL"],
         max_group_depth=options["MAX_GROUP_DEPTH"],
         rates=options["RATE"],
