@@ -14,6 +14,7 @@ local KEY_TYPES = {
   ["scheduled:dedup"] = "hash", dead = "stream", log = "stream", fence = "string", clock = "string",
   deep = "zset", wake = "list", ["wake:high"] = "list", workers = "zset", jobs = "zset",
   layout = "string", leaving = "zset", moving = "hash", move = "hash", parcel = "list", snoozed = "zset",
+  history = "zset", ["history:state"] = "string", watched = "string",
 }
 local KEY_FAMILIES = { -- {type, must expire}
   q = { "list", false }, places = { "zset", false }, lock = { "string", false }, batch = { "string", true },
