@@ -176,6 +176,7 @@ def test_option_list_is_complete() -> None:
         "ON_EXHAUSTED",
         "MAX_BLOCK",
         "RETRY_FOR",
+        "HISTORY",
         "SHOW_ERRORS",
         "OUTAGE_PATIENCE",
         "OUTAGE_ERRORS",

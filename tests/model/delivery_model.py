@@ -167,7 +167,7 @@ class DeliveryModel(State):
             self._remove_messages(group, done)
         elif outcome == "release":
             group.decrement_deliveries()
-            group.is_snoozed |= topic == "snooze"
+            group.is_snoozed |= topic == "snooze" and not group.failures
             if error:
                 group.error = error
                 self._record_unhandled(group, topic or None)

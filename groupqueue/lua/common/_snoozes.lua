@@ -1,13 +1,23 @@
 -- Track how long handlers have been snoozing messages.
--- `snoozed` maps "<head id><group>" to the time of the first snooze. To keep acknowledgements fast, they leave
--- the entry behind: readers compare it to the group's head, and stale entries are pruned in passing. The key is
+-- `snoozed` maps a head to the time of its first snooze. To keep other settlements fast, they leave the entry
+-- behind: readers compare it to the group's state, and stale entries are pruned in passing. The key is
 -- informational, so a wrong type is left for the audit to report.
+
+--@define get_snooze_member
+-- Return "<id><group>", followed by byte 254 and the failure count if there is one. A failure therefore makes an
+-- entry stale. `head` starts with the id.
+--@include try_read
+local function get_snooze_member(shard, group, head)
+  local failures = string.match(try_read("HGET", shard.prefix .. ":failures", group) or "", "^%d+")
+  return string.sub(head, 1, 32) .. group .. (failures and "\254" .. failures or "")
+end
 
 --@define read_snoozes
 -- Check up to `count` entries from a rank onwards. Return the current ones as {{group, since_ms}, …}, and the
 -- stale members.
 --@include format_int
 --@include try_read
+--@include get_snooze_member
 local MAX_SNOOZED_BYTES = 16777216
 
 local function read_snoozes(shard, start, count)
@@ -15,9 +25,9 @@ local function read_snoozes(shard, start, count)
     "WITHSCORES") or {}
   local current, stale, bytes = {}, {}, 0
   for index = 1, #entries, 2 do
-    local group = string.sub(entries[index], 33)
+    local group = string.match(string.sub(entries[index], 33), "^[^\254]*")
     local head = try_read("LINDEX", shard.prefix .. ":q:" .. group, "0") or ""
-    if string.sub(head, 1, 32) == string.sub(entries[index], 1, 32) then
+    if get_snooze_member(shard, group, head) == entries[index] then
       current[#current + 1] = { group, math.max(0, math.min(tonumber(entries[index + 1]) or 0, shard.now_ms)) }
     else
       stale[#stale + 1] = entries[index]
@@ -44,20 +54,23 @@ end
 -- Note the first snooze of a group's head. Each new entry pays for some pruning, which bounds the stale share.
 --@include format_int
 --@include prune_snoozes
+--@include get_snooze_member
 local function record_snooze(shard, group)
-  local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. group, "0") or "", 1, 32)
-  if redis.pcall("ZADD", shard.prefix .. ":snoozed", "NX", format_int(shard.now_ms), id .. group) == 1 then
+  local member = get_snooze_member(shard, group, redis.call("LINDEX", shard.prefix .. ":q:" .. group, "0") or "")
+  if redis.pcall("ZADD", shard.prefix .. ":snoozed", "NX", format_int(shard.now_ms), member) == 1 then
     prune_snoozes(shard, 4)
   end
 end
 
 --@define take_snooze
--- Delete a message's entry and return the time of its first snooze, if it has one.
+-- Delete a head's entry. Return the time of its first snooze, if it has one, and the member.
 --@include try_read
-local function take_snooze(shard, group, id)
-  local since_ms = try_read("ZSCORE", shard.prefix .. ":snoozed", id .. group)
-  if since_ms then redis.call("ZREM", shard.prefix .. ":snoozed", id .. group) end
-  return since_ms
+--@include get_snooze_member
+local function take_snooze(shard, group, head)
+  local member = get_snooze_member(shard, group, head)
+  local since_ms = try_read("ZSCORE", shard.prefix .. ":snoozed", member)
+  if since_ms then redis.call("ZREM", shard.prefix .. ":snoozed", member) end
+  return since_ms, member
 end
 
 --@define summarize_snoozes

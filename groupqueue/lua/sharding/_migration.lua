@@ -79,6 +79,8 @@ end
 local function pack_list(shard, batch, name)
   local prefix, list = shard.prefix, shard.prefix .. ":q:" .. name
   local depth, tier, packed = read("LLEN", list), get_tier(shard, name), 0
+  local snoozed_ms, member = take_snooze(shard, name, redis.call("LINDEX", list, "0") or "")
+  if snoozed_ms then batch.add("snooze", member, snoozed_ms) end
   pack_group_state(shard, batch, name)
   if depth > 0 or redis.call("HEXISTS", prefix .. ":prio", name) == 1 then
     -- The next claim in the target shard opens the rest of a window again.
@@ -89,8 +91,6 @@ local function pack_list(shard, batch, name)
     local element = redis.call("LPOP", list)
     local id = string.sub(element, 1, 32)
     batch.add("message", element)
-    local snoozed_ms = packed == 0 and take_snooze(shard, name, id)
-    if snoozed_ms then batch.add("snooze", id .. name, snoozed_ms) end
     packed = packed + 1
     pack_related(shard, batch, "key", "redriven:" .. id)
     if shard.size.held > 0 then pack_related(shard, batch, "scheduled", id, "scheduled:held") end

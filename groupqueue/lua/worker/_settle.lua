@@ -202,9 +202,6 @@ function outcomes.dead_group(shard, settlement)
 end
 
 local function settle_unacked(shard, settlement)
-  if settlement.outcome ~= "release" then
-    redis.pcall("ZREM", shard.prefix .. ":snoozed", settlement.id .. settlement.group)
-  end
   return outcomes[settlement.outcome](shard, settlement)
 end
 

@@ -74,7 +74,7 @@ end
 
 local function remove_superseded(group, position, survivor_id)
   local removed = redis.call("LPOP", prefix .. ":q:" .. group, format_int(position))
-  local snoozed_ms = take_snooze(shard, group, string.sub(removed[1], 1, 32))
+  local snoozed_ms = take_snooze(shard, group, removed[1])
   if snoozed_ms then redis.call("ZADD", prefix .. ":snoozed", snoozed_ms, survivor_id .. group) end
   record_removed(shard, group, removed, "superseded")
   clear_head_state(shard, { group })
