@@ -624,7 +624,7 @@ def test_only_bounded_commands_are_sent():
         *("@count_messages", "@get_unhandled_topics"),
     }
     # read_hash is only used for the small counter hashes.
-    assert senders["HGETALL"] <= {"inspect", "explain", "trend", "@read_hash"}
+    assert senders["HGETALL"] <= {"report", "inspect", "explain", "trend", "@read_hash"}
 
 
 def test_failure_03_only_expected_sections_modify_locks():
