@@ -47,14 +47,24 @@ class Relay(threading.Thread):
         self._add_tables()
         self._lock = threading.Lock()
         self._has_sent = False
+        self._stopping = threading.Event()
 
     def run(self) -> None:
         """Poll every second, or more often after an error."""
         while self._tables or once_database_finders:
             is_failing = any(table.is_failing for table in list(self._tables.values()))
-            time.sleep(RETRY_INTERVAL_SECONDS if is_failing else POLL_INTERVAL_SECONDS)
+            self._stopping.wait(RETRY_INTERVAL_SECONDS if is_failing else POLL_INTERVAL_SECONDS)
             with self._lock:
                 self._poll(leader_only=True)
+                if self._stopping.is_set():
+                    for table in self._tables.values():
+                        table.resign()
+                    return
+
+    def stop(self) -> None:
+        """Poll one last time and resign. A recycled process may not last until its first poll."""
+        self._stopping.set()
+        self.join(MAX_POLL_SECONDS)
 
     def catch_up(self) -> bool:
         """Send pending rows now, and return whether any were sent since the last call.
@@ -114,7 +124,7 @@ class TableRelay:
         except Exception as error:  # No error may stop the relay; the next poll retries.
             self._has_database_failed = not isinstance(error, GroupQueueError)
             if self._has_database_failed:
-                self._resign()
+                self.resign()
                 discard_if_broken(self._using, error)
             if not self.is_failing:
                 fields = {"action": "relay_failed", "queue": self._queue, "database": self._using}
@@ -179,7 +189,7 @@ class TableRelay:
             with contextlib.suppress(GroupQueueError):
                 self._request_role(transport, others[next(self._rotation) % len(others)], [])
         is_vacant = bool(self._roles)
-        self._resign()
+        self.resign()
         return is_vacant
 
     def _request_role(self, transport: RedisTransport, prefix: str, deleted: list[str]) -> set[str]:
@@ -196,7 +206,8 @@ class TableRelay:
             self._roles.add(prefix)
         return set(tracked_ids)
 
-    def _resign(self) -> None:
+    def resign(self) -> None:
+        """Give up the relay role, so that another worker can take it immediately."""
         self._deleted.clear()
         while self._roles and self._transport:
             call = calls.relay(self._roles.pop(), self._database_name, self._worker_id, resign=True)

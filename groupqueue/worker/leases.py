@@ -220,7 +220,9 @@ class LeaseRenewer(threading.Thread):
 
 def _interrupted_settlement(in_flight: InFlight) -> Settlement:
     """Return a settlement that acknowledges finished messages and releases the rest."""
-    done = in_flight.acknowledged
+    # With `once`, what the running call has acknowledged is about to be rolled back.
+    is_atomic = in_flight.handler is not None and in_flight.handler.once
+    done = in_flight.done if is_atomic else in_flight.acknowledged
     return Settlement.ack(in_flight.lease, done) if done else Settlement.release(in_flight.lease)
 
 

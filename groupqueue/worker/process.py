@@ -12,7 +12,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from io import FileIO
 from queue import SimpleQueue
 from typing import NoReturn
@@ -133,6 +133,7 @@ class WorkerProcess:
             report=self._report,
         )
         self._reconnects = ReconnectDetector(lambda *details: self._report({"reconnects": details}))
+        self._stop_relay: Callable[[], None] = lambda: None
         self._exit_code = 0
         self._is_draining = self._has_exit_deadline = self._has_stopped = False
         self._drain_lock = threading.Lock()
@@ -166,11 +167,11 @@ class WorkerProcess:
         if self._options.conn_max_age != 0:  # Otherwise reconnecting is intended.
             self._reconnects.start()
         contexts.capture_startup_context()
-        if self._options.burst:  # A burst may end before the lease renewer runs the scheduler.
-            self._heartbeats.tick()
-        WindowSweeper(self._options).start()
         if self._options.max_messages_per_child or self._options.max_memory_per_child:
             self._dispatcher.recycling = RecyclingLimits(self._options, self._report)
+        if self._options.burst or self._dispatcher.recycling:
+            self._heartbeats.tick()  # The process may end before the lease renewer does this.
+        WindowSweeper(self._options).start()
         dispatcher_thread = threading.Thread(
             target=self._run_dispatcher, name="groupqueue-dispatcher", daemon=True
         )
@@ -181,6 +182,8 @@ class WorkerProcess:
             # Run handlers in the main thread so that they can install signal handlers.
             self._dispatcher.handle()
         dispatcher_thread.join()
+        if self._dispatcher.stop_reason == RECYCLING:
+            self._stop_relay()
         with self._exit_lock:
             self._renewer.stop()
             self._heartbeats.deregister()
@@ -195,6 +198,7 @@ class WorkerProcess:
             relay = Relay(self.worker_id)
             relay.start()
             self._dispatcher.refill = relay.catch_up
+            self._stop_relay = relay.stop
 
     def _run_dispatcher(self) -> None:
         with self._abort_on_error():

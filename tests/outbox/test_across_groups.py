@@ -9,7 +9,7 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.db import IntegrityError, transaction
 
-from groupqueue import Delivery, get_queue, handler, publish
+from groupqueue import Delivery, get_queue, handler, publish, signals
 from groupqueue.conf import get_config
 from groupqueue.outbox import inbox_queries, queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord
@@ -18,7 +18,7 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch.mixer import Mixer
 from groupqueue.worker.execution.executor import handle, prepare
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.leases import mark_lost
+from groupqueue.worker.leases import _interrupted_settlement, mark_lost
 from tests.outbox.test_exactly_once import release
 from tests.outbox.test_inbox import commit_without_ack, database, effects  # noqa: F401 - fixture
 
@@ -143,3 +143,37 @@ def test_prefetched_state_saves_reads_and_may_be_outdated(monkeypatch) -> None:
 
     assert calls == [[0], [2], [1], [2]]
     assert effects() == [0, 1, 2]
+
+
+def test_state_is_not_prefetched_if_a_receiver_could_switch_databases(request) -> None:
+    def switch_tenant(**_: object) -> None:
+        pass
+
+    signals.message_started.connect(switch_tenant)
+    request.addfinalizer(lambda: signals.message_started.disconnect(switch_tenant))
+    declare()
+    publish_round(0)
+    first, *others = claim_all()
+    first.prefetched_with = others
+
+    handle(first)
+
+    assert effects() == [0]
+    assert [other.inbox_state for other in others] == [None, None]
+
+
+def test_forced_shutdown_ignores_uncommitted_acknowledgements() -> None:
+    outcomes = []
+
+    def interrupt() -> None:
+        for member in members:
+            member.delivery.acknowledge()
+            outcomes.append(_interrupted_settlement(member).outcome)
+
+    declare(interrupt)
+    publish_round(0)
+    members = claim_all()
+
+    handle_together(members)
+
+    assert outcomes == ["release"] * 3

@@ -1,4 +1,4 @@
-"""Tests for the outbox relay in a burst worker."""
+"""Tests for the outbox relay in short-lived worker processes."""
 
 from __future__ import annotations
 
@@ -21,16 +21,20 @@ def kept(delivery):
 """
 
 
-@pytest.mark.django_db(transaction=True)
-def test_burst_drains_outbox_before_exiting(
-    harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture(autouse=True)
+def shared_outbox(harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "_database_names", {})
     harness.configure(OUTBOX=True, MAX_GROUP_DEPTH=1)
     harness.add_app("keeping", HANDLERS)
     harness.config.apps.append("groupqueue.outbox")
     shared = {key: str(connection.settings_dict[key]) for key in ("ENGINE", "NAME")}
     harness.config.databases = {"default": shared}
+
+
+def test_burst_drains_outbox_before_exiting(harness: WorkerHarness) -> None:
     for number in range(4):
         publish("kept", {"n": number}, group="g", queue=harness.queue)
     harness.client.set(
@@ -41,3 +45,16 @@ def test_burst_drains_outbox_before_exiting(
 
     assert (OutgoingMessage.objects.count(), harness.backlog()) == (0, 0)
     assert [trace.n for trace in harness.traces.wait_for("kept", 4)] == [0, 1, 2, 3]
+
+
+@pytest.mark.long
+def test_process_that_is_recycled_before_its_first_poll_relays(harness: WorkerHarness) -> None:
+    harness.add_app(
+        "slow", "from groupqueue.outbox import relay\nrelay.POLL_INTERVAL_SECONDS = 3600"
+    )
+    for number in range(2):
+        publish("kept", {"n": number}, group="g", queue=harness.queue)
+
+    harness.start_worker("--max-messages-per-child=1")
+
+    assert [trace.n for trace in harness.traces.wait_for("kept", 2)] == [0, 1]

@@ -81,8 +81,8 @@ class WindowSweeper:
 
     def _run(self) -> None:
         while True:
+            self._sweep()  # First, because a recycled process may not outlast the interval.
             time.sleep(SWEEP_SECONDS)
-            self._sweep()
 
     def _sweep(self) -> None:
         for config in map(conf.get_config, self._transports):

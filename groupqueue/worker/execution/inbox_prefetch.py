@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from groupqueue import signals
 from groupqueue.core.delivery import Delivery
 from groupqueue.outbox import inbox_queries
 from groupqueue.worker.in_flight import InFlight
@@ -17,8 +18,12 @@ def read_inbox(
     in_flight: InFlight, using: str, deliveries: Sequence[Delivery]
 ) -> inbox_queries.State:
     """Return the inbox state for a call, and store that of the single messages waiting after it."""
-    # A middleware may point the alias at a different database for each message.
-    if len(in_flight.deliveries) > 1 or in_flight.queue.middleware:
+    # A middleware or receiver may point the alias at a different database for each message.
+    if (
+        len(in_flight.deliveries) > 1
+        or in_flight.queue.middleware
+        or signals.message_started.receivers
+    ):
         return inbox_queries.read(using, deliveries)
     if state := in_flight.inbox_state:
         return state

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from datetime import datetime, timedelta
 
+import pytest
+
 from tests.servers import wait_until
 from tests.worker.harness import WorkerHarness
 
@@ -67,3 +69,16 @@ def test_halted_schedule_is_logged_immediately(harness: WorkerHarness) -> None:
     harness.publish("tick", "tick")  # Fails, because its payload has no "tick".
 
     worker.wait_for_logged('on_exhausted="dead_letter"')
+
+
+@pytest.mark.long
+def test_process_that_may_be_recycled_ticks_at_startup(harness: WorkerHarness) -> None:
+    harness.add_app("ticking", HANDLERS.format(every="1000d", queue=harness.queue))
+    harness.configure(VISIBILITY_TIMEOUT=3600)
+    harness.config.constants["groupqueue.worker.leases.MAX_TICK_SECONDS"] = 3600
+    harness.publish("note", "g")
+
+    harness.start_worker("--max-messages-per-child=1")
+
+    harness.wait_for_ended(1)
+    assert harness.client.exists(harness.keys.named("schedule:tick"))
