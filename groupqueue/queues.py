@@ -641,9 +641,10 @@ class Queue:
             message_id: Id of the message.
 
         Returns:
-            The status. "handled" requires a record: either HISTORY is set, or the message was
-            retried, resumed or redriven in the last two hours. Any other message that has left its
-            group is "dead" if it is among the 500 newest dead letters, and "gone" otherwise.
+            The status. "handled" requires a record: either HISTORY is set, or in the last two hours
+            the message was redriven, or was among the first 200 of a group that was retried,
+            resumed or released. Any other message that has left its group is "dead" if it is among
+            the 500 newest dead letters, and "gone" otherwise.
         """
         return self.follow_many([(group, message_id)])[0]
 

@@ -45,7 +45,7 @@ def test_status_through_message_lifecycle(helper: QueueHelper) -> None:
         [("retried", "boom"), waiting],
         [("halted", "bang"), waiting],
         [waiting, waiting],
-        [("dead", "no"), ("gone", "")],
+        [("dead", "no"), ("handled", "")],
     ]
 
 
@@ -85,6 +85,40 @@ def test_success_requires_an_acknowledgement(helper: QueueHelper, action: str) -
     statuses = helper.queue.follow_many([*messages, ("other", messages[0][1])])
 
     assert [status.state for status in statuses] == ["handled", "gone", "gone"]
+
+
+@pytest.mark.parametrize("action", ["retry", "late retry", "resume", "bulk resume", "release"])
+def test_messages_behind_the_head_are_followed(helper: QueueHelper, action: str) -> None:
+    queue, ids = helper.queue, helper.publish("a", 1, 2, 3)
+    lease = helper.claim()
+    if action == "release":
+        assert queue.release("a")
+    elif action == "late retry":
+        assert not queue.retry("a")
+        helper.transport.nack(lease, 0)
+    else:
+        helper.transport.settle(Settlement.halt(lease, "max_attempts", "boom"))
+        if action == "bulk resume":
+            assert queue.resume_halted(queue.halted())
+        else:
+            assert getattr(queue, action)("a")
+    helper.transport.ack(helper.claim())
+    helper.transport.ack(helper.claim())
+    queue.purge("a")
+
+    statuses = queue.follow_many([("a", message_id) for message_id in ids])
+
+    assert [status.state for status in statuses] == ["handled", "handled", "gone"]
+
+
+def test_started_messages_of_a_resumed_group_are_followed(helper: QueueHelper) -> None:
+    message_id = publish("note", 1, group="wide", width=2, on_commit=False)
+    lease = helper.claim()
+    helper.queue.pause("wide")
+    helper.queue.resume("wide")
+    helper.transport.ack(lease)
+
+    assert helper.queue.follow("wide", message_id).state == "handled"
 
 
 def test_redriven_batch_is_followed_across_resharding(helper: QueueHelper, settings: Any) -> None:

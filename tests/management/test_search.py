@@ -83,6 +83,17 @@ def test_errors_without_topic_are_grouped_separately(helper: QueueHelper) -> Non
     assert len(helper.queue.halted(HaltFilter(topic="pay"))) == 2
 
 
+def test_error_of_a_merged_kind_selects_its_groups(helper: QueueHelper) -> None:
+    for group in ("ann", "bob"):
+        helper.publish(group, topic="pay")
+        halt = Settlement.halt(helper.claim(), "max_attempts", f"KeyError: {group}")
+        helper.transport.settle(halt.with_details("pay", '  File "shop/pay.py", line 17, in pay'))
+
+    [kind] = helper.queue.errors().kinds
+
+    assert len(helper.queue.halted(HaltFilter(topic=kind.topic, error_kind=kind.error))) == 2
+
+
 def test_error_scan_is_bounded(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
     prefix = helper.queue.prefix
     helper.client.hset(f"{prefix}:errors", mapping={f"group-{n}": f"boom {n}" for n in range(2000)})

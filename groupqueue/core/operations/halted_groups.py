@@ -35,7 +35,7 @@ class HaltFilter:
 
     Attributes:
         error: Case-insensitive substring of the last error or its kind, such as "OperationalError".
-        error_kind: Exact kind of the last error, as in `ErrorKind.error`.
+        error_kind: Exact kind or exception class of the last error, as in `ErrorKind.error`.
         origin: Exact class and location of the last error, as in `ErrorKind.origin`.
         reason: Exact reason for the halt, such as "max_attempts".
         topic: Topic of the failed message, or a task's dotted path. With `error_kind` or `origin`,
@@ -64,7 +64,7 @@ class HaltFilter:
             group.state == "halted"
             and group.held_since is not None
             and contains_text(f"{group.last_error}\n{group.error_kind}", self.error)
-            and self.error_kind in (None, group.error_kind)
+            and self.error_kind in (None, group.error_kind, group.origin.partition(" ")[0] or None)
             and self.origin in (None, group.origin)
             and self.reason in (None, group.held_reason)
             and (self.since is None or self.since <= group.held_since)

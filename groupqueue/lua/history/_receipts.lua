@@ -22,6 +22,23 @@ local function watch_head(shard, group)
   if head and head ~= "" then watch_message(shard, group, head) end
 end
 
+--@define watch_group
+-- Create receipts for a group's started messages and for its first 200 others, within 4 MB.
+--@include get_subgroups
+--@include reset_read_budget
+--@include read_window
+--@include watch_message
+local MAX_WATCHED = 200 -- One page of `peek`.
+
+local function watch_group(shard, group)
+  for _, subgroup in ipairs(get_subgroups(shard, group)) do watch_message(shard, group, string.sub(subgroup, -32)) end
+  reset_read_budget(shard)
+  for position, header in ipairs((read_window(shard, group))) do
+    if position > MAX_WATCHED then break end
+    if header ~= "" then watch_message(shard, group, header) end
+  end
+end
+
 --@define write_receipts
 -- Store an outcome in the existing receipts of up to 1,000 elements or ids.
 local function write_receipts(shard, elements, outcome)

@@ -17,6 +17,7 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
+--@include watch_group
 local group, expected_token = ARGV[1], ARGV[2]
 local max_token, operation = ARGV[3], ARGV[4]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "scheduled",
@@ -36,6 +37,7 @@ find_lease(group)
 for _, subgroup in ipairs(get_subgroups(shard, group, "1")) do find_lease(subgroup) end
 if #rows == 0 then return { "not leased" } end
 release_leases(shard, rows)
+watch_group(shard, group)
 record_call(shard, operation, "1")
 wake_worker(shard)
 return { "ok", released_token }

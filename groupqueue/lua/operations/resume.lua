@@ -20,6 +20,7 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
+--@include watch_group
 --@include watch_head
 local group, halted_ms, operation = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
@@ -52,6 +53,7 @@ if not previous_state then return { "not paused" } end
 for _ = 1, get_width(shard, parent or group) or 0 do
   if not offer_slot(shard, parent or group) then break end
 end
+watch_group(shard, group)
 record_call(shard, operation, "1")
 wake_worker(shard)
 return { "ok", previous_state }

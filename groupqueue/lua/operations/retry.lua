@@ -18,6 +18,7 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
+--@include watch_group
 local MAX_RETRIED = 1000
 
 local group, operation = ARGV[1], ARGV[2]
@@ -48,6 +49,7 @@ for _, candidates in ipairs({ { group }, get_subgroups(shard, group, "3"), get_s
     if #names < MAX_RETRIED and is_retryable(name) then table.insert(names, name) end
   end
 end
+watch_group(shard, group) -- Even if a worker has just started the retry, the caller may follow its outcome.
 if #names == 0 then return { "not retryable" } end
 for index = #names, 1, -1 do retry_head(shard, names[index]) end
 record_call(shard, operation, "1")
