@@ -206,7 +206,7 @@ def add_dead_letter_selection(parser: CommandParser) -> None:
     parser.add_argument(
         "--upto",
         metavar="ENTRIES",
-        help="Select dead letters up to these entry ids, one per shard, as printed by redrive.",
+        help="Entry ids of the last dead letters to select (one per shard, printed by redrive).",
     )
     add_dead_letter_filters(parser)
 
@@ -219,7 +219,8 @@ def add_halted_selection(parser: CommandParser) -> None:
         "--error", metavar="TEXT", help="Select halted groups whose error contains TEXT."
     )
     parser.add_argument(
-        "--origin", help="Select halted groups by exception and location, as shown by errors."
+        "--origin",
+        help="Select halted groups by exception and location (see the errors subcommand).",
     )
     parser.add_argument("--reason", help="Select halted groups by reason, such as max_attempts.")
     parser.add_argument(

@@ -215,7 +215,7 @@ def _add_watch_arguments(parser: CommandParser) -> None:
         type=arguments.interval,
         default=2.0,
         metavar="SECONDS",
-        help="Interval between updates (default: 2).",
+        help="Number of seconds between updates (default: 2).",
     )
     parser.add_argument(
         "--count", type=arguments.positive_int, metavar="N", help="Exit after N updates."

@@ -59,7 +59,8 @@ class Command(BaseCommand):
         parser.add_argument(
             "--batch",
             type=_batch,
-            help="Maximum messages to claim from a group at once (default: set by the handlers).",
+            help="Maximum number of messages to claim from a group at once"
+            " (default: determined by the handlers).",
         )
         parser.add_argument(
             "--visibility",
@@ -70,23 +71,24 @@ class Command(BaseCommand):
             "--min-priority",
             type=arguments.tier,
             default=0,
-            help="Only claim groups in this tier or higher, from 0 to 4 (default: 0).",
+            help="Minimum priority of the groups to claim (0 to 4; default: 0).",
         )
         parser.add_argument(
             "--priority-share",
             type=_share,
-            help="Fraction of claims for the most urgent tier (default: PRIORITY_SHARE).",
+            help="Fraction of claims that go to the most urgent priority tier"
+            " (default: the PRIORITY_SHARE setting).",
         )
         parser.add_argument(
             "--high-ratio",
             type=_share,
-            help="Fraction of claims for tiers at or above --priority-threshold. An alternative"
-            " to --priority-share.",
+            help="Fraction of claims that go to tiers at or above --priority-threshold."
+            " This is an alternative to --priority-share.",
         )
         parser.add_argument(
             "--priority-threshold",
             type=arguments.tier,
-            help="The lowest tier that --high-ratio applies to.",
+            help="The lowest priority tier that --high-ratio applies to.",
         )
         parser.add_argument("--burst", action="store_true", help="Exit when no groups are due.")
         parser.add_argument(
@@ -118,8 +120,8 @@ class Command(BaseCommand):
             "--conn-max-age",
             type=arguments.duration,
             metavar="SECONDS",
-            help="Reuse database connections for this long. Doesn't affect pooled databases"
-            " (default: each database's CONN_MAX_AGE).",
+            help="Number of seconds to reuse a database connection. Ignored for databases with a"
+            " connection pool (default: each database's CONN_MAX_AGE).",
         )
         parser.add_argument(
             "--http",

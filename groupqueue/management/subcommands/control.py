@@ -192,19 +192,28 @@ def _add_rate_arguments(parser: CommandParser) -> None:
         help='A rate such as 10/m, 5/s, 1/5m or 10/m:4. Use "none" for no limit, or "default" for'
         " the configured rate.",
     )
-    parser.add_argument("--group", help="Limit this group instead of the whole queue.")
+    parser.add_argument(
+        "--group", help="Apply the rate limit to this group instead of the whole queue."
+    )
 
 
 def _add_set_tier_arguments(parser: CommandParser) -> None:
     arguments.add_group(parser)
     parser.add_argument(
-        "tier", type=arguments.tier, metavar="TIER", help="The new tier, from 0 to 4 (most urgent)."
+        "tier",
+        type=arguments.tier,
+        metavar="TIER",
+        help="The new priority tier, from 0 to 4 (most urgent).",
     )
 
 
 def _add_skip_arguments(parser: CommandParser) -> None:
     arguments.add_group(parser)
-    parser.add_argument("id", metavar="ID", help="Id of the first message, as shown by explain.")
+    parser.add_argument(
+        "id",
+        metavar="ID",
+        help="Id of the group's first message, as shown by the explain subcommand.",
+    )
 
 
 def _add_release_arguments(parser: CommandParser) -> None:
@@ -212,7 +221,7 @@ def _add_release_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--token",
         type=arguments.number(int, "a fencing token", 1, 1e18),
-        help="Only release the lease with this fencing token, as shown by explain.",
+        help="Release the lease only if it has this fencing token (see the explain subcommand).",
     )
 
 
@@ -227,10 +236,13 @@ def _add_reschedule_arguments(parser: CommandParser) -> None:
         "--delay",
         type=arguments.duration,
         metavar="DURATION",
-        help="Deliver after this delay, such as 90s, 2h or 7d.",
+        help="Deliver the message after this delay, such as 90s, 2h or 7d.",
     )
     due.add_argument(
-        "--eta", type=arguments.iso_time, metavar="TIME", help="Deliver at this time (ISO 8601)."
+        "--eta",
+        type=arguments.iso_time,
+        metavar="TIME",
+        help="Deliver the message at this time (ISO 8601).",
     )
 
 
@@ -270,7 +282,7 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="resume",
-        help="Resume a paused or halted group, or many halted groups.",
+        help="Resume a group, or resume halted groups in bulk.",
         handle=_resume,
         add_arguments=_add_resume_arguments,
         get_prompt=_resume_prompt,
@@ -278,7 +290,7 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="retry",
-        help="Retry a group's failed message now, ahead of its tier.",
+        help="Retry a group's failed message immediately.",
         handle=_retry,
         add_arguments=arguments.add_group,
     ),
@@ -298,7 +310,7 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="set-tier",
-        help="Move a group to another tier until it is empty.",
+        help="Change a group's priority until the group is empty.",
         handle=_set_tier,
         add_arguments=_add_set_tier_arguments,
     ),

@@ -68,9 +68,10 @@ def _add_arguments(parser: CommandParser) -> None:
         metavar="PAYLOAD",
         help="The new payload as JSON, or - for stdin. Omit it to print the current payload.",
     )
-    parser.add_argument("--id", help="Only edit the halted message with this id.")
+    parser.add_argument("--id", help="Edit the halted message only if it has this id.")
     parser.add_argument(
-        "--digest", help="Only replace the payload with this digest, as shown with --json."
+        "--digest",
+        help="Replace the payload only if its current digest (shown by --json) is DIGEST.",
     )
 
 

@@ -167,10 +167,14 @@ def _add_groups_arguments(parser: CommandParser) -> None:
     exclusive.add_argument(
         "--order",
         choices=get_args(Order),
-        help="Rank groups by number of messages, wait time or time paused or halted.",
+        help="Sort groups by message count, wait time, or how long they have been paused or halted.",
     )
     arguments.add_limit(parser, "groups per state")
-    parser.add_argument("--all", action="store_true", help="Ignore --limit. Requires --state held.")
+    parser.add_argument(
+        "--all",
+        action="store_true",
+        help="List all matching groups, ignoring --limit. Requires --state held.",
+    )
 
 
 def _add_paging_arguments(parser: CommandParser) -> None:

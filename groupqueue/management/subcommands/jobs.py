@@ -58,7 +58,7 @@ def stop_job(context: ActionContext, options: Options) -> ActionResult:
 
 
 def _add_id(parser: CommandParser) -> None:
-    parser.add_argument("id", metavar="ID", help="Id of the job, as shown by jobs.")
+    parser.add_argument("id", metavar="ID", help="Id of the job, as shown by the jobs subcommand.")
 
 
 JOBS = Subcommand(name="jobs", help="List bulk jobs and their progress.", handle=jobs)

@@ -53,7 +53,9 @@ def _add_list_arguments(parser: CommandParser) -> None:
 
 
 def _add_ids(parser: CommandParser) -> None:
-    parser.add_argument("ids", nargs="+", metavar="ID", help="Message ids, as shown by outbox.")
+    parser.add_argument(
+        "ids", nargs="+", metavar="ID", help="Message ids, as shown by the outbox subcommand."
+    )
 
 
 OUTBOX = Subcommand(

@@ -118,7 +118,8 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--allow-former",
         action="store_true",
-        help="Accept processes with the old shard count until reshard is run without this option.",
+        help="Allow processes that are still configured with the old shard count, until you run"
+        " reshard again without this option.",
     )
     parser.add_argument(
         "--replica-timeout",

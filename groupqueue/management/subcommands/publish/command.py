@@ -412,12 +412,13 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument("payload", metavar="PAYLOAD", nargs="?", help="A single payload, as JSON.")
     group = parser.add_mutually_exclusive_group(required=True)
     group.add_argument(
-        "--group", help="A group name, or a template with payload fields such as order-{number}."
+        "--group",
+        help="A group name, or a template that uses payload fields, such as order-{number}.",
     )
     group.add_argument(
         "--no-group",
         action="store_true",
-        help="Publish without a group, with no ordering guarantee.",
+        help="Publish the messages without a group. Their order is not guaranteed.",
     )
     parser.add_argument(
         "--file", help="A JSON, JSON Lines or CSV file of payloads. Use - for stdin."
@@ -445,7 +446,9 @@ def _add_arguments(parser: CommandParser) -> None:
         metavar="COLUMN",
         help="Parse this CSV column as JSON, for example to get numbers. Can be repeated.",
     )
-    parser.add_argument("--dry-run", action="store_true", help="Validate without publishing.")
+    parser.add_argument(
+        "--dry-run", action="store_true", help="Validate the payloads without publishing them."
+    )
     parser.add_argument(
         "--skip-refused", action="store_true", help="Skip invalid lines and publish the rest."
     )
@@ -459,7 +462,8 @@ def _add_arguments(parser: CommandParser) -> None:
         type=_dedup_window,
         default=DEFAULT_DEDUP_WINDOW_SECONDS,
         metavar="DURATION",
-        help="How long to skip a file's messages if it is published again (default: 1d).",
+        help="How long to remember published messages, so that they are skipped if the file is"
+        " published again (default: 1d).",
     )
 
 

@@ -1,4 +1,4 @@
-"""Read lines and JSON arrays without loading more than a record's worth of text."""
+"""Read lines and JSON arrays incrementally to limit memory use."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ _NON_SPACE = re.compile(r"[^ \t\r\n]")
 
 
 def get_max_record_length(max_payload_bytes: int) -> int:
-    """Return the most characters to parse at once, allowing for escapes and indentation."""
+    """Return a record's maximum length in characters, allowing for escapes and indentation."""
     return max(8 * max_payload_bytes, 2**20)
 
 
 def describe_limit(max_length: int) -> str:
-    """Describe a record that is too long to be parsed."""
+    """Return the error text for a record that is too long to be parsed."""
     return f"longer than {max_length:,} characters, which is too large for MAX_PAYLOAD_BYTES"
 
 
 def read_lines(text: TextIO, max_length: int) -> Iterator[str]:
-    """Yield each line, truncated to one character more than `max_length`."""
+    """Yield each line, truncated to `max_length + 1` characters."""
     rest = ""
     while line := text.readline(max_length + 1):
         if line != "\n" or not rest.endswith("\r"):  # The limit can split a CRLF.
@@ -34,7 +34,7 @@ def read_lines(text: TextIO, max_length: int) -> Iterator[str]:
 
 
 class ArrayReader:
-    """Yields the items of a JSON array. Raises InvalidArgument if one is invalid or too long."""
+    """Iterate over a JSON array, raising InvalidArgument for an invalid or oversized item."""
 
     def __init__(self, text: TextIO, max_length: int) -> None:
         self._text = text
@@ -72,7 +72,7 @@ class ArrayReader:
         return is_next
 
     def _peek(self) -> str:
-        """Skip whitespace, buffer a record's length, and return the next character, if any."""
+        """Skip whitespace, refill the buffer and return the next character, if any."""
         while True:
             match = _NON_SPACE.search(self._buffer, self._position)
             self._position = match.start() if match else len(self._buffer)
