@@ -167,7 +167,7 @@ def _add_groups_arguments(parser: CommandParser) -> None:
     exclusive.add_argument(
         "--order",
         choices=get_args(Order),
-        help="Sort groups by message count, wait time, or how long they have been paused or halted.",
+        help="Sort groups by message count, wait time, or time spent paused or halted.",
     )
     arguments.add_limit(parser, "groups per state")
     parser.add_argument(
