@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from groupqueue.core.inspection.details import Peeked as Peeked
     from groupqueue.core.inspection.details import Scheduled as Scheduled
     from groupqueue.core.inspection.details import StoredMessage as StoredMessage
+    from groupqueue.core.inspection.group_and_id_search import SearchResult as SearchResult
     from groupqueue.core.inspection.message_status import MessageStatus as MessageStatus
     from groupqueue.core.inspection.ranking import RankedGroups as RankedGroups
-    from groupqueue.core.inspection.search import SearchResult as SearchResult
     from groupqueue.core.inspection.snapshot import GroupView as GroupView
     from groupqueue.core.inspection.snapshot import HeldGroups as HeldGroups
     from groupqueue.core.inspection.snapshot import Snapshot as Snapshot
@@ -100,7 +100,7 @@ _EXPORTS = {
     "Reject": "groupqueue.exceptions",
     "Retry": "groupqueue.exceptions",
     "Scheduled": "groupqueue.core.inspection.details",
-    "SearchResult": "groupqueue.core.inspection.search",
+    "SearchResult": "groupqueue.core.inspection.group_and_id_search",
     "Settlement": "groupqueue.core.calls",
     "Snapshot": "groupqueue.core.inspection.snapshot",
     "Snooze": "groupqueue.exceptions",

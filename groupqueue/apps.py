@@ -16,12 +16,12 @@ class GroupQueueConfig(AppConfig):
         from groupqueue import (  # noqa: PLC0415
             checks,  # noqa: F401
             conf,
+            django_test_hooks,
             handlers,
             publishing,  # noqa: F401
-            runner_hooks,
         )
 
-        runner_hooks.install()
+        django_test_hooks.install()
         if conf.task_backends():
             from groupqueue.tasks import running  # noqa: F401, PLC0415 - registers handlers
 

@@ -14,7 +14,7 @@ from django.core import checks
 from django.core.cache import DEFAULT_CACHE_ALIAS
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, handlers, runner_hooks
+from groupqueue import conf, django_test_hooks, handlers
 from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.core.schedules import tick_payload
@@ -31,7 +31,7 @@ Messages = list[checks.CheckMessage]
 @checks.register(TAG)
 def check_settings(**_kwargs: Any) -> Messages:
     """Check for invalid settings (E001) and very short leases (W001)."""
-    runner_hooks.install()
+    django_test_hooks.install()
     errors = conf.get_errors()
     if errors:
         return [checks.Error(text, hint=hint, id=f"{TAG}.E001") for text, hint in errors]

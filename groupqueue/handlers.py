@@ -22,7 +22,7 @@ from django.utils.timezone import get_default_timezone_name
 from groupqueue import conf, signals
 from groupqueue.core.calls import MAX_BATCH
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.message_names import name_readers, to_label
+from groupqueue.core.display_names import name_readers, to_label
 from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.messages import DedupBy, Envelope
 from groupqueue.core.payload_types import PayloadConverter, PayloadType, get_payload_type

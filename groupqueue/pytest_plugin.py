@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from groupqueue import key_isolation
+from groupqueue import key_prefix_for_tests
 
 if TYPE_CHECKING:
     from fakeredis import FakeRedis
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 
 def pytest_addoption() -> None:
     """Enable key isolation. This is the earliest hook, before pytest-django sets up Django."""
-    key_isolation.begin(os.environ.get("PYTEST_XDIST_WORKER", ""))
+    key_prefix_for_tests.begin(os.environ.get("PYTEST_XDIST_WORKER", ""))
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_unconfigure() -> None:
     """Delete any keys that the tests left in Redis."""
-    if key_isolation.needs_cleanup():
-        from groupqueue.transport import cleanup  # noqa: PLC0415 - see above
+    if key_prefix_for_tests.needs_cleanup():
+        from groupqueue.transport import cleanup_after_tests  # noqa: PLC0415 - see above
 
-        cleanup.clear()
+        cleanup_after_tests.clear()
 
 
 @pytest.fixture

@@ -23,12 +23,16 @@ from groupqueue.core.inspection.details import (
     Letters,
     Peeked,
 )
-from groupqueue.core.inspection.lookup import Matches, Query, look_up
+from groupqueue.core.inspection.group_and_id_search import (
+    SearchResult,
+    find_in_queue,
+    find_similar_groups,
+)
+from groupqueue.core.inspection.inactive_message_search import Matches, Query, look_up
 from groupqueue.core.inspection.message_status import MessageStatus
 from groupqueue.core.inspection.pagination import read_held, read_scheduled
 from groupqueue.core.inspection.partial_reads import SkippedShards
 from groupqueue.core.inspection.ranking import Order, RankedGroups, rank_groups
-from groupqueue.core.inspection.search import SearchResult, find_in_queue, find_similar_groups
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, Snapshot
 from groupqueue.core.inspection.topic_backlog import TopicBacklog, estimate_backlog
 from groupqueue.core.inspection.trends import Trend, read_trend
@@ -39,10 +43,10 @@ from groupqueue.core.operations.bulk_foreground import resume_halted
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, read_jobs
 from groupqueue.core.operations.dead_letters import newest_entries
 from groupqueue.core.operations.error_summary import ErrorOverview
-from groupqueue.core.operations.facade import Operations
 from groupqueue.core.operations.groups import purge_group, set_group_tier
 from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
 from groupqueue.core.operations.integrity import Audit
+from groupqueue.core.operations.queue_operations import Operations
 from groupqueue.core.router import Shards
 from groupqueue.durations import Duration
 

@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl, unquote
 
 from django.utils.translation import gettext as _
 
-from groupqueue.actions import bulk, groups, outbox, payloads, queues, scheduling
+from groupqueue.actions import bulk, edit_payload, groups, outbox, queues, scheduling
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.admin.filters import parse_dead_letter_filter, parse_halt_filter
 from groupqueue.core.inspection.details import LetterFilter
@@ -95,7 +95,7 @@ def _outdated_form() -> InvalidArgument:
 
 def _edit(context: ActionContext, form: ActionForm) -> ActionResult:
     text, digest = form.get_text("payload"), form.get_required("digest")
-    return payloads.edit(context, form.group, text, message_id=form.message_id, digest=digest)
+    return edit_payload.edit(context, form.group, text, message_id=form.message_id, digest=digest)
 
 
 def _reason_with_user(context: ActionContext) -> str:

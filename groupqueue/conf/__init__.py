@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 from django.conf import settings
 from django.core.signals import setting_changed
 
-from groupqueue import key_isolation
+from groupqueue import key_prefix_for_tests
 from groupqueue.conf.schema import KEYS, REQUIRED, TASK_KEYS, Connection, Retention
 from groupqueue.core import validators
 from groupqueue.core.codec import Codec, JSONCodec
@@ -410,7 +410,7 @@ def _build_config(
 
 def _key_prefix(options: Mapping[str, Any]) -> str:
     """Return the key prefix. Each test run gets a unique one."""
-    run = key_isolation.current()
+    run = key_prefix_for_tests.current()
     if not run:
         return str(options["PREFIX"])
     # Extend the site's prefix so that the same ACL rule applies.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, final
 
 from groupqueue.core.codec import Content
-from groupqueue.core.message_names import get_name
+from groupqueue.core.display_names import get_name
 from groupqueue.core.messages import Lease, Leased, Message, from_epoch_ms
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import NamedTuple
 
-from groupqueue.core.message_names import split_label
+from groupqueue.core.display_names import split_label
 from groupqueue.core.messages import from_epoch_ms
 
 _UNLIMITED = 10**12

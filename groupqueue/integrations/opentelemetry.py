@@ -14,7 +14,7 @@ from opentelemetry import context, propagate, trace
 from opentelemetry.trace import Link, SpanKind, Status, StatusCode, TracerProvider
 
 from groupqueue import __version__
-from groupqueue.core.message_names import get_name
+from groupqueue.core.display_names import get_name
 
 if TYPE_CHECKING:
     from groupqueue.core.delivery import Delivery

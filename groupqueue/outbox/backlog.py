@@ -11,7 +11,7 @@ from django.db.models import Count, Min, Q
 
 from groupqueue import conf
 from groupqueue.handlers import get_once_databases
-from groupqueue.outbox.connections import discard_if_broken
+from groupqueue.outbox.connection_recovery import discard_if_broken
 
 
 class Backlog(NamedTuple):

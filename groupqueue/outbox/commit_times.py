@@ -19,7 +19,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.messages import Envelope
 from groupqueue.outbox import queries
-from groupqueue.outbox.connections import discard_if_broken
+from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.queries import Row
 
 log = logging.getLogger("groupqueue")

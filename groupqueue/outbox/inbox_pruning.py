@@ -13,7 +13,7 @@ from django.db.models.functions import Substr
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
-from groupqueue.core.inspection.stored_messages import find_stored
+from groupqueue.core.inspection.message_existence import find_stored
 from groupqueue.core.messages import split_slot
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.outbox import inbox_queries, queries

@@ -14,7 +14,7 @@ from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.validators import validate_choice
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.outbox.connections import discard_if_broken
+from groupqueue.outbox.connection_recovery import discard_if_broken
 
 STATES = ("rejected", "waiting")
 

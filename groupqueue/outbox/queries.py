@@ -22,7 +22,7 @@ from django.db.models import QuerySet
 from groupqueue.core.calls import chunked
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
-from groupqueue.outbox.connections import discard_if_broken
+from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.models import DatabaseName, OutgoingMessage
 
 MAX_BATCH_ROWS = 500

@@ -19,7 +19,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import once_database_finders
 from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.outbox.connections import discard_if_broken
+from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.inbox_pruning import InboxPruner
 from groupqueue.outbox.inbox_transaction import autocommit
 from groupqueue.outbox.sender import Sender

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from groupqueue.core.inspection.lookup import Query
+from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.outbox.listing import OutboxRow, OutboxUnavailable, list_rows
 
 MAX_SCANNED_ROWS = 1000

@@ -24,8 +24,8 @@ from groupqueue.core.topology import MessagesMigrating
 from groupqueue.exceptions import DedupConflict, GroupQueueError, WrongShards
 from groupqueue.handlers import send_published_signals
 from groupqueue.outbox import commit_times, ordering, queries
-from groupqueue.outbox.clocks import ClockReading
-from groupqueue.outbox.connections import discard_if_broken
+from groupqueue.outbox.clock_offsets import ClockReading
+from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.queries import Row
 from groupqueue.transport.redis import RedisTransport
 

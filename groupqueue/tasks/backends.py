@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from groupqueue import conf, publishing, signals
 from groupqueue.core import calls
-from groupqueue.core.inspection.stored_messages import find_stored
+from groupqueue.core.inspection.message_existence import find_stored
 from groupqueue.core.messages import Outgoing
 from groupqueue.core.task_results import TaskRecord
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, UnknownTask

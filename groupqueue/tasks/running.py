@@ -15,7 +15,7 @@ from django.dispatch import receiver
 
 from groupqueue import signals
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.message_names import get_name
+from groupqueue.core.display_names import get_name
 from groupqueue.core.task_results import Unrecorded
 from groupqueue.exceptions import GroupQueueError, UnknownTask
 from groupqueue.handlers import Handler, handler, once_database_finders

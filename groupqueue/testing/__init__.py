@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from groupqueue.testing.capture import PublishedMessage, PublishedMessages, capture_published
 from groupqueue.testing.fake_server import fake_redis, reset_fake_redis
-from groupqueue.testing.runner import Failure, NotEmpty, Ran, arun_until_empty, run_until_empty
+from groupqueue.testing.inline_worker import (
+    Failure,
+    NotEmpty,
+    Ran,
+    arun_until_empty,
+    run_until_empty,
+)
 
 __all__ = [
     "Failure",

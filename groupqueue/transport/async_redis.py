@@ -23,8 +23,8 @@ from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_
 from groupqueue.transport.driver.client_conversion import to_async_client
 from groupqueue.transport.driver.clients import clone_async_client, connection_limit
 from groupqueue.transport.driver.clusters import MAX_REDIRECTS, TOO_MANY_REDIRECTS, Address, Cluster
-from groupqueue.transport.driver.nodes import AsyncNode
 from groupqueue.transport.driver.replication import Command, Confirmation, Unconfirmed
+from groupqueue.transport.driver.server_client import AsyncNode
 from groupqueue.transport.errors import (
     DRIVER_ERRORS,
     NO_SCRIPT,

@@ -34,8 +34,8 @@ from groupqueue.transport.driver.clusters import (
 )
 from groupqueue.transport.driver.interrupt_safety import stringify_integers
 from groupqueue.transport.driver.node_health import Health
-from groupqueue.transport.driver.nodes import AsyncNode, Node
 from groupqueue.transport.driver.replication import Confirmation
+from groupqueue.transport.driver.server_client import AsyncNode, Node
 from groupqueue.transport.errors import ASK, DRIVER_ERRORS, NotReached, is_timeout
 from groupqueue.transport.retry import backoff_until, delays_within, retry_call
 

@@ -12,7 +12,7 @@ from django.core.cache import InvalidCacheBackendError
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from groupqueue import conf, forks, key_isolation
+from groupqueue import conf, forks, key_prefix_for_tests
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.driver.client_conversion import (
@@ -212,10 +212,10 @@ def _normalize_location(url: str) -> str:
 def _get_tracked_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
     """Return the queue's client. During tests, also record its server for cleanup."""
     client = _get_client(config)
-    run = key_isolation.current()
+    run = key_prefix_for_tests.current()
     if run and run in config.prefix and (isinstance(client, Cluster) or not is_fake(client)):
         used_in_tests[_format_location(client), config.prefix.partition(":")[0]] = client
-        key_isolation.record_server(_format_location(client))
+        key_prefix_for_tests.record_server(_format_location(client))
     return client
 
 

@@ -21,8 +21,8 @@ from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
 from groupqueue.transport.driver.clients import SOCKET_TIMEOUT_SECONDS, clone_client
 from groupqueue.transport.driver.clusters import MAX_REDIRECTS, TOO_MANY_REDIRECTS, Address, Cluster
-from groupqueue.transport.driver.nodes import Node
 from groupqueue.transport.driver.replication import Command, Unconfirmed
+from groupqueue.transport.driver.server_client import Node
 from groupqueue.transport.errors import (
     DRIVER_ERRORS,
     NO_SCRIPT,

@@ -23,10 +23,10 @@ from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.transport.connections import new_transport
+from groupqueue.worker.dispatch.batching_windows import WindowSweeper
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
-from groupqueue.worker.dispatch.windows import WindowSweeper
-from groupqueue.worker.execution import contexts
+from groupqueue.worker.execution import context_variables
 from groupqueue.worker.execution.connection_reuse import ReconnectDetector, set_conn_max_age
 from groupqueue.worker.execution.databases import check_pooled_connections, watch_connections
 from groupqueue.worker.exit_codes import (
@@ -43,9 +43,9 @@ from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.os_signals import install_signal_handler
 from groupqueue.worker.recycling import RecyclingLimits
 from groupqueue.worker.services.bulk_jobs import BulkJobService
+from groupqueue.worker.services.django_signal_sender import SignalThread
 from groupqueue.worker.services.heartbeats import HeartbeatSender
 from groupqueue.worker.services.liveness import LivenessReporter
-from groupqueue.worker.services.signal_thread import SignalThread
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -166,7 +166,7 @@ class WorkerProcess:
         check_pooled_connections()
         if self._options.conn_max_age != 0:  # Otherwise reconnecting is intended.
             self._reconnects.start()
-        contexts.capture_startup_context()
+        context_variables.capture_startup_context()
         if self._options.max_messages_per_child or self._options.max_memory_per_child:
             self._dispatcher.recycling = RecyclingLimits(self._options, self._report)
         if self._options.burst or self._dispatcher.recycling:

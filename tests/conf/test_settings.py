@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.core.signals import setting_changed
 
-from groupqueue import Outgoing, conf, key_isolation
+from groupqueue import Outgoing, conf, key_prefix_for_tests
 from groupqueue.conf import get_config
 from groupqueue.core.codec import Content, JSONCodec
 from groupqueue.core.rates import Rate, Rates
@@ -154,7 +154,7 @@ def test_all_options_are_parsed(settings: Settings, monkeypatch: pytest.MonkeyPa
     assert config.handler_timeout == 0.5
     assert config.prefix == "shop-staging:{default:0}"
 
-    monkeypatch.setenv(key_isolation.VARIABLE, "test-1798124916-5f3a9c01")
+    monkeypatch.setenv(key_prefix_for_tests.VARIABLE, "test-1798124916-5f3a9c01")
     conf.reset()
     assert get_config().prefix == "shop-tests:{default:0}"
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from groupqueue import key_isolation
+from groupqueue import key_prefix_for_tests
 from tests.markdown import ROOT, Block
 
 PROGRAMS = {"python": [sys.executable], "django-admin": [sys.executable, "-m", "django"]}
@@ -72,7 +72,7 @@ class Project:
         """Run pytest, with `settings_for_tests.py` if it exists, and return the number of tests."""
         if (self.directory / "mysite/settings_for_tests.py").exists():
             self.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings_for_tests"
-        self.environment.pop(key_isolation.VARIABLE, None)
+        self.environment.pop(key_prefix_for_tests.VARIABLE, None)
         # Load plugins by name, so that it doesn't matter whether groupqueue is installed.
         self.environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
         output = self.run(

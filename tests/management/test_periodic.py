@@ -18,8 +18,8 @@ from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.core.calls import Settlement
 from groupqueue.handlers import Handler
 from groupqueue.periodic import upcoming
-from groupqueue.worker.services import scheduler
-from groupqueue.worker.services.scheduler import Scheduler
+from groupqueue.worker.services import periodic_scheduler
+from groupqueue.worker.services.periodic_scheduler import Scheduler
 from tests.admin.conftest import admin_url, get_page
 from tests.management.conftest import QueueHelper, run_cli
 
@@ -237,14 +237,14 @@ def test_failing_schedule_does_not_stop_others(
     handler("broken", every="1h")(lambda delivery: None)
     declare(JUST_NOW)
     make_tick_due(helper)
-    build_tick_envelope = scheduler.build_tick_envelope
+    build_tick_envelope = periodic_scheduler.build_tick_envelope
 
     def fail_for_one(declared: Handler[None], *args: Any) -> Any:
         if declared.topic == "broken":
             raise LookupError("no tenant")
         return build_tick_envelope(declared, *args)
 
-    monkeypatch.setattr(scheduler, "build_tick_envelope", fail_for_one)
+    monkeypatch.setattr(periodic_scheduler, "build_tick_envelope", fail_for_one)
     make_scheduler(helper).publish_due()
 
     assert len(helper.waiting(TOPIC)) == 1

@@ -7,8 +7,8 @@ import pytest
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection import ranking
+from groupqueue.core.inspection.group_and_id_search import SearchResult
 from groupqueue.core.inspection.ranking import Order, RankedGroups
-from groupqueue.core.inspection.search import SearchResult
 from groupqueue.core.operations import error_summary
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.exceptions import InvalidArgument

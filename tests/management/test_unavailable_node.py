@@ -17,7 +17,7 @@ from groupqueue.core.topology import Layout
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.services.scheduler import Scheduler
+from groupqueue.worker.services.periodic_scheduler import Scheduler
 from tests.admin.conftest import admin_url, get_page
 from tests.clusters import HOST, SLOTS, running_cluster
 from tests.management.conftest import run_cli

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.inspection.group_and_id_search import find
 from groupqueue.core.inspection.ranking import rank_groups
-from groupqueue.core.inspection.search import find
 from groupqueue.core.operations.integrity import audit_queue, repair_queue
 from groupqueue.core.router import Shards
 from tests.model.base_rules import BaseRules, choices, step

@@ -15,7 +15,7 @@ from groupqueue.outbox import inbox_queries, queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.dispatch.mixer import Mixer
+from groupqueue.worker.dispatch.cross_group_batching import Mixer
 from groupqueue.worker.execution.executor import handle, prepare
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import _interrupted_settlement, mark_lost

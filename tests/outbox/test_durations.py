@@ -18,7 +18,7 @@ from django.test.utils import CaptureQueriesContext
 from groupqueue import Outgoing, get_queue, publish, publish_many, publishing
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.outbox import commit_times, queries, sender
-from groupqueue.outbox.clocks import ClockReading
+from groupqueue.outbox.clock_offsets import ClockReading
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
 from tests.outbox.conftest import Configure

@@ -36,7 +36,7 @@ ALLOWED_DYNAMIC_IMPORTS = {
     "checks.py": "import_string",
     "core/payload_types.py": "import_module",
     "core/schedules.py": "import_module",
-    "runner_hooks.py": "import_module",
+    "django_test_hooks.py": "import_module",
     "conf/schema.py": "import_string",
     "tasks/__init__.py": "import_module",
     "tasks/results.py": "import_string",

@@ -15,7 +15,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.operations import bulk_runner
 from groupqueue.core.operations.bulk_jobs import encode_job
-from groupqueue.core.operations.facade import Operations
+from groupqueue.core.operations.queue_operations import Operations
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable, WrongKeyType
 from groupqueue.transport.connections import get_transport
 from tests.shards.conftest import Configure, group_in_shard, payloads, reshard

@@ -15,7 +15,7 @@ from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.periodic import run_now, upcoming
 from groupqueue.testing import capture_published, reset_fake_redis, run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.services.scheduler import Scheduler
+from groupqueue.worker.services.periodic_scheduler import Scheduler
 from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, group_in_shard, payloads, reshard
 

@@ -19,8 +19,8 @@ from django.db import connection, connections, transaction
 from groupqueue import HaltFilter, get_queue
 from groupqueue.checks import check_tasks
 from groupqueue.core import calls
+from groupqueue.core.display_names import to_label
 from groupqueue.core.histogram import TopicStats
-from groupqueue.core.message_names import to_label
 from groupqueue.exceptions import UnknownTask
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.tasks import compat, task

@@ -54,9 +54,9 @@ from groupqueue.testing import (
     capture_published,
     fake_redis,
     fake_server,
+    inline_worker,
     reset_fake_redis,
     run_until_empty,
-    runner,
 )
 from groupqueue.testing.capture import MessageCriteria, PublishedMessage
 from groupqueue.transport.connections import get_async_transport, get_transport
@@ -1054,13 +1054,13 @@ def test_message_that_becomes_due_while_advancing_is_handled(
     handled: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     message_id = send(1, delay=60)
-    advance_clock = runner._InlineWorker._advance_clock
+    advance_clock = inline_worker._InlineWorker._advance_clock
 
-    def make_due_then_advance(run: runner._InlineWorker) -> int:
+    def make_due_then_advance(run: inline_worker._InlineWorker) -> int:
         get_transport().client.zadd("gq:{default:0}:scheduled", {message_id: 0}, xx=True)
         return advance_clock(run)
 
-    monkeypatch.setattr(runner._InlineWorker, "_advance_clock", make_due_then_advance)
+    monkeypatch.setattr(inline_worker._InlineWorker, "_advance_clock", make_due_then_advance)
 
     assert run_until_empty(advance_parked=True).processed == 1
     assert handled == [1]

@@ -300,8 +300,8 @@ def test_suspect_is_released_while_other_server_hangs(
 ) -> None:
     harness.configure(MAX_CRASHES=2)
     harness.config.constants |= {
-        "groupqueue.worker.dispatch.quarantine.MAX_WAIT_SECONDS": 0.1,
-        "groupqueue.worker.dispatch.quarantine.PARKED_SECONDS": 0.1,
+        "groupqueue.worker.dispatch.crash_isolation.MAX_WAIT_SECONDS": 0.1,
+        "groupqueue.worker.dispatch.crash_isolation.PARKED_SECONDS": 0.1,
     }
     harness.publish_suspect("note", "suspect")
     worker = start_on_two_servers(harness, valkey)

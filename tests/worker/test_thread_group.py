@@ -10,7 +10,7 @@ import pytest
 
 from groupqueue.worker.services import bulk_jobs
 from groupqueue.worker.shard_threads import ShardThreads
-from groupqueue.worker.supervisor import reaper
+from groupqueue.worker.supervisor import lease_reaper
 from groupqueue.worker.thread_group import ThreadGroup
 from tests.worker.harness import WorkerHarness
 
@@ -53,7 +53,7 @@ def test_shard_call_runs_inline_when_out_of_threads(harness: WorkerHarness) -> N
 
 def test_reaper_logs_each_shard_when_out_of_threads(caplog: pytest.LogCaptureFixture) -> None:
     with no_threads:
-        reaper.Reaper(["default"]).reap("worker", {"default": 2})
+        lease_reaper.Reaper(["default"]).reap("worker", {"default": 2})
 
     logged = [(record.action, record.shard) for record in caplog.records]
     assert logged == [("burial_failed", 0), ("burial_failed", 1)]
@@ -66,8 +66,8 @@ def test_reaper_handles_overlapping_crashes(gate: threading.Event, monkeypatch) 
         gate.wait()
         reaped.add(worker_id)
 
-    monkeypatch.setattr(reaper, "_reap_shard", reap_shard)
-    service = reaper.Reaper(["default"])
+    monkeypatch.setattr(lease_reaper, "_reap_shard", reap_shard)
+    service = lease_reaper.Reaper(["default"])
     service.reap("first", {})
     service.reap("second", {})
     gate.set()

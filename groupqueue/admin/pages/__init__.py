@@ -14,7 +14,7 @@ from groupqueue.admin.pages import (
     audit_log,
     dashboard,
     dead_letters,
-    edit,
+    edit_payload,
     errors,
     group_detail,
     group_list,
@@ -56,6 +56,6 @@ PAGES: Mapping[str, Page] = {
     "log": Page(_("Audit log"), audit_log.get_blocks),
     SEARCH: Page(_("Search for"), search.get_blocks, "text"),
     "group": Page(_("Group"), group_detail.get_blocks, "group", group_detail.get_json),
-    "edit": Page(_("Edit payload in group"), edit.get_blocks, "group"),
+    "edit": Page(_("Edit payload in group"), edit_payload.get_blocks, "group"),
     "letter": Page(_("Dead letter"), dead_letters.get_detail_blocks, "entry"),
 }

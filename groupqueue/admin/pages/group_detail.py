@@ -29,10 +29,10 @@ from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import group_buttons, reason_field, state_cell
 from groupqueue.admin.pages.audit_log import actions_table
-from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
+from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
 from groupqueue.core import serializers
 from groupqueue.core.inspection.details import Explanation, Peeked
-from groupqueue.core.inspection.lookup import Query
+from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.message_status import (
     FINAL_OUTCOMES,
     MessageStatus,
@@ -41,7 +41,7 @@ from groupqueue.core.inspection.message_status import (
 )
 from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.core.text import printable
-from groupqueue.related_messages import RelatedMessages, find_related
+from groupqueue.inactive_messages import RelatedMessages, find_related
 
 MESSAGES_PER_PAGE = 20
 MAX_LOOKUP_CALLS = 4

@@ -13,12 +13,12 @@ from groupqueue.admin.components import Block, Column, Notice, Row, Table, numer
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import state_cell
-from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
-from groupqueue.core.inspection.lookup import Query
-from groupqueue.core.inspection.search import MessageLocation, SearchResult
+from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
+from groupqueue.core.inspection.group_and_id_search import MessageLocation, SearchResult
+from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.text import printable
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.related_messages import find_related
+from groupqueue.inactive_messages import find_related
 
 MAX_RESULTS = 20
 # Redis calls per shard, to keep the page fast. Up to a third go to messages outside their groups.

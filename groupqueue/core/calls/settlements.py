@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 from groupqueue.core.calls.base import to_milliseconds, to_single_line, truncate_for_storage
-from groupqueue.core.message_names import split_label, to_label
+from groupqueue.core.display_names import split_label, to_label
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import InvalidArgument
 

@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 
 from groupqueue.core.calls import pairs_to_dict
 from groupqueue.core.codec import Codec, Content
+from groupqueue.core.display_names import get_name
 from groupqueue.core.inspection.dead_letter_ids import (
     NO_ENTRY,
     entry_sort_key,
@@ -28,7 +29,6 @@ from groupqueue.core.inspection.snapshot import (
     decode_worker,
     heartbeat_age_seconds,
 )
-from groupqueue.core.message_names import get_name
 from groupqueue.core.messages import from_epoch_ms, split_element
 from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import CorruptMessage, InvalidArgument

@@ -8,9 +8,9 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.lookup import read_outcomes
+from groupqueue.core.inspection.inactive_message_search import read_outcomes
+from groupqueue.core.inspection.message_existence import find_stored
 from groupqueue.core.inspection.snapshot import decode_text
-from groupqueue.core.inspection.stored_messages import find_stored
 from groupqueue.core.messages import split_element
 
 PAGE_SIZE = 100

@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.display_names import name_readers, split_label
 from groupqueue.core.inspection.details import contains_text
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
-from groupqueue.core.message_names import name_readers, split_label
 from groupqueue.core.messages import from_epoch_ms, split_slot
 from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
 from groupqueue.core.router import Shards

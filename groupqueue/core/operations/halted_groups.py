@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
+from groupqueue.core.display_names import name_readers
 from groupqueue.core.inspection.details import (
     Peeked,
     contains_text,
@@ -21,7 +22,6 @@ from groupqueue.core.inspection.snapshot import (
     decode_group,
     decode_held_groups,
 )
-from groupqueue.core.message_names import name_readers
 from groupqueue.core.messages import SLOT_SEPARATOR, Lease, split_element
 
 GROUPS_PER_CALL = calls.MAX_GROUPS_LISTED_PER_CALL

@@ -1,4 +1,4 @@
--- scan_ids: read the ids of stored messages, one page per call; see core/inspection/stored_messages.py.
+-- scan_ids: read the ids of stored messages, one page per call; see core/inspection/message_existence.py.
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] source  messages | groups | dead

@@ -19,10 +19,10 @@ from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.management.subcommands.edit import EDIT
 from groupqueue.management.subcommands.jobs import STOP_JOB
 from groupqueue.management.subcommands.outbox import OUTBOX_DELETE, OUTBOX_RETRY
+from groupqueue.management.subcommands.periodic import SCHEDULE
 from groupqueue.management.subcommands.publish.command import PUBLISH
 from groupqueue.management.subcommands.relay import RELAY
 from groupqueue.management.subcommands.reshard import RESHARD
-from groupqueue.management.subcommands.schedule import SCHEDULE
 from groupqueue.queues import Queue
 
 

@@ -6,7 +6,7 @@ import sys
 
 from django.core.management.base import CommandError, CommandParser
 
-from groupqueue.actions import payloads
+from groupqueue.actions import edit_payload
 from groupqueue.actions.base import ActionResult
 from groupqueue.management import arguments
 from groupqueue.management.base import (
@@ -33,12 +33,12 @@ def _edit(queue: Queue, options: Options) -> Output:
             raise CommandError(f"Cannot read stdin: {error}", returncode=EXIT_USAGE) from None
     context = get_action_context(queue, "edit", options["why"])
     return render_result(
-        payloads.edit(context, group, text, message_id=message_id, digest=options["digest"])
+        edit_payload.edit(context, group, text, message_id=message_id, digest=options["digest"])
     )
 
 
 def _show(queue: Queue, group: str, message_id: str) -> Output:
-    message = payloads.read(queue, group, message_id)
+    message = edit_payload.read(queue, group, message_id)
     if isinstance(message, ActionResult):
         return render_result(message)
     return Output(
@@ -53,7 +53,7 @@ def _show(queue: Queue, group: str, message_id: str) -> Output:
 
 
 def _prompt(queue: Queue, options: Options) -> str:
-    message = payloads.read(queue, options["group"], options["id"] or "")
+    message = edit_payload.read(queue, options["group"], options["id"] or "")
     if isinstance(message, ActionResult):
         raise CommandError(message.text, returncode=EXIT_NOT_DONE)
     options["id"], options["digest"] = message.lease.id, options["digest"] or message.digest

@@ -10,10 +10,11 @@ from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.core import serializers
 from groupqueue.core.inspection.details import DeadLetter, Explanation, Scheduled, StoredMessage
-from groupqueue.core.inspection.lookup import Query
+from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.ranking import Order
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text import printable, truncate
+from groupqueue.inactive_messages import find_related
 from groupqueue.management import arguments, output
 from groupqueue.management.base import (
     EXIT_NOT_DONE,
@@ -24,8 +25,8 @@ from groupqueue.management.base import (
     allow_partial,
 )
 from groupqueue.management.group_tables import group_table
+from groupqueue.management.inactive_message_tables import MAX_LOOKUP_CALLS, format_related
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
-from groupqueue.management.related_messages import MAX_LOOKUP_CALLS, format_related
 from groupqueue.management.subcommands.audit_log import LOG
 from groupqueue.management.subcommands.history import HISTORY
 from groupqueue.management.subcommands.jobs import JOBS
@@ -34,7 +35,6 @@ from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, get_effective_rates, status_lines
 from groupqueue.management.subcommands.topics import TOPICS
 from groupqueue.queues import MAX_PAGE_SIZE, Queue
-from groupqueue.related_messages import find_related
 from groupqueue.time_formats import format_duration, format_time
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}

@@ -6,18 +6,18 @@ from django.core.management.base import CommandParser
 from django.utils import timezone
 
 from groupqueue.core import serializers
-from groupqueue.core.inspection.lookup import Query
-from groupqueue.core.inspection.search import MessageLocation
+from groupqueue.core.inspection.group_and_id_search import MessageLocation
+from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview, read_errors
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.core.text import printable
+from groupqueue.inactive_messages import find_related
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
 from groupqueue.management.group_tables import group_table
+from groupqueue.management.inactive_message_tables import MAX_LOOKUP_CALLS, format_related
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
-from groupqueue.management.related_messages import MAX_LOOKUP_CALLS, format_related
 from groupqueue.queues import Queue
-from groupqueue.related_messages import find_related
 from groupqueue.time_formats import format_time
 
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")

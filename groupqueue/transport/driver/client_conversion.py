@@ -17,7 +17,7 @@ import redis.connection
 import redis.sentinel
 
 from groupqueue.exceptions import InvalidArgument
-from groupqueue.transport.driver.credentials import ThreadedProvider
+from groupqueue.transport.driver.credential_rotation import ThreadedProvider
 from groupqueue.transport.embedded.connections import AsyncEmbeddedConnection, EmbeddedConnection
 
 _VALKEY_CLIENTS = {"valkey.client": False, "valkey.asyncio.client": True}

@@ -30,7 +30,7 @@ from groupqueue.transport.driver.client_conversion import (
     to_async_client,
     to_sync_client,
 )
-from groupqueue.transport.driver.credentials import SharedCredentials
+from groupqueue.transport.driver.credential_rotation import SharedCredentials
 from groupqueue.transport.driver.interrupt_safety import make_interrupt_safe
 
 # A server that doesn't respond for this long is unavailable. Blocking waits must be shorter.

@@ -17,7 +17,7 @@ from redis.exceptions import ConnectionError as DriverConnectionError
 from redis.exceptions import ResponseError
 from redis.exceptions import TimeoutError as DriverTimeoutError
 
-from groupqueue.transport.driver.credentials import get_connection_credentials
+from groupqueue.transport.driver.credential_rotation import get_connection_credentials
 from groupqueue.transport.errors import DRIVER_ERRORS, NOTHING_SENT
 
 

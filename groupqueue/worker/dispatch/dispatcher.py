@@ -12,18 +12,18 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import exhausts_on_first_crash
+from groupqueue.worker.cross_group_batch import MixedBatch
+from groupqueue.worker.dispatch.crash_isolation import Quarantine
+from groupqueue.worker.dispatch.cross_group_batching import Mixer
 from groupqueue.worker.dispatch.fetcher import Fetcher
-from groupqueue.worker.dispatch.mixer import Mixer
-from groupqueue.worker.dispatch.pool import HandlerPool
+from groupqueue.worker.dispatch.handler_pool import HandlerPool
 from groupqueue.worker.dispatch.prefetch import PREFETCH_WINDOW_SECONDS, PrefetchQueue
-from groupqueue.worker.dispatch.quarantine import Quarantine
 from groupqueue.worker.dispatch.shard_client import Demand, ShardClient
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.dispatch.wakeup import ERROR_DELAY_SECONDS, WakeupListener
 from groupqueue.worker.execution.executor import prepare
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer
-from groupqueue.worker.mixed_batch import MixedBatch
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.recycling import RecyclingLimits
 

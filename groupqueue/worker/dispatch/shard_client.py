@@ -18,10 +18,10 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Preference, Settled, Settlement, Turned
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.redis import RedisTransport
+from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
+from groupqueue.worker.dispatch.batching_windows import open_windows
 from groupqueue.worker.dispatch.coalescing import coalesce, release_after_error
-from groupqueue.worker.dispatch.extension import LeaseExtender
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
-from groupqueue.worker.dispatch.windows import open_windows
 from groupqueue.worker.history import encode_history
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer, mark_lost

@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
 
-from groupqueue.worker.execution.contexts import fresh_context, run_in_startup_context
+from groupqueue.worker.execution.context_variables import fresh_context, run_in_startup_context
 from groupqueue.worker.execution.executor import advance, handle_async, log_internal_error
-from groupqueue.worker.execution.sync_threads import CallExecutor, SyncThreads
+from groupqueue.worker.execution.sync_to_async_threads import CallExecutor, SyncThreads
 from groupqueue.worker.in_flight import InFlight
 
 log = logging.getLogger("groupqueue.worker")

@@ -22,13 +22,13 @@ from groupqueue.core.text import format_error
 from groupqueue.exceptions import CorruptMessage
 from groupqueue.handlers import Handler, get_handler
 from groupqueue.middleware import partition_key
+from groupqueue.worker.cross_group_batch import MixedBatch
 from groupqueue.worker.execution import failures
-from groupqueue.worker.execution.contexts import fresh_context
+from groupqueue.worker.execution.context_variables import fresh_context
 from groupqueue.worker.execution.databases import check_transactions, clean_connections
 from groupqueue.worker.execution.failures import exhausted_settlement, record_failure
 from groupqueue.worker.execution.middleware import get_middleware_stack
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.mixed_batch import MixedBatch
 from groupqueue.worker.os_signals import restore_signal_handlers
 
 log = logging.getLogger("groupqueue.worker")

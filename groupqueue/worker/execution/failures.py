@@ -16,9 +16,9 @@ from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.text import format_error
 from groupqueue.exceptions import Reject, Retry, Snooze, StaleLease
 from groupqueue.handlers import Handler
+from groupqueue.worker.cross_group_batch import MixedBatch
 from groupqueue.worker.execution import database_failover
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.mixed_batch import MixedBatch
 
 log = logging.getLogger("groupqueue.worker")
 

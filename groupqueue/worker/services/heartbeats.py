@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING
 
 from groupqueue.conf.schema import Retention
 from groupqueue.core import calls
+from groupqueue.core.display_names import to_label
 from groupqueue.core.histogram import encode_stats
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.inspection.snoozes import decode_snoozes
-from groupqueue.core.message_names import to_label
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
 from groupqueue.time_formats import format_duration
@@ -30,7 +30,7 @@ from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.leases import LeaseRenewer
 from groupqueue.worker.logs import OutageLogger, describe_shard
 from groupqueue.worker.metrics import HandlerMetrics
-from groupqueue.worker.services.scheduler import Scheduler
+from groupqueue.worker.services.periodic_scheduler import Scheduler
 from groupqueue.worker.shard_threads import ShardThreads
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from groupqueue.core.message_names import to_label
+from groupqueue.core.display_names import to_label
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.leases import LeaseRenewer
 from groupqueue.worker.logs import describe_stop_reason

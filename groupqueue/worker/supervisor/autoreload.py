@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 
 from django.utils import autoreload
 
-from groupqueue.worker.supervisor.entry_point import EntryPoint
+from groupqueue.worker.supervisor.launch_command import EntryPoint
 
 
 def watch(on_change: Callable[[], None]) -> None:

@@ -21,10 +21,10 @@ from groupqueue.worker.logs import describe_stop_reason
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import handle_signals
 from groupqueue.worker.supervisor import project_metrics
-from groupqueue.worker.supervisor.entry_point import EntryPoint, import_path
 from groupqueue.worker.supervisor.health import Health
+from groupqueue.worker.supervisor.launch_command import EntryPoint, import_path
+from groupqueue.worker.supervisor.lease_reaper import Reaper
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
-from groupqueue.worker.supervisor.reaper import Reaper
 from groupqueue.worker.supervisor.recycler import Recycler
 
 log = logging.getLogger("groupqueue.worker")

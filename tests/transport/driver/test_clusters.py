@@ -18,10 +18,17 @@ import redis.asyncio
 import valkey
 import valkey.asyncio
 
-from groupqueue import AsyncRedisTransport, RedisTransport, apublish, conf, key_isolation, publish
+from groupqueue import (
+    AsyncRedisTransport,
+    RedisTransport,
+    apublish,
+    conf,
+    key_prefix_for_tests,
+    publish,
+)
 from groupqueue.core import calls
 from groupqueue.exceptions import ConfigurationError, ServerRefused, ServerUnavailable
-from groupqueue.transport import cleanup, connections
+from groupqueue.transport import cleanup_after_tests, connections
 from groupqueue.transport.base import raw_envelope
 from groupqueue.transport.diagnostics import doctor, preflight
 from groupqueue.transport.diagnostics.acl import COMMANDS
@@ -301,9 +308,9 @@ def test_cluster_slots_and_wait_permissions_are_required(
 def test_cleanup_covers_all_primaries(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     for key in (f"left:test-{run}:{{q:{shard}}}:meta" for run in "ab" for shard in range(8)):
         send_command(cluster.get_primary(key), "SET", key, "")
-    monkeypatch.setattr(key_isolation, "is_finished_run", "test-a".__eq__)
+    monkeypatch.setattr(key_prefix_for_tests, "is_finished_run", "test-a".__eq__)
 
-    cleanup._clear(cluster_from_url(cluster.url, "URL"), "left")
+    cleanup_after_tests._clear(cluster_from_url(cluster.url, "URL"), "left")
 
     remaining = [key[:11] for node in cluster.nodes for key in send_command(node, "KEYS", "left:*")]
     assert remaining == [b"left:test-b"] * 8

@@ -25,8 +25,8 @@ async def test_publishers_follow_sentinel_failover(
     queue_prefix: str,
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr("groupqueue.transport.driver.nodes.SENTINEL_POLL_SECONDS", 0)
-    monkeypatch.setattr("groupqueue.transport.driver.nodes.SENTINEL_BACKOFF_SECONDS", 0)
+    monkeypatch.setattr("groupqueue.transport.driver.server_client.SENTINEL_POLL_SECONDS", 0)
+    monkeypatch.setattr("groupqueue.transport.driver.server_client.SENTINEL_BACKOFF_SECONDS", 0)
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
     key, waiting = f"{queue_prefix}:q:group", threading.Semaphore(0)
 

@@ -199,7 +199,7 @@ def test_dead_letter_retention_is_split_across_shards(harness: WorkerHarness) ->
 
 @pytest.mark.long
 def test_suspect_waits_for_messages_from_other_shards(harness: WorkerHarness) -> None:
-    harness.config.constants["groupqueue.worker.dispatch.quarantine.MAX_WAIT_SECONDS"] = 3600
+    harness.config.constants["groupqueue.worker.dispatch.crash_isolation.MAX_WAIT_SECONDS"] = 3600
     harness.configure(SHARDS=4, MAX_CRASHES=2)
     keys, suspect = prefix(harness, 2), group_in(2)
     harness.publish("gate", group_in(1))

@@ -12,7 +12,7 @@ from groupqueue import Delivery, Outgoing, get_queue, handler, handlers, publish
 from groupqueue.exceptions import HandlerError, Reject, Retry, Snooze
 from groupqueue.testing import NotEmpty, run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.dispatch import mixer
+from groupqueue.worker.dispatch import cross_group_batching
 from tests.fuzz.inline_worker import drain_queue
 
 pytestmark = pytest.mark.usefixtures("default_client")
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("default_client")
 @pytest.fixture(autouse=True)
 def _isolate(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})
-    monkeypatch.setattr(mixer, "MAX_WAIT_SECONDS", 3600)
+    monkeypatch.setattr(cross_group_batching, "MAX_WAIT_SECONDS", 3600)
     monkeypatch.setattr("groupqueue.worker.dispatch.prefetch.MAX_PREFETCH", 0)
 
 
@@ -118,7 +118,7 @@ def test_deep_group_does_not_lease_others(drain):
 
 
 def test_byte_limit(drain, monkeypatch):
-    monkeypatch.setattr(mixer, "MAX_LEASED_BYTES", 1500)
+    monkeypatch.setattr(cross_group_batching, "MAX_LEASED_BYTES", 1500)
     calls = declare()
     send("abcd", headers={"padding": "x" * 800})
 

@@ -325,7 +325,7 @@ def test_waiting_suspect_is_not_blamed_for_crash(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(MAX_CRASHES=2)
-    harness.config.constants["groupqueue.worker.dispatch.quarantine.MAX_WAIT_SECONDS"] = 3600
+    harness.config.constants["groupqueue.worker.dispatch.crash_isolation.MAX_WAIT_SECONDS"] = 3600
     harness.publish_suspect("note", "suspect")
     harness.publish("gate", "long")
     harness.start_worker("--concurrency", 2)
@@ -350,8 +350,8 @@ def test_suspect_runs_alone_without_blocking_process(
 ) -> None:
     harness.configure(MAX_CRASHES=2)
     harness.config.constants |= {
-        "groupqueue.worker.dispatch.quarantine.MAX_WAIT_SECONDS": 0.1,
-        "groupqueue.worker.dispatch.quarantine.PARKED_SECONDS": 0.5,
+        "groupqueue.worker.dispatch.crash_isolation.MAX_WAIT_SECONDS": 0.1,
+        "groupqueue.worker.dispatch.crash_isolation.PARKED_SECONDS": 0.5,
     }
     harness.publish_suspect("gate", "suspect", gate="second")
     harness.publish("gate", "long")

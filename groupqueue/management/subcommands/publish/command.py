@@ -37,7 +37,7 @@ from groupqueue.management.base import (
     audited,
 )
 from groupqueue.management.output import excerpt, pluralize
-from groupqueue.management.subcommands.publish.checkpoints import Run, chunked, get_run_name
+from groupqueue.management.subcommands.publish.deduplication import Run, chunked, get_run_name
 from groupqueue.management.subcommands.publish.readers import (
     InputFormat,
     InputRecord,

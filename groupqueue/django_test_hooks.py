@@ -10,7 +10,7 @@ import atexit
 import importlib
 from typing import Any
 
-from groupqueue import conf, key_isolation
+from groupqueue import conf, key_prefix_for_tests
 
 
 def install() -> None:
@@ -18,7 +18,7 @@ def install() -> None:
 
     Does nothing outside tests or if already installed.
     """
-    if not key_isolation.is_django_test_run() or not key_isolation.current():
+    if not key_prefix_for_tests.is_django_test_run() or not key_prefix_for_tests.current():
         return
     runner: Any = importlib.import_module("django.test.runner")
     if runner.ParallelTestSuite.init_worker is not runner._init_worker:
@@ -35,14 +35,14 @@ def init_worker(*args: Any) -> None:
 
     runner: Any = importlib.import_module("django.test.runner")
     runner._init_worker(*args)
-    key_isolation.begin(str(runner._worker_id))
+    key_prefix_for_tests.begin(str(runner._worker_id))
     conf.reset()
     # multiprocessing workers don't run atexit hooks.
     Finalize(None, _delete_test_keys, exitpriority=1)
 
 
 def _delete_test_keys() -> None:
-    if key_isolation.needs_cleanup():
-        from groupqueue.transport import cleanup  # noqa: PLC0415 - loads the driver
+    if key_prefix_for_tests.needs_cleanup():
+        from groupqueue.transport import cleanup_after_tests  # noqa: PLC0415 - loads the driver
 
-        cleanup.clear()
+        cleanup_after_tests.clear()

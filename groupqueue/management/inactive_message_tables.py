@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from groupqueue.core.history import History
+from groupqueue.inactive_messages import RelatedMessages
 from groupqueue.management import output
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
-from groupqueue.related_messages import RelatedMessages
 from groupqueue.time_formats import format_duration, format_time
 
 MAX_LOOKUP_CALLS = 50

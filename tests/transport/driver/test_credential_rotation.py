@@ -13,9 +13,9 @@ import redis.asyncio
 
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from groupqueue.transport.driver import credentials
+from groupqueue.transport.driver import credential_rotation
 from groupqueue.transport.driver.clients import clone_async_client, clone_client
-from groupqueue.transport.driver.credentials import SharedCredentials, ThreadedProvider
+from groupqueue.transport.driver.credential_rotation import SharedCredentials, ThreadedProvider
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server
 from tests.transport.conftest import MODES
@@ -48,7 +48,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     # Each reading advances the clock by a microsecond.
     ticks = itertools.count()
     monkeypatch.setattr(
-        credentials, "time", type("", (), {"monotonic": lambda: now[0] + next(ticks) / 1e6})
+        credential_rotation, "time", type("", (), {"monotonic": lambda: now[0] + next(ticks) / 1e6})
     )
     return now
 
@@ -85,7 +85,7 @@ async def test_new_credentials_trigger_reconnect(
     [first] = connection_ids(raw_client)
 
     # The provider is polled once per interval, and unchanged credentials cause no reconnect.
-    clock[0] += credentials.REFRESH_INTERVAL_SECONDS
+    clock[0] += credential_rotation.REFRESH_INTERVAL_SECONDS
     for _ in range(3):
         await transport.publish("group", b"2")
     assert (connection_ids(raw_client), tokens.call_count) == ([first], 2)
@@ -93,7 +93,7 @@ async def test_new_credentials_trigger_reconnect(
     tokens.token = "second"
     await transport.publish("group", b"3")
     assert connection_ids(raw_client) == [first]
-    clock[0] += credentials.REFRESH_INTERVAL_SECONDS
+    clock[0] += credential_rotation.REFRESH_INTERVAL_SECONDS
     assert await transport.wait_for_hint(0.01) is True
     [second] = connection_ids(raw_client)
     assert second != first
@@ -112,7 +112,7 @@ async def test_ever_changing_token_reconnects_once_per_interval(
         for _ in range(5):
             await transport.publish("group", b"1")
             seen.update(connection_ids(raw_client))
-        clock[0] += credentials.REFRESH_INTERVAL_SECONDS
+        clock[0] += credential_rotation.REFRESH_INTERVAL_SECONDS
     await transport.close()
 
     assert len(seen) == 3
@@ -124,7 +124,7 @@ async def test_provider_failure_only_affects_new_connections(
     transport, tokens = transport
     await transport.publish("group", b"1")
     tokens.failure = ValueError("no identity")
-    clock[0] += credentials.REFRESH_INTERVAL_SECONDS
+    clock[0] += credential_rotation.REFRESH_INTERVAL_SECONDS
     await transport.publish("group", b"2")
 
     if isinstance(transport, AsyncRedisTransport):

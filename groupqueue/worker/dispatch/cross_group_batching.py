@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 
 from groupqueue.core.calls import MAX_LEASED_BYTES
 from groupqueue.middleware import partition_key
+from groupqueue.worker.cross_group_batch import MixedBatch
 from groupqueue.worker.execution.executor import prepare_again
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.mixed_batch import MixedBatch
 
 # Gathering stops once this many calls are waiting. Also the most groups that it claims at a time.
 MAX_WAITING_CALLS = 64

@@ -10,7 +10,7 @@ from groupqueue.core.rates import Rate, Rates
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.dispatch import extension
+from groupqueue.worker.dispatch import batch_leasing
 from groupqueue.worker.execution.executor import prepare
 from tests.fuzz.inline_worker import drain_queue
 from tests.outbox.test_exactly_once import claim
@@ -24,7 +24,7 @@ PREFIX = "gq:{default:0}"
 def leased(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[int]]:
     """The size of the lease of each handler call, by topic."""
     monkeypatch.setattr(handlers, "_handlers", {})
-    monkeypatch.setattr(extension, "HEADS_ONLY_SECONDS", 3600)
+    monkeypatch.setattr(batch_leasing, "HEADS_ONLY_SECONDS", 3600)
     monkeypatch.setattr("groupqueue.worker.dispatch.prefetch.MAX_PREFETCH", 0)
     sizes: dict[str, list[int]] = {"plain": [], "small": [], "large": []}
 
@@ -86,7 +86,7 @@ def test_group_with_alternating_topics_is_not_read_repeatedly(leased):
 
     drain_queue()
 
-    assert max(leased["large"][1:]) == extension.MIN_READ_AHEAD
+    assert max(leased["large"][1:]) == batch_leasing.MIN_READ_AHEAD
 
 
 def test_lost_reply_is_not_mistaken_for_a_crash(leased, monkeypatch):
@@ -114,7 +114,7 @@ def test_leases_beyond_the_limit_of_one_call_are_extended(monkeypatch):
     items = [claim() for _ in "abc"]
     assert all(map(prepare, items))
 
-    assert extension.LeaseExtender(get_transport().perform, PREFIX, 1).extend(items) == 6
+    assert batch_leasing.LeaseExtender(get_transport().perform, PREFIX, 1).extend(items) == 6
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 from django.utils.translation import gettext as _
 
-from groupqueue.actions import payloads
+from groupqueue.actions import edit_payload
 from groupqueue.actions.base import ActionResult
 from groupqueue.admin.components import Block, Button, Editor, Field, Notice, Text
 from groupqueue.admin.context import PageContext
@@ -18,7 +18,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     if not context.permissions.edit_payloads:
         return [Notice(text=_("You don't have permission to view and edit payloads."))]
     group, draft = context.params["group"], context.draft
-    message = payloads.read(context.queue, group, context.params.get("message", ""))
+    message = edit_payload.read(context.queue, group, context.params.get("message", ""))
     if isinstance(message, ActionResult):
         return [Notice(text=message.text)]
     label = _("Task arguments (JSON)") if message.is_task else _("Payload (JSON)")

@@ -8,7 +8,7 @@ from groupqueue import conf
 from groupqueue.core import serializers
 from groupqueue.core.history import History
 from groupqueue.core.inspection.details import DeadLetter, Scheduled
-from groupqueue.core.inspection.lookup import Query, look_up
+from groupqueue.core.inspection.inactive_message_search import Query, look_up
 from groupqueue.core.message_validation import validate_group
 from groupqueue.outbox.listing import OutboxRow
 from groupqueue.outbox.search import search_outbox

@@ -17,8 +17,8 @@ from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.conf import get_config
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch import prefetch
-from groupqueue.worker.dispatch.pool import HandlerPool
-from groupqueue.worker.execution import sync_threads
+from groupqueue.worker.dispatch.handler_pool import HandlerPool
+from groupqueue.worker.execution import sync_to_async_threads
 from groupqueue.worker.execution.executor import prepare
 from groupqueue.worker.in_flight import InFlight
 from tests.worker.traces import TIMEOUT_SECONDS, wait_until
@@ -93,7 +93,7 @@ def test_threads_start_on_demand_up_to_the_limit(runner: Runner) -> None:
 
 
 def test_thread_limit_is_logged_once_and_handling_continues(runner: Runner, caplog) -> None:
-    with mock.patch("groupqueue.worker.dispatch.pool.threading") as module:
+    with mock.patch("groupqueue.worker.dispatch.handler_pool.threading") as module:
         module.Thread().start.side_effect = RuntimeError
         for _ in range(3):
             runner.run(lambda _: None)
@@ -190,7 +190,7 @@ def test_task_that_outlives_its_handler_does_not_share_a_thread(runner: Runner) 
 
 def test_cancelled_handler_is_cleaned_up_before_it_is_settled(runner: Runner, monkeypatch) -> None:
     events: list[str] = []
-    monkeypatch.setattr(sync_threads, "clean_connections", lambda: events.append("clean"))
+    monkeypatch.setattr(sync_to_async_threads, "clean_connections", lambda: events.append("clean"))
 
     async def cancel(delivery: Delivery) -> None:
         await sync_to_async(lambda: events.append("query"))()

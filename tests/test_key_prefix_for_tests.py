@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from groupqueue import conf, get_queue, key_isolation, publish
-from groupqueue.transport import cleanup, connections
+from groupqueue import conf, get_queue, key_prefix_for_tests, publish
+from groupqueue.transport import cleanup_after_tests, connections
 from tests.markdown import ROOT
 from tests.servers import Server, free_port
 
@@ -109,7 +109,7 @@ class Project:
             "DJANGO_SETTINGS_MODULE": "mysite",
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         }
-        del environment[key_isolation.VARIABLE]
+        del environment[key_prefix_for_tests.VARIABLE]
         run = subprocess.run(
             [sys.executable, "-W", "error", "-m", *command],
             cwd=self.directory,
@@ -132,9 +132,9 @@ def project(tmp_path: Path, default_server: Server) -> Project:
 @pytest.fixture
 def _isolated_run(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Enable key isolation with this process as the main process of the run."""
-    monkeypatch.delenv(key_isolation.VARIABLE)
-    monkeypatch.setattr(key_isolation, "_run_name", None)
-    key_isolation.begin()
+    monkeypatch.delenv(key_prefix_for_tests.VARIABLE)
+    monkeypatch.setattr(key_prefix_for_tests, "_run_name", None)
+    key_prefix_for_tests.begin()
     yield
     monkeypatch.undo()
     conf.reset()
@@ -144,10 +144,10 @@ def test_only_an_empty_variable_disables_isolation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for value, prefix in {"1": "test-", "test": "test-", "": ""}.items():
-        monkeypatch.setattr(key_isolation, "_run_name", None)
-        monkeypatch.setenv(key_isolation.VARIABLE, value)
-        key_isolation.begin()
-        assert key_isolation.current()[:5] == prefix, value
+        monkeypatch.setattr(key_prefix_for_tests, "_run_name", None)
+        monkeypatch.setenv(key_prefix_for_tests.VARIABLE, value)
+        key_prefix_for_tests.begin()
+        assert key_prefix_for_tests.current()[:5] == prefix, value
 
 
 @pytest.mark.usefixtures("_isolated_run")
@@ -156,13 +156,13 @@ def test_cleanup_ignores_unreachable_servers(
 ) -> None:
     port = free_port()
     client, url = redis.Redis("127.0.0.1", port), f"redis://127.0.0.1:{port}/0"
-    key_isolation.record_server(url)
+    key_prefix_for_tests.record_server(url)
     monkeypatch.setattr(connections, "used_in_tests", {(url, "gq"): client})
-    assert key_isolation.recorded_servers() == {url}
+    assert key_prefix_for_tests.recorded_servers() == {url}
 
-    cleanup.clear()
+    cleanup_after_tests.clear()
 
-    assert key_isolation.recorded_servers() == set()
+    assert key_prefix_for_tests.recorded_servers() == set()
 
 
 PLUGINS = ("-p", "xdist.plugin", "-p", "pytest_django.plugin", "-p", "groupqueue.pytest_plugin")

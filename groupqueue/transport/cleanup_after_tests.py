@@ -10,7 +10,7 @@ from typing import Any
 
 import redis
 
-from groupqueue import conf, key_isolation
+from groupqueue import conf, key_prefix_for_tests
 from groupqueue.transport import connections
 from groupqueue.transport.driver.clients import clone_client
 from groupqueue.transport.driver.clusters import Cluster
@@ -27,16 +27,16 @@ def clear() -> None:
     In a parallel run, the main process cleans up the servers named in the settings. Errors are
     ignored, so that they don't affect the test result.
     """
-    if key_isolation.is_parallel():
+    if key_prefix_for_tests.is_parallel():
         with contextlib.suppress(Exception):
             _clear_overridden_servers()
         return
     with contextlib.suppress(Exception):
-        _register_servers(key_isolation.recorded_servers())
+        _register_servers(key_prefix_for_tests.recorded_servers())
     for (_, prefix), client in list(connections.used_in_tests.items()):
         with contextlib.suppress(Exception):
             _clear(client, prefix)
-    key_isolation.clear_recorded_servers()
+    key_prefix_for_tests.clear_recorded_servers()
 
 
 def _clear_overridden_servers() -> None:
@@ -85,7 +85,9 @@ def _scan_stale_keys(client: Any, prefix: str) -> Iterator[list[bytes]]:
     cursor = None
     while cursor != 0 and time.monotonic() < deadline:
         cursor, keys = client.scan(cursor or 0, match=f"{prefix}:test-*", count=5000)
-        if stale := [key for key in keys if key_isolation.is_finished_run(_parse_run_id(key))]:
+        if stale := [
+            key for key in keys if key_prefix_for_tests.is_finished_run(_parse_run_id(key))
+        ]:
             yield stale
 
 

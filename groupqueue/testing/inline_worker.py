@@ -31,17 +31,17 @@ from groupqueue.queues import get_queue
 from groupqueue.testing import transactions
 from groupqueue.testing.clock import ShardTimers
 from groupqueue.transport.connections import get_transport
+from groupqueue.worker.cross_group_batch import MixedBatch
+from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
+from groupqueue.worker.dispatch.batching_windows import skip_windows
 from groupqueue.worker.dispatch.coalescing import coalesce
-from groupqueue.worker.dispatch.extension import LeaseExtender
-from groupqueue.worker.dispatch.mixer import Mixer
+from groupqueue.worker.dispatch.cross_group_batching import Mixer
 from groupqueue.worker.dispatch.shard_client import report_settlement
-from groupqueue.worker.dispatch.windows import skip_windows
-from groupqueue.worker.execution.contexts import fresh_context
+from groupqueue.worker.execution.context_variables import fresh_context
 from groupqueue.worker.execution.executor import call, call_async, prepare
 from groupqueue.worker.execution.middleware import get_middleware_stack
 from groupqueue.worker.history import encode_history
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.mixed_batch import MixedBatch
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
 WORKER_ID = "run_until_empty"

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from groupqueue.core.messages import Outgoing
 from groupqueue.management.subcommands.publish.readers import InputRecord
-from groupqueue.transport import dedup
+from groupqueue.transport import dedup_lookup
 
 T = TypeVar("T")
 
@@ -50,18 +50,20 @@ class Run(NamedTuple):
     def count_published(self) -> int:
         """Return the number of messages that would be skipped as duplicates."""
         chunks = chunked((message for _, message in self.messages()), KEYS_PER_CALL)
-        return sum(dedup.count_duplicates(self.queue, chunk) for chunk in chunks)
+        return sum(dedup_lookup.count_duplicates(self.queue, chunk) for chunk in chunks)
 
     def save_checkpoint(self, *, messages: int, lines: int, seconds: float) -> None:
         """Save a checkpoint so that `find_original()` can find this run."""
         text = f"{self.name} {messages} {lines}"
-        dedup.save_checkpoint(self.queue, next(self._checkpoint_names()), text, seconds=seconds)
+        dedup_lookup.save_checkpoint(
+            self.queue, next(self._checkpoint_names()), text, seconds=seconds
+        )
 
     def find_original(self, *, lines: int) -> Run | None:
         """Return the earlier run of this file, before rejected lines were fixed or removed."""
         tried = set()
         for names in chunked(self._checkpoint_names(), KEYS_PER_CALL):
-            for checkpoint in dedup.get_checkpoints(self.queue, names):
+            for checkpoint in dedup_lookup.get_checkpoints(self.queue, names):
                 name, messages, max_lines = checkpoint.split()
                 earlier = self._replace(name=name, by_content=True)
                 is_candidate = checkpoint not in tried and int(messages) <= lines <= int(max_lines)

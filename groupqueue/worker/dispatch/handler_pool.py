@@ -10,7 +10,7 @@ from queue import Empty, SimpleQueue
 
 from groupqueue.core.calls import Settlement
 from groupqueue.worker.dispatch.prefetch import PrefetchQueue
-from groupqueue.worker.execution.contexts import run_in_startup_context
+from groupqueue.worker.execution.context_variables import run_in_startup_context
 from groupqueue.worker.execution.event_loop import EventLoop
 from groupqueue.worker.execution.executor import handle, log_internal_error
 from groupqueue.worker.in_flight import InFlight

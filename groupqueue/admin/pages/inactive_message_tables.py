@@ -13,8 +13,8 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.dead_letters import dead_letters_table
 from groupqueue.admin.pages.scheduled import scheduled_table
 from groupqueue.core.history import History, HistoryEntry
+from groupqueue.inactive_messages import RelatedMessages
 from groupqueue.outbox.listing import OutboxRow
-from groupqueue.related_messages import RelatedMessages
 
 
 def related_tables(related: RelatedMessages, context: PageContext) -> Iterator[Table]:
