@@ -24,7 +24,7 @@ def test_live_fragment_matches_page(
 
     live = get_page(manager, live_url)
 
-    assert calls_made == ["inspect", "trend", "trend"]
+    assert calls_made == ["inspect", "trend", "trend", "sample"]
     assert live.groups("waiting") == page.groups("waiting") == ["due-1", "due-2"]
     assert [form.fields["group"] for form in live.actions()] == [
         form.fields["group"] for form in page.actions()

@@ -178,6 +178,7 @@ def test_handler_examples(monkeypatch: pytest.MonkeyPatch):
     assert set(handlers.registered()) == {
         "books.build",
         "cards.charge",
+        "devices.reported",
         "meters.read",
         "orders.paid",
         "partners.notified",

@@ -39,7 +39,8 @@ ALLOWED_DYNAMIC_IMPORTS = {
     "django_test_hooks.py": "import_module",
     "conf/schema.py": "import_string",
     "tasks/__init__.py": "import_module",
-    "tasks/results.py": "import_string",
+    "tasks/loading.py": "import_string",
+    "tasks/options.py": "import_module",
     "transport/connections.py": "import_string",
 }
 

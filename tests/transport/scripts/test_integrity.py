@@ -553,6 +553,7 @@ def test_key_types_match_readme():
         for name, quoted, kind in re.findall(r'(?:(\w+)|\["([\w:]+)"\]) = "(\w+)"', fixed)
     }
     known |= {f"{name}:": kind for name, kind in re.findall(r'(\w+) = \{ "(\w+)"', families)}
+    known |= dict(re.findall(r'name == "([\w:]+)" then return "(\w+)"', code))
     listed: dict[str, str] = {}
     for row in lua_files.table("Keys"):
         name = re.sub(r"<.*", "", row[0].strip("`"))
