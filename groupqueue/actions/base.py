@@ -94,5 +94,5 @@ class ActionContext:
 
 
 def make_result(outcome: str, template: str, /, **data: Any) -> ActionResult:
-    """Build a result whose text is `template` interpolated with its data."""
+    """Build an `ActionResult` whose text is `template` formatted with `data`."""
     return ActionResult(outcome, printable(template % data), data)

@@ -106,7 +106,7 @@ def submit_job(
     per_second: float | None = None,
     count: int | None = None,
 ) -> ActionResult:
-    """Submit a bulk job for a worker to run. `count` is the number that the operator confirmed."""
+    """Submit a bulk job for a worker to run. `count` is the item count shown at confirmation."""
     job = BulkJob(
         kind=kind,
         wanted=selection,
@@ -126,7 +126,7 @@ def stop_job(context: ActionContext, job_id: str) -> ActionResult:
     """Stop a bulk job without undoing its changes."""
     if not context.queue.stop_job(job_id):
         return make_result("ended", _("Job %(id)s has already ended or doesn't exist."), id=job_id)
-    text = _("Stopped job %(id)s. Changes that it already made are kept.")
+    text = _("Stopped job %(id)s. Its changes have not been undone.")
     return context.record(make_result("ok", text, id=job_id), job_id)
 
 
@@ -139,7 +139,7 @@ def get_shard_cutoff(queue: Queue) -> str | None:
 
 
 def get_halt_cutoff(queue: Queue) -> datetime.datetime:
-    """Return a value for `HaltFilter(until=…)` that excludes later halts on every shard's clock."""
+    """Return a cutoff for `HaltFilter(until=…)`: the earliest current time among the shards."""
     replies = queue.run(queue.shards.each(lambda prefix: calls.trend(prefix, 1, 0, list)))
     return from_epoch_ms(min(reply[0] for reply in replies))
 
@@ -200,7 +200,7 @@ def _record_dead_letters(
 
 
 class _CountingQueue(Queue):
-    """Sums the results of one script, so that the progress is known after an interruption."""
+    """A queue that totals a script's results, so an interrupted action can report its progress."""
 
     def __init__(self, queue: Queue, script: str) -> None:
         super().__init__(queue.name)

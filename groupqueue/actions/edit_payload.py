@@ -42,7 +42,7 @@ class EditableMessage:
 
     @property
     def is_task(self) -> bool:
-        """Whether only the `args` and `kwargs` of the payload can be edited."""
+        """Whether the message is a task, in which case only `args` and `kwargs` are editable."""
         return self.handler.check_arguments is not None
 
     @property
@@ -164,14 +164,14 @@ def _is_redacted(config: conf.QueueConfig, content: Content) -> bool:
     if not callable(show):
         return not show
     try:
-        # The function may modify its argument.
+        # The SHOW_PAYLOADS function may modify its argument.
         return bool(show(content.topic, copy.deepcopy(content.payload)) != content.payload)
     except Exception:  # The admin hides the payload in this case.
         return True
 
 
 def _check_handler(message: EditableMessage, queue: str) -> str:
-    """Return the reason why the handler would not see an edit, or an empty string."""
+    """Return the reason why an edited payload wouldn't reach the handler, or an empty string."""
     if message.is_task and not isinstance(message.content.payload, dict):
         return "unsupported"
     handler, delivery = message.handler, Delivery(message.lease, message.content, queue)
@@ -192,11 +192,11 @@ def _get_digest(body: bytes) -> str:
 def _reject(outcome: str, group: str) -> ActionResult:
     reasons = {
         "not halted": _("the message is not halted, or has left the group."),
-        "changed": _("it has changed since it was displayed."),
+        "changed": _("the payload has changed since it was displayed."),
         "expired": _("the message has expired."),
-        "unsupported": _("it is corrupt or cannot be represented as JSON."),
-        "redacted": _("SHOW_PAYLOADS hides or redacts it."),
-        "no handler": _("this project has no handler to validate it against."),
+        "unsupported": _("the payload is corrupt or cannot be represented as JSON."),
+        "redacted": _("SHOW_PAYLOADS hides or redacts the payload."),
+        "no handler": _("this project has no handler to validate the payload against."),
         "handled": _("the inbox records the message as handled, so a retry skips the handler."),
         "unavailable": _("the inbox could not be queried."),
     }

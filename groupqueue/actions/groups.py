@@ -20,17 +20,17 @@ def pause(context: ActionContext, group: str, note: str) -> ActionResult:
 
 
 def resume(context: ActionContext, group: str) -> ActionResult:
-    """Resume a paused or halted group. A halted message has its attempts reset."""
+    """Resume a paused or halted group, resetting the attempt count of a halted message."""
     if not context.queue.resume(group):
         return make_result("not held", _("Group %(group)s is not paused or halted."), group=group)
     return context.record(make_result("ok", _("Resumed group %(group)s."), group=group), group)
 
 
 def retry(context: ActionContext, group: str) -> ActionResult:
-    """Retry a group's first message now, whether it is halted or waiting for its backoff."""
+    """Immediately retry a group's first message if it is halted or waiting for a retry."""
     explanation = context.queue.explain(group)
     view = explanation.group
-    # The head of a concurrent group is a message that has not started yet.
+    # In a concurrent group, the head is the next waiting message, not the failed message.
     head_id = explanation.halted_id or ("" if view.started else view.head_id)
     if not context.queue.retry(group):
         text = _("Group %(group)s is paused or has no message to retry.")
@@ -53,7 +53,7 @@ def skip(context: ActionContext, group: str, message_id: str) -> ActionResult:
 
 
 def set_tier(context: ActionContext, group: str, tier: int) -> ActionResult:
-    """Move a group to another tier until it is empty."""
+    """Change a group's priority tier. The change lasts until the group is empty."""
     if not context.queue.set_tier(group, tier):
         return make_result("empty", _("Group %(group)s has no messages."), group=group, tier=tier)
     text = _("Moved group %(group)s to tier %(tier)d.")
@@ -63,7 +63,7 @@ def set_tier(context: ActionContext, group: str, tier: int) -> ActionResult:
 def release(
     context: ActionContext, group: str, token: int | None, *, max_token: int | None = None
 ) -> ActionResult:
-    """Release the lease with the given fencing token, or all leases up to `max_token` for None."""
+    """Release the lease identified by `token`. If it is None, release leases up to `max_token`."""
     holder = context.queue.explain(group).group.holder
     flow = context.queue.shards.of_group(
         group, lambda prefix: calls.release(prefix, group, token, max_token=max_token)
@@ -78,8 +78,8 @@ def release(
 
 
 def purge(context: ActionContext, group: str, upto: str | None = None) -> ActionResult:
-    """Delete a group's messages, or those that a cutoff covers, and warn about any that remain."""
-    # Count first: once the group has room, its rows start to leave the outbox.
+    """Delete a group's messages, optionally up to a cutoff, and warn if any messages remain."""
+    # Count the outbox rows first, because purging a full group allows them to be relayed.
     backlog = get_backlog(context.queue.name, group)
     count = context.queue.purge(group, upto=upto)
     kept = context.queue.peek(group, limit=1).depth if upto else 0

@@ -51,7 +51,7 @@ def relay(context: ActionContext, rejected: Literal["again", "drop"] | None) -> 
 
 
 def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
-    """Try to send messages now. Other waiting rows are sent too, to keep their groups in order."""
+    """Try to send the given outbox messages, along with other waiting rows to preserve order."""
     name = context.queue.name
     if not (rows := list_rows(name, ids=ids).rows):
         return _not_found()
@@ -65,7 +65,7 @@ def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
             autocommit(using),
             closing(new_transport(name, patient=False)) as transport,
         ):
-            for key in keys:  # With IN, MySQL may wait for other transactions' rows.
+            for key in keys:  # On MySQL, an IN clause may block on other transactions' row locks.
                 queries.get_queue_rows(using, name).filter(pk=key).update(refused="")
             Sender(name, using, transport).send_all(MAX_SEND_SECONDS)
     states = [row.state for row in list_rows(name, ids=ids).rows]
@@ -110,7 +110,7 @@ def _delete_row(queue: Queue, row: OutboxRow) -> bool:
     stored = queries.get_queue_rows(using, queue.name).filter(pk=row.key)
     if row.rejection:
         return bool(stored.exclude(refused="")._raw_delete(using))
-    # Senders take no locks, so only Redis can decide between sending and deleting a waiting row.
+    # Rows are relayed without locking. Withdraw the message in Redis first to avoid a race.
     database = queries.get_database_name(using)
     flow = queue.shards.of_group(
         row.group, lambda prefix: calls.withdraw(prefix, row.group, row.id, database)

@@ -8,7 +8,7 @@ from groupqueue.actions.base import ActionContext, ActionResult, make_result
 
 
 def stop(context: ActionContext, note: str) -> ActionResult:
-    """Stop delivery for the whole queue. `note` is displayed until it is started again."""
+    """Stop delivery for the whole queue. `note` is displayed while the queue is stopped."""
     queue = context.queue
     if not queue.stop(note):
         return ActionResult("stopped", _("Queue %s is already stopped.") % queue.name)

@@ -53,11 +53,11 @@ class ActionForm:
             ) from None
 
     def get_text(self, name: str) -> str:
-        """Return a field without surrounding whitespace."""
+        """Return the value of a field, stripped of surrounding whitespace."""
         return self.data.get(name, "").strip()
 
     def get_required(self, name: str) -> str:
-        """Return a hidden field that limits an action to what its confirmation showed."""
+        """Return a required hidden field that identifies the items the user confirmed."""
         if not (text := self.get_text(name)):
             raise _outdated_form()
         return text
@@ -71,7 +71,7 @@ class ActionForm:
         return int(text)
 
     def get_selection(self, kind: JobKind) -> HaltFilter | LetterFilter:
-        """Return a bulk job's filter, which is URL-encoded to preserve control characters."""
+        """Decode a bulk job's filter. The form URL-encodes it to preserve control characters."""
         params = dict(parse_qsl(self.get_required("wanted"), keep_blank_values=True))
         if kind == "resume":
             return parse_halt_filter(params)
@@ -86,7 +86,7 @@ class AdminAction(NamedTuple):
     run: Callable[[ActionContext, ActionForm], ActionResult]
     permission: Literal["act", "act_in_bulk", "edit_payloads"] = "act"
     follows_message: bool = False
-    """Whether the group page then shows the status of the group's first message."""
+    """Whether to show the status of the group's first message after the action."""
 
 
 def _outdated_form() -> InvalidArgument:

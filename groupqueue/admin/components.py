@@ -18,7 +18,7 @@ class Field:
     name: str
     label: str
     kind: str = "text"
-    """The type of the input element. Ignored with `choices`, which renders a select."""
+    """The type of the input element. If `choices` is set, a select element is used instead."""
     value: str = ""
     choices: Sequence[tuple[str, str]] = ()
     help_text: str = ""
@@ -134,7 +134,7 @@ class Controls:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Editor:
-    """A button whose form is always open. It suspends the page's auto-refresh."""
+    """An action form that is always expanded. Pages with an editor don't auto-refresh."""
 
     template: ClassVar = "groupqueue/admin/editor.html"
     button: Button

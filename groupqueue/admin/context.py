@@ -10,7 +10,7 @@ from groupqueue.queues import PartialQueue
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Permissions:
-    """The user's permissions beyond viewing queues."""
+    """The permissions that a user has in addition to the view permission."""
 
     see_payloads: bool = False
     act: bool = False
@@ -35,7 +35,7 @@ class PageContext:
     queue: PartialQueue
     """The queue, configured to time out quickly and skip unavailable shards."""
     draft: Mapping[str, str] = field(default_factory=dict)
-    """The data of a rejected form that is displayed again."""
+    """The submitted data, if an invalid form is being redisplayed."""
 
     def get_int(self, name: str, default: int, *, maximum: int) -> int:
         """Return an integer query parameter, or `default` if it is missing or invalid."""

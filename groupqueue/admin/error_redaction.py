@@ -1,4 +1,4 @@
-"""Apply `SHOW_ERRORS`: keep exception text from users who aren't allowed to see payloads."""
+"""Apply `SHOW_ERRORS`: hide exception text from users who aren't allowed to see payloads."""
 
 from __future__ import annotations
 
@@ -25,32 +25,32 @@ T = TypeVar("T")
 log = logging.getLogger("groupqueue")
 
 _ERROR_FIELDS = frozenset({"error", "error_kind", "last_error", "traceback"})
-# Any other reason may be the text of a `Reject`.
+# These reasons are safe to show. Other reasons may contain the text of a `Reject` exception.
 _BUILT_IN_REASONS = frozenset({
     "", "codec", "corrupt", "group", "max_attempts", "max_block", "outage", "payload", "poison",
     "rejected", "retry_for", "skipped",
 })  # fmt: skip
-# Their log entries quote the filter.
+# Audit log entries for these actions include the filter, which may contain exception text.
 _BULK_VERBS = ("resume", "resume-many", "redrive", "drop")
 _EXCEPTION_CLASS = re.compile(r"[A-Z]\w*: ", re.ASCII)
 
 
 def should_redact(queue: str, permissions: Permissions) -> bool:
-    """Return whether a user must not see a queue's exception text."""
+    """Return whether a queue's exception text must be hidden from the user."""
     config = conf.get_config(queue)
     sees_payloads = permissions.see_payloads and config.show_payloads is True
     return config.show_errors is not True and not sees_payloads
 
 
 def reject_error_filters(queue: str, permissions: Permissions, params: Mapping[str, str]) -> None:
-    """Raise PermissionDenied for a filter whose matches would reveal hidden text."""
+    """Raise PermissionDenied if a filter could be used to guess redacted exception text."""
     is_by_text = params.get("error", "").strip() or params.get("error_kind")
     if is_by_text and should_redact(queue, permissions):
         raise PermissionDenied("Filtering by error text requires access to payloads.")
 
 
 class RedactingQueue(PartialQueue):
-    """Redacts everything that it reads, so that no page or JSON view can forget to."""
+    """A queue that redacts exception text from all results before they reach a view."""
 
     def run(self, flow: Flow[T]) -> T:
         """Run an operation and redact its result."""

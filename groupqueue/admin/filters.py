@@ -47,7 +47,7 @@ def encode_halt_filter(selection: HaltFilter) -> str:
 
 
 def parse_halt_filter(params: Mapping[str, str]) -> HaltFilter:
-    """Build a filter from form data, which must include a cutoff."""
+    """Build a filter for halted groups from form data. A cutoff time is required."""
     return HaltFilter(
         topic=params.get("topic"),
         error=params.get("error"),

@@ -38,7 +38,7 @@ class Cell:
 
 
 def count(number: int, *, link: str = "", warn: bool = False) -> Cell:
-    """Return a cell for a count. Zero is muted; `warn` highlights any other value."""
+    """Return a cell for a count. Zero is greyed out, and `warn` highlights non-zero counts."""
     if not number:
         return Cell("0", style="number quiet")
     badge = "badge warning" if warn else ""
@@ -109,5 +109,5 @@ def format_number(number: int) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Format a duration in the active language, using milliseconds for very short ones."""
+    """Format a duration in the active language. Very short durations use milliseconds."""
     return time_formats.format_duration(seconds, localize=True, milliseconds=True)

@@ -81,7 +81,7 @@ def groups_table(
 
 
 def _name_cell(group: GroupView, context: PageContext) -> Cell:
-    """Return the name cell. For a concurrent group, add the message id or the slots in use."""
+    """Return the group name cell. Concurrent groups also show a message id or slot usage."""
     name = formatting.identifier(group.group, link=context.url("group", group=group.group))
     if group.is_started:
         return replace(name, text=f"{name.text} {formatting.identifier(group.head_id).text}")
@@ -181,7 +181,7 @@ PARKED = Listing(
 
 
 def reason_field(value: str = "") -> Field:
-    """Return the field for the reason behind an action."""
+    """Return the form field in which the user gives a reason for an action."""
     return Field(
         name="why", value=value, label=_("Reason"), help_text=_("Recorded in the audit log.")
     )

@@ -75,7 +75,7 @@ class GroupQueueAdmin(_ModelAdmin):
         return False
 
     def has_view_permission(self, request: HttpRequest, obj: GroupQueue | None = None) -> bool:
-        """Return whether the user can view queues. Any action permission implies this one."""
+        """Return whether the user has the view permission or any action permission."""
         permissions = self.get_user_permissions(request)
         return (
             super().has_view_permission(request, obj)
@@ -85,11 +85,11 @@ class GroupQueueAdmin(_ModelAdmin):
         )
 
     def has_manage_permission(self, request: HttpRequest) -> bool:
-        """Return whether the user can perform every action. This doesn't cover payloads."""
+        """Return whether the user can perform all actions. Payload access is checked separately."""
         return request.user.has_perm("groupqueue.manage_groupqueue")
 
     def get_user_permissions(self, request: HttpRequest) -> Permissions:
-        """Return the user's permissions beyond viewing queues."""
+        """Return the user's action and payload permissions."""
         is_manager, has_perm = self.has_manage_permission(request), request.user.has_perm
         return Permissions(
             see_payloads=has_perm("groupqueue.see_payloads"),
@@ -119,7 +119,7 @@ class GroupQueueAdmin(_ModelAdmin):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show a queue's dashboard, or the overview if none of several queues is selected."""
+        """Show a queue's dashboard. If there are several queues, default to the overview."""
         return self.page_view(request, DASHBOARD if "queue" in request.GET else "", extra_context)
 
     def page_view(
@@ -216,7 +216,7 @@ class GroupQueueAdmin(_ModelAdmin):
         return self._redirect_back(form, queue, message_id)
 
     def _render_draft(self, request: HttpRequest, form: ActionForm, queue: str) -> HttpResponse:
-        """Show the editor again, so that the user doesn't have to retype an invalid payload."""
+        """Redisplay the editor with the submitted payload so that the user can correct it."""
         params = {"group": form.group, "message": form.message_id}
         context = replace(self._get_page_context(request, queue), params=params, draft=form.data)
         layout = get_layout_context("edit", context, conf.configured_queues())
@@ -234,7 +234,7 @@ class GroupQueueAdmin(_ModelAdmin):
             self.message_user(request, f"{text} {error}", messages.ERROR)
             return None
         except GroupQueueError as error:
-            # Server errors can quote group names, which can contain control characters.
+            # Server errors may include group names that contain control characters.
             self.message_user(request, printable(str(error)), messages.ERROR)
             return None
         level = messages.SUCCESS if result.succeeded else messages.WARNING
@@ -296,7 +296,7 @@ class GroupQueueAdmin(_ModelAdmin):
 
 
 def _json_response(read: Callable[[], dict[str, Any]]) -> JsonResponse:
-    """Return the result of `read()` as JSON, or its error with status 503."""
+    """Return the result of `read()` as JSON, or a 503 response if the queue can't be read."""
     try:
         return JsonResponse(read())
     except GroupQueueError as error:

@@ -86,7 +86,7 @@ def _partial_notices(context: PageContext) -> Iterator[Notice]:
         if not 0 < len(skipped) < queue.shards.layout.in_use:
             continue
         text = _("Partial data for queue “%(queue)s”. Unavailable shards: %(shards)s.")
-        details = [_("Totals and lists cover only the other shards.")]
+        details = [_("Totals and lists cover only the available shards.")]
         if 0 in skipped:
             details.append(
                 _("Topic statistics, jobs and the log are missing. Worker data may be outdated.")
@@ -101,7 +101,7 @@ def _partial_notices(context: PageContext) -> Iterator[Notice]:
 def _location(queue: str) -> str:
     connection = conf.get_config(queue).connection
     if isinstance(connection, str) and conf.connection_kind(connection) == "embedded":
-        # An embedded URL has no password and is more recognisable than the socket path.
+        # An embedded server's URL has no password and is easier to recognise than its socket path.
         return connection
     try:
         return connections.location(queue)

@@ -25,7 +25,7 @@ N = TypeVar("N", int, float)
 def number(
     convert: Callable[[str], N], expected: str, low: float, high: float = 1e9
 ) -> Callable[[str], N]:
-    """Return an argparse type for a number in a range. `expected` describes it in errors."""
+    """Return an argparse type for a number in a range. `expected` is used in the error message."""
 
     def parse(text: str) -> N:
         try:
@@ -117,7 +117,7 @@ def reject_double_dash_values(options: Options) -> None:
 
 
 def validate_option_types(parser: CommandParser, options: Options) -> None:
-    """Convert values in place as the parser would have, or raise CommandError.
+    """Apply the parser's type conversions in place. Raise CommandError for invalid values.
 
     Keyword arguments to `call_command()` bypass the parser.
     """
@@ -157,7 +157,7 @@ def add_group(parser: CommandParser) -> None:
 
 
 def add_start(parser: CommandParser, item: str) -> None:
-    """Add the --start option. `item` names what is listed, for the help text."""
+    """Add the --start option. `item` is the noun to use in the help text."""
     parser.add_argument(
         "--start",
         type=non_negative_int,
@@ -167,7 +167,7 @@ def add_start(parser: CommandParser, item: str) -> None:
 
 
 def add_limit(parser: CommandParser, items: str) -> None:
-    """Add the --limit option. `items` names what is listed, for the help text."""
+    """Add the --limit option. `items` is the plural noun to use in the help text."""
     maximum = MAX_GROUPS_LISTED_PER_CALL
     parser.add_argument(
         "--limit",
@@ -206,13 +206,13 @@ def add_dead_letter_selection(parser: CommandParser) -> None:
     parser.add_argument(
         "--upto",
         metavar="ENTRIES",
-        help="Entry ids of the last dead letters to select (one per shard, printed by redrive).",
+        help="Select dead letters up to these entry ids (one per shard, as printed by redrive).",
     )
     add_dead_letter_filters(parser)
 
 
 def add_halted_selection(parser: CommandParser) -> None:
-    """Add the arguments that select one group, or many halted groups, to resume."""
+    """Add the arguments that select the groups to resume, by name or by filter."""
     parser.add_argument("group", metavar="GROUP", nargs="?", help="A paused or halted group.")
     parser.add_argument("--all", action="store_true", help="Select all halted groups in the queue.")
     parser.add_argument(

@@ -97,7 +97,7 @@ def action_handler(run: Callable[[ActionContext, Options], ActionResult]) -> Han
 
 
 def audited(handle: Handler) -> Handler:
-    """Record the outcome of a subcommand that builds its own output in the audit log."""
+    """Wrap a subcommand handler so that its outcome is recorded in the audit log."""
 
     @functools.wraps(handle)
     def wrapper(queue: Queue, options: Options) -> Output:

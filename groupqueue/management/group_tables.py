@@ -51,7 +51,7 @@ def _holder(view: GroupView) -> str:
 
 
 def _group_name(view: GroupView) -> str:
-    """Return the group name. For a concurrent group, add the message id or the slots in use."""
+    """Return the group's name and, for concurrent groups, a message id or slot usage."""
     name = identifier(view.group)
     if view.is_started:
         return f"{name} {identifier(view.head_id)}"

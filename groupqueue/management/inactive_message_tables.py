@@ -1,4 +1,4 @@
-"""Format the history and the other messages that are outside their groups."""
+"""Format outbox, scheduled, dead-lettered and finished messages for the terminal."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.time_formats import format_duration, format_time
 
 MAX_LOOKUP_CALLS = 50
-"""Calls per shard for `find` and `explain`, enough for about 100,000 dead letters."""
+"""The maximum Redis calls per shard for `find` and `explain` (about 100,000 dead letters)."""
 
 _COLUMNS = ("message", "group", "topic")
 
 
 def format_related(related: RelatedMessages) -> str:
-    """Return the stored matches, the history, and the sources that may have more."""
+    """Format the matching messages and history, with a note if the scan was incomplete."""
     rows = [
         (
             *_names(row.id, row.group, row.topic),
@@ -46,7 +46,7 @@ def format_related(related: RelatedMessages) -> str:
 
 
 def format_history(history: History) -> str:
-    """Return a table of finished messages, and how far back the history reaches."""
+    """Return a table of finished messages, followed by the start time of the history."""
     rows: list[tuple[str | int, ...]] = [
         (
             format_time(entry.finished_at),

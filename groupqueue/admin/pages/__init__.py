@@ -35,7 +35,8 @@ class Page(NamedTuple):
     get_blocks: Callable[[PageContext], Sequence[Block]]
     """Builds the page's content. Raises GroupQueueError if the queue can't be read."""
     required_param: str = ""
-    """A required query parameter, shown in the title. Pages that have one get no tab."""
+    """The name of a required query parameter. If set, the parameter's value is shown in the title
+    and the page has no navigation tab."""
     get_json: Callable[[PageContext], dict[str, Any]] | None = None
     """Returns the page's data for `format=json`."""
     refresh_seconds: int = 5

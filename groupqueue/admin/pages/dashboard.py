@@ -172,7 +172,7 @@ def outbox_notices(backlog: Backlog | None, context: PageContext) -> Iterator[No
     if backlog.trouble:
         yield Notice(text=printable(backlog.trouble), style="error")
     if backlog.longest_wait_seconds > OUTBOX_WARNING_SECONDS:
-        text = _("Messages waiting in the outbox for up to %(time)s: %(count)s")
+        text = _("Messages waiting in the outbox: %(count)s (longest wait: %(time)s)")
         duration = formatting.format_duration(backlog.longest_wait_seconds)
         yield Notice(
             text=text % {"count": formatting.format_number(backlog.waiting), "time": duration},
@@ -345,7 +345,7 @@ def topics_table(snapshot: Snapshot, trend: Trend, context: PageContext) -> Tabl
         ),
         rows=rows,
         note=_("The current backlog is estimated from a sample, which may miss rare topics."),
-        empty=_("No messages are waiting or were handled."),
+        empty=_("No waiting or recently handled messages."),
     )
 
 

@@ -46,7 +46,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     except InvalidArgument as error:
         return [*blocks, Notice(text=printable(str(error)), style="error")]
     queue = context.queue
-    upto = None  # Bulk actions need every shard.
+    upto = None  # Bulk actions are only offered when all shards are available.
     with contextlib.suppress(ServerUnavailable):
         upto = queue.newest_entries() if queue.shards.layout.in_use > 1 else ""
     page = queue.dead_letters(selection, limit=MAX_SCANNED, among=MAX_SCANNED)

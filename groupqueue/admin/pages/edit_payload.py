@@ -38,7 +38,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             ),
             reason_field(draft.get("why", "")),
         ],
-        # A draft stays tied to the payload that it was based on.
+        # Keep the original digest when redisplaying the form, to detect concurrent edits.
         hidden={"digest": draft.get("digest", message.digest), "back": "group"},
         is_safe=True,
     )

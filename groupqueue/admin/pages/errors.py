@@ -135,7 +135,7 @@ def _resume_buttons(
     if not (context.permissions.act_in_bulk and halted) or context.queue.skipped:
         return
     if selection.error_kind and should_redact(context.queue_name, context.permissions):
-        return  # The redacted text would match nothing.
+        return  # A filter built from redacted error text would not match any groups.
     number = formatting.format_number(halted)
     count = {"count": number if is_exact else _("%s or more") % number}
     yield Button(

@@ -103,7 +103,7 @@ def _find_related(context: PageContext) -> RelatedMessages:
 
 
 def _read_status(group: str, message_id: str, context: PageContext) -> MessageStatus:
-    """Read a status in one round trip, whereas `Queue.follow` may scan the whole group."""
+    """Read a message's status in one round trip. `Queue.follow` may scan the whole group."""
     flow = context.queue.shards.of_group(
         group, lambda prefix: read_queued_statuses(prefix, [(group, message_id)])
     )
@@ -113,7 +113,7 @@ def _read_status(group: str, message_id: str, context: PageContext) -> MessageSt
 def _complete_status(
     status: MessageStatus, message_id: str, related: RelatedMessages
 ) -> MessageStatus:
-    """Add what the dead letters, the history and the outbox say about a message."""
+    """Update a message's status with data from the dead letters, the history and the outbox."""
     for letter in related.dead_letters:
         if letter.message.id == message_id:
             return MessageStatus(state="dead", error=letter.error or letter.reason)
@@ -279,7 +279,7 @@ def _buttons(explanation: Explanation, context: PageContext) -> Iterator[Button]
         for row_button in group_buttons(view) if explanation.state != "empty" else ():
             if row_button.action == "pause":
                 confirmation = _(
-                    "The group stays paused until resumed. Running handlers can finish."
+                    "The group stays paused until you resume it. Running handlers can finish."
                 )
                 yield button(
                     "pause",
@@ -330,6 +330,6 @@ def _buttons(explanation: Explanation, context: PageContext) -> Iterator[Button]
             "purge",
             _("Delete messages"),
             _("Delete all messages in group %(group)s") % params,
-            _("Messages to delete permanently: %(count)s. Any that arrive later are kept.")
+            _("Messages to delete permanently: %(count)s. Newer messages will be kept.")
             % {"count": formatting.format_number(count)},
         )

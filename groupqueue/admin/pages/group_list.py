@@ -1,4 +1,4 @@
-"""The group list page, ordered by backlog, wait time or time paused or halted."""
+"""The page that lists a queue's groups in a selectable order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables of messages outside their groups, shared by the group and search pages."""
+"""Tables of outbox, scheduled, dead-lettered and finished messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from groupqueue.outbox.listing import OutboxRow
 
 
 def related_tables(related: RelatedMessages, context: PageContext) -> Iterator[Table]:
-    """Yield a table for each source with matches, and for the history if it is on."""
+    """Yield tables of the matching outbox, scheduled, dead-lettered and finished messages."""
     if related.outbox:
         yield _outbox_table(related.outbox, context)
     if related.scheduled:
@@ -30,7 +30,7 @@ def related_tables(related: RelatedMessages, context: PageContext) -> Iterator[T
 
 
 def incomplete_notice(related: RelatedMessages, context: PageContext) -> Iterator[Notice]:
-    """Yield a notice that names the sources that may have more matches."""
+    """Yield a notice that lists the message sources that were only partly scanned."""
     labels = {
         "outbox": _("outbox"),
         "scheduled": _("scheduled messages"),
@@ -69,7 +69,7 @@ def _history_table(history: History, context: PageContext) -> Table:
     reach = _("The history is empty.")
     if history.since:
         reach = _("The history reaches back to %s.") % formatting.timestamp(history.since).text
-    missing = _("No record.") if history.is_complete else _("No record in the scanned part.")
+    missing = _("No record.") if history.is_complete else _("No record in the scanned entries.")
     return Table(
         id="history",
         caption=_("Finished messages"),

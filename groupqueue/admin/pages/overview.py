@@ -27,7 +27,7 @@ MAX_GRAPHS = 4
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return a summary row for each queue and throughput graphs for the first few."""
+    """Return a summary of all queues, with throughput graphs for the first few queues."""
     rows: list[Row] = []
     notices: list[Block] = []
     graphs: list[Block] = []

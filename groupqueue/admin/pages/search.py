@@ -21,7 +21,8 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.inactive_messages import find_related
 
 MAX_RESULTS = 20
-# Redis calls per shard, to keep the page fast. Up to a third go to messages outside their groups.
+# Limit the Redis calls per shard to keep the page fast. Up to a third of the calls are used to
+# search scheduled messages, dead letters and the history.
 MAX_CALLS, CALLS_PER_OTHER_QUEUE = 10, 3
 
 
@@ -56,7 +57,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             break  # Message ids are unique.
         blocks += incomplete_notice(related, queue_context)
     if not any(isinstance(block, Table) and block.rows for block in blocks):
-        notice = _("No matching groups or messages are on record.")
+        notice = _("No matching groups or messages were found.")
         if not all(conf.get_config(name).history for name in names):
             notice += " " + _("Finished messages are only kept in queues with the HISTORY setting.")
         if not is_complete:

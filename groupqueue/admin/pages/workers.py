@@ -85,5 +85,5 @@ def _longest_running_cell(worker: WorkerView, context: PageContext) -> Cell:
 
 
 def _number_cell(text: str) -> Cell:
-    """Return a cell for a numeric field. Workers of other versions may have stored text."""
+    """Return a cell for a numeric field, tolerating text stored by other groupqueue versions."""
     return formatting.count(int(text)) if text.isdecimal() else formatting.plain(text)

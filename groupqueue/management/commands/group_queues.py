@@ -179,7 +179,7 @@ class Command(BaseCommand):
             raise failure
 
     def _print_stats(self, queue: Queue, options: Options) -> CommandError | None:
-        """Print stats once. Errors are returned, not raised, so that watching continues."""
+        """Print stats once. Return errors instead of raising them so that `watch` keeps running."""
         try:
             result = stats(queue, options)
         except GroupQueueError as error:
@@ -265,6 +265,6 @@ def _resolve_queue(requested: str | None) -> Queue:
 
 def _command_error(error: GroupQueueError) -> CommandError:
     is_usage_error = isinstance(error, ConfigurationError | InvalidMessage | InvalidArgument)
-    # Server errors can quote group names, which can contain control characters.
+    # Server errors may include group names that contain control characters.
     text = printable(str(error))
     return CommandError(text, returncode=EXIT_USAGE if is_usage_error else EXIT_UNAVAILABLE)

@@ -34,7 +34,7 @@ UNSAFE_SERVER_HINT = "use --unsafe-server to start anyway and risk losing messag
 
 
 class Command(BaseCommand):
-    """Run workers until SIGTERM or Ctrl-C. A second signal exits immediately."""
+    """Run workers until SIGTERM or Ctrl-C. A second signal forces an immediate exit."""
 
     help = "Run workers for one or more queues. Messages in a group are handled in order."
 
@@ -113,8 +113,8 @@ class Command(BaseCommand):
             "--shutdown-timeout",
             type=_seconds,
             default=30.0,
-            help="Seconds to wait for running handlers at shutdown before releasing their "
-            "messages (default: 30).",
+            help="Number of seconds to wait for running handlers at shutdown before releasing "
+            "their messages (default: 30).",
         )
         parser.add_argument(
             "--conn-max-age",
@@ -142,7 +142,7 @@ class Command(BaseCommand):
         )
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Run from the command line, exiting with status 0 on a signal even during teardown.
+        """Run from the command line. Exit with status 0 if signalled, even during teardown.
 
         Worker processes run the same program, so this is their entry point too.
         """
@@ -234,7 +234,7 @@ def _address(text: str) -> str:
 
 
 def _memory_bytes(text: str) -> int:
-    """Parse a size such as 512M. The minimum catches bare numbers meant as kilobytes."""
+    """Parse a size such as 512M. Sizes below 1M are rejected, as the unit is probably missing."""
     if match := re.fullmatch(r"(\d{1,15}(?:\.\d+)?) ?(?:([KMG])I?B?)?", text.upper()):
         size = int(float(match[1]) * 1024 ** " KMG".index(match[2] or " "))
         if size >= 2**20:

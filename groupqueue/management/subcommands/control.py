@@ -122,7 +122,7 @@ def _drop(context: ActionContext, options: Options) -> ActionResult:
 
 
 # Confirmation prompts ------------------------------------------------------------------
-# The "confirmed_*" options limit an action to the state that its prompt described.
+# Prompts set the "confirmed_*" options so that an action affects only what the user confirmed.
 
 
 def _stop_prompt(queue: Queue, _: Options) -> str:

@@ -35,7 +35,7 @@ from groupqueue.transport.shard_placement import Placement, get_placement
 
 MAX_FAULTS_SHOWN = 50
 WAIT_WARNING_SECONDS = 60.0
-"""Warn about messages that wait longer than this. Allows time for all workers to restart."""
+"""Warn about messages that wait longer than this. The value allows for a restart of all workers."""
 SLOW_MESSAGE_SECONDS = 600.0
 """Warn about a message that has been running or snoozing for this long."""
 MAX_HANDLERS_SHOWN = 10
@@ -53,13 +53,13 @@ class Report:
     audit: Audit | None = None
     """The result of the data integrity check."""
     repaired: Audit | None = None
-    """The faults that were repaired before that check."""
+    """The faults that were repaired before the final integrity check."""
     error: str = ""
     """The error that prevented the checks from completing."""
     placement: Placement | None = None
     """The distribution of shards over nodes, for a queue on a cluster."""
     warnings: tuple[str, ...] = ()
-    """Warnings from recording the repair in the audit log."""
+    """Warnings about failures to record the repair in the audit log."""
 
     @property
     def faults(self) -> tuple[Fault, ...]:
@@ -106,7 +106,7 @@ def check(queue: Queue) -> Report:
 
 
 def _audit(queue: Queue) -> Audit | None:
-    """Check data integrity, except during resharding, when migrating groups look corrupt."""
+    """Check data integrity. Skipped during resharding, as migrating groups would look corrupt."""
     try:
         return queue.audit()
     except ServerUnavailable:
@@ -135,10 +135,10 @@ def _check_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:
 
 
 def _check_placement(queue: Queue, placement: Placement | None) -> Iterator[Finding]:
-    if placement is None or queue.shards.layout.in_use == 1:  # One shard isn't meant to spread.
+    if placement is None or queue.shards.layout.in_use == 1:  # One shard can only use one node.
         return
     if unused := [node for node, shards in placement.shards_by_primary.items() if not shards]:
-        hint = "Move the hash slots of some shards to them."
+        hint = "Move the hash slots of some shards to these primaries."
         if needed := placement.shards_needed:
             hint = f"To use every primary, reshard to at least {needed} shards or move hash slots."
         text = f"primaries without a shard of this queue: {', '.join(unused)}"
@@ -149,7 +149,7 @@ def _check_schedules(queue: Queue) -> Iterator[Finding]:
     try:
         statuses = upcoming(queue)
     except ServerUnavailable:
-        if queue.shards.layout.is_changing:  # A group is between two shards.
+        if queue.shards.layout.is_changing:  # A group is being migrated to another shard.
             return
         raise
     for status in statuses:
@@ -172,7 +172,7 @@ def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
             " topic is misspelled, skip the messages.",
         )
     if snapshot.snoozed and snapshot.snoozed.longest_seconds >= SLOW_MESSAGE_SECONDS:
-        hint = "Later messages in these groups wait too. Check what the handler is waiting for."
+        hint = "Later messages in these groups are blocked. Check what the handler is waiting for."
         yield Finding("snoozing", "warning", output.describe_snoozed(snapshot.snoozed), hint)
     yield from _check_running_handlers(snapshot)
     if snapshot.halted:
@@ -187,7 +187,7 @@ def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
         yield Finding("stopped", "warning", text, "Run `start` to resume delivery.")
     if len({shard.rate for shard in snapshot.shards}) > 1:
         text = "the queue's rate was set in only some of its shards"
-        yield Finding("rates-differ", "warning", text, "Set it again with `rate`.")
+        yield Finding("rates-differ", "warning", text, "Set the rate limit again with `rate`.")
     waited = max(tier.longest_wait_seconds for tier in snapshot.tiers)
     if (
         waited > WAIT_WARNING_SECONDS
@@ -195,7 +195,7 @@ def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
         and not _has_live_worker(snapshot)
     ):
         text = f"no workers are running, and groups have waited {format_duration(waited)}"
-        yield Finding("no-worker", "warning", text, "Start one with run_group_workers.")
+        yield Finding("no-worker", "warning", text, "Start a worker with run_group_workers.")
 
 
 def _has_live_worker(snapshot: Snapshot) -> bool:
@@ -217,7 +217,7 @@ def _check_running_handlers(snapshot: Snapshot) -> Iterator[Finding]:
             f"handler {name!r} has been running for {format_duration(seconds)} in group {group!r}"
             f" on worker {worker_id}"
         )
-        hint = "If it is stuck, restart that process and give the handler a timeout."
+        hint = "If the handler is stuck, restart its worker process and set a handler timeout."
         yield Finding("long-running", "warning", text, hint)
 
 
@@ -231,7 +231,7 @@ def _check_outbox(queue: Queue) -> list[Finding]:
     if backlog.longest_wait_seconds > WAIT_WARNING_SECONDS:
         since = format_duration(backlog.longest_wait_seconds)
         hint = "Start a worker or run `group_queues relay`. Messages for full groups keep waiting."
-        text = f"messages waiting in the outbox for up to {since}: {backlog.waiting:,}"
+        text = f"messages waiting in the outbox: {backlog.waiting:,} (longest wait: {since})"
         findings.append(Finding("outbox-waits", "warning", text, hint))
     if backlog.refused:
         text = f"outbox messages rejected because of their dedup keys: {backlog.refused:,}"
@@ -241,7 +241,7 @@ def _check_outbox(queue: Queue) -> list[Finding]:
 
 
 def repair(queue: Queue, report: Report) -> Report:
-    """Repair the faults that can be repaired, then check the data again."""
+    """Repair faults where possible, then check the data again."""
     if not report.repairable:
         return report
     try:

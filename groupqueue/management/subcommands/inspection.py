@@ -71,7 +71,7 @@ def groups(queue: Queue, options: Options) -> Output:
 
 def explain(queue: Queue, options: Options) -> Output:
     """Explain a group's current state."""
-    queue = queue.partial()  # Other shards only add details, so don't wait for them.
+    queue = queue.partial()  # Only the group's own shard has to be available.
     related = find_related(queue, Query(options["group"], MAX_RELATED, max_calls=MAX_LOOKUP_CALLS))
     explanation = queue.explain(options["group"])
     result = Output(

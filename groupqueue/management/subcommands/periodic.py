@@ -28,7 +28,7 @@ _COLUMNS = ("topic", "group", "schedule", "next", "last", "outcome", "state", "b
 
 
 def schedule(queue: Queue, options: Options) -> Output:
-    """List the schedules by next run, or publish a periodic message now."""
+    """List the schedules in order of their next run, or publish a periodic message now."""
     if options["run"] is not None:
         context = get_action_context(queue, "schedule", options["why"])
         return render_result(scheduling.run_periodic(context, options["run"]))
@@ -63,7 +63,7 @@ def _row(status: Upcoming) -> tuple[str, ...]:
 
 
 def _format_with_zone(then: datetime.datetime | None) -> str:
-    """Format a time with its zone, which may differ from the schedule's."""
+    """Format a time with its time zone, which may differ from the schedule's time zone."""
     return f"{format_time(then)} {timezone.localtime(then):%Z}" if then else EMPTY_VALUE
 
 

@@ -77,7 +77,7 @@ def _report_failure(
     if paused:
         names = ", ".join(map(identifier, paused[:MAX_GROUPS_SHOWN]))
         more = ", ... (--json lists all)" if len(paused) > MAX_GROUPS_SHOWN else ""
-        lines.append(f"Groups paused until it is resumed ({len(paused):,}): {names}{more}")
+        lines.append(f"Groups paused until resharding is resumed ({len(paused):,}): {names}{more}")
     elif not unavailable:
         lines.append("No groups are paused.")
     if unavailable:
@@ -136,7 +136,7 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--leftovers",
         choices=get_args(Leftovers),
-        help="What to do with data found on a retired shard that is being reused.",
+        help="How to handle leftover data when a previously retired shard is reused.",
     )
 
 

@@ -55,7 +55,7 @@ def find(queue: Queue, options: Options) -> Output:
 
 @allow_partial
 def errors(queue: Queue, options: Options) -> Output:
-    """Count failing groups by topic, exception class and where it was raised."""
+    """Count failing groups by topic, exception class and source location."""
     selection, start = HaltFilter(topic=options["topic"], error=options["error"]), options["start"]
     page = queue.run(
         read_errors(

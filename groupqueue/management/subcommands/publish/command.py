@@ -149,7 +149,7 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
 def _match_payload_type(
     queue: Queue, options: Options, file: BinaryIO, input_format: InputFormat, required: set[str]
 ) -> InputFormat:
-    """Spell the columns as the handler's payload type does, if more rows are valid that way."""
+    """Match the case of column names to the handler's payload fields if more rows then validate."""
     handler = get_handler(options["topic"])
     names = get_field_names(handler.function) if handler else set()
     columns = match_columns(input_format.columns, names | required)
@@ -159,7 +159,7 @@ def _match_payload_type(
     def count_valid(candidate: InputFormat) -> int:
         return _validate_records(queue, options, _read(queue, file, candidate, options)).messages
 
-    # The type may already have aliases for the file's spelling.
+    # The payload type may already accept the original column names through aliases.
     return max(input_format, input_format._replace(columns=columns), key=count_valid)
 
 
@@ -179,8 +179,8 @@ def _send_or_preview(
 
 
 def _start_run(run: Run, options: Options, summary: FileSummary) -> Run:
-    """Return the original run if the file is a corrected version, or start `run` otherwise."""
-    # This needs Redis even with an outbox. Otherwise a corrected file would be published twice.
+    """Return the earlier run if this file corrects an earlier file. Otherwise, start `run`."""
+    # Redis is required even with an outbox, to avoid duplicates when a corrected file is published.
     if earlier := run.find_original(lines=summary.lines):
         return earlier
     if summary.rejected:

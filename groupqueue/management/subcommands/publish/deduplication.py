@@ -1,8 +1,9 @@
 """Avoid duplicates when a file is published again, with or without corrections.
 
-Dedup keys start with a digest of the file. A run that skips rejected lines keys its messages by
-content, because corrections can move lines, and saves a checkpoint under its first payload. A later
-file continues that run if it contains all of the run's messages and has no more lines.
+Dedup keys start with a digest of the file. When invalid lines are skipped, the keys are based on
+message content, because corrections can change line numbers. A checkpoint is also saved, keyed by
+the first payload. A later file is treated as part of the same run if it contains all of that run's
+messages and has no more lines than the original file.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Run(NamedTuple):
         )
 
     def find_original(self, *, lines: int) -> Run | None:
-        """Return the earlier run of this file, before rejected lines were fixed or removed."""
+        """Return the run that published an earlier, uncorrected version of this file, if any."""
         tried = set()
         for names in chunked(self._checkpoint_names(), KEYS_PER_CALL):
             for checkpoint in dedup_lookup.get_checkpoints(self.queue, names):

@@ -48,7 +48,7 @@ class InputRecord(NamedTuple):
     payload: Any
     error: str = ""
     missing_cells: int = 0
-    """How many cells a CSV row lacks compared to the header."""
+    """The number of cells missing from a CSV row that is shorter than the header."""
 
 
 class InputFormat(NamedTuple):
@@ -67,7 +67,7 @@ class InputFormat(NamedTuple):
 
     @property
     def unit(self) -> str:
-        """The word for a record in messages: "item" or "line"."""
+        """The noun used for a record in the command's output: "item" or "line"."""
         return "item" if self.is_array else "line"
 
     def __str__(self) -> str:
@@ -94,7 +94,8 @@ def detect_format(
 ) -> InputFormat:
     """Detect the parts of a file's format that weren't specified.
 
-    `required_columns` helps to locate the CSV header. `max_length` limits a record's characters.
+    `required_columns` helps to locate the CSV header. `max_length` is the maximum length of a
+    record in characters.
 
     Raises:
         InvalidArgument: If the header or delimiter is ambiguous, or a column name is repeated.
@@ -129,7 +130,7 @@ def detect_format(
 
 
 def match_columns(columns: Sequence[str], names: Collection[str]) -> list[str]:
-    """Respell the columns that differ from one of `names` only in case, unless it is ambiguous."""
+    """Rename columns to their case-insensitive matches in `names`, skipping ambiguous matches."""
     counts = Counter(map(str.casefold, columns))
 
     def respell(column: str) -> str:
@@ -227,7 +228,7 @@ def _undecodable_line(file: BinaryIO, encoding: str) -> int:
 
 
 def _is_array(text: io.TextIOWrapper, max_length: int, *, is_document: bool) -> bool:
-    """Return whether a file is a JSON array. A one-line array counts only with `is_document`."""
+    """Return whether a file is a JSON array. Single-line arrays require `is_document=True`."""
     lines = filter(str.strip, read_lines(text, max_length))
     first = next(lines, "")
     if not first.lstrip().startswith("["):
@@ -290,7 +291,7 @@ def _read_rows(
     def measure(content: str) -> str:
         nonlocal length
         length += len(content)
-        if max_length and length > max_length:  # Skipping it would require parsing its quotes.
+        if max_length and length > max_length:  # The row can't be skipped without parsing it.
             raise InvalidArgument(f"the row on line {line} is {describe_limit(max_length)}")
         return content
 
@@ -335,7 +336,7 @@ def _detect_delimiter(sample: Sequence[str]) -> str:
 def _detect_header_line(
     rows: Mapping[int, Sequence[str]], width: int, required_columns: Collection[str]
 ) -> int:
-    """Find the first row with the required columns, or the first row after single-cell titles.
+    """Find the header: the first row with the required columns, or the first non-title row.
 
     A wrong guess would lose a row and mislabel the others, so ambiguity raises InvalidArgument.
     """
@@ -364,7 +365,7 @@ def _detect_header_line(
 
 
 def _looks_like_header(line: int, rows: Mapping[int, Sequence[str]], first: int) -> bool:
-    """Return whether a row has distinct text cells and follows a title or precedes numbers."""
+    """Return whether a row looks like a header, based on its cells and the surrounding rows."""
     names = rows[line][: _width(rows[line])]
     if not all(names) or len(set(names)) < len(names) or any(map(NUMERIC.fullmatch, names)):
         return False
@@ -402,7 +403,7 @@ def _read_row(
         return InputRecord(line, None, "repeated header row")
     payload: dict[str, Any] = {}
     for number, (name, cell) in enumerate(itertools.zip_longest(columns, row, fillvalue=""), 1):
-        is_row_number = number == 1 and cell.isdecimal()  # The index column of pandas and R.
+        is_row_number = number == 1 and cell.isdecimal()  # pandas and R export an index column.
         if not name and cell and not is_row_number:
             return InputRecord(line, None, f"cell {number} has no column in the header")
         if name in as_json:

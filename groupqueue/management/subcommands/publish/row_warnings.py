@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from groupqueue.management.subcommands.publish.readers import NUMERIC, InputRecord
 
 SAMPLE_ROWS = 10
-# How pandas and spreadsheets write integers that they have read as floats.
+# Matches integers that pandas or a spreadsheet has exported as floats.
 _FLOAT_ID = re.compile(r"-?\d+[.,]0+|\d[.,]\d+[eE]\+\d+")
 
 
@@ -20,7 +20,7 @@ def find_suspicious_rows(
     sample = list(itertools.islice(records, SAMPLE_ROWS))
     units = sample[0] if sample and _is_units_row(sample[0], sample[1:]) else None
     if units:
-        yield units.line, "this looks like a row of units: it has text where others have numbers"
+        yield units.line, "this looks like a row of units: it has text in numeric columns"
     short_rows: list[InputRecord] = []
     for record in itertools.chain(sample, records):
         if record.missing_cells and len(short_rows) < 2:
@@ -45,7 +45,7 @@ def _check_group_field(value: object) -> str:
     if not isinstance(value, str):
         return ""
     if _FLOAT_ID.fullmatch(value):
-        return f"is {value!r}, which gives a different group than the integer would"
+        return f"is {value!r}, which produces a different group name than the equivalent integer"
     if not any(map(str.isalnum, value)):
         return f"is {value!r}, which looks like a placeholder but is used in the group name"
     return ""

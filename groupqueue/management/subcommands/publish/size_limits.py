@@ -52,7 +52,7 @@ class ArrayReader:
             count += 1
             yield self._read_item(count)
         if self._peek():
-            raise _invalid_array("there is more text after ]")
+            raise _invalid_array("unexpected text after ]")
 
     def _read_item(self, number: int) -> Any:
         self._peek()
