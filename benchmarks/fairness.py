@@ -25,7 +25,7 @@ from groupqueue.worker.options import WorkerOptions
 StatsByClass = dict[str, dict[str, Any]]
 
 FLOODING_GROUPS = 20
-# More than the virtual workers, so that each tier could keep all of them busy.
+# Use more groups than simulated workers, so that any one tier can keep all workers busy.
 GROUPS_PER_TIER = 6
 FETCHES = 2000
 WORKERS = 4
@@ -98,7 +98,7 @@ def scenarios() -> list[Scenario]:
 
 
 def flood() -> Scenario:
-    """Groups with an endless backlog, and one group with occasional messages."""
+    """Return a scenario in which a mostly idle group competes with backlogged groups."""
     return Scenario(
         name="flood",
         backlogged={f"flood-{number:02}": 0 for number in range(FLOODING_GROUPS)},
@@ -107,7 +107,7 @@ def flood() -> Scenario:
 
 
 def fresh(arrival: str) -> Scenario:
-    """One new group per claim, competing with a group that has an endless backlog."""
+    """Return a scenario in which a stream of new groups competes with a backlogged group."""
     return Scenario(
         name=f"fresh_{arrival}",
         backlogged={"backlogged-0": 0},
@@ -123,7 +123,7 @@ def tiers(
     high_ratio: float | None = None,
     priority_threshold: int | None = None,
 ) -> Scenario:
-    """Groups with endless backlogs in all tiers."""
+    """Return a scenario with permanently backlogged groups in every tier."""
     return Scenario(
         name=name,
         backlogged={
@@ -143,7 +143,7 @@ def tiers(
 
 def _occasional_arrivals(rng: random.Random) -> Arrivals:
     while True:
-        # Longer than a round, so that no message waits for its predecessor's handler.
+        # The interval exceeds one round, so no message waits for the previous one to finish.
         for _ in range(rng.randint(FLOODING_GROUPS + 10, FLOODING_GROUPS + 30)):
             yield ()
         yield ("light-0",)

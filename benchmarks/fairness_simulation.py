@@ -26,7 +26,7 @@ BACKLOG = 3
 SEED = 20
 
 Arrivals = Iterator[Sequence[str]]
-"""Yields, before each fetch, the groups that receive a message in the lowest tier."""
+"""An iterator that yields the lowest-tier groups to publish to before each fetch."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +49,7 @@ class Wait(NamedTuple):
 
     group: str
     claims: int
-    """Number of claims during the wait, including the group's own."""
+    """Number of claims made during the wait, including the claim of this group."""
     seconds: float
     round: int
     """Number of groups waiting when this one became due, including itself."""
@@ -58,7 +58,7 @@ class Wait(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """The group's class."""
+        """The class under which the group's wait times are reported."""
         return self.group.partition("-")[0]
 
     @property
@@ -126,7 +126,7 @@ class _WaitTracker:
                 self._start_wait(group)
 
     def fetch(self, worker: _Worker) -> None:
-        """Ack the worker's message and claim its next one."""
+        """Acknowledge the worker's current message and claim the next one."""
         done = [worker.lease] if worker.lease else []
         preference = worker.shares.preference(1)
         result = self._transport.turn(
@@ -146,7 +146,7 @@ class _WaitTracker:
             self._end_wait(worker.lease.group)
 
     def waits(self) -> list[Wait]:
-        """Return all waits, including unfinished ones with their length so far."""
+        """Return all wait times, including those of groups that are still waiting."""
         return self._finished + [self._wait(group, is_finished=False) for group in self._waiting]
 
     def _start_wait(self, group: str) -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from benchmarks.simulated_workers import Fleet
 
 SHARDS = (1, 4, 16)
-# Workers poll the shards that they don't watch every 15 to 45 seconds.
+# A worker polls each unwatched shard every 15 to 45 seconds.
 WARM_UP_SECONDS, IDLE_SECONDS = 35.0, 30.0
 WAKE_SAMPLES, STILL_IDLE = 200, 10
 MESSAGES, ROUNDS = 30_000, 3
@@ -97,7 +97,7 @@ def _measure_idle(fleet: Fleet, client: redis.Redis) -> Figures:
 
 
 def _measure_wakeup(fleet: Fleet, name: str) -> Figures:
-    """Publish single messages to an empty queue, and time each until it is claimed."""
+    """Measure the publish-to-claim latency of single messages on an empty queue."""
     waits_ms, fleet.wakeup_fetches = [], 0
     for number in range(WAKE_SAMPLES):
         fleet.claimed_at.clear()
@@ -129,7 +129,7 @@ def _measure_hot_shard(fleet: Fleet) -> Figures:
 
 
 def _measure_drain(client: redis.Redis, shards: int) -> Figures:
-    """Publish in batches and drain with a real worker, excluding its startup and shutdown."""
+    """Measure bulk publishing and a real worker, excluding worker startup and shutdown."""
     client.flushdb()
     messages = [Outgoing(NOOP, PAYLOAD, group=f"group-{n % GROUPS:07d}") for n in range(MESSAGES)]
     meter, share = Meter(client), 1e6 / MESSAGES

@@ -50,7 +50,7 @@ class Dataset(NamedTuple):
 
 
 class Step(NamedTuple):
-    """A call to time. It takes the settlements of the last call, and returns those for the next."""
+    """An operation to benchmark. Each call returns the settlements to pass to the next call."""
 
     name: str
     call: Callable[[RedisTransport, Dataset, list[Settlement]], list[Settlement]]

@@ -54,7 +54,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[list[str], list[str]]:
-    """Return the regressions and improvements. An unmatched operation counts as a regression."""
+    """Return regressions and improvements. Added or removed operations count as regressions."""
     regressions, improvements = [], []
     for operation in sorted({*baseline, *current}):
         before, now = baseline.get(operation), current.get(operation)

@@ -38,7 +38,7 @@ class Reading(NamedTuple):
     value: float
     unit: str
     cost: ServerCost | None = None
-    """The server's work during the measurement."""
+    """The server-side cost recorded during the measurement."""
     messages: int = 0
     """Number of messages that `cost` covers."""
 
@@ -147,7 +147,7 @@ def publish_call(count: int, bench: Bench) -> ScriptCall[Any]:
 
 
 def fetch_call(want: int, bench: Bench) -> ScriptCall[Any]:
-    """Return a fetch that acknowledges and claims `want` leases."""
+    """Return a fetch call that acknowledges `want` leases and claims the same number."""
     lease = Lease("group-0000001", 1_790_000_000_000_000, f"{1:032x}", BODY, 0, 1, 0, 0, 0)
     return calls.turn(
         bench.transport.prefix,

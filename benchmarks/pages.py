@@ -124,7 +124,7 @@ def _fill_shard(
 
 
 def _fill_history(transport: RedisTransport, groups: Sequence[str]) -> None:
-    """Record one message per group, each as if from its own fetch, which takes the most space."""
+    """Record one history entry per group, simulating separate fetches to maximize storage use."""
     for chunk in calls.chunked(groups, 64):
         now_us, call = time.time_ns() // 1000, ("orders.paid", 0.01)
         entries = [
@@ -163,7 +163,7 @@ def _measure_pages() -> Iterator[tuple[str, float, int]]:
     evaluate = RedisTransport._evaluate
 
     def record_call(transport: RedisTransport, call: calls.ScriptCall[object]) -> object:
-        sent_calls[call.prefix.rpartition(":")[0]] += 1  # By queue.
+        sent_calls[call.prefix.rpartition(":")[0]] += 1  # Count the calls per queue.
         return evaluate(transport, call)
 
     RedisTransport._evaluate = record_call  # type: ignore[method-assign,assignment]

@@ -90,7 +90,7 @@ def write(report: Report, path: Path) -> None:
 
 
 def headline(report: Report) -> str:
-    """Return versions, server and machine in one line."""
+    """Return a one-line summary of the versions, the server and the machine."""
     machine, server = report["machine"], report["server"]
     parser = "with" if machine["hiredis"] else "without"
     return (

@@ -41,7 +41,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def measure(server: Server, options: argparse.Namespace) -> None:
-    """Measure on a running server, print the table and write the file."""
+    """Run the benchmarks on a running server, print the results and write the report."""
     datasets = group_scaling.by_groups(options.groups)
     available = [
         *operations.get_benchmarks(),

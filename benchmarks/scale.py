@@ -1,6 +1,6 @@
 """Check the cost and memory goals with a million groups and a million messages.
 
-Exits with 1 when a goal is missed at full scale.
+Exits with status 1 if a goal is missed at full scale.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MEMORY_GOALS = [
     Goal("memory_per_message_beyond_payload", 90),
     Goal("memory_per_group_beyond_payload", 450),
     *(Goal(f"keys_left_by_{unit}s", 0) for unit in backlog_memory.GROUPS),
-    # Less than the size of a pointer, which shows that nothing is retained per message.
+    # The limit is smaller than a pointer, so any per-message leak exceeds it.
     *(Goal(f"worker_growth_per_{unit}", 5) for unit in backlog_memory.GROUPS),
 ]
 

@@ -113,7 +113,7 @@ class Server:
         }
 
     def client(self, database: int = 0) -> redis.Redis:
-        """Return a plain client."""
+        """Return a redis-py client for this server."""
         return redis.Redis.from_url(self.url(database))
 
     def stop(self) -> None:
@@ -167,7 +167,7 @@ class Meter:
         self._client.config_resetstat()
 
     def read(self) -> ServerCost:
-        """Return the cost so far."""
+        """Return the server-side cost since the last reset."""
         sent = called = 0
         microseconds = 0.0
         for name, stats in self._command_stats():

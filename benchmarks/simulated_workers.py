@@ -43,7 +43,7 @@ class Fleet:
         self.late_seconds: list[float] = []
         self.wakeup_fetches = 0
         self.handlers_block = False
-        """Whether a worker that claims a message stays busy with it."""
+        """Whether workers stay busy indefinitely after claiming a message."""
         self._address = urlsplit(url)
         self._selector = selectors.DefaultSelector()
         self._free: list[socket.socket] = []
@@ -56,7 +56,7 @@ class Fleet:
             self.at(time.monotonic() + random.uniform(0, HEARTBEAT_SECONDS), worker.beat)  # noqa: S311
 
     def at(self, when: float, action: Callable[[], None]) -> None:
-        """Schedule a callback for a `time.monotonic()` value."""
+        """Schedule a callback to run at the given `time.monotonic()` timestamp."""
         heapq.heappush(self._timers, (when, next(self._numbers), action))
 
     def run(self, seconds: float, until: Callable[[], object] = always_false) -> None:

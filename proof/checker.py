@@ -22,7 +22,7 @@ class Limits:
     """The settings and conditions of the run being checked."""
 
     max_attempts: int | None = None
-    """Number of failures that exhaust a message, or None if it varies by handler."""
+    """Maximum number of failed attempts per message, or None if it varies by handler."""
     max_crashes: int | None = None
     drained: bool = False
     """Whether the queues were drained, so that every message must be done or dead-lettered."""
@@ -35,9 +35,9 @@ class Verdict:
     """The result of checking a history."""
 
     published: int = 0
-    """Messages that clients tried to publish, or stored messages if there is no event log."""
+    """Number of messages that clients tried to publish or, without an event log, stored."""
     confirmed: int = 0
-    """Messages whose publish call succeeded."""
+    """Number of messages that were published successfully."""
     delivered: int = 0
     """Number of first deliveries."""
     redelivered: int = 0
@@ -227,7 +227,7 @@ class _RunChecker:
                 self.findings.report("I8", text, tracked.number)
 
     def _check_handler_calls(self) -> None:
-        """Check that each handler ran under a lease that was granted, even if it had expired."""
+        """Check that every handler call corresponds to a granted lease, active or expired."""
         leases: dict[tuple[str, int], list[TrackedLease]] = {}
         for shard in self.shards:
             for lease in shard.checker.leases.all:

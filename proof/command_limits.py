@@ -13,7 +13,7 @@ from proof.history import Operation
 FIXED_COST = 45
 """Fixed cost of a call: opening the shard and updating counters, flags and wake-up signals."""
 PER_SETTLEMENT = 30
-"""The worst case is a message of a concurrent group whose slot passes to the next message."""
+"""The worst case occurs when a concurrent group reassigns a slot to its next message."""
 PER_LEASE = 15
 PER_EFFECT = 12
 """Dropping, dead-lettering, starting or promoting a message causes at least one effect."""
@@ -21,9 +21,9 @@ PER_DEFERRAL = 20
 """Cost of deferring a group that is due but cannot be claimed."""
 CANDIDATES, TIERS = 10, 5
 MAX_STARTED = 1000
-"""Maximum number of a concurrent group's started messages that one call examines."""
+"""Maximum number of in-progress messages that one call examines in a concurrent group."""
 MAX_HOLDERS = 1200
-"""Maximum size of a scan page of 400 lease holders. Redis returns small hashes in full."""
+"""Maximum lease holders per scan. The page size is 400, but Redis returns small hashes in full."""
 
 
 class Bound(Protocol):
@@ -36,7 +36,7 @@ def get_command_limit(operation: Operation, *, has_costly_features: bool) -> int
     """Return the command limit for an operation. Scripts without a bound are unlimited.
 
     `has_costly_features` is true if the shard has concurrent groups, rate limits or dead-lettered
-    groups. An operation may then have to defer due groups and examine started messages.
+    groups. An operation may then have to defer due groups and examine in-progress messages.
     """
     bound = _BOUNDS.get(operation.script)
     if bound is None or operation.error:

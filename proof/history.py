@@ -18,11 +18,11 @@ _PAGE_SIZE = 1000
 
 
 class Effect(NamedTuple):
-    """A Redis command that wrote to a list, lock, scheduled message, dead letter or width."""
+    """A recorded write to a message list, lock, schedule, dead-letter stream or group width."""
 
     command: str
     key: bytes
-    """Without the shard's prefix and its colon: `q:<group>`, `lock:<group>`, `dead`, ..."""
+    """The key without its shard prefix, such as `q:<group>`, `lock:<group>` or `dead`."""
     reply: Any
     arguments: tuple[bytes, ...]
     """The arguments after the key."""
@@ -36,7 +36,7 @@ class Operation:
     """Sequence number within the shard, starting at 1."""
     script: str
     at_us: int
-    """The server's clock, as the script read it."""
+    """The server timestamp at which the script ran."""
     commands: int
     """Number of Redis commands called."""
     args: tuple[bytes, ...]
@@ -59,7 +59,7 @@ class ShardState:
     """A snapshot of a shard's data."""
 
     lists: Mapping[bytes, tuple[bytes, ...]] = field(default_factory=dict)
-    """List elements by group. Each started message of a concurrent group has its own list."""
+    """List elements by group. Concurrent groups have one list per in-progress message."""
     locks: Mapping[bytes, int] = field(default_factory=dict)
     """The tokens of leased groups."""
     scheduled: Mapping[str, bytes] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class Settlement(NamedTuple):
 
     outcome: str
     group: bytes
-    """The group's key. Each started message of a concurrent group has its own."""
+    """The group's key. Concurrent groups have one key per in-progress message."""
     token: int
     id: str
     done: int
@@ -83,7 +83,7 @@ class Settlement(NamedTuple):
 
 
 class SentMessage(NamedTuple):
-    """A message as a publisher sent it."""
+    """A message as it was passed to the publish script."""
 
     number: int
     """Zero-based position in the publish call."""
@@ -91,7 +91,7 @@ class SentMessage(NamedTuple):
     id: str
     body: bytes
     is_scheduled: bool
-    """Whether the message was to join its group at a due time rather than immediately."""
+    """Whether the message is added to its group at a scheduled time rather than immediately."""
     dedup_key: bytes
     dedup_ms: int
     expires_ms: int | None
@@ -107,7 +107,7 @@ def read(client: redis.Redis, prefix: str) -> list[Operation]:
 
 
 def get_active_workers(client: redis.Redis, prefix: str, at_us: int) -> set[bytes]:
-    """Return the workers that have fetched since the given server time."""
+    """Return the workers that have made a fetch call since the given server time."""
     workers, end = set[bytes](), -1
     while page := client.lrange(history_key(prefix), end - _PAGE_SIZE + 1, end):
         operations = [decode_operation(packed) for packed in page]
@@ -191,7 +191,7 @@ _decode_claim_reply = calls.claim("", "", visibility_ms=1).decode
 
 
 def decode_fetch(operation: Operation) -> Turned:
-    """Decode the reply of any script that settles or claims as if it came from `turn`."""
+    """Convert the reply of a settle or claim script to the reply format of `turn`."""
     if operation.reply is None:
         return Turned([], [], -1)
     if operation.script == "turn":

@@ -29,7 +29,7 @@ class TrackedLease:
     ids: list[str] = field(default_factory=list)
     """The message ids returned to the worker. Empty if the lease was never returned."""
     crashes: int = 0
-    """The head's crash count, as returned to the worker."""
+    """The crash count of the first message, as returned to the worker."""
     ended_us: float = math.inf
 
     def is_expired(self, at_us: int) -> bool:
@@ -43,7 +43,7 @@ class TrackedLease:
 
 @dataclass(slots=True)
 class DeliveryCounts:
-    """Delivery and failure counts of a group's head."""
+    """Delivery and failure counts of a group's first message."""
 
     deliveries: int = 0
     failures: int = 0
@@ -219,7 +219,7 @@ class Leases:
             self._in_flight.pop(parent, None)
 
     def count_settlement(self, settlement: Settlement) -> None:
-        """Update the head's counts for an accepted settlement."""
+        """Update the first message's counters after an accepted settlement."""
         group, outcome = settlement.group, settlement.outcome
         if outcome in ("ack", "dead", "dead_group"):
             self.counts.pop(group, None)
@@ -232,7 +232,7 @@ class Leases:
             self.counts[group].failures += 1
 
     def start(self, parent: bytes, group: bytes) -> None:
-        """Move the head's counts to its slot when a message of a concurrent group starts."""
+        """Transfer a message's counters to the slot assigned to it in a concurrent group."""
         if parent in self.counts:
             self.counts[group] = self.counts.pop(parent)
 
@@ -248,7 +248,7 @@ class LeaseEndRule:
         parent, _ = split_slot(held.group)
         match operation.script:
             case "turn" | "claim" | "ack" | "nack":
-                # A claim ends its own lease only if all of the leased messages had expired.
+                # A claim may end the lease that it created only if all its messages had expired.
                 return held.number == operation.number or held.group in self._settled
             case "recover":
                 return held.worker == args[0] and held.token > int(args[1])

@@ -42,7 +42,7 @@ class MessageStates:
         self.dead_letters: dict[bytes, str] = {}
         """Message ids by dead letter entry id."""
         self.pending_dead_letters: dict[bytes, set[str]] = {}
-        """Messages to be dead-lettered along with the failed head of their group."""
+        """Messages to be dead-lettered because the first message in their group failed."""
         self.keys: dict[bytes, tuple[str, int]] = {}
         """The message id and expiry time of each dedup key."""
 
@@ -209,12 +209,12 @@ class TransitionChecker:
             self._report("I1", text)
 
     def _check_unchanged(self, group: bytes, element: bytes, move: Move) -> None:
-        """Check that a promoted or redriven message joins its own group unchanged."""
+        """Check that a promoted or redriven message is added to its original group unchanged."""
         if (move.group, move.element) != (group, element):
             self._report("I1", f"message {move.id} changed when joining {format_group(group)}")
 
     def _check_moved(self, source: Move, joined: Move) -> None:
-        """Check a move between lists, which only concurrent groups and redrives may make."""
+        """Check that a message changes lists only in a concurrent group or during a redrive."""
         parent, slot = split_slot(joined.group)
         is_start = parent == source.group and slot.decode(errors="replace") == source.id
         if is_start and self.script in ("turn", "claim"):
@@ -286,7 +286,7 @@ class TransitionChecker:
             tracked.state, tracked.number = state or LOST, self.number
 
     def _may_delete(self, entry: bytes) -> bool:
-        """Return whether a dead letter was dropped by id, or trimmed oldest first by retention."""
+        """Return whether a dead letter was deleted explicitly or by the retention policy."""
         if self.script == "drop":
             return entry in self.args[1:]
         max_age_ms, max_count = self.args
@@ -329,9 +329,9 @@ class TransitionChecker:
                 order.put_last(message.group, message.id)
 
     def _find_leased(self) -> dict[bytes, list[list[str]]]:
-        """Return, by group, the leased messages that may precede those redriven to the head.
+        """Return each group's leased messages that may stay ahead of redriven messages.
 
-        If a lease is just expiring, both outcomes are allowed: its messages, and none.
+        If a lease is about to expire, it may be treated as either active or expired.
         """
         allowed: dict[bytes, list[list[str]]] = {}
         for effect in self.operation.effects:

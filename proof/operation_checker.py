@@ -13,7 +13,7 @@ from proof.message_states import DEAD, DONE, MessageStates, TransitionChecker
 from proof.violations import Findings, format_group
 
 CALL_RETENTION_US = 590_000_000
-"""Minimum time for which the server remembers a publisher's last call."""
+"""Minimum time for which the server keeps the record of a publisher's last call."""
 
 # The last argument of these scripts is an idempotency key.
 _OPERATOR_SCRIPTS = ("pause", "resume", "stop", "start", "skip", "release", "cancel")
@@ -28,7 +28,7 @@ class OperationChecker:
         self.leases = Leases(findings)
         self.states = MessageStates(findings, self.leases)
         self.holds: dict[bytes, set[str]] = {}
-        """Why a group must not be leased: `paused` or `halted`. The empty key holds `stopped`."""
+        """Each blocked group's state: `paused` or `halted`. The key "" marks a stopped queue."""
         self.calls: dict[bytes, tuple[int, int]] = {}
         """The sequence number and time of each publisher's last call."""
         self.abandoned_fetches: dict[bytes, tuple[int, int]] = {}
@@ -161,7 +161,7 @@ class _Step:
                 self._report("I4", f"{text} after {self.script}")
 
     def _expect_dead_letters(self, group: bytes, done: int) -> None:
-        """Expect the rest of the group to be dead-lettered along with its head."""
+        """Record that the group's remaining messages must also be dead-lettered."""
         parent, slot = split_slot(group)
         waiting = self.states.lists.ids(parent, len(self.states.lists.groups.get(parent, ())))
         self.states.pending_dead_letters[parent] = set(waiting if slot else waiting[done:])
@@ -264,7 +264,7 @@ class _Step:
     # Repeated calls and operator actions ------------------------------------------------
 
     def _is_repeated(self) -> bool:
-        """Return whether the server treated the call as a repeat, and check that it was right."""
+        """Check the server's duplicate detection and return whether the call was a duplicate."""
         caller, sequence = b"", 1
         if self.script in ("publish", "publish_with"):
             caller, sequence = self.args[0], int(self.args[1])
@@ -320,7 +320,7 @@ class _Step:
             self.states.pending_dead_letters.pop(group, None)
 
     def _end_halts(self, matches: Callable[[bytes], bool]) -> None:
-        """Clear the halts of matching groups. Pauses are kept."""
+        """Clear the halted state of matching groups. Paused groups stay paused."""
         for group, reasons in list(self.checker.holds.items()):
             if "halted" in reasons and matches(group):
                 reasons.discard("halted")
@@ -332,7 +332,7 @@ class _Step:
 
 
 def _enables_costly_feature(operation: Operation) -> bool:
-    """Return whether an operation enables a feature that makes later ones more expensive."""
+    """Return whether an operation enables a feature that raises the cost of later operations."""
     if operation.script in ("rate", "redrive"):
         return True
     if operation.script == "turn":

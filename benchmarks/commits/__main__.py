@@ -96,7 +96,7 @@ def _group(number: int) -> str:
 
 
 def _time_publishing(publish: Callable[[int], object]) -> float:
-    """Return the microseconds per transaction that writes a row and publishes a message."""
+    """Return the time in microseconds to write a row, publish a message and commit."""
     from benchmarks.commits.models import Note  # noqa: PLC0415 - requires django.setup()
 
     started = time.perf_counter()
@@ -108,7 +108,7 @@ def _time_publishing(publish: Callable[[int], object]) -> float:
 
 
 def _time_handling(command: tuple[str, ...]) -> float:
-    """Return the microseconds per handled message, based on the rows' timestamps."""
+    """Return the handling time per message in microseconds, based on the rows' timestamps."""
     from benchmarks.commits.models import Note  # noqa: PLC0415 - requires django.setup()
 
     Note.objects.all().delete()

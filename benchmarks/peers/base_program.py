@@ -44,7 +44,7 @@ class Job(NamedTuple):
     """Number of messages per publish call."""
     concurrency: int = 1
     options: tuple[tuple[str, int], ...] = ()
-    """The options of a variant of the peer, such as `batch`."""
+    """Options specific to this peer variant, such as `batch`."""
 
     def messages(self) -> Iterator[tuple[str, Any]]:
         """Yield `(group, payload)` pairs, assigning groups in round-robin order."""
@@ -113,7 +113,7 @@ def measure_interval(start: Checkpoint, end: Checkpoint) -> dict[str, Any]:
 
 @functools.cache
 def job() -> Job:
-    """Return the job of this process."""
+    """Return the job assigned to this process."""
     return Job(**json.loads(os.environ[JOB_VARIABLE]))
 
 

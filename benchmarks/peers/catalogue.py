@@ -1,6 +1,6 @@
 """The queues to compare, with their requirements and capabilities.
 
-Their programs in benchmarks/peers/programs/ show how each is set up.
+See benchmarks/peers/programs/ for each queue's configuration.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ class Peer(NamedTuple):
 
     name: str
     program: str
-    """The name of its module in benchmarks/<benchmark>/programs/."""
+    """The name of the peer's module in benchmarks/<benchmark>/programs/."""
     acknowledges: Acknowledges
-    """When a message leaves the queue. It survives a worker crash only if "after handling"."""
+    """When messages are acknowledged. Only "after handling" protects against worker crashes."""
     mechanism: str
     """A short description of the acknowledgement mechanism."""
     language: Language = "python"
@@ -31,7 +31,7 @@ class Peer(NamedTuple):
     """The minimum Python version."""
     has_groups: bool = False
     has_bulk: bool = True
-    """Whether it can publish many messages at once, or concurrently."""
+    """Whether the peer supports bulk or concurrent publishing."""
     has_concurrency: bool = True
     """Whether one process handles several messages at once."""
     publishes: bool = True

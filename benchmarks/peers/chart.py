@@ -41,7 +41,7 @@ text { font: 12px system-ui, sans-serif; fill: #1f2328 }
 
 
 class Bars(NamedTuple):
-    """One peer in one panel."""
+    """A peer's results in one panel of the chart."""
 
     name: str
     is_ours: bool

@@ -47,7 +47,7 @@ class Reading(NamedTuple):
     """CPU time per message in the publisher or worker process."""
     messages: int
     bare: float
-    """Bare round trips per second, measured right before."""
+    """The baseline rate in round trips per second, measured just before this case."""
 
 
 class Failure(NamedTuple):
@@ -117,7 +117,7 @@ class _PeerRun(NamedTuple):
     results: Results
 
     def run(self) -> None:
-        """Measure the peer's cases with the payload, each on an empty server."""
+        """Run each benchmark case for the given peer and payload on an empty server."""
         peer = self.peer
         if peer.has_bulk:
             if peer.publishes:
@@ -160,7 +160,7 @@ class _PeerRun(NamedTuple):
             self.payload,
             count,
             seconds=seconds,
-            # A worker needs time to start its threads, and Node's compiler to optimise the code.
+            # Allow time for worker threads to start and for Node's JIT compiler to warm up.
             warm_up_count=min(4000 if role == "work" else 500, count // 5),
             warm_up_seconds=seconds / 2,
             batch_size=batch_size,

@@ -123,7 +123,7 @@ def _summarize(readings: Sequence[Reading], ours: Sequence[Reading]) -> dict[str
 
 
 def ratio(readings: Sequence[Reading], others: Sequence[float]) -> float | None:
-    """Return the median of the per-round ratios, or None if either side lacks a round.
+    """Return the median of the per-round ratios, or None if a round's result is missing.
 
     Comparing within a round cancels out changes in machine load.
     """

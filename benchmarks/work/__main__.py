@@ -82,7 +82,7 @@ def _prepare_peers(patterns: Sequence[str]) -> Iterator[tuple[Peer, Environment]
 
 @contextlib.contextmanager
 def _servers(accounts: int, depth: int) -> Iterator[tuple[Job, Mapping[str, int]]]:
-    """Run PostgreSQL and Redis without waiting for fsync. Yield a job and the servers' pids."""
+    """Run PostgreSQL and Redis without fsync delays, and yield a job and the server pids."""
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="groupqueue-work-")))
         folder.chmod(0o711)  # The database may run as another user.

@@ -11,6 +11,6 @@ client = redis.Redis.from_url(job().url)
 
 
 def deposit_with_lock(account: int, number: int) -> None:
-    """Block on the account's lock, because a retry would move the message to the queue's tail."""
+    """Wait for the account's lock. Retrying would move the message to the end of the queue."""
     with client.lock(f"account:{account}", timeout=30, sleep=0.005):
         deposit(account, number)

@@ -80,7 +80,7 @@ class _Checkpoint(NamedTuple):
 
 
 class _Monitor:
-    """Follows the handler log of the running workers."""
+    """Reads new entries from the handler log while the workers run."""
 
     def __init__(
         self, file: IO[bytes], workers: Sequence[Program], servers: Mapping[str, int]
@@ -92,7 +92,7 @@ class _Monitor:
         self._messages = 0
 
     def wait_for(self, messages: float, seconds: float) -> _Checkpoint:
-        """Wait until the total reaches `messages` or `seconds` pass, and return a checkpoint."""
+        """Return a checkpoint once the message count is reached or the timeout expires."""
         before, deadline = self._messages, time.monotonic() + seconds
         while self._messages < messages and time.monotonic() < deadline:
             time.sleep(0.02)

@@ -48,7 +48,7 @@ class Job(NamedTuple):
 
 @functools.cache
 def job() -> Job:
-    """Return the job of this process."""
+    """Return the job assigned to this process."""
     return Job(**json.loads(os.environ[JOB_VARIABLE]))
 
 

@@ -46,7 +46,7 @@ def departures(rows: Iterable[Row]) -> Iterator[Outgoing]:
 
 
 def out_of_order(recorded: Iterable[Row], rows: Iterable[Row]) -> list[str]:
-    """Return the aircraft whose recorded flights are not a prefix of their flights in the file."""
+    """Return the aircraft whose flights were skipped, duplicated or recorded out of order."""
     expected = _by_aircraft(rows)
     return [
         aircraft

@@ -7,7 +7,7 @@ from demo.flights.models import Flight
 from groupqueue import Delivery, handler
 
 
-# Injected faults are slow and should each concern one aircraft.
+# Don't batch across groups when injecting faults, so that each fault affects only one aircraft.
 @handler("flights.departed", batch=100, across_groups=not fault_injection.IS_ENABLED)
 def record_flights(deliveries: list[Delivery]) -> None:
     """Save a batch of flights atomically. Each aircraft's flights are in order.

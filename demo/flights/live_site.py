@@ -30,7 +30,7 @@ PAUSED_AIRCRAFT = ("N14228", "N24211")
 
 def run(port: int, seconds: float | None) -> None:
     """Run the site, its workers and a publisher for `seconds`, or until interrupted."""
-    # One message per lease, so that each failure concerns one flight.
+    # Lease one message at a time, so that each failure affects only one flight.
     with fresh_workers("--concurrency=4", "--batch=1", DEMO_TROUBLE="1") as workers:
         get_user_model().objects.create_superuser(USERNAME, "", USERNAME)
         for aircraft in PAUSED_AIRCRAFT:

@@ -9,7 +9,7 @@ BAR_WIDTH = 40
 
 
 class Progress:
-    """Updates in place on a terminal, and otherwise prints a line every few seconds."""
+    """A progress bar that falls back to periodic log lines if the output is not a terminal."""
 
     def __init__(self, total: int) -> None:
         self._total = total

@@ -30,7 +30,7 @@ class Result:
     out_of_order: int
     """Aircraft whose recorded flights differ from the file."""
     duplicates: int
-    """Repeated deliveries. They don't create duplicate rows."""
+    """Number of redeliveries. A redelivery doesn't create a duplicate row."""
     seconds: float
     messages_per_second: float
 
@@ -55,7 +55,7 @@ class Result:
 
 
 def run(limit: int | None = None) -> Result:
-    """Publish the flights while workers record them, then compare the table with the file."""
+    """Publish and process the flights, then compare the database with the source file."""
     rows = list(read_rows(limit))
     messages = list(departures(rows))
     with fresh_workers("--concurrency=2", "--max-seconds=1800") as workers:
@@ -78,7 +78,7 @@ def run(limit: int | None = None) -> Result:
 
 
 def check(rows: list[Row], seconds: float) -> Result:
-    """Compare the table with the file's rows."""
+    """Compare the flights in the database with those in the source file."""
     recorded = list(Flight.objects.order_by("id").values_list("details", flat=True))
     published = sum(1 for _ in departures(rows))
     counters = Counter(get_queue().snapshot().counters)

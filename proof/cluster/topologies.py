@@ -31,7 +31,7 @@ class PrimaryFault(NamedTuple):
 
     name: str
     inject: Callable[[str], None]
-    """Takes the shard's prefix and returns once the servers have recovered."""
+    """A function that injects the fault for a shard prefix and waits for recovery."""
     loses_writes: bool = False
 
 
@@ -84,7 +84,7 @@ def sentinel_topology(kind: Kind, folder: Path) -> Iterator[Topology]:
 
 
 def get_sentinel_client(port: int = 0) -> redis.Redis:
-    """Return a client for the Sentinel in the run's configuration, or else the one on `port`."""
+    """Return a client for the configured Sentinel, falling back to the one on `port`."""
     config = get_run_config()
     return Sentinel([(HOST, config.sentinel_port if config else port)]).master_for(NAME)
 

@@ -1,1 +1,1 @@
-"""Combine the features under faults, and check their effects in the database."""
+"""Fault-injection tests that use all features together and verify the database writes."""

@@ -82,7 +82,7 @@ class PostgreSQL:
 
 
 def _find_bin_directory() -> Path:
-    """Return the directory of the PostgreSQL binaries on PATH, or of the newest installed ones."""
+    """Return the PostgreSQL binary directory from PATH or from the newest installation."""
     initdb = shutil.which("initdb")
     directories = (
         [Path(initdb).parent] if initdb else sorted(Path("/usr/lib/postgresql").glob("*/bin"))

@@ -1,7 +1,7 @@
-"""Faults of processes, the database and the cluster.
+"""Inject faults into processes, the database and the Redis cluster.
 
-Each fault repairs what it broke, and returns whether it had the intended result. Only then does it
-count as exercised.
+Each method injects a fault, restores normal operation and returns whether the fault took effect.
+Only faults that took effect count towards coverage.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ except ModuleNotFoundError:  # The harness also runs against earlier releases.
 
 FaultFunction = Callable[[], bool]
 
-# Longer than a lease.
+# Suspend processes for long enough that their leases expire.
 FREEZE_SECONDS = 2.5
-# Well below the inbox retention.
+# This must be much shorter than the inbox retention period.
 MAX_UNREPLICATED_SECONDS = 3.0
 SETUP_SECONDS = 10.0
 
 process_fault_lock = threading.Lock()
-"""Held during a process fault, and by a cluster fault that needs healthy processes."""
+"""Prevents process faults from overlapping with cluster faults that need healthy processes."""
 
 
 class ProcessFaults:
-    """Kills and freezes publishers, workers and the database."""
+    """Kills and suspends publishers, workers and the database."""
 
     def __init__(self, processes: Processes, database: PostgreSQL) -> None:
         self._processes = processes
@@ -97,7 +97,7 @@ class ProcessFaults:
 
 
 class ClusterFaults:
-    """Restarts, freezes and replaces primaries, also while the queue is resharded."""
+    """Restarts, suspends and replaces Redis primaries, including during resharding."""
 
     def __init__(self, processes: Processes, cluster: Cluster, resharder: Resharder) -> None:
         self._processes = processes
@@ -123,7 +123,7 @@ class ClusterFaults:
     def freeze_primary(self) -> bool:
         primary, _ = self._choose_pair()
         with self._cluster.without(primary, hangs=True):
-            # The longest exceeds the clients' timeout.
+            # The longest pause exceeds the client timeout.
             time.sleep(self._rng.choice((0.5, 0.5, FREEZE_SECONDS, 6.0)))
         return True
 
@@ -134,7 +134,7 @@ class ClusterFaults:
         return lost["published"] > 0
 
     def failover_losing_only_acks(self) -> bool:
-        """Replicate a backlog, then fail over so that only its claims and acks are lost."""
+        """Trigger a failover that loses claims and acknowledgements but keeps the backlog."""
         pair = self._choose_pair()
         with process_fault_lock, contextlib.ExitStack() as stack:
             stack.callback(connection.close)
@@ -173,7 +173,7 @@ class ClusterFaults:
         prefix = self._prefixes[0]
         try:
             stored = send_command(self._cluster.get_primary(prefix), "GET", f"{prefix}:layout")
-        except redis.ResponseError:  # A starved node may briefly consider the cluster down.
+        except redis.ResponseError:  # An overloaded node may briefly report the cluster down.
             stored = None
         return Layout.read((stored or b"").decode())
 
@@ -187,7 +187,7 @@ class ClusterFaults:
 
     @contextlib.contextmanager
     def _failover(self, primary: Server, replica: Server) -> Iterator[None]:
-        """Lose what the primary writes within the block."""
+        """Block replication, then fail over on exit so that the primary's new writes are lost."""
         started = time.time()
         send_command(primary, "ACL", "SETUSER", "default", "-psync", "-sync", "-replconf")
         send_command(primary, "CLIENT", "KILL", "TYPE", "replica")
@@ -199,7 +199,7 @@ class ClusterFaults:
     def _wait_for_unreplicated(
         self, primary: Server, replica: Server, wanted: Counter[str]
     ) -> Counter[str]:
-        """Wait for the primary's counters to lead by `wanted`, and return the difference."""
+        """Wait until the replica's counters lag by `wanted`, and return the actual lag."""
 
         def difference() -> Counter[str]:
             return self._read_counters(primary) - self._read_counters(replica)

@@ -1,4 +1,4 @@
-"""Failures that a message asks its handler to inject, once, after writing its effect."""
+"""One-time faults that handlers inject after writing to the database."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ CRASH_REQUESTED = CONFIG.attempts / "crash-requested"
 
 
 class InjectedHalt(Exception):
-    """Halts the group until the operator resumes it or skips the message."""
+    """An error that halts the group until the operator resumes it or skips the message."""
 
 
 def inject(delivery: Delivery) -> None:
-    """Inject the message's fault, unless that has happened before."""
+    """Inject the fault named in the payload, at most once per message."""
     name = delivery.payload["fault"]
     if name and is_first_time(delivery.payload["number"]):
         HANDLER_FAULTS[name](delivery, partial(record, f"handlers.{name}"))
@@ -33,7 +33,7 @@ def inject(delivery: Delivery) -> None:
 
 
 HandlerFault = Callable[[Delivery, Callable[[], None]], None]
-"""Takes the delivery, and a function to call if the fault takes place."""
+"""A function that takes a delivery and a callback for reporting that the fault was injected."""
 
 
 def _raise(error: Callable[[], Exception], _delivery: Delivery, count: Callable[[], None]) -> None:
@@ -52,15 +52,15 @@ def _after_commit(fault: HandlerFault, delivery: Delivery, count: Callable[[], N
 
 
 def _release(delivery: Delivery, count: Callable[[], None]) -> None:
-    """Finish without a lease, in a race with the redelivery."""
+    """Release the lease so that the running handler races with the redelivery."""
     if get_queue(patient=False).release(delivery.group, delivery.fencing_token):
         count()
 
 
 def _return_on_lease_lost(delivery: Delivery, count: Callable[[], None]) -> None:
-    """Return with the work half done, as the docs advise when the lease is lost."""
+    """Simulate a handler that returns early after losing its lease, as the docs recommend."""
     queue = get_queue(patient=False)
-    # The pause keeps the redelivery from committing first and fencing this handler.
+    # Pause the group, or the redelivery could commit first and invalidate this handler's token.
     queue.pause(delivery.group)
     queue.release(delivery.group, delivery.fencing_token)
     deadline = time.monotonic() + STALL_SECONDS

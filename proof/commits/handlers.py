@@ -94,7 +94,7 @@ def _write_once(deliveries: list[Delivery]) -> None:
     )
     if len(deliveries) > 1:
         record("handlers.batch_of_several")
-    # An error in a batch applies to the first message of a lease.
+    # An exception from a batch handler is attributed to the first message of the lease.
     heads = {delivery.place: delivery for delivery in reversed(deliveries)}
     if len(heads) > 1:
         record("handlers.mixed_batch")
@@ -105,7 +105,7 @@ def _write_once(deliveries: list[Delivery]) -> None:
 
 
 def _write_at_least_once(payload: Payload) -> None:
-    # Nothing is rolled back here, so fail first: a missing retry then shows as a lost message.
+    # Writes aren't rolled back here. Fail before writing so that a missing retry is detected.
     if payload["fault"] and is_first_time(payload["number"]):
         record("handlers.fail_without_once")
         raise RuntimeError("injected")

@@ -1,7 +1,7 @@
 """The kinds of test messages, with their publish options and guarantees.
 
-To add one, add a row to KINDS and, if it needs one, a handler. Publishers, the oracle and the
-coverage report pick it up from there. A new guarantee also needs a check in the oracle.
+To add a kind, add an entry to KINDS and a handler if necessary. Publishers, the oracle and the
+coverage report all read KINDS. A new guarantee also needs a check in the oracle.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def _apublish(topic: str, payload: Payload, row: Publication) -> str:
 
 
 def _publish_twice(topic: str, payload: Payload, row: Publication) -> str:
-    # Don't use the row's number: PostgreSQL may reuse a rolled-back one after a crash.
+    # Don't use the row number: after a crash, PostgreSQL may reuse numbers of rolled-back rows.
     key = f"{row.group} {row.due_at}"
     message_id = _publish(topic, payload, row, dedup_key=key)
     _publish(topic, payload, row, dedup_key=key)
@@ -59,11 +59,11 @@ def _enqueue(name: str, payload: Payload, row: Publication) -> str:
 
 @dataclass(frozen=True)
 class Kind:
-    """One way to publish and handle a message."""
+    """A message type, defined by how it is published and handled."""
 
     name: str
     family: str
-    """Kinds of one family share their groups."""
+    """Message kinds in the same family are published to the same groups."""
     topic: str
     send: Callable[[str, Payload, Publication], str] = _publish
     once: bool = True
@@ -123,10 +123,10 @@ KINDS = (
     Kind("wide", "wide", "async", _publish_concurrent, order="none"),
     Kind("wide_mixed", "wide", "async_mixed", _publish_concurrent, order="none"),
     Kind("wide_delay", "wide", "batch", _publish_concurrent, order="none", delays=_DELAYS),
-    # A drained group loses its width, so these groups switch between ordered and concurrent.
+    # A group's width is reset when it drains, so these groups are only sometimes concurrent.
     Kind("widened", "wide", "once", order="none"),
     Kind("ungrouped_mixed", "ungrouped", "mixed", _publish_ungrouped, order="none"),
     Kind("ungrouped", "ungrouped", "once", _publish_ungrouped, order="none"),
 )
 FORWARDED = Kind("forwarded", "forwarded", "async")
-"""Published by a handler."""
+"""The kind of message that handlers publish."""

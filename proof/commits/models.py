@@ -1,4 +1,4 @@
-"""Committed messages and their effects. No constraint prevents a wrong or duplicate effect."""
+"""Models for messages and handler writes. Constraints are omitted so that errors are visible."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Publication(models.Model):
 
 
 class Effect(models.Model):
-    """A handler's write. The ids are in the order of writing."""
+    """A row written by a handler. Primary keys reflect the insertion order."""
 
     number = models.BigIntegerField(db_index=True)
     at = models.FloatField()

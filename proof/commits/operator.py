@@ -24,14 +24,14 @@ ACTIONS = (
 
 
 class Operator:
-    """Disturbs busy groups, and eventually resumes and redrives everything."""
+    """Runs operator actions on busy groups, then resumes groups and redrives dead letters."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._queue = get_queue(patient=False)
 
     def run(self, stop_signal: StopSignal) -> None:
-        """Act until SIGTERM."""
+        """Perform random operator actions until SIGTERM is received."""
         while not stop_signal.wait(ROUND_SECONDS):
             for step in (self._resume, self._redrive, self._disturb):
                 try:
@@ -80,7 +80,7 @@ class Operator:
             self._perform("stop", queue.stop)
 
     def _skip(self, view: GroupView) -> bool:
-        # Recorded first, because the skip may succeed even if its reply is lost.
+        # Record the event first, because the skip may succeed even if its reply is lost.
         record("dead_lettered", id=view.head_id)
         return self._queue.skip(view.group, view.head_id) == "ok"
 

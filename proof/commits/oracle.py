@@ -1,6 +1,6 @@
-"""Compare the effects in the database with the committed publications.
+"""Verify the rows written by handlers against the messages that were published.
 
-No rule depends on how long anything took. Each check is a function in CHECKS.
+The checks are listed in CHECKS. None of them depends on execution speed.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from typing import Literal, NamedTuple
 ROUNDING_SECONDS = 0.003
 
 Order = Literal["fifo", "eta", "delay", "none"]
-"""When a message joins its group: immediately, at a timestamp, after a delay, or in any order."""
+"""How a message is ordered in its group: by publish order, timestamp or delay, or not at all."""
 
 
 class Publication(NamedTuple):
-    """A committed message."""
+    """A message whose publishing transaction was committed."""
 
     number: int
-    """Increases in publishing order within a group."""
+    """A sequence number that reflects the publish order within a group."""
     kind: str
     group: str
     message_id: str
@@ -31,14 +31,14 @@ class Publication(NamedTuple):
     due_at: float
     """The time just before the publish call, plus the delay."""
     coalesces: bool = False
-    """Whether the next message of the group may supersede it, if that is of the same kind."""
+    """Whether this message can be superseded by a directly following one of the same kind."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.number} ({self.message_id}) of {self.group}"
 
 
 class Effect(NamedTuple):
-    """A committed write of a handler."""
+    """A row that a handler wrote and committed."""
 
     number: int
     at: float
@@ -47,11 +47,11 @@ class Effect(NamedTuple):
 
 
 class History:
-    """Everything that the checks need to know about a drained run.
+    """The data collected from a completed run, used as input for the checks.
 
     Args:
         publications: The committed messages.
-        effects: Their effects, in the order of writing.
+        effects: The rows written by handlers, in insertion order.
         dead_lettered: Ids of messages that were deliberately rejected or skipped.
         dead_letters_seen: The reason of each dead letter that the operator found, by message id.
         unprotected: Periods that a failover rolled back after the inbox retention had passed.
@@ -76,14 +76,14 @@ class History:
         self.unprotected = unprotected
         self.rolled_back = rolled_back
         self.handled: dict[Publication, list[Effect]] = {}
-        """The effects of each message, in the order of their first effects."""
+        """The rows written for each message, ordered by when the message was first handled."""
         for effect in effects:
             if message := self.publications.get(effect.number):
                 self.handled.setdefault(message, []).append(effect)
 
 
 def find_violations(history: History) -> dict[str, list[str]]:
-    """Return the descriptions of all violations, by the name of the check."""
+    """Return the descriptions of all violations, keyed by check name."""
     return {
         name: violations for name, check in CHECKS.items() if (violations := list(check(history)))
     }
@@ -94,7 +94,7 @@ def _find_lost(history: History) -> Iterator[str]:
     handled_later: set[tuple[str, str]] = set()
     for message in reversed(history.publications.values()):
         group, kind = message.group, message.kind
-        # A redrive can place a message before any later one.
+        # A redriven message can end up directly ahead of any later message in its group.
         has_successor = next_kinds.get(group) == kind or (
             message.message_id in history.dead_lettered and (group, kind) in handled_later
         )
@@ -134,7 +134,7 @@ def _find_early(history: History) -> Iterator[str]:
 
 
 def _find_reordered(history: History) -> Iterator[str]:
-    # A dead letter may be overtaken, but it may not overtake.
+    # A dead-lettered message may be handled after later messages, but never before earlier ones.
     waiting: dict[str, dict[int, Publication]] = defaultdict(dict)
     for message in history.publications.values():
         if message in history.handled and message.message_id not in history.dead_lettered:
@@ -164,10 +164,10 @@ def _must_precede(earlier: Publication, later: Publication) -> bool:
         case "eta", "eta" | "delay":
             return earlier.due_at + ROUNDING_SECONDS < later.due_at
         case "eta", "fifo":
-            # A message with `hold` joins before it is due.
+            # A message published with `hold` is added to its group before it is due.
             return earlier.due_at + ROUNDING_SECONDS < later.due_at - later.delay
         case "delay", "delay":
-            # Durations count from the commit, whose time is not known here.
+            # Delays are relative to the commit time, which is not known here.
             return earlier.transaction == later.transaction and earlier.delay <= later.delay
     return False
 

@@ -14,6 +14,6 @@ if __name__ == "__main__":
     django.setup()
     from proof.commits.workload import Publisher
 
-    # With an outbox, publishing raises nothing but database errors.
+    # With the outbox enabled, publishing can only raise database errors.
     with record_crash():
         Publisher(seeded_random(sys.argv[1])).run(stop_signal)

@@ -5,8 +5,8 @@ Events named "section.name" are counted. The others are:
     violation         check, text: a process detected a violation
     dead_lettered     id: the message is about to be rejected or skipped
     dead_letter_seen  id, reason: the operator found this dead letter
-    rolled_back       start, end: a failover lost a primary's writes of this period
-    fault_started     name: for reading the timeline of a failed run
+    rolled_back       start, end: a failover lost the writes made during this period
+    fault_started     name: a fault began (used to debug failed runs)
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from proof.event_log import read_records
 
 
 def count_exercised(faults: Iterable[str]) -> dict[str, int]:
-    """Return how often each required feature and fault has occurred."""
+    """Return how many times each required feature and fault was exercised."""
     counts = Counter(record.event for record in read_records(CONFIG.records))
     for kind, count in Publication.objects.values_list("kind").annotate(Count("pk")):
         counts[f"messages.{kind}"] = count
@@ -60,7 +60,7 @@ def count_exercised(faults: Iterable[str]) -> dict[str, int]:
 
 
 def build_report(faults: Iterable[str]) -> dict[str, Any]:
-    """Check the effects and return the result. Call this after all processes have ended."""
+    """Verify the handlers' writes and return the result. All processes must have exited."""
     records = read_records(CONFIG.records)
 
     def events(name: str) -> list[Any]:
@@ -102,6 +102,6 @@ def _count_superseded() -> int:
 
 
 def _count_pruned() -> int:
-    # Records are counted last, so that messages handled in between are not taken for pruned.
+    # Count inbox records last, so that messages handled between the queries don't appear pruned.
     handled = Effect.objects.filter(token__gt=0).values("number").distinct().count()
     return max(0, handled - apps.get_model("groupqueue_outbox.InboxRecord").objects.count())

@@ -17,7 +17,7 @@ TIMEOUT_SECONDS = 300.0
 
 
 class Resharder:
-    """Alternates between the number of shards in the settings and a random other one."""
+    """Reshards the queue, alternating between the configured shard count and a random one."""
 
     def __init__(self) -> None:
         self._rng = seeded_random("resharder")
@@ -37,7 +37,7 @@ class Resharder:
             self._thread.start()
 
     def kill(self) -> bool:
-        """Kill the command, which is then run again. Return whether it was running."""
+        """Kill the reshard command to force a restart. Return whether it was running."""
         process = self._process
         if process is None or process.poll() is not None:
             return False

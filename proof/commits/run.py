@@ -1,4 +1,4 @@
-"""Run all features together under seeded faults, and check their effects in the database."""
+"""Test all features together under random faults, and verify the resulting database writes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MESSAGES_PER_SECOND = 60
 
 
 def main() -> int:
-    """Print the report as JSON. Return 0 if everything was exercised without violations."""
+    """Print the report as JSON. Return 0 if coverage is complete and there are no violations."""
     parser = argparse.ArgumentParser(prog="python -m proof.commits", description=__doc__)
     parser.add_argument("--seconds", type=float, default=60.0, help="minimum duration of faults")
     parser.add_argument("--seed", type=int, default=1)
@@ -49,7 +49,7 @@ def main() -> int:
 def prove(folder: Path, seconds: float, seed: int) -> dict[str, Any]:
     """Start the servers, set up Django, and run the scenario."""
     with contextlib.ExitStack() as stack:
-        # Only processes are killed, so nothing has to reach the disk.
+        # The run kills processes but not the machine, so fsync is unnecessary.
         database = PostgreSQL(folder / "postgresql", "-c", "fsync=off")
         stack.callback(database.kill)
         cluster = stack.enter_context(
@@ -58,7 +58,7 @@ def prove(folder: Path, seconds: float, seed: int) -> dict[str, Any]:
                 folder / "cluster",
                 replicas=1,
                 node_timeout_ms=3000,
-                # The seed decides when a failover happens, not the load on the machine.
+                # Failovers must be triggered by the random seed, not by machine load.
                 extra_args=("--cluster-replica-no-failover", "yes"),
             )
         )

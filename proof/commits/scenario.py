@@ -34,7 +34,7 @@ MAX_RECOVERY_SECONDS = 10.0
 
 
 def run_scenario(database: PostgreSQL, cluster: Cluster, seconds: float) -> dict[str, Any]:
-    """Inject faults for at least `seconds`, until everything is exercised. Return the report."""
+    """Inject faults until the time is up and coverage is complete, then return the report."""
     durations: dict[str, float] = {}
 
     @contextlib.contextmanager
@@ -73,7 +73,7 @@ def run_scenario(database: PostgreSQL, cluster: Cluster, seconds: float) -> dict
 
 
 class Injector(threading.Thread):
-    """Injects faults one at a time. After the deadline, only those that have never succeeded."""
+    """Injects faults one at a time. After the deadline, it skips faults already covered."""
 
     def __init__(
         self,
@@ -112,7 +112,7 @@ class Injector(threading.Thread):
         self.join()
 
     def _wait_for_recovery(self) -> None:
-        """Let a slow machine catch up, so that faults hit a system that is doing work."""
+        """Wait for a slow machine to catch up, so that faults occur during message handling."""
         deadline = time.monotonic() + MAX_RECOVERY_SECONDS
         with contextlib.suppress(Error), contextlib.closing(connection):
             while count_backlog() > MAX_BACKLOG * 0.8 and time.monotonic() < deadline:

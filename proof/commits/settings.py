@@ -33,7 +33,7 @@ GROUPQUEUE = {
         "VISIBILITY_TIMEOUT": 2,
         "BACKOFF": (0.05, 0.3),
         "DEDUP_WINDOW": 900,
-        # Only injected errors may exhaust a message, however often a process dies.
+        # Only injected errors should exhaust a message's attempts; process crashes should not.
         "MAX_ATTEMPTS": 10_000,
         "MAX_CRASHES": 10_000,
         "ON_EXHAUSTED": "dead_letter",

@@ -1,4 +1,4 @@
-"""State that a run's processes share through files, so that it survives every fault."""
+"""State shared between processes. It is stored in files so that it survives injected faults."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ assert _config is not None, (
 )
 CONFIG = _config
 
-# Flags, which are set while the file exists.
+# Each flag is a file. The flag is set if the file exists.
 PUBLISHING_PAUSED = Path(CONFIG.folder) / "publishing-paused"
 DRAINING = Path(CONFIG.folder) / "draining"
 
@@ -33,7 +33,7 @@ def record(event: str, **fields: Any) -> None:
 
 
 def is_first_time(key: int | str) -> bool:
-    """Return True for the first call with this key in any process."""
+    """Return whether this is the first call with the given key across all processes."""
     try:
         (CONFIG.attempts / str(key)).touch(exist_ok=False)
     except FileExistsError:
@@ -42,14 +42,14 @@ def is_first_time(key: int | str) -> bool:
 
 
 def seeded_random(name: str) -> random.Random:
-    """Return a generator that depends on the seed, the name, and how often the name was used."""
+    """Return a random generator seeded from the run's seed, `name` and a per-name counter."""
     start = next(start for start in itertools.count() if is_first_time(f"{name}-{start}"))
     return random.Random(f"{CONFIG.seed}/{name}/{start}")  # noqa: S311
 
 
 @contextlib.contextmanager
 def record_crash() -> Iterator[None]:
-    """Turn an unexpected exception into a violation, which a restart would otherwise hide."""
+    """Record unexpected exceptions as violations, so that a process restart can't hide them."""
     try:
         yield
     except Exception:

@@ -1,4 +1,4 @@
-"""Summarize what a run exercised, and decide whether it passed."""
+"""Summarize a run's coverage and determine whether the run passed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Publish seeded transactions that mix all kinds of messages."""
+"""Publish a reproducible random mix of messages in database transactions."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ GROUPS_PER_FAMILY = 32
 HANDLER_FAULT_SHARE = 0.08
 ROLLBACK_SHARE = 0.08
 MAX_BACKLOG = 300
-# Counting among the newest publications keeps the cost constant in a long run.
+# Only recent messages are counted, so that the query doesn't slow down during a long run.
 BACKLOG_WINDOW = 3000
 
 
 def shuffle_forever(items: Iterable[T], rng: random.Random) -> Iterator[T]:
-    """Yield all items in random order, repeatedly, so that a short run has each of them."""
+    """Yield the items in endless shuffled cycles, so that even a short run covers them all."""
     deck = list(items)
     while True:
         yield from rng.sample(deck, len(deck))
 
 
 def count_backlog() -> int:
-    """Return how many recent publications still need an effect of their own."""
+    """Return the number of recently published messages that still have to be handled."""
     newest = Publication.objects.aggregate(newest=Max("number", default=0))["newest"]
     recent = {"number__gt": newest - BACKLOG_WINDOW}
     effects = Effect.objects.filter(number=OuterRef("number"), **recent)
@@ -43,7 +43,7 @@ def count_backlog() -> int:
 
 
 class Publisher:
-    """Publishes at the configured rate, or as fast as the workers keep up."""
+    """Publishes messages at the configured rate, slowing down if the workers fall behind."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -90,7 +90,7 @@ class Publisher:
 
 
 def _lock_groups(groups: Iterable[str]) -> None:
-    """Serialize a group's transactions: the outbox promises no order for overlapping ones."""
+    """Serialize transactions per group, because the outbox doesn't order concurrent ones."""
     with connection.cursor() as cursor:
         for group in sorted(groups):
             cursor.execute("SELECT pg_advisory_xact_lock(%s)", [zlib.crc32(group.encode())])

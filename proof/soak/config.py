@@ -32,7 +32,7 @@ class RunConfig:
     database: dict[str, Any] = field(default_factory=dict)
     """The default entry of the DATABASES setting, if the run uses a database."""
     with_replica: bool = False
-    """Whether a publish counts as confirmed only once a replica has it."""
+    """Whether publishers wait for a replica to confirm each write."""
     shards: int = 1
     sentinel_port: int = 0
     is_steady: bool = False

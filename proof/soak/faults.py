@@ -38,11 +38,11 @@ class NoTarget(Exception):
 
 
 FaultContext = Callable[[System, random.Random, float], AbstractContextManager[dict[str, Any]]]
-"""Takes the duration and returns a context manager that injects the fault and yields log fields."""
+"""A context manager factory that injects a fault for a given duration and yields log fields."""
 
 
 class FaultSpec(NamedTuple):
-    """A fault and the range of its duration."""
+    """A fault with its minimum and maximum duration."""
 
     inject: FaultContext
     seconds: tuple[float, float] = (0, 0)
@@ -90,7 +90,7 @@ class FaultInjector:
     def run(self, seconds: float) -> None:
         """Inject faults for `seconds`, then revert those that are still active.
 
-        The run is extended while any kind of fault has yet to find a target.
+        The run is extended until every kind of fault has been injected.
         """
         started, number = time.monotonic(), itertools.count()
         # Start and end times of faults. The sequence number breaks ties.

@@ -58,14 +58,14 @@ def handle_all(deliveries: list[Delivery]) -> None:
 
 @handler("proof.dead_letter", on_exhausted="dead_letter")
 def handle_or_dead_letter(delivery: Delivery) -> None:
-    """Handle a message that is dead-lettered when exhausted."""
+    """Handle a message, dead-lettering it if it exhausts its attempts."""
     with _record_calls([delivery]):
         _process(delivery)
 
 
 @handler("proof.dead_letter_group", on_exhausted="dead_letter_group")
 async def handle_or_dead_letter_group(delivery: Delivery) -> None:
-    """Handle a message whose whole group is dead-lettered when it is exhausted."""
+    """Handle a message, dead-lettering its whole group if the message exhausts its attempts."""
     with _record_calls([delivery]):
         await asyncio.sleep(_inject_fault(delivery))
 

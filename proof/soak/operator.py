@@ -56,7 +56,7 @@ class Operator:
                     self._recorder.write("operator", phase="unknown", error=str(error)[:200])
 
     def _resume(self) -> None:
-        """Start the queue if it is stopped, and resume held groups or skip their heads."""
+        """Restart a stopped queue, and resume blocked groups or skip their first messages."""
         if self._queue.snapshot(limit=1).stopped_since is not None:
             self._record("start", "", self._queue.start())
         page = self._queue.held(limit=50)

@@ -58,7 +58,7 @@ class Actor:
         self.role = role
         self.name = name
         self.processes = processes
-        """Number of worker processes that it runs."""
+        """Number of worker processes that this actor runs."""
         self.starts = 0
         self.should_run = True
         self._command = [sys.executable, *command]
@@ -158,7 +158,7 @@ class Processes:
         operators: int = 1,
         package: str = "proof.soak",
     ) -> None:
-        """`package` contains the modules `publisher` and `operator`."""
+        """Set up the actors, using the `publisher` and `operator` modules in `package`."""
         self._actors = [
             *(_make_worker(config, number, options) for number, options in enumerate(workers)),
             *(_make_actor(package, "publisher", number, config) for number in range(PUBLISHERS)),

@@ -76,9 +76,9 @@ class Proxy:
         self._call_in_loop(self._open[direction].clear)
 
     def release(self, direction: Direction, *, late: bool) -> int:
-        """Undo `block`. Deliver the held data if `late` is true, or else reset its connections.
+        """Unblock traffic. Deliver buffered data if `late` is true; otherwise reset connections.
 
-        Return the number of connections that had data held back.
+        Return the number of connections that had buffered data. Only those are affected.
         """
 
         def release() -> int:
@@ -91,7 +91,7 @@ class Proxy:
         return self._call_in_loop(release)
 
     def redirect(self, server_port: int) -> None:
-        """Send all clients to another server from now on, as a failover does."""
+        """Redirect all clients to another server to simulate a failover."""
         self._server_port = server_port
         self.cut()
 

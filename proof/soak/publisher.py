@@ -83,12 +83,12 @@ class Publisher:
                     self._record(phase, [message], [message_id], stored_as=stored_id)
 
     def _new_id(self, message: Message) -> str:
-        """Return an id that already maps to the message's shard, so that publishing keeps it."""
+        """Return an id that maps to the message's shard, so that it isn't changed on publish."""
         name = message.group or message.options.get("dedup_key")
         return colocate_id(new_id(), name) if name else new_id()
 
     def _send(self, call: PublishCall, message_ids: Sequence[str]) -> list[str]:
-        """Publish messages under these ids; return the ids that they are stored under."""
+        """Publish messages with the given ids and return the ids of the stored messages."""
         # The ids were logged before the call, so the library must use the same ones.
         publishing.new_id = iter(message_ids).__next__  # type: ignore[attr-defined]
         queue, outgoing = self._config.queue, [_outgoing(message) for message in call.messages]

@@ -122,7 +122,7 @@ def audit(config: RunConfig) -> list[str]:
 
 
 def find_coverage_gaps(records: Sequence[LogEvent], *, with_failovers: bool = False) -> list[str]:
-    """List the events that a meaningful run requires but that never occurred."""
+    """Return the required events that never occurred during the run."""
     gaps = []
     if not any(r.event == "publish" and r.phase == "ok" for r in records):
         gaps.append("no publish was confirmed")
@@ -183,7 +183,7 @@ def _read_handler_faults(folder: Path) -> set[str]:
 
 
 def _is_empty(transport: RedisTransport) -> bool:
-    # Read the schedule first, or a message that joins its group in between is missed.
+    # Read the schedule first, so that a message promoted between the two reads isn't missed.
     scheduled = transport.perform(calls.agenda(transport.prefix, 0, 1, agenda_decoder(JSONCodec())))
     snapshot = _snapshot(transport)
     return not (sum(tier.groups + tier.messages for tier in snapshot.tiers) or scheduled.total)

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 
 class HandlerFault(NamedTuple):
-    """A failure or delay that a message asks its handler to inject."""
+    """A handler failure or delay, specified in a message's payload."""
 
     name: str
     times: int
     """Number of deliveries affected before the message is handled normally."""
     weight: float = 0
-    """Share of messages that get this fault, in addition to one per cycle."""
+    """Fraction of messages that get this fault, in addition to one message per cycle."""
 
 
 HANDLER_FAULTS = (
@@ -40,7 +40,7 @@ MILD_FAULTS = ("raise", "retry", "snooze", "slow")
 # They are spaced out and shuffled per publisher, so that one outage cannot reject all of them.
 CYCLE_MESSAGES = 6000
 FAULT_SPACING = 40
-# Topics and their weights. On exhaustion, the last two dead-letter the message or its whole group.
+# Topic weights. The last two topics dead-letter the message or its group after the final attempt.
 TOPICS = (
     ("proof.sync", 40),
     ("proof.async", 25),
@@ -92,7 +92,7 @@ def generate_calls(seed: int, publisher: str) -> Iterator[PublishCall]:
 
 
 def make_steady(call: PublishCall, *, is_async: bool) -> PublishCall:
-    """Make a call sync or async, and remove faults that would stop a group or a process."""
+    """Force a call to be sync or async, and remove faults that stop a group or a process."""
     method = call.method.removeprefix("async ")
     if is_async:
         method = "async one" if method == "one" else "async many"

@@ -1,4 +1,4 @@
-"""Check the fairness guarantees, with waits counted in claims."""
+"""Tests for the fairness guarantees. Wait times are measured as a number of claims."""
 
 from __future__ import annotations
 

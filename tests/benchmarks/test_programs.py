@@ -85,7 +85,7 @@ def test_fleet_benchmark_starts_without_django_settings(monkeypatch: pytest.Monk
     subprocess.run([sys.executable, "-m", "benchmarks.fleet", "--help"], cwd=ROOT, check=True)
 
 
-def test_calls_overlap_only_within_an_account() -> None:
+def test_overlapping_calls_are_counted_per_account() -> None:
     calls = [(1, 4, 5), (1, 2, 3), (2, 1, 9), (1, 1, 6), (1, 6, 7)]
 
     assert count_overlaps(Entry(*call, 0, 1, is_late=False) for call in calls) == 2

@@ -78,7 +78,7 @@ def test_leaked_keys_exclude_permanent_and_expiring_keys(
 
 
 def test_peer_ratio_is_median_of_round_ratios() -> None:
-    # The machine was twice as slow in the second round, for both.
+    # Both queues ran at half speed in the second round.
     rounds = {OURS: [900, 400, 1000], "theirs": [300, 100, 200]}
     readings = [
         Reading(name, "flights", "handled_1", per_second, 20.0, 1000, bare=1000.0)

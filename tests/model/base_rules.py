@@ -30,7 +30,7 @@ CONCURRENT_GROUPS = ("wide", "w:i d\ne")
 WORKERS = ("anna", "bert")
 DAY_SECONDS = DAY_MS // 1000
 NO_TIER = 5
-"""Above every real tier; disables the wake-up check for one step."""
+"""A value above the highest tier, used to disable the wake-up check for one step."""
 # An index for pick() and _pick_uniformly().
 choices = st.integers(0, 59)
 tiers = st.integers(0, 4)
@@ -144,7 +144,7 @@ class BaseRules(RuleBasedStateMachine):
 
     @step(weight=4, action_index=choices, target_index=choices)
     def advance_time(self, *, action_index: int, target_index: int) -> None:
-        """Simulate an event that no client causes, such as a lease expiring."""
+        """Simulate an event that occurs without a client call, such as lease expiry."""
         candidates = [(event, targets) for event, targets in self._get_events() if targets]
         event, targets = self._pick_uniformly(candidates, action_index)
         event(pick(targets, target_index))
@@ -203,7 +203,7 @@ class BaseRules(RuleBasedStateMachine):
             is_aged = is_aged and dead_letter is not youngest
 
     def _make_due(self, message: Message) -> None:
-        """Make a scheduled message due, along with the group that it blocks."""
+        """Mark a scheduled message and any group that it blocks as due."""
         due = int(self._now_ms()) - DAY_MS + self.model.step
         self.redis.zadd(self._key("scheduled"), {message.id: due})
         message.is_due, self.model.due_times[message.id] = True, due
@@ -288,7 +288,7 @@ class BaseRules(RuleBasedStateMachine):
     def _assert_applied_once(
         self, call: ScriptCall[Any], expected: Any, *, lose_reply: bool
     ) -> None:
-        """Check an operation that takes effect only once, however often it is sent."""
+        """Check that an idempotent operation takes effect only once when it is resent."""
         assert self._perform(call, lose_reply=lose_reply) == expected
         if expected in (True, "ok"):
             self._record_call(call)

@@ -43,7 +43,7 @@ def apply_fetch(model: QueueModel, request: FetchRequest, result: Turned) -> Non
         return
     limit = _get_fair_share(model, request)
     assert len(result.leases) <= limit, "the worker claimed more than its fair share"
-    # Subgroups compete with their parent for slots, so concurrent groups have no lower bound.
+    # Subgroups compete with their parent for slots, so skip the minimum if any group is concurrent.
     claimable = sum(is_claimable(model, request, group) for group in model.groups.values())
     minimum = 0 if model.widths else min(limit, claimable)
     for removed in result.dead_lettered:
@@ -214,7 +214,7 @@ def _create_subgroup(model: QueueModel, request: FetchRequest, lease: Lease) -> 
 
 
 def _has_blocked_groups(model: QueueModel, request: FetchRequest) -> bool:
-    """Return whether any due group is blocked. These use up part of a claim's scan limit."""
+    """Return whether any due group is blocked. Blocked groups count towards the scan limit."""
     groups = model.groups.values()
     return any(
         is_due(model, request, group) and not is_claimable(model, request, group)

@@ -1,4 +1,4 @@
-"""Steps that supersede messages and park groups for windows."""
+"""State machine steps for message coalescing and batching windows."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class CoalescingRules(WorkerRules):
 
     @step(when=lambda self: self.leases, target_index=choices, position=st.integers(0, 3))
     def supersede(self, *, target_index: int, position: int) -> None:
-        """Read the candidates of a lease, then remove the messages before one of them."""
+        """Read a leased group's coalescing candidates and remove the superseded messages."""
         model, lease = self.model, self._pick_lease(target_index)
         group = model.get_leased_group(lease)
         reply = self._supersede(calls.Survivor(lease, 0, position))
@@ -48,10 +48,10 @@ class CoalescingRules(WorkerRules):
 
     @step(when=lambda self: self.leases, target_index=choices, size=st.sampled_from((0, 2, 4)))
     def open_window(self, *, target_index: int, size: int) -> None:
-        """Park a leased group unless its batch is full, and sweep with a batch size of two."""
+        """Open a batching window, then check that it closes if two messages are waiting."""
         lease: Lease = self._pick_lease(target_index)
         group = self.model.get_leased_group(lease)
-        # The model only knows waits of whole days, which an expiry would shorten.
+        # Skip expiring messages: they shorten the window, and the model only supports whole days.
         if lease.group in self.model.widths or (group and any(m.expires for m in group.messages)):
             return
         self.redis.delete(self._key("gathering:", lease.group))
@@ -73,7 +73,7 @@ class CoalescingRules(WorkerRules):
         return Rates(*(Rate(DAY_MS * 1000, burst) if burst else None for burst in self.bursts))
 
     def _refund(self, group: Group, count: int) -> None:
-        self.min_wakeup_tier = NO_TIER  # The worker fetches again itself.
+        self.min_wakeup_tier = NO_TIER  # The worker fetches again without a wake-up signal.
         for name, default in zip(("", group.name), self.bursts, strict=True):
             if burst := self.model.get_burst(name, default):
                 usage = min(burst, self.model.rate_usage.pop(name, 0)) - count

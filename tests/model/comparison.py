@@ -11,7 +11,7 @@ from tests.model.queue_model import QueueModel
 from tests.model.state import DAY_MS, TOLERANCE_MS, Group
 
 BATCH_TTL_FACTOR = 10
-"""Minimum lifetime of a batch record, in visibility timeouts."""
+"""Minimum lifetime of a batch record, as a multiple of the visibility timeout."""
 NO_EXPIRY, FORCED_EXPIRY = b"0" * 13, b"0" * 12 + b"1"
 
 
@@ -123,7 +123,7 @@ def _check_score(model: QueueModel, snapshot: Snapshot, group: Group, score: flo
             score > now + DAY_MS - TOLERANCE_MS,
             bool(model.rates or model.rate_usage),
         )
-        # Dead-lettering overrides the head's hold only once a subgroup frees its slot.
+        # A held first message can be dead-lettered only after a subgroup frees its slot.
         awaits_slot = model.is_held(group.head) and bool(model.get_subgroups(group.name))
         assert not is_far or group.is_parked or is_parent_paused or has_rate or awaits_slot
         assert has_rate or score < now + DAY_MS + TOLERANCE_MS, (

@@ -256,7 +256,7 @@ class CorruptionRules(WorkerRules):
         self.redis.rpop(self._key("q:", dead_letter.group))
 
     def _exhaust_stream_ids(self, lease: Lease) -> None:
-        """Check that a group halts and keeps its head if the `dead` stream runs out of ids."""
+        """Check that a group halts without data loss if the `dead` stream runs out of ids."""
         dead = self._key("dead")
         if not self.redis.exists(dead):
             self.redis.xdel(dead, self.redis.xadd(dead, {"no": "letter"}))
@@ -271,7 +271,7 @@ class CorruptionRules(WorkerRules):
         assert "stream" in error, error
         assert error.endswith("; boom"), error
         if lease.rest or lease.is_alone:
-            # The failing message is identified, so the rest of its batch needs no isolation.
+            # The failing message is known, so the others needn't be retried individually.
             self.model.batches.pop(group.key, None)
         self.model.settle([settlement._replace(outcome="halt", error=error)])
         self.model.promote()
@@ -362,7 +362,7 @@ class CorruptionRules(WorkerRules):
         assert 0 < self.redis.pttl(self._key(name)) <= HOUR_MS
         self.redis.pexpire(self._key(name), TTL_MS["publisher"])
 
-    # Faults that claims handle
+    # Faults that are repaired during a claim
 
     def _claim_empty_group(self, target_index: int) -> None:
         if self.model.is_stopped or not self._is_queue_rate_unlimited():
@@ -373,7 +373,7 @@ class CorruptionRules(WorkerRules):
         self._claim_all()
 
     def _claim_leased_group(self, group: Group) -> None:
-        # A paused or rate-limited group is deferred before the claim notices its lease.
+        # The claim defers a paused or rate-limited group before checking its lease.
         if (
             self.model.get_allowance(group.name, self.bursts[1])
             and group.name not in self.model.suspensions

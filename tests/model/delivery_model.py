@@ -193,7 +193,7 @@ class DeliveryModel(State):
         group.unhandled = topic
 
     def adopt(self, topic: str) -> int:
-        """Resume the groups that lacked a handler for `topic`, and return their number."""
+        """Resume the groups that had no handler for `topic` and return how many were resumed."""
         waiting = [g for g in self.groups.values() if g.unhandled == topic and not g.lease]
         for group in waiting:
             group.unhandled = None
@@ -211,7 +211,7 @@ class DeliveryModel(State):
         self.counts["released"] += max(0, 1 + len(lease.rest) - done - (outcome != "ack"))
 
     def _update_batch(self, key: str, settlement: Settlement) -> None:
-        # After a crash, a batch is retried one message at a time. Each ack reduces the remainder.
+        # After a crash, a batch is retried one message at a time. Track how many are left.
         remaining = -self.batches.pop(key, 0) if settlement.lease.is_alone else 0
         remaining -= settlement.outcome == "ack"
         self.batches.pop(key, None)
@@ -240,7 +240,7 @@ class DeliveryModel(State):
         return lost
 
     def recount(self, lease: Lease, change: int) -> str:
-        """Adjust the delivery count of a leased head."""
+        """Adjust the delivery count of a leased group's first message."""
         group = self.get_leased_group(lease)
         if not group or not group.lease:
             return "stale"
@@ -265,7 +265,7 @@ class DeliveryModel(State):
         self.requeue(group)
 
     def requeue(self, group: Group, *, is_parked: bool = False) -> None:
-        """Make a group due or parked as of this step, or remove it if it is empty."""
+        """Mark a group as due or parked at the current step, or remove it if it is empty."""
         if not group.messages:
             self.remove_group(group)
             return
@@ -273,7 +273,7 @@ class DeliveryModel(State):
         group.is_parked = is_parked and group.key not in self.suspensions
 
     def remove_group(self, group: Group) -> None:
-        """Remove an empty group's state, except for an operator's pause."""
+        """Delete an empty group's state. A group paused by an operator stays paused."""
         self.groups.pop(group.key, None)
         self.failed_groups.pop(group.key, None)
         self.clear_halt(group.key)
@@ -281,7 +281,7 @@ class DeliveryModel(State):
             self.widths.pop(group.name, None)
 
     def clear_halt(self, key: str) -> None:
-        """Clear a group's halt after its head has been removed."""
+        """Clear a group's halted state after its first message has been removed."""
         suspension = self.suspensions.get(key)
         if suspension and suspension.halted is not None:
             suspension.halted = None
@@ -306,7 +306,7 @@ class DeliveryModel(State):
         group.reset_head_state()
 
     def dead_letter_next(self, group: Group, message_id: str) -> None:
-        """Dead-letter the next message that was queued behind a failed head."""
+        """Dead-letter the next message in a group whose first message failed."""
         failure = self.failed_groups[group.key]
         assert group.head.id == message_id == failure.ids[0], "dead-lettered out of order"
         self._dead_letter_head(group, "group", f"queued behind failed message {failure.head_id}")
@@ -314,7 +314,7 @@ class DeliveryModel(State):
         self.requeue(group)
 
     def drop_expired(self, group: Group, message_id: str) -> None:
-        """Drop the expired head of a group."""
+        """Drop an expired message from the front of a group."""
         assert group.head.id == message_id, f"{message_id} was dropped but is not the head"
         assert group.head.expires == "passed", f"{message_id} has not expired"
         self._remove_messages(group, 1)

@@ -118,7 +118,7 @@ class InspectionRules(BaseRules):
         messages = [(name, message_id) for message_id, _ in expected]
         rows = self.transport.perform(calls.follow(self.prefix, messages, _raw_reply))
         for (status, _), (message_id, expected_status) in zip(rows, expected, strict=True):
-            # A dead letter may have a receipt, which must not claim another outcome.
+            # If a dead letter has a receipt, the receipt must report the same outcome.
             is_dead = any(letter.message.id == message_id for letter in model.dead)
             assert to_text(status) in (
                 ("gone", "dead", "skipped") if is_dead else [expected_status]
@@ -309,7 +309,7 @@ class InspectionRules(BaseRules):
         assert report.faults == (), f"a healthy queue was repaired: {report.faults}"
 
     def _run_flow(self, flow: Flow[T]) -> T:
-        """Perform each call that a flow yields and return its result."""
+        """Perform each call that the generator yields and return the generator's result."""
         try:
             call = next(flow)
             while True:

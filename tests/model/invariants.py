@@ -50,7 +50,7 @@ TTL_MS = {
     "worker": DAY_MS,
 }
 FIXED_EXPIRY = ("dedup", "stats")
-"""Key families whose expiry may only change when their value does."""
+"""Key families whose expiry time may change only when the key's value changes."""
 
 
 @dataclass

@@ -19,7 +19,7 @@ from groupqueue.transport.scripts import Script
 T = TypeVar("T")
 
 MAX_PROMOTED, MAX_TRIMMED = 1, 1
-"""Messages promoted and dead letters trimmed per call when the limits are lowered."""
+"""The lowered per-call limit for promoting messages and trimming dead letters."""
 
 # Sets of (original, replacement) Lua snippets. A set applies only if all of its snippets match.
 LIMIT_PATCHES: tuple[tuple[tuple[str, str], ...], ...] = (

@@ -96,7 +96,7 @@ class OperatorRules(BaseRules):
         self._check_retried(name)
 
     def _edit(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
-        """Edit a halted head, sometimes with an outdated body."""
+        """Edit the first message of a halted group, sometimes based on an outdated body."""
         name = pick(self._get_halted_names() or ["unknown"], target_index)
         group = self.model.groups.get(name)
         if not group:
@@ -155,7 +155,7 @@ class OperatorRules(BaseRules):
         )
 
     def _advance_job(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
-        """Advance a bulk job as a worker, or stop it as an operator."""
+        """Simulate a worker advancing a bulk job or an operator stopping it."""
         job_id = pick(sorted(self.model.jobs), target_index)
         worker, state = pick((*WORKERS, *WORKERS, ""), variant), pick(JOB_STATES, variant // 5)
         messages = {f"{variant}": self._pick_group(target_index)} if worker else {}
@@ -199,7 +199,7 @@ class OperatorRules(BaseRules):
         lose_reply=st.booleans(),
     )
     def pause_leased_group(self, *, target_index: int, is_renewed: bool, lose_reply: bool) -> None:
-        """Pause a leased group, then renew its lease or fail and skip its head.
+        """Pause a leased group, then either renew the lease or fail and skip the first message.
 
         The group must stay paused in both cases.
         """

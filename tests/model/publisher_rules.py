@@ -56,7 +56,7 @@ class PublisherRules(BaseRules):
                 read_ms=int(self._now_ms()),
             )
             assert not self.transport.perform(call).is_late
-            # Each call promotes due messages, so the model has to follow call by call.
+            # Each call promotes due messages, so update the model after every call.
             self.model.publish(sent[stored:])
             stored = len(sent)
             self.check_state()

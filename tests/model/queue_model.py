@@ -70,7 +70,7 @@ class QueueModel(DeliveryModel):
         return bool(keys)
 
     def skip(self, name: str, message_id: str) -> str:
-        """Dead-letter the head of an unleased group."""
+        """Dead-letter the first message of a group that is not leased."""
         group = self.groups.get(get_subgroup_key(name, message_id)) or self.groups.get(name)
         if group and group.lease:
             return "leased"
@@ -99,7 +99,7 @@ class QueueModel(DeliveryModel):
         return bool(leased)
 
     def recover(self, worker: str, after_token: int, *, is_dead: bool = False) -> int:
-        """Release the leases that a worker never received, or end those of a dead worker."""
+        """Release leases that a worker never received, or expire a crashed worker's leases."""
         leased = [group for group in self.groups.values() if group.lease]
         lost = [
             g
@@ -165,14 +165,14 @@ class QueueModel(DeliveryModel):
                 self.failed_groups.pop(name, None)
 
     def delete_dead_letters(self, dead_letters: Sequence[DeadLetter], counter: str) -> int:
-        """Delete dead letters, add them to `counter` and return their number."""
+        """Delete dead letters, increment `counter` and return the number deleted."""
         self.removed_ids |= {dead_letter.message.id for dead_letter in dead_letters}
         self.dead = [dead_letter for dead_letter in self.dead if dead_letter not in dead_letters]
         self.counts[counter] += len(dead_letters)
         return len(dead_letters)
 
     def trim(self, days: int | None, count: int | None) -> int:
-        """Delete dead letters in excess of `count` or, if there are none, older than `days`."""
+        """Trim dead letters to `count` entries or, if already within that limit, by age."""
         excess = len(self.dead) - count if count is not None else 0
         if excess > 0:
             return self.delete_dead_letters(self.dead[: min(excess, self.max_trimmed)], "trimmed")

@@ -100,7 +100,7 @@ class Group:
     failures: int = 0
     error: str | None = None
     unhandled: str | None = None
-    """The head's topic, if no worker had a handler for it."""
+    """The topic of the first message, if no worker had a handler for it."""
     is_snoozed: bool = False
     unhandled_since: int = 0
 
@@ -115,18 +115,18 @@ class Group:
         return self.key != self.name
 
     def decrement_deliveries(self) -> None:
-        """Exclude the head's last delivery from its count."""
+        """Remove the latest delivery from the first message's delivery count."""
         self.deliveries = max(0, self.deliveries - 1)
 
     def reset_head_state(self) -> None:
-        """Clear the head's counters and last error."""
+        """Clear the first message's counters and last error."""
         self.deliveries, self.failures, self.error = 0, 0, None
         self.unhandled, self.is_snoozed = None, False
 
 
 @dataclass
 class Suspension:
-    """A group's pause (by an operator), halt (after a failure), or both."""
+    """The state of a group that is paused by an operator, halted by a failure, or both."""
 
     is_paused: bool = False
     halted: str | None = None
@@ -134,7 +134,7 @@ class Suspension:
 
 @dataclass
 class GroupFailure:
-    """Messages waiting to be dead-lettered because their group's head failed."""
+    """Messages waiting to be dead-lettered because the first message in their group failed."""
 
     ids: list[str]
     head_id: str
@@ -196,7 +196,7 @@ class State:
     start_ms: float = 0
     """Lower bound for publish times."""
     rates: dict[str, int | None] = field(default_factory=dict)
-    """Rate overrides: a burst size, refilled by one message a day, or None for no limit."""
+    """Rate limit overrides as burst sizes (None for no limit). The rate is one message a day."""
     rate_usage: dict[str, int] = field(default_factory=dict)
     is_stopped: bool = False
     last_token: int = 0
@@ -231,7 +231,7 @@ class State:
         return message.id in self.held_messages and not message.is_due
 
     def is_blocked_by_head(self, group: Group) -> bool:
-        """Return whether a held head blocks the group. Dead-lettering overrides the hold."""
+        """Return whether a held message blocks the group. Dead-lettering ignores `hold`."""
         return self.is_held(group.head) and group.key not in self.failed_groups
 
     def all_ids(self) -> set[str]:

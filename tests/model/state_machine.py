@@ -107,7 +107,7 @@ class QueueMachine(
             self._depart(target_index, 0, lose_reply=False)
 
     def _unblock_all(self) -> None:
-        """Clear all stops, pauses, halts, rate limits, delays and leases."""
+        """Remove everything that blocks delivery, including pauses, rate limits and leases."""
         model = self.model
         if model.is_stopped:
             self._stop_or_start(0, 0, lose_reply=False)

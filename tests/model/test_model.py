@@ -27,12 +27,12 @@ QUICK_EXAMPLES, FULL_EXAMPLES = 14, 200
 EXAMPLES = int(REQUESTED_EXAMPLES or (FULL_EXAMPLES if ALL else QUICK_EXAMPLES))
 STEPS_PER_EXAMPLE = 60
 EXAMPLES_PER_RUN = 9
-"""Longer Hypothesis runs start with short examples and then mostly mutate earlier ones: only
-about 30 in 200 start differently."""
+"""Keep each Hypothesis run short, because longer runs mostly mutate earlier examples: only about
+30 in 200 examples start with different steps."""
 PARTS = max(1, EXAMPLES // 100)
-"""A long run is split into several tests, so that all cores can work on it."""
+"""A long run is split into several tests so that they can run in parallel."""
 SOCKET_TIMEOUT_SECONDS = 600.0
-"""Long enough to survive a stalled machine."""
+"""A generous timeout, so that tests still pass if the machine stalls."""
 SHARDING_SCRIPTS = {
     *("layout", "lagging", "leavers", "pack", "unpack"),
     *("seal", "replicated", "move_status", "clear_retired", "move_history"),
@@ -141,7 +141,7 @@ def test_steps_cover_every_script(machine_class: Callable[[], QueueMachine]):
     assert not missing, f"add steps that call these scripts: {sorted(missing)}"
 
 
-def test_limit_patches_apply():
+def test_limit_patches_match_script_sources():
     all_scripts = [scripts.load(name) for name in scripts.names()]
     for patches in LIMIT_PATCHES:
         matching = [

@@ -28,7 +28,7 @@ settlements = st.tuples(
     st.sampled_from(("poison", "max_attempts")),
 )
 
-# Visibility timeouts in days, far enough apart to be distinguishable after a stall.
+# Visibility timeouts in days. They differ enough to be distinguishable even if the machine stalls.
 visibilities = st.sampled_from((1, 2, 4))
 
 fetch_arguments = {
@@ -65,7 +65,7 @@ class WorkerRules(BaseRules):
         free_threads: int = 50,
         has_wakeup: bool = False,
     ) -> None:
-        """Settle and claim. The reply may be lost, or the call may arrive after it is abandoned."""
+        """Run a fetch, optionally simulating a lost reply or an abandoned call arriving late."""
         to_settle = [self._make_settlement(*spec) for spec in selection] if self.leases else []
         self.sequences[worker] += 1
         number, last_token = self.sequences[worker], self.model.last_token
@@ -173,7 +173,7 @@ class WorkerRules(BaseRules):
     def _find_removed_messages(
         self,
     ) -> tuple[list[calls.RemovedMessage], list[calls.RemovedMessage]]:
-        """Return the messages that `claim` dropped and dead-lettered, which its reply omits."""
+        """Infer which messages `claim` dropped or dead-lettered, since its reply omits them."""
         snapshot = take_snapshot(self.redis, self.prefix)
         queued_ids = {
             m[:32].decode() for elements in snapshot.get_family("q:").values() for m in elements
@@ -253,7 +253,7 @@ class WorkerRules(BaseRules):
         group = self.model.groups.get(key)
         return group is not None and group.lease is not None
 
-    # Leases and the registry
+    # Leases and the worker registry
 
     @step(
         weight=3,

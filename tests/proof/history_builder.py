@@ -87,13 +87,13 @@ class History:
         failures: str = "0",
         worker: str = "anna",
     ) -> History:
-        """Lease a group with the given head for 30 seconds."""
+        """Lease a group for 30 seconds, starting at the given message."""
         row = [group, str(token), deliveries, failures, "0", element(message_id)]
         lock = ("SET", f"lock:{group}", "OK", token, "PX", 30_000, "NX")
         return self.add("claim", (worker, 30_000, 0), [[row], -1], lock)
 
     def ack(self, message_id: str, token: int, *, group: str = "g", left: int = 0) -> History:
-        """Acknowledge a group's head."""
+        """Acknowledge a group's first message."""
         return self.add(
             "ack",
             (group, token, message_id),
@@ -113,7 +113,7 @@ class History:
         return self.add("publish_with", args, reply or ["ok", 1, []], *effects)
 
     def schedule(self, message_id: str, data: bytes, sequence: int = 1) -> History:
-        """Publish a message that joins its group in a second."""
+        """Publish a message with a one-second delay."""
         effect = ("HSET", "scheduled:data", 1, message_id, data)
         return self.publish_with(message_id, effect, sequence=sequence, due="+1000")
 
@@ -139,7 +139,7 @@ class History:
         return self.add("renew", (30_000, 1, "g", token), [status], effect)
 
     def nack(self, message_id: str, token: int, *, group: str = "g", left: int = 1) -> History:
-        """Report that a group's head failed."""
+        """Report that a group's first message failed."""
         args = (group, token, message_id, 0, "boom")
         return self.add("nack", args, ["ok", left], ("DEL", f"lock:{group}", 1))
 

@@ -36,7 +36,7 @@ def assert_valid(history: History, *records: LogEvent, **final: Any) -> None:
 
 
 def assert_violation(expected: str, history: History, *records: LogEvent, **final: Any) -> None:
-    """Assert on the violated invariants and a key phrase, given as in "I1+I5 phrase"."""
+    """Assert that the violations match the expected invariants and text, e.g. "I1+I5 phrase"."""
     invariants, _, text = expected.partition(" ")
     verdict = check_history(history, *records, **final)
     assert violated_invariants(verdict) == set(invariants.split("+")), verdict.findings
@@ -63,22 +63,22 @@ def lease(name: str = A) -> list[Any]:
 
 
 def leased() -> History:
-    """A message that is leased under token 7."""
+    """Return a history in which a message is leased with token 7."""
     return History().publish(A).claim(A, 7)
 
 
 def leased_again() -> History:
-    """A message that is leased under token 8 after its first lease expired."""
+    """Return a history in which a lease expires and the message is reclaimed with token 8."""
     return leased().wait(31).claim(A, 8, deliveries=2)
 
 
 def done() -> History:
-    """Two messages, handled one after the other."""
+    """Return a history in which two messages are handled in order."""
     return History().publish(A, B).claim(A, 7).ack(A, 7, left=1).claim(B, 8).ack(B, 8)
 
 
 def dead() -> History:
-    """A dead letter followed by two messages, the first of which is leased."""
+    """Return a history with one dead-lettered, one leased and one waiting message."""
     history = leased()
     popped = ("LPOP", "q:g", element(A))
     effects = (popped, dead_letter(A, reason="why"), UNLOCKED)
@@ -87,18 +87,18 @@ def dead() -> History:
 
 
 def halted() -> History:
-    """A group halted by an exhausted message."""
+    """Return a history in which a group halts after a message exhausts its attempts."""
     args = turn("halt", "g", 7, A, "max_attempts", "boom")
     return leased().add("turn", args, [["ok", 1], [], -1], UNLOCKED)
 
 
 def skipped() -> History:
-    """Two messages that were dead-lettered by `skip`."""
+    """Return a history in which `skip` dead-letters two messages."""
     return History().publish(A, B).skip(A, dead_letter(A)).skip(B, dead_letter(B, entry="2-0"))
 
 
 def concurrent_group(*names: str) -> History:
-    """A concurrent group with a width of two."""
+    """Return a history with a concurrent group of width 2."""
     args = ["me", 1, "fair", 0, len(names)]
     for name in names:
         args += ["g", f"{name} 0   0", "1", "", "", "", 2]
@@ -108,7 +108,7 @@ def concurrent_group(*names: str) -> History:
 
 
 def deduplicated(window_ms: int, key: str) -> History:
-    """A message skipped as a duplicate ten seconds after the first was published."""
+    """Return a history in which a duplicate is skipped ten seconds after the original."""
     dedup = {"dedup_ms": window_ms, "digest": "same"}
     history = History().publish_with(A, ("RPUSH", "q:g", 1, element(A)), dedup_key="key", **dedup)
     duplicate = {"reply": ["ok", 0, [0, A]], "dedup_key": key, **dedup}
@@ -116,7 +116,7 @@ def deduplicated(window_ms: int, key: str) -> History:
 
 
 def expiring(requested_ms: int | str, stored_ms: int) -> tuple[History, bytes]:
-    """Return a history and element for a message with the given requested and stored TTL."""
+    """Return a history and a list element for a message with the given TTL values."""
     at_ms = (START_US + SECOND_US // 2) // 1000
     stored = element(A, expires_ms=at_ms + stored_ms)
     return History().publish_with(A, ("RPUSH", "q:g", 1, stored), expires_ms=requested_ms), stored
@@ -181,7 +181,7 @@ def test_valid_histories_have_no_findings():
     assert_valid(skipped().add("trim", (60_000, ""), [2], ("XTRIM", "dead", 2, "MINID", "=", 5)))
 
 
-def test_i1_lost_or_corrupted_messages():
+def test_i1_detects_lost_or_corrupted_messages():
     assert_violation("I1 is missing from its list", History().publish(A, B), left=[A])
     assert_violation("I1 was never added", History(), left=[A])
     assert_violation("I1 in the wrong order", History().publish(A, B), left=[B, A])
@@ -302,7 +302,7 @@ def test_i1_lost_or_corrupted_messages():
     )
 
 
-def test_i2_i3_unhandled_or_reordered_messages():
+def test_i2_i3_detect_unhandled_or_reordered_messages():
     assert_violation("I2 is still waiting", History().publish(A), left=[A], drained=True)
     assert_violation(
         f"I3 {B} of group 'g' was leased before {A} had ended",
@@ -357,7 +357,7 @@ def test_i2_i3_unhandled_or_reordered_messages():
     )
 
 
-def test_i4_i5_overlapping_leases_and_stale_tokens():
+def test_i4_i5_detect_overlapping_leases_and_stale_tokens():
     assert_violation(
         "I4 leased again while token 7", leased().claim(A, 8, deliveries=2), **HOLDS_A_AGAIN
     )
@@ -422,13 +422,13 @@ def test_i4_i5_overlapping_leases_and_stale_tokens():
     )
 
 
-def test_extension_must_match_the_lease_and_the_list():
+def test_inconsistent_lease_extension_is_reported():
     extension = ("extend", (30_000, 9, 9, "", "", 1, "g", 7, 1, 5), [[1, element(B)]])
     assert_violation("I5 an extension", leased_again().add(*extension), **HOLDS_A_AGAIN)
     assert_violation("I3 which begins with", leased().add(*extension), **HOLDS_A)
 
 
-def test_i6_i7_audit_findings_and_delivery_limits():
+def test_i6_i7_report_audit_findings_and_exceeded_delivery_limits():
     assert_violation("I6 orphaned group", History(), audit=["orphaned group"])
     assert_violation("I7 expected 2 and 1", leased().nack(A, 7).claim(A, 8), **HOLDS_A_AGAIN)
     assert_violation(
@@ -449,7 +449,7 @@ def test_i6_i7_audit_findings_and_delivery_limits():
     assert_violation("I7 was handled twice", leased(), *(handled("invoke", A, 7),) * 2, **HOLDS_A)
 
 
-def test_i8_duplicate_or_partial_effects():
+def test_i8_detects_duplicate_or_partial_effects():
     assert_violation("I8 had already run", History().publish(A).publish(B, depth=1), left=[A, B])
     assert_violation(
         "I8 a repeated publish had effects",
@@ -519,7 +519,7 @@ def test_i8_duplicate_or_partial_effects():
     )
 
 
-def test_i9_i10_command_limits_and_lease_expiry():
+def test_i9_i10_detect_excess_commands_and_late_lease_expiry():
     assert_violation(
         "I9 called 500 commands", History().add("stop", ("why", ""), ["ok"], commands=500)
     )
@@ -536,7 +536,7 @@ def test_i9_i10_command_limits_and_lease_expiry():
         assert_violation("I10 after its worker was killed", history, kill, **HOLDS_A)
 
 
-def test_verdict_counters():
+def test_verdict_reports_expected_counts():
     history = History().publish(A, B).claim(A, 7).nack(A, 7, left=2)
     history.claim(A, 8, deliveries=2, failures="1 1700000000500").ack(A, 8, left=1)
     history.claim(B, 9).ack(B, 9).add("ack", ("g", 9, B), ["stale", 0])

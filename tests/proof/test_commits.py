@@ -84,11 +84,11 @@ VALID = {
 
 
 @pytest.mark.parametrize("case", VIOLATIONS)
-def test_oracle_reports_exactly_the_violation(case):
+def test_oracle_reports_only_the_expected_violation(case):
     assert list(find_violations(VIOLATIONS[case])) == [case.split()[0]]
 
 
-def test_every_check_has_a_violating_history():
+def test_every_oracle_check_has_a_test_case():
     assert set(CHECKS) <= set(VIOLATIONS)
 
 
@@ -110,7 +110,7 @@ def test_unexercised_feature_fails_the_run():
 @pytest.mark.long
 @pytest.mark.timeout(0)
 @pytest.mark.skipif(not find_program("initdb"), reason="requires the PostgreSQL server")
-def test_short_run_exercises_everything_without_violations():
+def test_short_run_passes_with_full_coverage():
     pytest.importorskip("psycopg")
     command = [sys.executable, "-m", "proof.commits", "--seconds=10", "--seed=1"]
     result = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)

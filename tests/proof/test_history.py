@@ -88,7 +88,7 @@ class Run:
         number: int = 0,
         want: int = 2,
     ) -> list[Lease]:
-        """Settle, claim, and log a handler call for each claimed message."""
+        """Settle leases, claim new ones and log a handler call for each claimed message."""
         options = {"visibility": seconds, "batch": batch, "number": number}
         leases = self.transport.turn(name, settlements, want, **options).leases
         self.leases += leases
@@ -104,7 +104,7 @@ class Run:
         return any(token in tokens for token in self.redis.mget(keys)) if keys else False
 
     def operate(self, seed: int) -> None:
-        """Skip, pause, resume, release and redrive."""
+        """Perform operator actions: skip, pause, resume, release and redrive."""
         rng = random.Random(seed)
         for _ in range(60):
             group = rng.choice(GROUPS)

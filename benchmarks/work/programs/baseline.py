@@ -1,4 +1,4 @@
-"""The handler without any queue: each thread has its own accounts."""
+"""Baseline program that calls the handler directly, with separate accounts for each thread."""
 
 from __future__ import annotations
 

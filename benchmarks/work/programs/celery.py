@@ -1,4 +1,4 @@
-"""Celery on Redis, with a lock per account, acknowledging late and keeping no results."""
+"""Benchmark program for Celery with per-account locks, late acknowledgement and no results."""
 
 from __future__ import annotations
 

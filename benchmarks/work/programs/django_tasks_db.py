@@ -1,4 +1,4 @@
-"""django-tasks-db, which has neither groups nor locks, and handles one task per process."""
+"""Benchmark program for django-tasks-db, without groups, locks or in-process concurrency."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dramatiq on Redis, with a lock per account and its standard middleware."""
+"""Benchmark program for Dramatiq on Redis with per-account locks and the default middleware."""
 
 from __future__ import annotations
 

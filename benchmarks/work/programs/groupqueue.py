@@ -1,4 +1,4 @@
-"""groupqueue with its default settings; an account is a group."""
+"""Benchmark program for groupqueue with default settings and one group per account."""
 
 from __future__ import annotations
 

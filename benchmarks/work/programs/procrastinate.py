@@ -1,4 +1,4 @@
-"""procrastinate with `lock=`, which keeps the jobs of an account in order."""
+"""Benchmark program for Procrastinate, using `lock` to keep each account's jobs in order."""
 
 from __future__ import annotations
 
