@@ -77,7 +77,7 @@ class Cluster:
 
     @property
     def url(self) -> str:
-        """A CONNECTION URL with a single seed node, so that the others must be discovered."""
+        """A CONNECTION URL with one seed node, so that clients must discover the other nodes."""
         return f"redis+cluster://{HOST}:{self.nodes[0].port}"
 
     def form(self, primaries: int) -> None:
@@ -132,7 +132,7 @@ class Cluster:
 
     @contextlib.contextmanager
     def moving(self, prefix: str) -> Iterator[None]:
-        """Migrate a shard's slot key by key. The block runs with half of the keys migrated."""
+        """Migrate a shard's slot key by key, pausing halfway to run the `with` block."""
         slot, (source, target) = key_slot(prefix.encode()), self._pick_source_and_target(prefix)
         send_command(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", _node_id(source))
         send_command(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", _node_id(target))

@@ -58,12 +58,12 @@ class Servers:
 
 
 _servers = pytest.StashKey[Servers]()
-# Run these slow suites first. At the end, they would leave all but one xdist worker idle.
+# Run these slow suites first, so that the xdist workers finish at about the same time.
 SLOW = ("tests/proof/", "tests/worker/", "tests/demo/", "tests/benchmarks/", "tests/model/")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Start the default server, which any test may reach through the settings."""
+    """Start the server that is configured in the test settings."""
     from tests import settings
 
     # Background shell jobs ignore SIGINT, and their subprocesses would inherit that.
@@ -106,14 +106,14 @@ def servers(pytestconfig: pytest.Config) -> Servers:
 
 @pytest.fixture(scope="module", autouse=True)
 def _isolate_module(servers: Servers) -> None:
-    """Start each module without the data or cached queue state of earlier ones."""
+    """Clear the Redis data and cached queue state before each test module."""
     servers.flush()
     conf.reset()
 
 
 @pytest.fixture(autouse=True)
 def _restore_signal_handlers() -> Iterator[None]:
-    """Remove the handlers that a command run inside the test process has installed."""
+    """Restore the signal handlers, which a command run by the test may have replaced."""
     previous = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     yield
     for number, handler in previous.items():
@@ -122,13 +122,13 @@ def _restore_signal_handlers() -> Iterator[None]:
 
 @pytest.fixture(params=available_kinds())
 def server(servers: Servers, request: pytest.FixtureRequest) -> Server:
-    """Each available kind of server. It is shared, so tests must leave it running."""
+    """A shared server, parametrised by server type. Tests must leave it running."""
     return servers.get(request.param)
 
 
 @pytest.fixture
 def default_server(servers: Servers) -> Server:
-    """The server in the test settings. It is shared, so tests must leave it running."""
+    """The shared server configured in the test settings. Tests must leave it running."""
     return servers.get(servers.default_kind)
 
 

@@ -32,7 +32,7 @@ class Block(NamedTuple):
 
     @property
     def is_appended(self) -> bool:
-        """Whether the block is appended to its file instead of replacing it."""
+        """Whether the block is appended to the file rather than overwriting it."""
         return ", at the end" in self.text.partition("\n")[0]
 
     def run(self, **names: Any) -> dict[str, Any]:
@@ -50,7 +50,7 @@ def blocks(text: str, language: str | None = None) -> list[Block]:
 
 
 def run_examples(page: Path) -> list[dict[str, Any]]:
-    """Execute the Python blocks that don't name a file and return their namespaces."""
+    """Execute the Python blocks that have no filename comment. Return their namespaces."""
     return [block.run() for block in blocks(page.read_text(), "python") if not block.path]
 
 

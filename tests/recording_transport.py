@@ -13,7 +13,7 @@ from groupqueue.core.messages import Envelope
 
 
 class Recorder:
-    """Records the publish calls of all queues."""
+    """A record of the publish calls made to all queues."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, list[Envelope]]] = []

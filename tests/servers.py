@@ -64,10 +64,10 @@ def is_available(kind: Kind) -> bool:
 
 
 def free_port() -> int:
-    """Return an unused loopback port that no other test gets while this process lives.
+    """Reserve an unused loopback port for the lifetime of this process, and return it.
 
-    Probing alone is not enough: a port also looks free before its server has started, while
-    that server is being restarted, and when a test relies on nothing listening there.
+    Probing alone is not enough: a port also looks free before its server has started, while that
+    server is being restarted, and when a test relies on nothing listening there.
     """
     reserved = _reserved_ports.setdefault(os.getpid(), [])
     while True:
@@ -86,7 +86,7 @@ _reserved_ports: dict[int, list[int]] = {}
 
 
 def _reserve_ports() -> range:
-    """Reserve a block of TCP ports, using the UDP port of its first number as a lock."""
+    """Reserve a range of TCP ports. Binding the first port over UDP acts as the lock."""
     starts = PORTS[::PORTS_PER_BLOCK]
     for start in random.SystemRandom().sample(starts, len(starts)):
         with socket.socket(type=socket.SOCK_DGRAM) as lock, contextlib.suppress(OSError):
@@ -109,7 +109,7 @@ def wait_until(
 
 
 def wait_for_next_ms(client: Any) -> None:
-    """Wait until the server's timestamps, truncated to ms, are later than anything so far."""
+    """Wait until the server's clock advances to the next millisecond."""
     before = client.time()
     wait_until(lambda: client.time() >= (before[0], before[1] + 1000), "the server's clock")
 
@@ -207,7 +207,7 @@ class Server:
         os.kill(self.pid, signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Undo `pause`."""
+        """Resume the suspended process."""
         os.kill(self.pid, signal.SIGCONT)
 
     def restart(self) -> None:
@@ -244,7 +244,7 @@ def _options(port: int, directory: Path) -> list[str]:
         "bind": "127.0.0.1",
         "dir": str(directory),
         "save": "",
-        # Data must survive a killed process, but not a power failure.
+        # Data must survive a process crash, but need not survive a power failure.
         "appendonly": "yes",
         "appendfsync": "no",
         "maxmemory-policy": "noeviction",
@@ -280,7 +280,7 @@ for pid in pids:
         self._lock = threading.Lock()
 
     def watch(self, pid: int) -> None:
-        """Kill this process if it is still being watched when the suite exits."""
+        """Register a process to be killed when the test suite exits."""
         self._send(f"+{pid}\n")
 
     def unwatch(self, pid: int) -> None:
@@ -288,7 +288,7 @@ for pid in pids:
         self._send(f"-{pid}\n")
 
     def stop(self) -> None:
-        """Stop the watchdog, killing any processes it still watches."""
+        """Stop the watchdog and kill any processes that are still registered."""
         if self._pipe is not None and self._process is not None:
             self._pipe.close()
             self._process.wait()

@@ -71,7 +71,7 @@ def test_short_visibility_timeout_warns(settings: Settings) -> None:
     assert "4.5" in messages[0].msg
 
 
-def test_ineffective_outage_errors_warns(settings: Settings) -> None:
+def test_ineffective_outage_errors_setting_causes_a_warning(settings: Settings) -> None:
     for options, expected in (
         ({}, []),
         ({"MAX_ATTEMPTS": 5}, ["groupqueue.W008"]),
@@ -292,7 +292,7 @@ def test_unresolvable_payload_type_warns(
     assert "TYPE_CHECKING" in str(messages[0].hint)
 
 
-def test_payload_type_that_rejects_ticks_warns(
+def test_payload_type_incompatible_with_schedule_causes_a_warning(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("msgspec")
@@ -333,7 +333,7 @@ def test_embedded_server_in_production_warns(settings: Settings, tmp_path: objec
     assert "'default'" in messages[0].msg
 
 
-def test_only_deploy_checks_connect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_deploy_checks_connect_to_redis(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(queue: str) -> list[Finding]:
         raise AssertionError(f"connected to queue {queue}")
 

@@ -24,7 +24,7 @@ def configure(settings, monkeypatch, default_client):
     return configure
 
 
-def test_settings_accept_strings():
+def test_settings_accept_duration_strings():
     for key in (
         *("VISIBILITY_TIMEOUT", "MAX_BLOCK", "RETRY_FOR", "OUTAGE_PATIENCE", "DEDUP_WINDOW"),
         *("HANDLER_TIMEOUT", "INBOX_RETENTION", "FAILOVER_PATIENCE"),
@@ -35,7 +35,7 @@ def test_settings_accept_strings():
     assert conf.TASK_KEYS["RESULT_RETENTION"].check("", "2h") == 7200
 
 
-def test_options_accept_strings():
+def test_options_accept_duration_strings():
     declared = handler("t", coalesce=True, window="90s", timeout="15m")(lambda _: None)
     assert (declared.window_ms, declared.timeout_seconds) == (90_000, 900)
     assert Retry("15m").delay_seconds == Snooze("15min").delay_seconds == 900
@@ -54,7 +54,7 @@ def test_ambiguous_strings_are_rejected():
 
 @pytest.mark.parametrize("error", [ValueError, ConnectionError])
 @pytest.mark.parametrize("level", ["queue", "handler", "on_error"])
-def test_retry_for_only_limits_time(configure, level, error):
+def test_retry_for_overrides_inherited_retry_limits(configure, level, error):
     options = {
         "queue": {},
         "handler": {"retry_for": "3d"},
@@ -74,7 +74,7 @@ def test_retry_for_only_limits_time(configure, level, error):
     assert not checks.check_retry_limits()
 
 
-def test_retry_for_excludes_other_limits(configure):
+def test_retry_for_cannot_be_combined_with_other_limits(configure):
     for name in ("max_attempts", "max_block"):
         with pytest.raises(HandlerError, match=f"'3d'.*{name}=7"):
             handler("t", retry_for="3d", **{name: 7})
@@ -94,7 +94,7 @@ def test_unreachable_max_block_causes_a_warning(configure):
     assert "'alone'" in for_handler.msg
 
 
-def test_task_limits_replace_each_other_and_are_checked(settings):
+def test_task_retry_limits_can_be_overridden_and_are_checked(settings):
     options = {"TASK_OPTIONS": {"shop.*": {"max_block": "3d"}}}
     backend = {"BACKEND": "groupqueue.tasks.GroupQueueBackend", "OPTIONS": options}
     settings.TASKS = {"default": backend}
@@ -103,7 +103,7 @@ def test_task_limits_replace_each_other_and_are_checked(settings):
     assert any("shop.*" in warning.msg for warning in check_task_retry_limits())
 
 
-def test_snoozing_outlasts_coalescing(default_client):
+def test_snooze_duration_is_preserved_after_coalescing(default_client):
     @handler("t", coalesce=True)
     def wait(_delivery):
         raise Snooze("1h")

@@ -39,7 +39,7 @@ def make_delivery(topic: str = "orders.paid", payload: object = None) -> Deliver
 
 @pytest.fixture(autouse=True)
 def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """An empty registry for each test."""
+    """An empty handler registry for each test."""
     monkeypatch.setattr(handlers, "_handlers", {})
     yield
     sys.modules.pop("tests.handlers_app.handlers", None)
@@ -164,7 +164,7 @@ def test_duplicates_are_detected_without_functools_wraps(decorators: str) -> Non
 
 
 @pytest.mark.parametrize("decorator", ["", "@logged"])
-def test_setup_function_can_register_repeatedly(decorator: str) -> None:
+def test_setup_function_can_register_handlers_repeatedly(decorator: str) -> None:
     source = f"""
 def ready(result):
     @handler("redeclared")
@@ -501,7 +501,7 @@ def test_handler_overloads_match() -> None:
 # Discovery -----------------------------------------------------------------------------
 
 
-def test_autodiscovery(settings: Settings) -> None:
+def test_handler_modules_are_autodiscovered(settings: Settings) -> None:
     installed = [*settings.INSTALLED_APPS, "tests.handlers_app"]
 
     # Overriding INSTALLED_APPS calls ready() again, which runs autodiscovery.

@@ -1,4 +1,4 @@
-"""Tests for the isolation of a project's test keys from its live messages."""
+"""Tests that a project's test suite uses different Redis keys from its live site."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def project(tmp_path: Path, default_server: Server) -> Project:
 
 @pytest.fixture
 def _isolated_run(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Enable key isolation with this process as the main process of the run."""
+    """Enable key isolation and treat this process as the main test process."""
     monkeypatch.delenv(key_prefix_for_tests.VARIABLE)
     monkeypatch.setattr(key_prefix_for_tests, "_run_name", None)
     key_prefix_for_tests.begin()
@@ -140,7 +140,7 @@ def _isolated_run(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     conf.reset()
 
 
-def test_only_an_empty_variable_disables_isolation(
+def test_isolation_is_disabled_only_by_an_empty_environment_variable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for value, prefix in {"1": "test-", "test": "test-", "": ""}.items():
@@ -184,7 +184,7 @@ def test_parallel_runs_are_isolated_and_cleaned_up(
     project: Project, default_client: redis.Redis, command: tuple[str, ...]
 ) -> None:
     publish("note", "live", group="site")
-    # Keys of killed runs are deleted too, but not those of active local or remote runs.
+    # Keys left by killed test runs are deleted. Keys of active or remote runs are kept.
     expired, killed, local, remote = (
         f"test-{number}-{os.urandom(4).hex()}" for number in (10**9, *range(10**10 - 3, 10**10))
     )

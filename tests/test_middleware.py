@@ -61,13 +61,13 @@ def install(settings: Settings, *middleware: object) -> None:
 
 
 class TracingMiddleware:
-    """Records when it is entered and exited."""
+    """Middleware that records an event before and after each handler call."""
 
     def __init__(self, name: str = "witness") -> None:
         self.name = name
 
     def publishing(self, message: Outgoing, queue: str) -> Mapping[str, str]:
-        """Add a shared header, and one that shows the message this middleware received."""
+        """Add two headers: this middleware's name and a summary of the message."""
         return {"last": self.name, self.name: f"{queue} {message.topic} {message.headers}"}
 
     @contextlib.contextmanager
@@ -78,7 +78,7 @@ class TracingMiddleware:
 
 
 class OutcomeRecorder:
-    """Records the outcome of each call."""
+    """Middleware that records the outcome of each handler call."""
 
     @contextlib.contextmanager
     def handling(self, call: Call) -> Iterator[None]:

@@ -1,4 +1,4 @@
-"""Tests for the middleware attributes required, uses_database and partition_headers."""
+"""Tests for the middleware attributes `required`, `uses_database` and `partition_headers`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ variable = ContextVar("variable", default="unset")
 
 @pytest.fixture(params=["sync", "async"])
 def handled(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The calls of the batch handler for the topic "t"."""
+    """The recorded calls to the batch handler for topic "t"."""
     monkeypatch.setattr(handlers, "_handlers", {})
     calls = []
 
@@ -59,7 +59,7 @@ def install(settings: Settings, *middleware: object) -> None:
 
 
 class Probe:
-    """Records its calls. `errors` maps a step to an exception that is raised once."""
+    """Middleware that records its calls. `errors` maps each step to an exception to raise once."""
 
     def __init__(self, errors: dict[object, BaseException] | None = None, **options: Any) -> None:
         vars(self).update(options)
@@ -91,7 +91,7 @@ class Probe:
     ("error", "outcome"),
     [(KeyError(), "retried"), (Reject(), "exhausted"), (Snooze(3600), "snoozed")],
 )
-def test_error_on_entering_skips_the_handler(
+def test_middleware_error_before_handler_skips_the_handler(
     settings, handled, error, outcome, uses_database
 ) -> None:
     outer, inner = Probe(), Probe()
@@ -105,7 +105,7 @@ def test_error_on_entering_skips_the_handler(
     assert (handled, outer.outcomes, inner.outcomes) == ([], [outcome], [])
 
 
-def test_error_on_exit_redelivers_the_whole_call(settings, handled) -> None:
+def test_middleware_error_after_handler_redelivers_all_messages(settings, handled) -> None:
     outer, error = Probe(), KeyError()
     install(settings, outer, Probe({"exit": error}, required=True))
     publish_many([Outgoing("t", n, group="g") for n in (1, 2)])
@@ -120,7 +120,7 @@ def test_error_on_exit_redelivers_the_whole_call(settings, handled) -> None:
 @pytest.mark.parametrize(
     "send", [publish_many, async_to_sync(apublish_many)], ids=["sync", "async"]
 )
-def test_error_in_publishing_publishes_nothing(settings, send) -> None:
+def test_middleware_error_aborts_publishing(settings, send) -> None:
     install(settings, Probe({2: KeyError()}, required=True))
 
     with capture_published() as published, pytest.raises(KeyError):
@@ -129,7 +129,7 @@ def test_error_in_publishing_publishes_nothing(settings, send) -> None:
     assert not list(published)
 
 
-def test_only_middleware_that_uses_the_database_changes_threads(settings, handled) -> None:
+def test_only_database_middleware_runs_in_a_separate_thread(settings, handled) -> None:
     plain, database = Probe(), Probe(uses_database=True)
     install(settings, plain, database)
     publish("t", 1, group="g")
@@ -140,7 +140,7 @@ def test_only_middleware_that_uses_the_database_changes_threads(settings, handle
     assert database.threads["enter"] == database.threads["exit"] == threading.get_ident()
 
 
-def test_context_variables_survive_the_change_of_threads(settings, handled) -> None:
+def test_context_variables_are_propagated_between_threads(settings, handled) -> None:
     install(settings, Probe(uses_database=True, required=True))
     publish("t", 1, group="g")
 
@@ -150,7 +150,7 @@ def test_context_variables_survive_the_change_of_threads(settings, handled) -> N
 
 
 @pytest.mark.parametrize("uses_database", [False, True])
-def test_apublish_uses_the_database_thread_on_request(settings, uses_database) -> None:
+def test_apublish_runs_database_middleware_in_the_database_thread(settings, uses_database) -> None:
     probe = Probe(uses_database=uses_database)
     install(settings, probe)
 

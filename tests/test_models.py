@@ -1,4 +1,4 @@
-"""Tests for the unmanaged model that carries the permissions."""
+"""Tests for the unmanaged model that defines the admin permissions."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ def configure(settings: Settings, **options: object) -> None:
 
 
 def scrape(client: Client) -> dict[str, float]:
-    """Return the metrics whose only label is the default queue."""
+    """Return the default queue's metrics that have no labels other than the queue name."""
     text = client.get("/queues/metrics", **TOKEN).content.decode()
     samples = re.findall(r'groupqueue_(\w+)\{queue="default"\} (.+)', text)
     return {name: float(value) for name, value in samples}

@@ -86,7 +86,7 @@ def two_queues(settings: Settings) -> None:
 
 @pytest.fixture
 def other_database(database: str, tmp_path: Path) -> Iterator[str]:
-    """The alias of a second database. On PostgreSQL, a second connection to the same one."""
+    """A second database alias. On PostgreSQL, both aliases refer to the same database."""
     other = connection.copy(alias="other")
     if database == "sqlite":
         other.settings_dict["NAME"] = tmp_path / "other.sqlite3"
@@ -124,7 +124,7 @@ def test_nothing_is_sent_before_commit(recorder: Recorder) -> None:
     assert (queue, envelope.id) == ("default", message_id)
 
 
-def test_transaction_is_sent_in_one_ordered_call(recorder: Recorder) -> None:
+def test_messages_in_a_transaction_are_sent_in_order_in_one_call(recorder: Recorder) -> None:
     with transaction.atomic():
         first = send(1)
         others = publish_many([Outgoing("number", n, group=f"g{n}") for n in (2, 3)])
@@ -134,7 +134,7 @@ def test_transaction_is_sent_in_one_ordered_call(recorder: Recorder) -> None:
     assert [envelope.id for envelope in recorder.calls[0][1]] == [first, *others, last]
 
 
-def test_transactions_are_sent_separately(recorder: Recorder) -> None:
+def test_messages_from_separate_transactions_are_sent_separately(recorder: Recorder) -> None:
     with transaction.atomic():
         send(1)
     with transaction.atomic():
@@ -163,7 +163,7 @@ def test_rollback_discards_messages(recorder: Recorder) -> None:
     assert recorder.payloads == [[3]]
 
 
-def test_empty_publish_adds_no_hook(recorder: Recorder) -> None:
+def test_empty_publish_registers_no_commit_hook(recorder: Recorder) -> None:
     with transaction.atomic():
         publish_many([])
         assert connection.run_on_commit == []
@@ -230,7 +230,7 @@ def test_invalid_connection_fails_before_commit(settings: Settings) -> None:
 def publish_around_savepoint(
     *, outcome: str, before: object, after: object, inside: Callable[[], object]
 ) -> None:
-    """Publish around an inner atomic block that is kept or rolled back."""
+    """Publish before and after a nested atomic block that is committed or rolled back."""
     send(before)
     with rolled_back() if outcome == "rolled back" else transaction.atomic():
         inside()
@@ -272,7 +272,7 @@ def test_rolled_back_savepoint_does_not_split_the_batch(recorder: Recorder) -> N
     assert recorder.payloads == [[1, 3]]
 
 
-def test_each_savepoint_is_sent_in_one_call(recorder: Recorder) -> None:
+def test_messages_are_batched_per_savepoint(recorder: Recorder) -> None:
     with transaction.atomic():
         send(1)
         send(2)
@@ -522,7 +522,7 @@ def test_errors_from_all_queues_are_reported(recorder: Recorder) -> None:
 
 
 @pytest.mark.usefixtures("two_queues")
-def test_one_call_per_queue(recorder: Recorder) -> None:
+def test_messages_are_batched_per_queue(recorder: Recorder) -> None:
     with transaction.atomic():
         send(1)
         send(2, queue="billing")
@@ -532,7 +532,7 @@ def test_one_call_per_queue(recorder: Recorder) -> None:
     assert recorder.payloads_by_queue == [("default", [1, 3]), ("billing", [2, 4])]
 
 
-def test_using_selects_the_database(recorder: Recorder, other_database: str) -> None:
+def test_using_argument_selects_the_database(recorder: Recorder, other_database: str) -> None:
     with transaction.atomic(using=other_database):
         send("immediate")
         send("other", using=other_database)
@@ -730,7 +730,7 @@ async def test_apublish_waits_for_an_async_unsafe_transaction(
 
 
 class CaptureOnCommitTest(TestCase):
-    """Publishing inside a TestCase, whose transaction never commits."""
+    """Tests for publishing inside a TestCase, whose transaction is never committed."""
 
     def setUp(self) -> None:
         monkeypatch = pytest.MonkeyPatch()
@@ -775,7 +775,7 @@ class CaptureOnCommitTest(TestCase):
 
         assert self.recorder.payloads == [[1, "hook"]]
 
-    def test_rolled_back_savepoint_is_not_sent(self) -> None:
+    def test_messages_from_rolled_back_savepoint_are_not_sent(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
             send(1)
             with rolled_back():
@@ -838,7 +838,7 @@ def test_failure_33_rollback_writes_nothing_to_redis(default_client: redis.Redis
     assert default_client.dbsize() == 0
 
 
-def test_only_committed_savepoints_are_stored(default_client: redis.Redis) -> None:
+def test_only_messages_from_committed_savepoints_are_stored(default_client: redis.Redis) -> None:
     with transaction.atomic():
         send(1)
         with transaction.atomic():
@@ -851,7 +851,7 @@ def test_only_committed_savepoints_are_stored(default_client: redis.Redis) -> No
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_apublish_stores_before_returning(
+async def test_apublish_stores_message_before_returning(
     default_client: redis.Redis,
 ) -> None:
     await apublish("number", 1, group="g")

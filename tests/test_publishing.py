@@ -51,7 +51,7 @@ class Event(NamedTuple):
 
 @pytest.fixture
 def events() -> Iterator[list[Event]]:
-    """Every message_published, in order."""
+    """The recorded `message_published` signals, in the order they were sent."""
     received: list[Event] = []
 
     def receive(sender: object, signal: Signal, **arguments: str) -> None:
@@ -234,7 +234,7 @@ def make_messages(count: int) -> list[Outgoing]:
     return [Outgoing("a", number, group=f"g{number % 3}") for number in range(count)]
 
 
-def test_publish_many_uses_one_ordered_call(recorder: Recorder) -> None:
+def test_publish_many_sends_messages_in_order_in_one_call(recorder: Recorder) -> None:
     message_ids = publish_many(iter(make_messages(500)))
 
     assert recorder.payloads == [list(range(500))]
@@ -327,7 +327,7 @@ def test_first_chunk_error_is_raised_unchanged(recorder: Recorder) -> None:
         publish_many(make_messages(1_001))
 
 
-def test_later_chunk_error_reports_stored_ids(recorder: Recorder) -> None:
+def test_error_in_later_chunk_reports_stored_ids(recorder: Recorder) -> None:
     cause = ServerUnavailable("gone")
     recorder.error_at_call[1] = cause
 

@@ -208,7 +208,7 @@ def test_naive_eta_is_accepted_without_use_tz(settings: Settings, recorder: Reco
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_duplicate_returns_first_id_and_changed_content_conflicts(
+async def test_duplicate_returns_original_id_unless_content_differs(
     default_client: redis.Redis, publishers: list[Publish], published: list[str]
 ) -> None:
     for number, publisher in enumerate(publishers):
@@ -352,7 +352,7 @@ def test_options_are_validated_before_commit(recorder: Recorder) -> None:
 
 
 @transactional
-def test_delay_and_expiry_start_at_commit(default_client: redis.Redis) -> None:
+def test_delay_and_expiry_are_measured_from_commit(default_client: redis.Redis) -> None:
     with transaction.atomic():
         publish("a", 1, group="g", delay=3600)
         publish("a", 2, group="g", expires_in=3600)

@@ -43,7 +43,7 @@ def test_invalid_delay_is_rejected():
         float("nan"),
         float("inf"),
         datetime.timedelta(seconds=-1),
-        # Too large for the scripts, which would otherwise only fail at settlement.
+        # Too large for the Lua scripts. Without validation, settlement would fail.
         10**9 + 1,
         datetime.timedelta(days=365 * 32),
         datetime.datetime(9999, 1, 1, tzinfo=UTC),

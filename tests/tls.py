@@ -86,7 +86,7 @@ def endpoint(kind: str, directory: Path, certificates: Certificates) -> Iterator
 
 @functools.cache
 def _supports_tls(kind: Kind) -> bool:
-    """Return whether a server was built with TLS, in which case it demands a certificate."""
+    """Return whether the server was built with TLS support."""
     command = [str(server_program(kind)), "--port", "0", "--tls-port", str(free_port())]
     result = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
     return "tls-cert-file" in result.stdout

@@ -69,7 +69,7 @@ def configure(settings: Any) -> Configure:
 
 @pytest.fixture
 def busy_shard(shard: RedisTransport) -> RedisTransport:
-    """A queue with 13 messages: two due groups and one group in each other state."""
+    """A queue with 13 messages, two due groups, and one group in every other state."""
     parked = publish_and_claim(shard, "parked-1", 2, messages=2)
     shard.nack(parked, delay=300, error="TimeoutError: the bank did not answer")
     halted = publish_and_claim(shard, "halted-1", 4, messages=3)
@@ -121,7 +121,7 @@ def live_url() -> str:
 
 
 def publish_and_claim(shard: RedisTransport, group: str, tier: int, *, messages: int) -> Lease:
-    """Publish to a group and claim it. No other group may be due."""
+    """Publish a message and claim its group, which must be the only due group."""
     for _ in range(messages):
         shard.publish(group, b"", tier)
     lease = shard.claim("worker-1", visibility=300)

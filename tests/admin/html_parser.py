@@ -75,7 +75,7 @@ class Page(HTMLParser):
         return [form for form in self.forms if "/queue/" in form.action]
 
     def action(self, name: str, group: str) -> Form:
-        """Return the form of an action for a group."""
+        """Return the form that performs the given action on a group."""
         (form,) = [
             form for form in self.actions() if form.name() == name and form.fields["group"] == group
         ]

@@ -32,7 +32,7 @@ UNUSUAL_NAME = 'a/b "c" <d>&%41\x00\r\n\u202e日本'
 
 
 def halt(shard: RedisTransport, group: str, *, messages: int) -> str:
-    """Halt a group and return its head's id. No other group may be due."""
+    """Halt a group and return its first message's id. No other group may be due."""
     for _ in range(messages):
         shard.publish(group, b"")
     lease = shard.claim("worker-1", visibility=300)
@@ -75,7 +75,7 @@ def test_resume_resets_attempts(manager: Client, shard: RedisTransport, page_url
     assert (lease.id, lease.failures, lease.deliveries) == (head, 0, 1)
 
 
-def test_skip_dead_letters_head(
+def test_skip_moves_first_message_to_dead_letters(
     manager: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     head = halt(shard, "order-17", messages=2)
@@ -93,7 +93,7 @@ def test_skip_dead_letters_head(
     assert lease.id != head
 
 
-def test_skip_corrupt_head(
+def test_corrupt_message_can_be_skipped(
     manager: Client, shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     default_client.rpush(f"{shard.prefix}:q:order-17", b"\xff\n junk")
@@ -197,7 +197,7 @@ def test_group_page_actions(manager: Client, shard: RedisTransport) -> None:
     assert press("purge") == "success"
     assert queue.peek(UNUSUAL_NAME).depth == 0
 
-    # Only actions that make the message deliverable redirect to its status.
+    # Only actions that make the message deliverable redirect to the message status page.
     assert followed == [True, True, False, False, False, False, False]
     entries = [(entry.verb, entry.who, entry.why) for entry in queue.actions(group=UNUSUAL_NAME)]
     assert entries[:2] == [("purge", "operator-0", ""), ("pause", "operator-0", "a refund")]
@@ -353,7 +353,7 @@ def test_release_only_affects_the_displayed_lease(
     assert get_queue().explain("order-17").state == "due"
 
 
-def test_audit_log_failure_is_a_warning(
+def test_audit_log_failure_shows_warning(
     manager: Client, shard: RedisTransport, default_client: redis.Redis
 ) -> None:
     default_client.set(f"{shard.prefix}:log", "wrong type")

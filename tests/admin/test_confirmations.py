@@ -1,4 +1,4 @@
-"""Tests that bulk actions select what the page displayed, and nothing newer."""
+"""Tests that bulk actions only affect items that existed when the page was rendered."""
 
 from __future__ import annotations
 
@@ -34,7 +34,9 @@ def submit_and_run(client: Client, helper: QueueHelper, form: Form) -> None:
     execute_job(helper, job.id, pause=lambda _: helper.queue.stop_job(job.id))
 
 
-def test_purge(manager: Client, helper: QueueHelper) -> None:
+def test_purge_keeps_messages_published_after_page_load(
+    manager: Client, helper: QueueHelper
+) -> None:
     helper.halt("g")
     form = get_page(manager, admin_url("group"), group="g").action("purge", "g")
     helper.publish("g", *range(50))
@@ -46,7 +48,9 @@ def test_purge(manager: Client, helper: QueueHelper) -> None:
     assert [row["Count"].text for row in get_page(manager, admin_url("log")).tables["log"]] == ["1"]
 
 
-def test_drop(manager: Client, helper: QueueHelper) -> None:
+def test_drop_keeps_dead_letters_added_after_page_load(
+    manager: Client, helper: QueueHelper
+) -> None:
     helper.dead_letter("g", 1, 2)
     entry = helper.queue.dead_letters().letters[0].entry
     _, form = get_page(manager, admin_url("dead"), entry=entry).controls()
@@ -62,7 +66,9 @@ def test_drop(manager: Client, helper: QueueHelper) -> None:
 @pytest.mark.parametrize(
     ("params", "resumed"), [({}, "ab"), ({"topic": "mail"}, "abcd"), ({"error": "ZOË@"}, "ae")]
 )
-def test_resume(manager: Client, helper: QueueHelper, params: dict[str, str], resumed: str) -> None:
+def test_resume_ignores_groups_halted_after_page_load(
+    manager: Client, helper: QueueHelper, params: dict[str, str], resumed: str
+) -> None:
     halt(helper, "a", "OSError: zoë@example.com")
     halt(helper, "b", "OSError: bob@example.com " + "long " * 100)
     halt(helper, "c", "KeyError: bob@example.com")
@@ -80,7 +86,7 @@ def test_resume(manager: Client, helper: QueueHelper, params: dict[str, str], re
     assert [action.count for action in helper.queue.actions()] == [len(resumed)] * 2
 
 
-def test_errors_are_paged(viewer: Client, helper: QueueHelper) -> None:
+def test_errors_are_paginated(viewer: Client, helper: QueueHelper) -> None:
     for line in range(205):
         halt(helper, f"g{line}", "OSError: full", line=line)
 

@@ -30,7 +30,9 @@ HOSTILE = "<script>alert('x')</script>\"&\x00\n\u202e"
 HOSTILE_ESCAPED = "<script>alert('x')</script>\"&\\x00\\n\\u202e"
 
 
-def test_tier_counts(viewer: Client, busy_shard: RedisTransport, page_url: str) -> None:
+def test_counts_are_shown_for_each_tier(
+    viewer: Client, busy_shard: RedisTransport, page_url: str
+) -> None:
     page = get_page(viewer, page_url)
 
     counts = [
@@ -57,7 +59,7 @@ def test_tier_counts(viewer: Client, busy_shard: RedisTransport, page_url: str) 
     assert (total["Paused or halted"], total["Messages"]) == ("2", "13")
 
 
-def test_longest_wait_has_exact_tooltip(
+def test_longest_wait_tooltip_shows_exact_value(
     viewer: Client, busy_shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     default_client.zincrby(f"{busy_shard.prefix}:ready:0", -3_605_000, "due-2")
@@ -119,7 +121,7 @@ def test_group_paused_while_leased(manager: Client, shard: RedisTransport, page_
     page = get_page(manager, page_url)
 
     assert page.tables["leased"][0]["State"].text == "leased, then paused"
-    # A leased head can't be skipped.
+    # A message can't be skipped while it is leased.
     assert {form.name() for form in page.actions()} == {"resume"}
 
 
@@ -151,7 +153,7 @@ def test_every_state_has_a_label(shard: RedisTransport) -> None:
         assert (cell.text, cell.badge) == (state, f"badge {state}")
 
 
-def test_stopped_queue_notice(
+def test_stopped_queue_shows_notice(
     viewer: Client, shard: RedisTransport, page_url: str, live_url: str
 ) -> None:
     shard.publish("order-17", b"")
@@ -169,7 +171,9 @@ def test_stopped_queue_notice(
         assert ("div", "status") in [(tag, attributes.get("role")) for tag, attributes in page.tags]
 
 
-def test_queue_rate_limit_notice(viewer: Client, shard: RedisTransport, page_url: str) -> None:
+def test_rate_limited_queue_shows_notice(
+    viewer: Client, shard: RedisTransport, page_url: str
+) -> None:
     assert "Queue rate limit" not in get_page(viewer, page_url).html
 
     get_queue().set_rate("100/s")
@@ -378,7 +382,7 @@ def test_only_selected_queue_is_read(
     assert {href.partition("queue=")[2].partition("&")[0] for href, _ in tabs[3:]} == {"invoices"}
 
 
-def test_concurrent_group_lists_started_messages_separately(
+def test_concurrent_group_lists_in_progress_messages_separately(
     manager: Client, shard: RedisTransport, page_url: str
 ) -> None:
     options = EnvelopeOptions(width=3)

@@ -53,7 +53,7 @@ def configure(settings: Any, **options: object) -> None:
 @pytest.mark.parametrize(
     ("width", "options"), [(None, {"SHARDS": 2}), (2, {"CONNECTION": fake_redis})]
 )
-def test_edit_in_place(
+def test_payload_is_edited_in_place(
     sign_in: SignIn,
     handled: list[Delivery],
     settings: Any,
@@ -83,7 +83,7 @@ def test_edit_in_place(
     assert "EUR" not in entry.detail
 
 
-def test_permissions(admin_client: Client, sign_in: SignIn) -> None:
+def test_editing_requires_both_payload_permissions(admin_client: Client, sign_in: SignIn) -> None:
     halt()
     [form] = get_page(admin_client, admin_url("edit"), group="g").actions()
 
@@ -93,7 +93,7 @@ def test_permissions(admin_client: Client, sign_in: SignIn) -> None:
         assert client.post(form.action, form.fields | {"payload": FIXED}).status_code == 403
 
 
-def test_invalid_payloads(settings: Any) -> None:
+def test_invalid_payloads_are_rejected(settings: Any) -> None:
     halt()
     configure(settings, MAX_PAYLOAD_BYTES=100)
     values = ("", "1", "NaN", '"\\ud800"', f'"{"x" * 100}"', '"a", "currency": "b"', "[" * 10**5)
@@ -103,7 +103,7 @@ def test_invalid_payloads(settings: Any) -> None:
     assert get_queue().explain("g").state == "halted"
 
 
-def test_stale_edit() -> None:
+def test_stale_edit_is_rejected() -> None:
     message_id, queue = halt(), get_queue()
     digest = run_cli("edit", "g", "--json").document["digest"]
     command = ("edit", "g", '{"currency": "ERU"}', "--digest", digest, "--yes", "--json")
@@ -114,7 +114,7 @@ def test_stale_edit() -> None:
     assert queue.perform(calls.edit(queue.prefix, "g", message_id, b"old", b"new")) == "changed"
 
 
-def test_redacted_payload(settings: Any) -> None:
+def test_redacted_payload_cannot_be_edited(settings: Any) -> None:
     halt()
     for show, outcome in [
         (False, "redacted"),

@@ -18,7 +18,7 @@ ERROR = f"KeyError: {SECRET}"
 
 @pytest.fixture
 def show_errors(shard, settings):
-    """Fill the queue with errors, and return a function that changes the setting."""
+    """Add failed messages to the queue and return a function that sets SHOW_ERRORS."""
     traceback = f'  File "shop/pay.py", line 3, in pay\n{ERROR}'
     for settle in (Settlement.dead, Settlement.halt):
         lease = publish_and_claim(shard, "order", 0, messages=1)
@@ -58,7 +58,7 @@ def test_no_page_reveals_hidden_text(show_errors, admin_client):
     assert find_revealing_pages() == set()
 
 
-def test_text_depends_on_permission_and_function(show_errors, viewer, admin_client):
+def test_error_text_depends_on_permission_and_redaction_function(show_errors, viewer, admin_client):
     show_errors(lambda text: text.replace(SECRET, "***"))
     assert "KeyError: ***" in get_group_page(viewer)
     assert ERROR in get_group_page(admin_client)

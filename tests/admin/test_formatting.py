@@ -46,7 +46,7 @@ def test_timestamp_uses_current_time_zone() -> None:
     assert cell.title == "2026-11-30 03:03:04.567+01:00"
 
 
-def test_missing_timestamp_is_a_dash() -> None:
+def test_missing_timestamp_is_shown_as_a_dash() -> None:
     now = datetime.datetime.now(tz=datetime.UTC)
 
     assert formatting.since(None, now).text == formatting.EMPTY_VALUE

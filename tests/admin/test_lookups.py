@@ -1,4 +1,4 @@
-"""Tests that pages and commands cover every place where a message can be."""
+"""Tests that admin pages and commands find messages wherever they are stored."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def helper(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> Queu
     return QueueHelper(default_client)
 
 
-def test_messages_outside_their_group_are_found(
+def test_messages_stored_outside_their_group_are_found(
     helper: QueueHelper, viewer: Client, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options = {"HISTORY": {"count": 100}, "OUTBOX": True}
@@ -69,7 +69,7 @@ def test_incomplete_scan_is_reported(
     assert len(run_cli("find", "old", "--json").document["related"]["dead_letters"]) == 1
 
 
-def test_message_behind_newer_ones(helper: QueueHelper) -> None:
+def test_search_finds_redriven_message_or_reports_incomplete_result(helper: QueueHelper) -> None:
     for group, depth in (("short", 5), ("long", 1000)):
         helper.dead_letter(group)
         [letter] = helper.queue.dead_letters().letters
@@ -82,7 +82,9 @@ def test_message_behind_newer_ones(helper: QueueHelper) -> None:
         assert bool(result.messages) == result.is_complete == (group == "short")
 
 
-def test_success_is_only_shown_with_evidence(helper: QueueHelper, viewer: Client) -> None:
+def test_success_is_only_shown_for_acknowledged_messages(
+    helper: QueueHelper, viewer: Client
+) -> None:
     ids = {"missing": "nonsense"}
     for group in ("purged", "handled"):
         helper.halt(group)
@@ -96,7 +98,7 @@ def test_success_is_only_shown_with_evidence(helper: QueueHelper, viewer: Client
         assert ("was handled" in html) == (group == "handled")
 
 
-def test_backlog_by_topic(helper: QueueHelper, viewer: Client) -> None:
+def test_backlog_is_counted_by_topic(helper: QueueHelper, viewer: Client) -> None:
     messages = [Outgoing("deep", 1, group="one")] * 1000
     messages += (Outgoing(("even", "odd")[n % 2], 1, group=f"g{n}") for n in range(2000))
     publish_many([*messages, Outgoing("urgent", 1, group="u", priority=4)], on_commit=False)

@@ -34,7 +34,7 @@ def test_failure_37_outage_notice_hides_password(
     assert "Redis is not available" in page.html
     assert "the-password" not in page.html
     assert page.tables == {}
-    # refresh.js marks the page as stale on this status.
+    # refresh.js marks the page as stale when it receives this status code.
     live = viewer.get(live_url)
     assert live.status_code == 503
     assert f"redis://127.0.0.1:{port}/3" in live.content.decode()
@@ -93,7 +93,7 @@ def test_failure_37_total_timeout_is_under_two_seconds(
     timeouts: list[float] = []
 
     def settimeout(sock: socket.socket, seconds: float | None) -> None:
-        if threading.current_thread().name != "groupqueue-node-probe":  # No page waits for it.
+        if threading.current_thread().name != "groupqueue-node-probe":  # Runs in the background.
             timeouts.append(math.inf if seconds is None else seconds)
         _socket.socket.settimeout(sock, seconds)
 

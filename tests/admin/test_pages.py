@@ -37,7 +37,7 @@ def halted(shard: RedisTransport) -> str:
     return HOSTILE
 
 
-def test_group_page_explains_halt(admin_client: Client, halted: str) -> None:
+def test_group_page_shows_halt_reason(admin_client: Client, halted: str) -> None:
     link = next(
         attributes["href"] or ""
         for tag, attributes in get_page(admin_client, admin_url("now")).tags
@@ -55,7 +55,7 @@ def test_group_page_explains_halt(admin_client: Client, halted: str) -> None:
     assert "<script>" not in page.html
 
 
-def test_group_page_as_json(sign_in: SignIn, halted: str) -> None:
+def test_group_page_is_available_as_json(sign_in: SignIn, halted: str) -> None:
     def get_json(*permissions: str) -> dict[str, Any]:
         params = {"group": halted, "format": "json"}
         data: dict[str, Any] = sign_in(*permissions).get(admin_url("group"), params).json()
@@ -199,7 +199,7 @@ def test_scheduled_messages_are_paginated(admin_client: Client, shard: RedisTran
     assert any("start=50" in (attributes.get("href") or "") for _, attributes in first.tags)
 
 
-def test_run_periodic_message_requires_permission(
+def test_running_a_schedule_requires_permission(
     sign_in: SignIn, shard: RedisTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})

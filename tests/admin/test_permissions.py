@@ -27,7 +27,7 @@ def test_anonymous_user_is_redirected_to_login(
         assert response["Location"].startswith(reverse("admin:login"))
 
 
-def test_anonymous_user_cannot_act(client: Client, shard: RedisTransport) -> None:
+def test_anonymous_user_cannot_perform_actions(client: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
 
     for action in GROUP_ACTIONS:
@@ -73,7 +73,7 @@ def test_viewer_sees_no_buttons(viewer: Client, shard: RedisTransport, page_url:
     assert "Actions" not in page.tables["waiting"][0]
 
 
-def test_viewer_cannot_act(viewer: Client, shard: RedisTransport) -> None:
+def test_viewer_cannot_perform_actions(viewer: Client, shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
 
     for action in GROUP_ACTIONS:

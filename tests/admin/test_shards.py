@@ -61,7 +61,9 @@ def test_shard_counts_and_group_shard_are_shown(sharded: ShardedQueue, viewer: C
     assert get_page(viewer, admin_url("group"), group=GROUPS[2]).counters["Shard"] == "2"
 
 
-def test_partly_stopped_queue_has_both_buttons(sharded: ShardedQueue, manager: Client) -> None:
+def test_partly_stopped_queue_shows_start_and_stop_buttons(
+    sharded: ShardedQueue, manager: Client
+) -> None:
     sharded.queue.run(sharded.queue.shards.at(1, lambda prefix: calls.stop(prefix, "")))
 
     page = get_page(manager, admin_url("now"))

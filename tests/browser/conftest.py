@@ -34,7 +34,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """A headless Chromium."""
+    """A headless Chromium browser."""
     program = next(filter(None, map(shutil.which, PROGRAMS)), None)
     assert program, "these tests need Chromium: apt-get install chromium"
     # Chromium's sandbox doesn't work as root.
@@ -48,7 +48,7 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture
 def sign_in(browser: Browser, site: Site, tmp_path: Path) -> Iterator[SignIn]:
-    """Return a function that logs in. JavaScript errors and CSP violations fail the test."""
+    """Return a login function. JavaScript errors and CSP violations fail the test."""
     contexts, errors = [], list[str]()
 
     def sign_in(user: str) -> Page:

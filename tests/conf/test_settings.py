@@ -274,7 +274,7 @@ def test_invalid_rate_error_includes_an_example(settings: Settings) -> None:
         assert part in get_error(settings, RATE="often")
 
 
-def test_partial_rate_and_retention(settings: Settings) -> None:
+def test_rate_and_retention_accept_partial_settings(settings: Settings) -> None:
     for value, rates in [
         (None, Rates()),
         ("10/m", Rates(queue=Rate(6_000_000))),
@@ -290,7 +290,7 @@ def test_partial_rate_and_retention(settings: Settings) -> None:
         assert configure(settings, DEAD_RETENTION=value).dead_retention == retention
 
 
-def test_partial_backoff_keeps_defaults(settings: Settings) -> None:
+def test_omitted_backoff_options_use_defaults(settings: Settings) -> None:
     policy = configure(settings, BACKOFF={"cap": 20}).policy
 
     assert (policy.backoff_base_seconds, policy.backoff_cap_seconds) == (1.0, 20.0)

@@ -56,7 +56,7 @@ def test_json_types_are_encoded_with_msgspec(
 
 def test_other_types_are_encoded_with_stdlib(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(codec_module, "fast_encode", lambda content: b"")
-    # msgspec rejects these or encodes them differently.
+    # msgspec rejects these values or encodes them differently.
     for payload in [
         (1,),
         {1: 2},
@@ -159,7 +159,7 @@ def test_maximum_nesting_depth_is_accepted():
 def test_excessive_nesting_error_includes_path():
     for payload, headers, path in [
         (nested(MAX_DEPTH + 1), None, "payload"),
-        # This could be encoded, but might not decode from a deeper call stack.
+        # This payload could be encoded, but decoding it might exceed the recursion limit.
         (nested(700), None, "payload"),
         ([1, nested(MAX_DEPTH)], None, "payload\\[1\\]"),
         ({"order": nested(MAX_DEPTH), "flat": 1}, None, "payload\\['order'\\]"),

@@ -77,7 +77,7 @@ def test_naive_eta_is_local_time_without_use_tz():
     assert options == EnvelopeOptions(due=str(round(naive.timestamp() * 1000)))
 
 
-def test_hold_with_delay_or_eta():
+def test_hold_is_accepted_with_delay_or_eta():
     assert build_options(hold=True, delay=5) == EnvelopeOptions(due="+5000", hold=True)
     assert build_options(hold=True, eta=NOON) == EnvelopeOptions(due=NOON_MS, hold=True)
 

@@ -50,7 +50,7 @@ class Line:
 
 @dataclasses.dataclass
 class Order:
-    """A dataclass."""
+    """A dataclass payload."""
 
     id: int
     at: datetime.datetime
@@ -96,7 +96,7 @@ def decorated(function: Callable[..., Any]) -> Callable[[Any], Any]:
 # Finding the type ------------------------------------------------------------------------------
 
 
-def test_type_is_found_for_all_kinds_of_callable():
+def test_payload_type_is_detected_for_all_callable_types():
     def single(delivery: Delivery[Order]) -> Missing: ...
     def as_list(deliveries: list[Delivery[Order]]) -> None: ...
     def as_sequence(deliveries: Sequence[Delivery[Order]]) -> None: ...
@@ -131,7 +131,7 @@ def test_type_is_found_for_all_kinds_of_callable():
             assert type(payload) is Order
 
 
-def test_untyped_annotations_disable_conversion():
+def test_annotations_without_payload_type_disable_conversion():
     def bare(delivery: Delivery) -> None: ...
     def bare_list(deliveries: list[Delivery]) -> None: ...
     def any_payload(delivery: Delivery[Any]) -> None: ...

@@ -36,13 +36,13 @@ def test_subcommands_and_options_have_help():
             assert action.help or action.metavar in ("GROUP", "ID"), f"{name} {action}"
 
 
-def test_exit_codes():
+def test_exit_codes_are_documented():
     codes = {value for name, value in vars(base).items() if name.startswith("EXIT_")}
 
     assert {int(code) for code, _ in rows(PAGE, "Exit codes")} == codes | {0}
 
 
-def test_worker_options_and_defaults():
+def test_worker_options_and_defaults_are_documented():
     inherited = {action.dest for action in BaseCommand().create_parser("", "")._actions}
     defaults = {
         action.option_strings[0]: action.default or 0

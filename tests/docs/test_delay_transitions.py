@@ -103,7 +103,7 @@ OPERATIONS: list[tuple[str, Step]] = [
 
 @pytest.fixture
 def observed(redis_client: redis.Redis) -> Transitions:
-    """The transitions caused by all operations."""
+    """The state transitions observed when running every operation."""
     transitions = set()
     for number, ((state, steps), (label, operation)) in enumerate(
         itertools.product(STATES, OPERATIONS)

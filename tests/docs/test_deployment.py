@@ -82,7 +82,7 @@ def test_systemd_units_are_valid(tmp_path: Path) -> None:
     assert (result.stdout, result.stderr) == (b"", b"")
 
 
-def test_production_settings(
+def test_production_settings_are_valid(
     settings: Settings, default_server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("REDIS_URL", default_server.url)

@@ -11,7 +11,7 @@ PAGE = DOCS / "reference/failure-modes.md"
 
 
 def find_tests() -> list[tuple[str, str]]:
-    """Return the file and the name of every test, without importing it."""
+    """Return the file and name of every test without importing the test modules."""
     return [
         (str(path.relative_to(ROOT)), name)
         for path in sorted((ROOT / "tests").rglob("test_*.py"))

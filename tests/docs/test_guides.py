@@ -1,4 +1,4 @@
-"""Run every guide that includes a test module, such as `# shop/test_orders.py`, as a project."""
+"""Build a project from each guide that includes a test module, and run the project's tests."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ def test_guides_are_discovered():
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
-def test_guide(project: Project, page: Path):
+def test_guide_examples_pass(project: Project, page: Path):
     examples = blocks(page.read_text(), "python")
     project.create()
     project.write(*examples)
@@ -32,14 +32,14 @@ def test_guide(project: Project, page: Path):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_recipes(project: Project):
-    """Each recipe has its own apps, so one process can run them all."""
+def test_recipe_examples_pass(project: Project):
+    """All recipes can run in one process, because each recipe uses separate apps."""
     examples = [example for page in RECIPES for example in blocks(page.read_text(), "python")]
     apps = sorted({Path(example.path or "").parts[0] for example in examples})
     settings = f"# mysite/settings.py, at the end\nINSTALLED_APPS += {['groupqueue.outbox', *apps]}"
     project.create(OUTBOX=True)
     project.write(*examples, Block("python", settings))
-    # requests isn't a test dependency, and the recipe that uses it mocks `post`.
+    # The `requests` package isn't a test dependency. The recipe mocks `requests.post`.
     (project.directory / "requests.py").write_text("post = None\nclass HTTPError(OSError): ...\n")
     for app in apps:
         (project.directory / app / "__init__.py").touch()

@@ -11,7 +11,7 @@ import pytest
 from tests.docs.project import Project
 from tests.markdown import ROOT
 
-# Generous enough for a busy machine.
+# The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)
 
 FIXTURES = """

@@ -33,7 +33,7 @@ def test_python_examples_compile():
             compile(block.text, f"{page.name}, example {number}", "exec")
 
 
-def test_settings_and_defaults():
+def test_settings_and_defaults_are_documented():
     table = {coded(key)[0]: default for key, default, _ in rows(SETTINGS, "Queue settings")}
 
     assert list(table) == list(conf.KEYS)
@@ -44,7 +44,7 @@ def test_settings_and_defaults():
             assert ast.literal_eval(coded(default)[0]) == conf.KEYS[key].default, key
 
 
-def test_signals_and_arguments():
+def test_signals_and_arguments_are_documented():
     table = {
         coded(name)[0]: set(coded(arguments))
         for name, arguments, _ in rows(DOCS / "reference/signals.md", "Available signals")
@@ -53,7 +53,7 @@ def test_signals_and_arguments():
     assert table == _declared_signals()
 
 
-def test_system_check_ids():
+def test_system_check_ids_are_documented():
     source = inspect.getsource(checks) + (PACKAGE / "tasks/checks.py").read_text()
     declared = set(re.findall(r"\b[EW]\d{3}\b", source))
     table = [coded(identifier)[0] for identifier, _ in rows(DOCS / "reference/checks.md", "Checks")]

@@ -20,14 +20,14 @@ from groupqueue.transport import scripts
 from tests.docs.transitions import PAGE, TIME_PASSES, Transitions, get_transitions
 from tests.markdown import coded, rows
 
-# Generous enough for a busy machine.
+# The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)
 
 GROUP, WORKER = "order-17", "worker-1"
 
 
 class Scenario:
-    """One group in its own shard, with its worker's most recent lease."""
+    """A single group in a dedicated shard, and the most recent lease on that group."""
 
     def __init__(self, client: redis.Redis, prefix: str) -> None:
         self.client = client
@@ -70,7 +70,7 @@ class Scenario:
         self.settle(lambda lease: Settlement.dead_group(lease, "reason"))
 
     def exhaust_rate_limit(self) -> None:
-        """Handle one message under a limit of one per hour."""
+        """Handle one message with a rate limit of one message per hour."""
         self.perform(calls.rate(self.keys.prefix, GROUP, "3600000000 1"))
         self.publish()
         self.claim()
@@ -123,7 +123,7 @@ class Scenario:
         return "Due" if score <= seconds * 1000 + microseconds / 1000 else "Parked"
 
     def head_state(self) -> str:
-        """Return the documented name of the original head's state."""
+        """Return the documented state name for the group's original first message."""
         if not self.head:
             return "New"
         with self.client.pipeline(transaction=False) as pipeline:
@@ -169,7 +169,7 @@ def _adopt(scenario: Scenario) -> None:
 
 
 def _trim(scenario: Scenario) -> None:
-    # A negative advance_time makes every dead fields eligible.
+    # A negative maximum age makes every dead letter eligible for trimming.
     scenario.perform(calls.trim(scenario.keys.prefix, max_age_ms=-60_000, max_count=None))
 
 
@@ -238,7 +238,7 @@ OPERATIONS: list[Operation] = [
 
 @pytest.fixture
 def observed(redis_client: redis.Redis) -> tuple[Transitions, Transitions]:
-    """The group and head transitions caused by all operations."""
+    """The group and message transitions observed when running every operation."""
     group_transitions: Transitions = set()
     head_transitions: Transitions = set()
     for scenario, (label, operation) in _generate_cases(redis_client):
@@ -281,7 +281,7 @@ def _generate_cases(client: redis.Redis) -> Iterator[tuple[Scenario, Operation]]
             continue
         if messages == 0 and (state not in ("Empty", "Paused") or len(steps) > 1):
             continue
-        # Dead-lettering a group requires a message behind the head.
+        # Dead-lettering a whole group requires at least two messages.
         if messages < 2 and state == "Dead-lettering":
             continue
         scenario = Scenario(client, f"gq:{{lifecycle-{number}:0}}")

@@ -22,7 +22,7 @@ fuzz_timeout = pytest.mark.timeout(0 if FUZZ_TIMES else 120)
 
 
 def fuzzed(examples: int) -> Callable[[Any], Any]:
-    """Return Hypothesis settings for `examples` times FUZZ_TIMES examples, or a few if unset."""
+    """Return settings that run `examples` * FUZZ_TIMES examples (a few without FUZZ_TIMES)."""
     return settings(
         max_examples=examples * int(FUZZ_TIMES) if FUZZ_TIMES else max(3, examples // 10),
         derandomize=not FUZZ_TIMES,

@@ -61,7 +61,7 @@ OPTION_VALUES = {
     **dict.fromkeys(["--priority-share", "--high-ratio", "--priority-threshold"], NUMBERS),
     **dict.fromkeys(["--min-priority", "--processes", "--concurrency", "--batch"], NUMBERS),
 }
-# Without these, almost every example would fail on a missing argument.
+# Without these arguments, almost every generated command line would be incomplete.
 REQUIRED_ARGUMENTS = {
     "cancel": ["0" * 32, "--yes"],
     "drop": ["--yes"],

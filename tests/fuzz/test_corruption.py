@@ -33,7 +33,7 @@ UNKNOWN_TOPIC = "this worker has no handler for topic"
 
 @pytest.fixture(autouse=True)
 def client(server: Server, redis_client: redis.Redis, settings: Settings) -> redis.Redis:
-    """Configure the default queue on each server type to dead-letter failed messages."""
+    """Configure the default queue to dead-letter failed messages. Parametrised by server type."""
     settings.GROUPQUEUE = {
         "default": {"CONNECTION": server.url, "ON_EXHAUSTED": "dead_letter", "MAX_ATTEMPTS": 1}
     }
@@ -48,7 +48,7 @@ def handled(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, object]
 
     @handler("note")
     def note(delivery: Delivery) -> None:
-        # These must work for any delivery.
+        # These operations must succeed for any delivery.
         _ = (repr(delivery), delivery.message.published_at, delivery.message.expires_at)
         seen.append((delivery.group, delivery.payload))
 
@@ -130,7 +130,7 @@ def valid_element(client: redis.Redis) -> bytes:
     return bytes(element)
 
 
-def test_corruption_at_every_offset(
+def test_worker_survives_corruption_at_any_offset(
     client: redis.Redis, handled: list[tuple[str, object]], caplog: pytest.LogCaptureFixture
 ) -> None:
     elements = list(corrupted_versions(valid_element(client)))
@@ -159,7 +159,7 @@ def test_corruption_at_every_offset(
     )
 )
 @fuzzed(15)
-def test_message_replaced_by_random_bytes(
+def test_worker_survives_message_of_random_bytes(
     client: redis.Redis,
     handled: list[tuple[str, object]],
     caplog: pytest.LogCaptureFixture,
@@ -184,7 +184,7 @@ def publish_later(count: int, width: int | None) -> list[str]:
     return publish_many(messages, on_commit=False)
 
 
-def test_corrupt_scheduled_messages(
+def test_worker_survives_corrupt_scheduled_messages(
     client: redis.Redis, handled: list[tuple[str, object]], caplog: pytest.LogCaptureFixture
 ) -> None:
     queue = get_queue()

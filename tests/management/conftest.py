@@ -38,7 +38,7 @@ class CommandResult(NamedTuple):
 
 
 class CachedParserCommand(Command):
-    """The command with a cached parser, because building it dominates the cost of a call."""
+    """A command that caches its argument parser, which is slow to build."""
 
     create_parser = functools.cache(Command.create_parser)
 
@@ -58,7 +58,7 @@ def run_cli(*arguments: object) -> CommandResult:
 
 
 class QueueHelper:
-    """Puts groups of the default queue into specific states."""
+    """A helper that puts groups of the default queue into specific states."""
 
     def __init__(self, client: redis.Redis) -> None:
         self.client = client
@@ -72,7 +72,7 @@ class QueueHelper:
         return get_transport()
 
     def publish(self, group: str, *payloads: Any, topic: str = "note", tier: int = 0) -> list[str]:
-        """Publish the payloads (one by default) and return the message ids."""
+        """Publish one message per payload, or a single default message, and return the ids."""
         encode = JSONCodec().encode
         return [
             self.transport.publish(group, encode(topic, payload, None), tier)
@@ -109,7 +109,7 @@ class QueueHelper:
 
 
 class Terminal(io.StringIO):
-    """A stream that claims to be a terminal."""
+    """A stream that simulates a terminal."""
 
     def isatty(self) -> bool:
         return True

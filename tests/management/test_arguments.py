@@ -32,7 +32,7 @@ def test_iso_time_uses_current_time_zone() -> None:
     assert parsed == datetime.datetime(2026, 1, 31, 0, 30, tzinfo=UTC)
 
 
-def test_time_accepts_age() -> None:
+def test_time_argument_accepts_relative_time() -> None:
     for text, seconds in [("90s", 90), ("15m", 900), ("2h", 7200), ("1.5h", 5400), ("7d", 604_800)]:
         before = timezone.now()
         parsed = arguments.time_or_age(text)
@@ -70,14 +70,14 @@ def test_duration_accepts_seconds_or_units() -> None:
             arguments.seconds(text)
 
 
-def test_iso_time_rejects_age() -> None:
+def test_iso_time_argument_rejects_relative_time() -> None:
     expected = datetime.datetime(2026, 1, 31, 9, 30, tzinfo=UTC)
     assert arguments.iso_time("2026-01-31T09:30Z") == expected
     with pytest.raises(argparse.ArgumentTypeError):
         arguments.iso_time("2h")
 
 
-def test_tier_range() -> None:
+def test_tier_must_be_in_range() -> None:
     assert [arguments.tier(text) for text in "01234"] == [0, 1, 2, 3, 4]
     for text in ["", "one", "1.5", "-1", "5", "nan"]:
         with row(text), pytest.raises(argparse.ArgumentTypeError, match="0 to 4"):

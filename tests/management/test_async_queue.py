@@ -150,7 +150,7 @@ async def test_invalid_group_is_rejected(queue: Queue) -> None:
             queue.apurge(invalid),
             queue.aexplain(invalid),
             queue.apeek(invalid),
-            # None is valid here: it means the whole queue.
+            # None is valid here because it selects the whole queue.
             queue.aset_rate("10/m", invalid or ""),
         ):
             with row(coroutine, group), pytest.raises(InvalidMessage, match="group"):

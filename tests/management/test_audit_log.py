@@ -10,7 +10,7 @@ from tests.management.conftest import QueueHelper, run_cli
 from tests.management.test_doctor import create_orphaned_groups
 
 
-def test_cli_records_only_changes(helper: QueueHelper) -> None:
+def test_only_commands_that_make_changes_are_logged(helper: QueueHelper) -> None:
     helper.dead_letter("b", topic="orders.paid")
     [head] = helper.publish("a")
     for argv in (
@@ -66,7 +66,7 @@ def test_log_is_filtered_by_group_and_trimmed(helper: QueueHelper) -> None:
     assert helper.client.xlen(f"{helper.queue.prefix}:log") <= 5100
 
 
-def test_audit_log_failure_is_a_warning(helper: QueueHelper) -> None:
+def test_audit_log_failure_causes_a_warning(helper: QueueHelper) -> None:
     helper.client.set(f"{helper.queue.prefix}:log", "wrong type")
 
     result = run_cli("pause", "a")
@@ -75,7 +75,7 @@ def test_audit_log_failure_is_a_warning(helper: QueueHelper) -> None:
     assert "audit log" in result.stderr
 
 
-async def test_async_note_and_actions(helper: QueueHelper) -> None:
+async def test_async_api_writes_and_reads_audit_log(helper: QueueHelper) -> None:
     await helper.queue.anote(Action(verb="purge", target="a", who="eve"))
 
     assert [entry.verb for entry in await helper.queue.aactions(group="a")] == ["purge"]

@@ -1,6 +1,6 @@
 """Tests for bulk jobs.
 
-Each test plays the worker that runs the job, and simulates concurrent activity during its pauses.
+Each test runs the job as a worker would, and simulates concurrent activity while the job pauses.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ DROP = BulkJob(kind="drop", wanted=ALL_DEAD_LETTERS)
 
 
 def send_heartbeat(helper: QueueHelper, worker: str) -> list[str]:
-    """Send a worker heartbeat and return the ids of the jobs offered to it."""
+    """Send a heartbeat and return the ids of the jobs offered to the worker."""
     call = calls.heartbeat(helper.queue.prefix, worker, {"pid": 1}, kept_ms=60_000)
     return list(helper.transport.perform(call).jobs)
 
@@ -98,7 +98,7 @@ def test_drop_job_keeps_messages_that_failed_again(helper: QueueHelper) -> None:
     helper.dead_letter("later")
 
     def pause(_: float) -> None:
-        """The drop waits for the redrive, whose messages fail again."""
+        """The drop job runs after a redrive job whose messages are dead-lettered again."""
         if get_job(helper, redrive).state == "waiting":
             assert helper.queue.dead_letters().total == 3
             execute_job(helper, redrive, "bert", pause=fail)
@@ -140,7 +140,8 @@ def test_job_is_taken_over_after_worker_dies(helper: QueueHelper) -> None:
         execute_job(helper, job_id, perform=crash_halfway)
     assert helper.queue.explain("large").state == "paused"
     assert send_heartbeat(helper, "bert") == []
-    assert execute_job(helper, job_id, "bert").state == "running"  # Still owned by anna.
+    # Worker "anna" still owns the job.
+    assert execute_job(helper, job_id, "bert").state == "running"
     helper.transport.perform(calls.depart(helper.queue.prefix, "anna"))
     assert send_heartbeat(helper, "bert") == [job_id]
 
@@ -260,7 +261,7 @@ def test_cli_passes_redrive_options_to_job(helper: QueueHelper) -> None:
     assert (job.asked.to_tail, job.asked.per_second) == (True, 5)
 
 
-def test_cli_throttled_redrive_to_tail_in_foreground(helper: QueueHelper) -> None:
+def test_cli_runs_throttled_redrive_in_foreground(helper: QueueHelper) -> None:
     helper.dead_letter("a", 1, 2)
     helper.publish("a", 3)
 

@@ -22,7 +22,7 @@ HALTS = {
 def halt(
     helper: QueueHelper, *groups: str, error: str = "boom", reason: str = "max_attempts"
 ) -> None:
-    """Publish a message to each group and halt it."""
+    """Publish a message to each group, then halt the group."""
     for group in groups:
         helper.publish(group, topic=f"{group}.topic")
         helper.transport.settle(Settlement.halt(helper.claim(), reason, error))
@@ -32,14 +32,15 @@ def states(helper: QueueHelper, *groups: str) -> list[str]:
     return [helper.queue.explain(group).state for group in groups]
 
 
-def test_resume_filters(helper: QueueHelper) -> None:
+def test_only_groups_matching_the_filters_are_resumed(helper: QueueHelper) -> None:
     for group, (reason, error) in HALTS.items():
         halt(helper, group, reason=reason, error=error)
     helper.queue.pause("paused")
     long_ago = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 
     for arguments, resumed in (
-        (("--error", "operationalerror: refused  "), {"a"}),  # Case and padding are ignored.
+        # Case and surrounding whitespace are ignored.
+        (("--error", "operationalerror: refused  "), {"a"}),
         (("--reason", "rejected"), {"b"}),
         (("--topic", "a.topic"), {"a"}),
         (("--since", "2h"), {"a", "b"}),

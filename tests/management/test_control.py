@@ -52,7 +52,7 @@ def test_stop_and_start(helper: QueueHelper) -> None:
     assert (repeated.code, repeated.document["outcome"]) == (1, "not stopped")
 
 
-def test_group_and_queue_rate(helper: QueueHelper) -> None:
+def test_rate_limit_can_be_set_for_group_and_queue(helper: QueueHelper) -> None:
     result = run_cli("rate", "10/m:2", "--group", "group", "--json")
     assert (result.code, result.document) == (
         0,
@@ -83,7 +83,7 @@ def test_set_tier(helper: QueueHelper) -> None:
     assert (empty.code, empty.document["outcome"]) == (1, "empty")
 
 
-def test_skip(helper: QueueHelper) -> None:
+def test_skip_subcommand(helper: QueueHelper) -> None:
     first, second = helper.publish("group", 1, 2)
 
     moved = run_cli("skip", "group", second, "--yes", "--json")
@@ -96,7 +96,7 @@ def test_skip(helper: QueueHelper) -> None:
     assert (leased.code, leased.document["outcome"]) == (1, "leased")
 
 
-def test_release(helper: QueueHelper) -> None:
+def test_release_subcommand(helper: QueueHelper) -> None:
     helper.publish("group")
     token = helper.claim().token
 
@@ -132,7 +132,7 @@ def test_release_only_affects_the_confirmed_lease(
 
 
 @pytest.mark.parametrize("fail", [QueueHelper.park, QueueHelper.halt])
-def test_retry(helper: QueueHelper, fail: Callable[[QueueHelper, str], None]) -> None:
+def test_retry_subcommand(helper: QueueHelper, fail: Callable[[QueueHelper, str], None]) -> None:
     fail(helper, "group")
 
     result = run_cli("retry", "group", "--why", "fixed", "--json")
@@ -144,7 +144,7 @@ def test_retry(helper: QueueHelper, fail: Callable[[QueueHelper, str], None]) ->
     assert (entry.verb, entry.target, entry.why) == ("retry", "group", "fixed")
 
 
-def test_purge(helper: QueueHelper) -> None:
+def test_purge_subcommand(helper: QueueHelper) -> None:
     helper.publish("group", *range(5))
 
     result = run_cli("purge", "group", "--yes", "--json")
@@ -155,7 +155,7 @@ def test_purge(helper: QueueHelper) -> None:
     assert (again.code, again.document["outcome"], again.document["messages"]) == (1, "empty", 0)
 
 
-def test_redrive_by_entry(helper: QueueHelper) -> None:
+def test_redrive_by_entry_id(helper: QueueHelper) -> None:
     helper.dead_letter("group", 1, 2, 3)
     dead_letters = helper.queue.dead_letters().letters
 
@@ -195,7 +195,7 @@ def test_redrive_to_front_or_tail(helper: QueueHelper) -> None:
     assert (helper.waiting("front"), helper.waiting("tail")) == ([1, 2], [2, 1])
 
 
-def test_drop(helper: QueueHelper) -> None:
+def test_drop_deletes_dead_letters(helper: QueueHelper) -> None:
     helper.dead_letter("a")
     helper.dead_letter("b")
 
@@ -219,7 +219,7 @@ def test_drop_keeps_newer_dead_letters(
     )
 
     class SlowTerminal(Terminal):
-        """Dead-letters another message while the prompt is open."""
+        """A terminal that adds a dead letter before answering the prompt."""
 
         def readline(self, *_: Any) -> str:
             helper.dead_letter("late")
@@ -239,7 +239,7 @@ def test_redrive_and_drop_require_matching_selection(helper: QueueHelper) -> Non
         for selection in (["1796007627120-0"], ["--group", "nowhere"]):
             result = run_cli(*subcommand, *selection, "--json")
             assert (result.code, result.document["outcome"]) == (1, "none"), (subcommand, selection)
-        # Selecting everything requires --all on its own.
+        # Selecting all dead letters requires --all without any filters.
         for selection in ([], ["--all", "--group", "a"], ["--all", "1796007627120-0"]):
             assert run_cli(*subcommand, *selection).code == 2, (subcommand, selection)
 
@@ -273,7 +273,7 @@ def test_no_prompt_when_nothing_would_change(
         assert (result.code, result.stderr) == (1, ""), arguments
 
 
-def test_cancel(helper: QueueHelper) -> None:
+def test_cancel_removes_scheduled_message(helper: QueueHelper) -> None:
     message_id = publish("note", 1, group="group", delay=3600)
 
     result = run_cli("cancel", message_id, "--yes", "--json")
@@ -283,7 +283,7 @@ def test_cancel(helper: QueueHelper) -> None:
     assert (again.code, again.document["outcome"]) == (1, "not scheduled")
 
 
-def test_reschedule(helper: QueueHelper) -> None:
+def test_reschedule_changes_due_time(helper: QueueHelper) -> None:
     message_id = publish("note", 1, group="group", delay=3600)
 
     result = run_cli("reschedule", message_id, "--eta", "2100-01-31T09:30Z", "--json")
@@ -324,7 +324,7 @@ def test_invalid_arguments_are_rejected(helper: QueueHelper) -> None:
     assert not helper.client.keys("*")
 
 
-def test_queue_option(helper: QueueHelper, settings) -> None:
+def test_queue_option_selects_the_queue(helper: QueueHelper, settings) -> None:
     connection = settings.GROUPQUEUE["default"]["CONNECTION"]
     settings.GROUPQUEUE = {name: {"CONNECTION": connection} for name in ("default", "mail")}
     publish("note", 1, group="group", queue="mail")
@@ -333,7 +333,7 @@ def test_queue_option(helper: QueueHelper, settings) -> None:
     assert run_cli("explain", "group", "--json").document["depth"] == 0
 
 
-def test_queue_defaults_to_only_queue(helper: QueueHelper, settings) -> None:
+def test_queue_option_is_optional_with_a_single_queue(helper: QueueHelper, settings) -> None:
     connection = settings.GROUPQUEUE["default"]["CONNECTION"]
 
     settings.GROUPQUEUE = {"mail": {"CONNECTION": connection}}

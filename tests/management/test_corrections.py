@@ -1,4 +1,4 @@
-"""Tests for retrying a group first and purging it up to a cutoff."""
+"""Tests for retrying a group immediately and for purging messages up to a cutoff."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ def _check_integrity(helper: QueueHelper, settings: Any) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("arrival", ["fair", "front"])
-def test_retry_overtakes_its_tier(helper: QueueHelper, settings: Any, arrival: str) -> None:
+def test_retry_moves_group_to_front_of_its_tier(
+    helper: QueueHelper, settings: Any, arrival: str
+) -> None:
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"ARRIVAL": arrival}}
     helper.halt("halted")
     helper.park("parked")
@@ -50,7 +52,7 @@ def test_retry_respects_pauses_and_holds(helper: QueueHelper) -> None:
     assert not any(map(helper.queue.retry, ("paused", "held", "empty")))
 
 
-def test_retry_includes_started_messages(helper: QueueHelper) -> None:
+def test_retry_includes_in_progress_messages(helper: QueueHelper) -> None:
     ids = [publish("note", n, group="wide", width=2, on_commit=False) for n in range(3)]
     helper.transport.settle(Settlement.halt(helper.claim(), "why", "boom"))
     helper.transport.nack(helper.claim(), 600, error="boom")
@@ -61,7 +63,9 @@ def test_retry_includes_started_messages(helper: QueueHelper) -> None:
 
 @pytest.mark.parametrize("width", [None, 3])
 @pytest.mark.parametrize("later", [0, 1, 50])
-def test_purge_keeps_later_messages(helper: QueueHelper, later: int, width: int | None) -> None:
+def test_purge_keeps_messages_published_after_cutoff(
+    helper: QueueHelper, later: int, width: int | None
+) -> None:
     publish_many([Outgoing("note", "old", group="g", width=width)] * 5, on_commit=False)
     call = calls.purge_upto(helper.queue.prefix, "g", helper.queue.explain("g").cutoff)
     helper.transport.ack(helper.claim())
@@ -73,7 +77,7 @@ def test_purge_keeps_later_messages(helper: QueueHelper, later: int, width: int 
     assert bool(helper.transport.claim("worker", 60)) == bool(later)
 
 
-def test_purge_only_rejects_redrives_into_its_group(helper: QueueHelper) -> None:
+def test_redrive_invalidates_purge_cutoff_only_for_the_same_group(helper: QueueHelper) -> None:
     helper.dead_letter("g", "redriven")
     helper.publish("g", 1, 2)
     publish("note", 1, group="other", delay=600, hold=True, on_commit=False)
@@ -88,7 +92,7 @@ def test_purge_only_rejects_redrives_into_its_group(helper: QueueHelper) -> None
         helper.queue.purge("g", upto="")
 
 
-def test_purge_keeps_messages_that_started_later(helper: QueueHelper) -> None:
+def test_purge_keeps_messages_claimed_after_cutoff(helper: QueueHelper) -> None:
     cutoffs = []
     for number in range(2):
         publish("note", number, group="g", width=2, on_commit=False)
@@ -99,7 +103,7 @@ def test_purge_keeps_messages_that_started_later(helper: QueueHelper) -> None:
     assert [helper.queue.purge("g", upto=upto) for upto in cutoffs] == [0, 0, 0, 2]
 
 
-def test_resharding_invalidates_a_cutoff(helper: QueueHelper, settings: Any) -> None:
+def test_resharding_invalidates_purge_cutoff(helper: QueueHelper, settings: Any) -> None:
     group = group_in_shard(1, 2)
     helper.halt(group)
     cutoff = helper.queue.explain(group).cutoff
@@ -120,7 +124,9 @@ def confirm_after(monkeypatch: pytest.MonkeyPatch, change: Callable[[], object])
     monkeypatch.setattr(sys, "stdin", SlowUser())
 
 
-def test_prompt_limits_the_release(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_release_ignores_leases_acquired_during_prompt(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
     publish_many([Outgoing("note", 1, group="g", width=3)] * 3, on_commit=False)
     helper.claim()
     helper.claim()
@@ -130,7 +136,9 @@ def test_prompt_limits_the_release(helper: QueueHelper, monkeypatch: pytest.Monk
     assert helper.queue.explain("g").group.in_flight == 1
 
 
-def test_prompt_limits_the_job(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_job_ignores_groups_halted_during_prompt(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
     helper.halt("shown")
     wait_for_next_ms(helper.client)
     confirm_after(monkeypatch, lambda: helper.halt("later"))
@@ -140,7 +148,9 @@ def test_prompt_limits_the_job(helper: QueueHelper, monkeypatch: pytest.MonkeyPa
     assert [view.group for view in helper.queue.halted(job.asked.wanted)] == ["shown"]
 
 
-def test_prompt_limits_the_purge(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_purge_keeps_messages_published_during_prompt(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
     helper.halt("g")
     confirm_after(monkeypatch, lambda: helper.publish("g", "later"))
 
@@ -149,7 +159,7 @@ def test_prompt_limits_the_purge(helper: QueueHelper, monkeypatch: pytest.Monkey
     assert run_cli("log", "--json").document["actions"][0]["count"] == 1
 
 
-def test_interrupted_resume_logs_its_count(
+def test_interrupted_resume_logs_number_of_resumed_groups(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(_: float) -> None:

@@ -24,7 +24,7 @@ def create_orphaned_groups(helper: QueueHelper, *groups: str) -> None:
         helper.client.zrem(KEYS.ready(0), group)
 
 
-def test_healthy_queue(helper: QueueHelper) -> None:
+def test_healthy_queue_has_no_faults(helper: QueueHelper) -> None:
     helper.publish("group", 1, 2)
     helper.claim()
 
@@ -48,7 +48,7 @@ def test_healthy_queue(helper: QueueHelper) -> None:
     }
 
 
-def test_faults_are_reported_without_changes(helper: QueueHelper) -> None:
+def test_faults_are_reported_without_modifying_data(helper: QueueHelper) -> None:
     create_orphaned_groups(helper, "a\x1b[2J")
     before = dump_keys(helper)
 
@@ -82,7 +82,7 @@ def test_failure_32_repair_restores_delivery(helper: QueueHelper) -> None:
     assert (report["mended"], report["faults"]) == ([], [])
 
 
-def test_unrepairable_fault_remains(helper: QueueHelper) -> None:
+def test_unrepairable_fault_remains_after_repair(helper: QueueHelper) -> None:
     create_orphaned_groups(helper, "group")
     helper.client.set(KEYS.fifo("other"), "foreign")
 
@@ -94,7 +94,7 @@ def test_unrepairable_fault_remains(helper: QueueHelper) -> None:
     assert [fault["word"] for fault in report["faults"]] == ["wrong-type"]
 
 
-def test_fail_level(helper: QueueHelper) -> None:
+def test_fail_level_determines_exit_code(helper: QueueHelper) -> None:
     helper.client.set(KEYS.named("strange"), 1)
 
     assert run_cli("doctor").code == 0
@@ -162,7 +162,7 @@ def test_many_warnings_do_not_hide_error(helper: QueueHelper) -> None:
     assert helper.claim().group == "group"
 
 
-def test_key_that_aborts_check_is_reported(helper: QueueHelper) -> None:
+def test_aborted_check_reports_the_offending_key(helper: QueueHelper) -> None:
     helper.publish("group")
     helper.client.delete(KEYS.named("prio"))
     helper.client.set(KEYS.named("prio"), "foreign")
@@ -203,7 +203,7 @@ def test_unreachable_queue_does_not_hide_others(
     assert run_cli("doctor", "default").code == 0
 
 
-def test_queue_arguments(two_queues: QueueHelper) -> None:
+def test_arguments_select_queues_to_check(two_queues: QueueHelper) -> None:
     for argv in [["default"], ["--queue", "default"], ["default"] * 2]:
         result = run_cli("doctor", *argv, "--json")
 
@@ -215,7 +215,9 @@ def test_queue_arguments(two_queues: QueueHelper) -> None:
 # Confirmation ---------------------------------------------------------------------------------
 
 
-def test_repair_prompt_declined(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_declining_the_prompt_skips_repair(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
     create_orphaned_groups(helper, "a", "b")
     before = dump_keys(helper)
     type_input(monkeypatch, "n\n")
@@ -228,13 +230,15 @@ def test_repair_prompt_declined(helper: QueueHelper, monkeypatch: pytest.MonkeyP
     assert dump_keys(helper) == before
 
 
-def test_repair_prompt_accepted(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accepting_the_prompt_runs_repair(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
     create_orphaned_groups(helper, "group")
     type_input(monkeypatch, "y\n")
 
     assert run_cli("doctor", "--repair").code == 0
     assert helper.claim().group == "group"
-    # With nothing left to repair there is no prompt, so the exhausted stdin isn't read.
+    # Nothing is left to repair, so the command doesn't prompt for input again.
     assert run_cli("doctor", "--repair").code == 0
 
 

@@ -79,7 +79,9 @@ def test_entry_describes_the_last_attempt(helper: QueueHelper, function: Any) ->
 
 
 @pytest.mark.parametrize("across_groups", [False, True])
-def test_partly_failed_batches(helper: QueueHelper, *, across_groups: bool) -> None:
+def test_partly_failed_batch_records_each_outcome(
+    helper: QueueHelper, *, across_groups: bool
+) -> None:
     @handler("note", batch=10, across_groups=across_groups)
     def handle_batch(messages: list[Any]) -> None:
         for message in messages:
@@ -100,7 +102,7 @@ class CustomCodec(JSONCodec):
 
 
 @pytest.mark.parametrize(("codec", "topic"), [(JSONCodec, "note"), (CustomCodec, "")])
-def test_undelivered_messages(
+def test_undelivered_messages_are_recorded(
     helper: QueueHelper, configure: Configure, codec: type, topic: str
 ) -> None:
     configure(ON_EXHAUSTED="dead_letter_group", CODEC=codec)
@@ -120,7 +122,7 @@ def test_undelivered_messages(
     assert {(entry.topic, entry.duration_seconds) for entry in entries} == {(topic, None)}
 
 
-def test_superseded_messages(helper: QueueHelper) -> None:
+def test_superseded_messages_are_recorded(helper: QueueHelper) -> None:
     handler("note", coalesce=True)(handle)
     ids = helper.publish("a", 1, 2, 3)
     run_until_empty()
@@ -131,7 +133,7 @@ def test_superseded_messages(helper: QueueHelper) -> None:
     assert [status.state for status in statuses] == expected
 
 
-def test_concurrent_messages_belong_to_their_group() -> None:
+def test_concurrent_messages_are_recorded_under_their_group() -> None:
     handler("note")(handle)
     ids = [publish("note", 1, group="wide", width=2, on_commit=False) for _ in range(3)]
     run_until_empty()
@@ -162,7 +164,7 @@ def test_wrong_key_type_does_not_stop_delivery(helper: QueueHelper, key: str) ->
     assert [fault.word for fault in helper.queue.audit().faults] == ["wrong-type"]
 
 
-def test_count_limit_keeps_the_newest(helper: QueueHelper, configure: Configure) -> None:
+def test_count_limit_keeps_the_newest_entries(helper: QueueHelper, configure: Configure) -> None:
     configure(HISTORY={"count": 70})
     handler("note")(handle)
     ids = helper.publish("a", *range(130))
@@ -172,7 +174,7 @@ def test_count_limit_keeps_the_newest(helper: QueueHelper, configure: Configure)
     assert len(stored_pages(helper)) == 4  # Two merged pages and two single entries.
 
 
-def test_fetch_records_only_its_accepted_settlements(helper: QueueHelper) -> None:
+def test_fetch_records_only_accepted_settlements(helper: QueueHelper) -> None:
     publish_many([Outgoing("note", 1, group=f"g{n}") for n in range(300)], on_commit=False)
     config, leases = conf.get_config(), helper.transport.turn("w", [], 300, visibility=60).leases
     acks = [calls.Settlement.ack(lease) for lease in leases]
@@ -181,7 +183,7 @@ def test_fetch_records_only_its_accepted_settlements(helper: QueueHelper) -> Non
     )
     helper.queue.release("g7")
 
-    for _ in range(2):  # As after a lost reply.
+    for _ in range(2):  # Simulate a retry after a lost reply.
         helper.queue.perform(
             calls.turn(config.prefix, "w", acks, 0, visibility_ms=1, history=history)
         )
@@ -190,7 +192,7 @@ def test_fetch_records_only_its_accepted_settlements(helper: QueueHelper) -> Non
     assert recorded == sorted(lease.id for lease in leases if lease.group != "g7")
 
 
-def test_fake_redis(
+def test_history_works_with_fake_redis(
     helper: QueueHelper, configure: Configure, request: pytest.FixtureRequest
 ) -> None:
     configure(CONNECTION=fake_redis, HISTORY={"count": 2, "age": "1h"})
@@ -207,7 +209,7 @@ def test_fake_redis(
     assert run_cli("find", "a").code == 0
 
 
-def test_age_limit(helper: QueueHelper) -> None:
+def test_age_limit_excludes_old_entries(helper: QueueHelper) -> None:
     now_us = helper.client.time()[0] * 10**6
     ancient, old, new = (
         RawEntry(now_us - age * 10**6, b"w", encode_entry("a", "0", b"handled", 1, ("t", 0))[1:])
@@ -238,7 +240,9 @@ def test_history_survives_interrupted_resharding(helper: QueueHelper, configure:
         assert len(list(split_pages(stored_pages(helper)))) == 36
 
 
-def test_nothing_is_stored_when_off(helper: QueueHelper, configure: Configure) -> None:
+def test_nothing_is_stored_when_history_is_disabled(
+    helper: QueueHelper, configure: Configure
+) -> None:
     assert "no record" in run_cli("history", "a").stdout
     configure(HISTORY=None)
     handler("note")(handle)
@@ -250,7 +254,7 @@ def test_nothing_is_stored_when_off(helper: QueueHelper, configure: Configure) -
 
 
 @pytest.mark.parametrize("value", [True, {}, {"count": 0}, {"age": -1}, {"size": 5}, {"age": None}])
-def test_invalid_setting(configure: Configure, value: object) -> None:
+def test_invalid_history_setting_is_rejected(configure: Configure, value: object) -> None:
     configure(HISTORY=value)
 
     [problem] = conf.get_errors()

@@ -87,7 +87,7 @@ def populate(helper: QueueHelper) -> None:
     helper.publish("due")
 
 
-def test_stats_json(helper: QueueHelper) -> None:
+def test_stats_json_output(helper: QueueHelper) -> None:
     populate(helper)
     helper.dead_letter("dead")
     fields = {"host": "a", "pid": 3, "running": encode_running([("note", "leased", 1.5)])}
@@ -138,7 +138,7 @@ def test_stats_json(helper: QueueHelper) -> None:
     assert running["since"] < worker["seen_at"]
 
 
-def test_stats_text(helper: QueueHelper) -> None:
+def test_stats_text_output(helper: QueueHelper) -> None:
     populate(helper)
 
     result = run_cli("stats")
@@ -151,7 +151,7 @@ def test_stats_text(helper: QueueHelper) -> None:
     assert "no workers" in result.stdout
 
 
-def test_stats_shows_stop_and_rate(helper: QueueHelper) -> None:
+def test_stats_shows_stopped_state_and_rate_limit(helper: QueueHelper) -> None:
     plain = run_cli("stats")
     assert "stopped" not in plain.stdout
     assert "rate" not in plain.stdout
@@ -171,7 +171,7 @@ def test_stats_shows_stop_and_rate(helper: QueueHelper) -> None:
     assert (document["stopped_reason"], document["rate"]) == ("planned maintenance", "100/s")
 
 
-def test_stats_reports_clock_going_back(helper: QueueHelper) -> None:
+def test_stats_reports_backward_clock_jump(helper: QueueHelper) -> None:
     populate(helper)
     assert "clock" not in run_cli("stats").stdout
 
@@ -196,7 +196,7 @@ def test_stats_shows_configured_rates_unless_overridden(helper: QueueHelper, set
     assert (document["rate"], document["group_rate"]) == ("none", "10/m:4")
 
 
-def test_stats_exits_with_4_above_limit(helper: QueueHelper) -> None:
+def test_stats_exit_code_is_4_when_limit_is_exceeded(helper: QueueHelper) -> None:
     populate(helper)
     helper.dead_letter("dead", 1, 2)
     helper.client.zadd(f"{helper.queue.prefix}:ready:0", {"due": 1})
@@ -215,7 +215,7 @@ def test_stats_exits_with_4_above_limit(helper: QueueHelper) -> None:
         assert exceeded["found"] > exceeded["limit"] == limit
 
 
-def test_stats_exits_with_0_within_limits(helper: QueueHelper) -> None:
+def test_stats_exit_code_is_0_within_limits(helper: QueueHelper) -> None:
     populate(helper)
     helper.dead_letter("dead", 1, 2)
 
@@ -242,14 +242,14 @@ def test_groups_are_listed_by_state(helper: QueueHelper) -> None:
     assert [view["group"] for view in views] == ["due", "leased", "parked", "halted", "paused"]
 
 
-def test_groups_limit(helper: QueueHelper) -> None:
+def test_group_list_respects_limit(helper: QueueHelper) -> None:
     for number in range(5):
         helper.publish(f"group-{number}")
 
     assert len(run_cli("groups", "--limit", 3, "--json").document["groups"]) == 3
 
 
-def test_groups_shows_times_and_reasons(helper: QueueHelper) -> None:
+def test_group_list_shows_times_and_reasons(helper: QueueHelper) -> None:
     populate(helper)
 
     text = run_cli("groups").stdout
@@ -264,7 +264,7 @@ def test_groups_shows_times_and_reasons(helper: QueueHelper) -> None:
 
 
 def create_concurrent_group(helper: QueueHelper) -> list[str]:
-    """Create a concurrent group with two halted messages, one in flight and one waiting."""
+    """Create a concurrent group with four messages: two halted, one in flight and one waiting."""
     ids = [publish("note", n, group="wide", width=3, on_commit=False) for n in range(4)]
     for _ in range(2):
         helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "boom"))
@@ -272,7 +272,7 @@ def create_concurrent_group(helper: QueueHelper) -> list[str]:
     return ids
 
 
-def test_groups_lists_started_messages_of_concurrent_group(helper: QueueHelper) -> None:
+def test_group_list_shows_in_progress_messages_of_concurrent_group(helper: QueueHelper) -> None:
     first, second, third, _ = create_concurrent_group(helper)
 
     text = run_cli("groups").stdout
@@ -303,7 +303,7 @@ def test_explain_concurrent_group(helper: QueueHelper) -> None:
     assert ["in flight", "1"] in rows
 
 
-def test_peek_includes_started_messages(helper: QueueHelper) -> None:
+def test_peek_includes_in_progress_messages(helper: QueueHelper) -> None:
     ids = create_concurrent_group(helper)
 
     document = run_cli("peek", "wide", "--json").document
@@ -325,7 +325,7 @@ def test_stats_counts_many_halted_groups(helper: QueueHelper) -> None:
     assert run_cli("stats", "--max-halted", 3044).code == 0
 
 
-def test_all_held_groups_are_listed_halted_first(
+def test_halted_groups_are_listed_before_other_held_groups(
     helper: QueueHelper,
 ) -> None:
     for number in range(300):
@@ -339,7 +339,7 @@ def test_all_held_groups_are_listed_halted_first(
     assert [view["group"] for view in views] == ["halted", *paused]
 
 
-def test_groups_all_requires_held_state(helper: QueueHelper) -> None:
+def test_listing_all_groups_requires_held_state_filter(helper: QueueHelper) -> None:
     assert run_cli("groups", "--all").code == 2
     assert run_cli("groups", "--state", "due", "--all").code == 2
 
@@ -386,7 +386,7 @@ def test_explain_shows_lease_holder(helper: QueueHelper) -> None:
     assert "host=a pid=3" in run_cli("explain", "leased").stdout
 
 
-def test_explain_shows_groups_ahead(helper: QueueHelper) -> None:
+def test_explain_shows_number_of_groups_ahead(helper: QueueHelper) -> None:
     helper.publish("first")
     helper.publish("second")
     helper.publish("urgent", tier=4)
@@ -414,9 +414,9 @@ def test_unknown_group_suggests_similar_names(helper: QueueHelper) -> None:
 
 
 def send_heartbeat(helper: QueueHelper, worker: str, *running: tuple[str, str, float]) -> None:
-    """Send a worker heartbeat that lists its running deliveries."""
+    """Send a heartbeat that lists the worker's in-progress deliveries."""
     fields = {"host": "a", "pid": 3, "running": encode_running(running)}
-    # Heartbeats have ms precision: they cannot be ordered against events of the same ms.
+    # Heartbeats have millisecond precision, so the order within a millisecond is unknown.
     wait_for_next_ms(helper.client)
     helper.transport.perform(calls.heartbeat(helper.queue.prefix, worker, fields, kept_ms=600_000))
     wait_for_next_ms(helper.client)
@@ -456,7 +456,7 @@ def test_stuck_handler_is_shown_after_release(helper: QueueHelper) -> None:
     assert "2 h 0 min" in run_cli("stats").stdout
 
 
-def test_stats_reports_reached_rate_limit(helper: QueueHelper) -> None:
+def test_stats_reports_when_rate_limit_is_reached(helper: QueueHelper) -> None:
     helper.queue.set_rate("1/m")
     helper.publish("first")
     assert "queue rate limit: 1/m\n" in run_cli("stats").stdout
@@ -590,7 +590,7 @@ def create_rate_limited_group(helper: QueueHelper) -> None:
     assert helper.transport.claim("worker", 60) is None
 
 
-def test_groups_shows_rate_limited_and_scheduled(helper: QueueHelper) -> None:
+def test_group_list_shows_rate_limited_and_scheduled_groups(helper: QueueHelper) -> None:
     create_rate_limited_group(helper)
     publish("note", 1, group="held", delay=7200, hold=True)
 
@@ -608,7 +608,7 @@ def test_groups_shows_rate_limited_and_scheduled(helper: QueueHelper) -> None:
     assert re.search(r"in (2 h 0|1 h 5\d) min", second)
 
 
-def test_groups_shows_stop_and_rate(
+def test_group_list_shows_stopped_state_and_rate_limit(
     helper: QueueHelper,
 ) -> None:
     helper.publish("group")
@@ -625,7 +625,7 @@ def test_groups_shows_stop_and_rate(
     assert (document["stopped_reason"], document["rate"]) == ("planned maintenance", "100/s")
 
 
-def test_explain_shows_stop_and_rate(helper: QueueHelper) -> None:
+def test_explain_shows_stopped_state_and_rate_limit(helper: QueueHelper) -> None:
     create_rate_limited_group(helper)
     helper.queue.stop("planned maintenance")
 

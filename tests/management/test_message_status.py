@@ -14,7 +14,7 @@ from tests.management.conftest import QueueHelper
 from tests.shards.conftest import group_in_shard, reshard
 
 
-def test_status_through_message_lifecycle(helper: QueueHelper) -> None:
+def test_status_reflects_message_lifecycle(helper: QueueHelper) -> None:
     first, second = helper.publish("a", 1, 2)
     history = []
 
@@ -49,7 +49,7 @@ def test_status_through_message_lifecycle(helper: QueueHelper) -> None:
     ]
 
 
-def test_follow_many_across_group_types(helper: QueueHelper) -> None:
+def test_follow_many_supports_all_group_types(helper: QueueHelper) -> None:
     deep = helper.publish("deep", *range(1200))
     concurrent = [publish("note", n, group="wide", width=2, on_commit=False) for n in range(3)]
     later = publish("note", 1, group="later", delay=60, on_commit=False)
@@ -65,7 +65,7 @@ def test_follow_many_across_group_types(helper: QueueHelper) -> None:
     assert helper.queue.follow_many([]) == ()
 
 
-async def test_async_follow(helper: QueueHelper) -> None:
+async def test_status_is_available_through_async_api(helper: QueueHelper) -> None:
     [message_id] = helper.publish("a")
 
     assert await helper.queue.afollow("a", message_id) == MessageStatus(state="waiting")
@@ -88,7 +88,7 @@ def test_success_requires_an_acknowledgement(helper: QueueHelper, action: str) -
 
 
 @pytest.mark.parametrize("action", ["retry", "late retry", "resume", "bulk resume", "release"])
-def test_messages_behind_the_head_are_followed(helper: QueueHelper, action: str) -> None:
+def test_status_is_reported_for_later_messages_in_a_group(helper: QueueHelper, action: str) -> None:
     queue, ids = helper.queue, helper.publish("a", 1, 2, 3)
     lease = helper.claim()
     if action == "release":
@@ -111,7 +111,7 @@ def test_messages_behind_the_head_are_followed(helper: QueueHelper, action: str)
     assert [status.state for status in statuses] == ["handled", "handled", "gone"]
 
 
-def test_started_messages_of_a_resumed_group_are_followed(helper: QueueHelper) -> None:
+def test_status_is_reported_for_in_progress_messages_after_resume(helper: QueueHelper) -> None:
     message_id = publish("note", 1, group="wide", width=2, on_commit=False)
     lease = helper.claim()
     helper.queue.pause("wide")
@@ -121,8 +121,8 @@ def test_started_messages_of_a_resumed_group_are_followed(helper: QueueHelper) -
     assert helper.queue.follow("wide", message_id).state == "handled"
 
 
-def test_redriven_batch_is_followed_across_resharding(helper: QueueHelper, settings: Any) -> None:
-    settings.GROUPQUEUE = dict(settings.GROUPQUEUE)  # Discards the layout afterwards.
+def test_status_of_redriven_batch_survives_resharding(helper: QueueHelper, settings: Any) -> None:
+    settings.GROUPQUEUE = dict(settings.GROUPQUEUE)  # Resets the shard layout on teardown.
     group, queue = group_in_shard(1, 2), helper.queue
     helper.dead_letter(group, 1, 2, 3)
     queue.redrive()
@@ -140,7 +140,7 @@ def test_redriven_batch_is_followed_across_resharding(helper: QueueHelper, setti
     ]
 
 
-def test_deep_groups_are_searched_regardless_of_id_order(helper: QueueHelper) -> None:
+def test_large_groups_are_searched_regardless_of_id_order(helper: QueueHelper) -> None:
     helper.dead_letter("deep")
     [letter] = helper.queue.dead_letters().letters
     publish_many([Outgoing("note", 1, group="deep")] * 1100, on_commit=False)

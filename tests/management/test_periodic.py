@@ -34,7 +34,7 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def interval_with_last_tick(seconds_ago: float) -> timedelta:
-    """Return an interval whose last tick was `seconds_ago` and whose next is years away."""
+    """Return a multi-year interval whose latest tick was `seconds_ago` seconds ago."""
     return timedelta(seconds=round((time.time() - seconds_ago) / TICKS_SINCE_1970, 3))
 
 
@@ -59,7 +59,7 @@ def get_last_outcome(helper: QueueHelper) -> str:
     return helper.client.hget(KEY, "became").decode()
 
 
-def test_tick_is_published_once_by_many_workers(helper: QueueHelper) -> None:
+def test_tick_is_published_once_with_multiple_workers(helper: QueueHelper) -> None:
     every = declare(JUST_NOW).schedule.times
     make_tick_due(helper)
 
@@ -171,7 +171,7 @@ def test_fast_worker_clock_does_not_publish_early(helper: QueueHelper) -> None:
     assert len(helper.waiting(TOPIC)) == 1
 
 
-def test_schedule_list_and_run(helper: QueueHelper) -> None:
+def test_schedules_can_be_listed_and_run(helper: QueueHelper) -> None:
     declare(AN_HOUR_AGO)
     make_scheduler(helper).publish_due()
 
@@ -200,7 +200,7 @@ def test_delayed_workers_publish_every_tick_once(helper: QueueHelper) -> None:
     assert {later - earlier for earlier, later in pairwise(ticks)} == {timedelta(seconds=1)}
 
 
-def test_long_interruption_is_not_replayed(helper: QueueHelper) -> None:
+def test_ticks_missed_during_long_interruption_are_not_replayed(helper: QueueHelper) -> None:
     handler(TOPIC, every="1s")(lambda delivery: None)
     worker = make_scheduler(helper)
     make_tick_due(helper)

@@ -118,7 +118,7 @@ def test_value_in_unnamed_column_is_rejected(helper: QueueHelper, tmp_path: Path
     assert "line 2: cell 3" in result.error
 
 
-def test_malformed_csv_errors(tmp_path: Path) -> None:
+def test_malformed_csv_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "orders.csv"
     for content, expected in [
         (SEMICOLONS.encode("cp1252"), "line 2 .*utf-8.*--encoding cp1252"),
@@ -173,7 +173,9 @@ def test_interrupted_run_resumes_without_duplicates(
     assert publish(path, "--run", "two", "--json").document["published"] == 7
 
 
-def test_corrected_file_publishes_only_rejected_lines(helper: QueueHelper, tmp_path: Path) -> None:
+def test_rerun_with_corrected_file_publishes_only_previously_rejected_lines(
+    helper: QueueHelper, tmp_path: Path
+) -> None:
     path = tmp_path / "orders.csv"
 
     def save(spec: str) -> None:
@@ -185,7 +187,7 @@ def test_corrected_file_publishes_only_rejected_lines(helper: QueueHelper, tmp_p
         (["a?a", "a?a", "aba", "aba", "a?a"], "aab"),
         (["?a??b", "xa?b", "xaab"], "abxa"),
         (["a?b", "c?d", "axb", "cyd"], "abcdxy"),
-        # These count as different files, not corrections.
+        # These inputs are treated as new files rather than as corrected versions.
         (["ab", "ac"], "abac"),
         (["a?b", "axc"], "abaxc"),
         (["a?b", "axbc"], "abaxbc"),
@@ -201,7 +203,7 @@ def test_corrected_file_publishes_only_rejected_lines(helper: QueueHelper, tmp_p
             assert not helper.queue.audit().faults
 
 
-def test_ambiguous_title_requires_header_line(helper: QueueHelper, tmp_path: Path) -> None:
+def test_ambiguous_header_requires_header_line_option(helper: QueueHelper, tmp_path: Path) -> None:
     path = tmp_path / "orders.csv"
     command = ("publish", "orders", "--group", "all", "--file", path)
     for content, line in [
@@ -225,7 +227,7 @@ def test_header_detection(helper: QueueHelper, tmp_path: Path) -> None:
     assert [payload["name"] for payload in helper.waiting("all")] == ["Ann"] * 3
 
 
-def test_invalid_header_and_option_errors(helper: QueueHelper, tmp_path: Path) -> None:
+def test_invalid_headers_and_options_are_rejected(helper: QueueHelper, tmp_path: Path) -> None:
     path = tmp_path / "orders.csv"
     command = ("publish", "orders", "--group", "all", "--file", path)
     for content, expected, *options in [
@@ -245,7 +247,7 @@ def test_invalid_header_and_option_errors(helper: QueueHelper, tmp_path: Path) -
 
 
 @pytest.mark.usefixtures("helper")
-def test_concurrent_run_is_counted_as_duplicates(
+def test_messages_from_concurrent_run_are_counted_as_duplicates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, send = tmp_path / "orders.csv", command.publish_and_count_duplicates
@@ -261,7 +263,7 @@ def test_concurrent_run_is_counted_as_duplicates(
     assert (document["published"], document["published_before"]) == (0, 3)
 
 
-def test_json_array_publishes_each_item(helper: QueueHelper, tmp_path: Path) -> None:
+def test_each_item_of_json_array_is_published(helper: QueueHelper, tmp_path: Path) -> None:
     for name, content, options, expected in [
         ("a.json", "[1, 2]\n", (), [1, 2]),
         ("a", "[1,\n 2]", (), [1, 2]),
@@ -281,7 +283,7 @@ def test_json_array_publishes_each_item(helper: QueueHelper, tmp_path: Path) -> 
     assert publish(tmp_path / "a.json").error.startswith("item 2: ")
 
 
-def test_dry_run(helper: QueueHelper, tmp_path: Path) -> None:
+def test_dry_run_publishes_nothing(helper: QueueHelper, tmp_path: Path) -> None:
     path = tmp_path / "orders.csv"
     path.write_text(f"Orders\n{SEMICOLONS}")
 

@@ -66,13 +66,13 @@ def test_format_names(helper, tmp_path):
     assert helper.waiting("order-17") == [{"number": 17}] * 3
 
 
-def test_workbook_is_recognised(helper, tmp_path):
+def test_spreadsheet_file_is_detected(helper, tmp_path):
     with zipfile.ZipFile(tmp_path / "orders.xlsx", "w") as archive:
         archive.writestr("xl/workbook.xml", "")
     assert "CSV UTF-8" in publish(tmp_path / "orders.xlsx").error
 
 
-def test_long_record_is_rejected_without_loading_it(helper, tmp_path, settings):
+def test_oversized_record_is_rejected_without_being_loaded(helper, tmp_path, settings):
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"MAX_PAYLOAD_BYTES": 999}}
     size = 20 * 2**20
     for name, start, where in [

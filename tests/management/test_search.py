@@ -79,11 +79,11 @@ def test_errors_without_topic_are_grouped_separately(helper: QueueHelper) -> Non
     assert by_topic[""].group == "wide"
     for topic, group in (("", "wide"), ("pay", "with-topic")):
         assert [view.group for view in helper.queue.halted(by_topic[topic].halts)] == [group]
-    # Filtering by topic alone matches both.
+    # Filtering by topic alone matches both groups.
     assert len(helper.queue.halted(HaltFilter(topic="pay"))) == 2
 
 
-def test_error_of_a_merged_kind_selects_its_groups(helper: QueueHelper) -> None:
+def test_aggregated_error_matches_all_affected_groups(helper: QueueHelper) -> None:
     for group in ("ann", "bob"):
         helper.publish(group, topic="pay")
         halt = Settlement.halt(helper.claim(), "max_attempts", f"KeyError: {group}")
@@ -229,7 +229,7 @@ def test_find_prints_groups_and_messages(helper: QueueHelper) -> None:
 
 
 def list_ranked(helper: QueueHelper, order: Order, limit: int = 2) -> list[str]:
-    """Return the group names from all pages in the given order."""
+    """Return the group names from every page of results, using the given sort order."""
     page = helper.queue.groups(order=order, limit=limit)
     result = names(page)
     while page.cursor:
@@ -283,7 +283,7 @@ def test_largest_groups_are_found_beyond_scan_limit(
     assert set(helper.client.zrange(deep, 0, -1)) == {b"larger", b"large"}
 
 
-def test_groups_order_option(helper: QueueHelper) -> None:
+def test_order_option_sorts_group_list(helper: QueueHelper) -> None:
     helper.publish("small")
     helper.publish("large", 1, 2)
 

@@ -42,7 +42,7 @@ def execute_job(
     return next(job for job in queue.jobs() if job.id == job_id)
 
 
-async def test_group_operations_use_its_shard(sharded: ShardedQueue) -> None:
+async def test_group_operations_are_routed_to_the_correct_shard(sharded: ShardedQueue) -> None:
     queue, group = sharded.queue, GROUPS[2]
     first, second = (publish("note", number, group=group) for number in range(2))
 
@@ -108,7 +108,7 @@ def test_worker_details_are_read_from_other_shards(sharded: ShardedQueue) -> Non
     )
 
 
-def test_group_pages_span_shards(sharded: ShardedQueue) -> None:
+def test_group_pagination_spans_shards(sharded: ShardedQueue) -> None:
     queue, names = sharded.queue, [f"group-{number}" for number in range(10)]
     for number, name in enumerate(names):
         publish_many([Outgoing("note", 1, group=name)] * (10 - number))
@@ -131,7 +131,7 @@ def test_group_pages_span_shards(sharded: ShardedQueue) -> None:
     assert queue.find_alike(f"{GROUPS[2]}x")[0] == GROUPS[2]
 
 
-def test_scheduled_messages_are_merged(
+def test_scheduled_messages_are_merged_across_shards(
     sharded: ShardedQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pagination, "MAX_READ_AHEAD", 4)
@@ -162,7 +162,7 @@ def test_entry_id_includes_shard(sharded: ShardedQueue) -> None:
     assert location.entry == "9000000000000-0@1"
 
 
-def test_newest_dead_letters_with_uneven_shards(sharded: ShardedQueue) -> None:
+def test_newest_dead_letters_are_listed_across_unbalanced_shards(sharded: ShardedQueue) -> None:
     for timestamp_ms in range(1, 361):
         sharded.dead_letter(
             0 if timestamp_ms < 120 else 1 + (timestamp_ms % 20 > 0), f"{timestamp_ms}-0"

@@ -1,4 +1,4 @@
-"""Tests for reports about snoozing groups and long-running handlers."""
+"""Tests for reporting snoozed groups and long-running handlers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def beat(helper: QueueHelper, *running: tuple[str, str, float]) -> calls.Heartbe
     return helper.transport.perform(call)
 
 
-def test_snoozing_is_reported_from_the_first_snooze(helper: QueueHelper) -> None:
+def test_snooze_duration_is_measured_from_the_first_snooze(helper: QueueHelper) -> None:
     helper.publish("sleepy", 1, 2)
     snooze(helper)
     assert run_cli("stats", "--json").document["snoozed"]["groups"] == 1
@@ -43,7 +43,7 @@ def test_snoozing_is_reported_from_the_first_snooze(helper: QueueHelper) -> None
     assert not helper.client.exists(f"{helper.queue.prefix}:snoozed")
 
 
-def test_failed_and_paused_groups_are_not_snoozing(helper: QueueHelper) -> None:
+def test_failed_and_paused_groups_are_not_reported_as_snoozed(helper: QueueHelper) -> None:
     helper.publish("failed")
     snooze(helper)
     helper.transport.nack(helper.claim(), "1h")
@@ -54,7 +54,7 @@ def test_failed_and_paused_groups_are_not_snoozing(helper: QueueHelper) -> None:
     assert helper.queue.snapshot().snoozed is None
 
 
-def test_snoozes_survive_resharding(helper: QueueHelper, settings) -> None:
+def test_snooze_state_survives_resharding(helper: QueueHelper, settings) -> None:
     for hours in range(8):
         helper.publish(f"g{hours}", 1, 2)
         snooze(helper, hours_ago=hours, delay=3600)

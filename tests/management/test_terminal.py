@@ -65,7 +65,7 @@ def test_accepted_prompt_runs_action(helper: QueueHelper, monkeypatch: pytest.Mo
         assert (result.code, result.document["outcome"]) == (0, "ok"), command
 
 
-def test_yes_is_required_without_terminal(
+def test_yes_option_is_required_without_terminal(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commands = destructive_commands(helper)
@@ -126,7 +126,9 @@ def test_exit_codes(helper: QueueHelper, capsys: pytest.CaptureFixture[str]) -> 
     assert "Traceback" not in capsys.readouterr().err
 
 
-def test_unavailable_redis_exits_with_3(settings: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unavailable_redis_causes_exit_code_3(
+    settings: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": "redis://127.0.0.1:1/0"}}
 
     assert exit_code("stats", "--json") == 3
@@ -146,12 +148,12 @@ def test_broken_pipe_exits_quietly(
     with os.fdopen(write_fd, "w") as output:
         monkeypatch.setattr(sys, "stdout", output)
 
-        assert exit_code("watch", "--every", "0.01") == 0  # As when piped to `head`.
+        assert exit_code("watch", "--every", "0.01") == 0  # Simulate piping the output to `head`.
 
     assert capsys.readouterr().err == ""
 
 
-def test_unexpected_error_exits_with_5(
+def test_unexpected_error_causes_exit_code_5(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fail(*_args: object, **_options: object) -> None:
@@ -163,7 +165,7 @@ def test_unexpected_error_exits_with_5(
     assert "ZeroDivisionError: unexpected" in capsys.readouterr().err
 
 
-def test_wrong_key_type_exits_with_3(helper: QueueHelper) -> None:
+def test_wrong_key_type_causes_exit_code_3(helper: QueueHelper) -> None:
     helper.client.set(f"{helper.queue.prefix}:q:{HOSTILE}", "foreign")
 
     result = run_cli("peek", HOSTILE)

@@ -45,7 +45,7 @@ def test_per_minute_counts(helper: QueueHelper) -> None:
     assert [step.total_seconds() for step in steps] == [60]
 
 
-async def test_trend_is_limited_to_retention(helper: QueueHelper) -> None:
+async def test_trend_is_limited_to_retention_period(helper: QueueHelper) -> None:
     oldest = now_minute(helper) - RETENTION_MINUTES + 1
     helper.client.hset(f"{helper.queue.prefix}:stats:{oldest}", "published", 7)
 
@@ -84,7 +84,7 @@ def test_excess_topics_are_aggregated(helper: QueueHelper) -> None:
     assert not any(topic.topic == "" for topic in topics[:-1]), "the overflow row must be last"
 
 
-def test_time_to_drain(helper: QueueHelper) -> None:
+def test_time_to_drain_is_estimated(helper: QueueHelper) -> None:
     def trend_after(published: int, acked: int, waiting: int) -> Trend:
         helper.client.flushdb()
         before = f"{helper.queue.prefix}:stats:{now_minute(helper) - 1}"
@@ -92,7 +92,7 @@ def test_time_to_drain(helper: QueueHelper) -> None:
         helper.client.hset(f"{helper.queue.prefix}:backlog", "3", waiting)
         return helper.queue.trend()
 
-    # The backlog shrank by 100 over a window of one to two minutes.
+    # The backlog shrank by 100 messages over a period of one to two minutes.
     shrinking = trend_after(published=200, acked=300, waiting=1000).drained_in_seconds
     assert shrinking is not None
     assert 600 <= shrinking <= 1200

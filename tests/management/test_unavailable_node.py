@@ -1,4 +1,4 @@
-"""An unavailable cluster node affects only its own groups in schedules, reports and metrics."""
+"""Tests for schedules, reports and metrics while one cluster node is unavailable."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Outage(NamedTuple):
 def outage(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Outage]:
-    """Kill one of two nodes. Each shard has a waiting, a scheduled and a dead message."""
+    """Kill one of two nodes. Each shard has waiting, scheduled and dead-lettered messages."""
     directory = tmp_path_factory.mktemp("cluster")
     with running_cluster(available_kinds()[0], directory, primaries=2) as cluster:
         url = "redis+cluster://" + ",".join(f"{HOST}:{node.port}" for node in cluster.nodes)
@@ -80,7 +80,7 @@ def _configure(outage: Outage, settings: Any, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("groupqueue.transport.driver.clients.FAIL_FAST_TIMEOUT_SECONDS", 30)
 
 
-def test_commands_report_the_healthy_shards_as_partial(outage: Outage) -> None:
+def test_commands_report_partial_results_from_healthy_shards(outage: Outage) -> None:
     def read(*arguments: str) -> Any:
         result = run_cli(*arguments, "--json")
         assert (result.code, result.document["partial"]) == (3, True)
@@ -109,7 +109,7 @@ def test_commands_report_the_healthy_shards_as_partial(outage: Outage) -> None:
     assert run_cli("explain", GROUPS[outage.down[0]]).code == 3
 
 
-def test_only_reads_that_opt_in_skip_shards() -> None:
+def test_skipping_unavailable_shards_is_opt_in() -> None:
     queue = get_queue(patient=False)
     with pytest.raises(ServerUnavailable):
         queue.snapshot()
@@ -141,7 +141,7 @@ def test_doctor_audits_the_healthy_shards_and_shows_placement(outage: Outage) ->
 
 
 def name_on(default_shard: int) -> str:
-    """Return a queue name whose shards 0 and 1 are on the node of this default-queue shard."""
+    """Return a queue name whose shards 0 and 1 are on the same node as `default_shard`."""
 
     def half(name: str, shard: int) -> int:
         return key_slot(f"{name}:{shard}".encode()) * 2 // SLOTS
@@ -176,7 +176,7 @@ def test_metrics_never_export_a_partial_counter(outage: Outage, admin_client: Cl
     assert stats.keys() >= {"error", "partial", "totals", "trend"}
 
 
-def test_admin_shows_the_healthy_groups(outage: Outage, admin_client: Client) -> None:
+def test_admin_shows_groups_on_healthy_shards(outage: Outage, admin_client: Client) -> None:
     healthy, lost = GROUPS[outage.up[0]], GROUPS[outage.down[0]]
 
     for name in ("overview", "now", "errors", "groups", "dead", "scheduled", "workers"):
@@ -193,7 +193,7 @@ def test_admin_shows_the_healthy_groups(outage: Outage, admin_client: Client) ->
         assert admin_client.get(admin_url(name), query | {"part": "live"}).status_code == 503
 
 
-def test_overview_continues_after_a_queue_on_the_failed_node(
+def test_overview_shows_other_queues_when_one_is_unavailable(
     outage: Outage, admin_client: Client, settings: Any
 ) -> None:
     lost = {name_on(outage.down[0]): outage.setting | {"SHARDS": 1}}

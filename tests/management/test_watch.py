@@ -18,7 +18,7 @@ from tests.servers import Server, guardian, start_server
 ROOT = Path(__file__).parents[2]
 
 
-def test_watch_count(helper: QueueHelper) -> None:
+def test_count_option_limits_number_of_polls(helper: QueueHelper) -> None:
     helper.publish("group")
 
     result = run_cli("watch", "--count", 3, "--every", 0.01)
@@ -35,7 +35,9 @@ def test_watch_prints_json_lines(helper: QueueHelper) -> None:
     assert [json.loads(line)["queue"] for line in lines] == ["default", "default"]
 
 
-def test_watch_sees_changes(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_shows_changes_between_polls(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(group_queues.Command, "sleep", lambda *_: helper.publish("group"))
 
     lines = run_cli("watch", "--count", 3, "--json").stdout.splitlines()
@@ -59,7 +61,7 @@ def test_watch_continues_through_outage(
     assert len(result.stdout.splitlines()) == 2
 
 
-def test_watch_exits_with_3_if_last_poll_failed(settings) -> None:
+def test_watch_exit_code_is_3_if_last_poll_failed(settings) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": "redis://127.0.0.1:1/0"}}
 
     assert run_cli("watch", "--count", 1).code == 3

@@ -53,7 +53,7 @@ PUBLIC = {
     "groupqueue.transport.scripts": "exported load",
     "groupqueue.urls": "urlpatterns",
 }
-# Programs read these but never construct them, so they may gain required fields.
+# User code never instantiates these classes, so adding required fields is safe.
 RESULT_TYPES = ("GroupView", "Snapshot")
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -73,7 +73,7 @@ def describe() -> dict[str, str]:
 
 
 def find_breaks(released: dict[str, str], current: dict[str, str]) -> list[str]:
-    """List the changes that can break a program written for the release."""
+    """Return the API changes that are incompatible with the given release."""
     return [
         f"{name} {old}: now {current.get(name, 'missing')}"
         for name, old in released.items()
@@ -101,7 +101,7 @@ def _is_compatible(old: str, new: str) -> bool:
     for position, (name, old_param) in enumerate(before.items()):
         if old_param.kind in VARIADIC:
             continue
-        # A name that only **kwargs would accept counts as missing: the body may reject it.
+        # A parameter accepted only through **kwargs counts as missing, as it may be rejected.
         new_param = after.get(name)
         if new_param is None or new_param.kind is Parameter.POSITIONAL_ONLY is not old_param.kind:
             return False

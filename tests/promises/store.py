@@ -41,7 +41,7 @@ def store(client: redis.Redis, shards: int) -> None:
         from groupqueue.core.resharding import Resharding
 
         get_queue().run(Resharding(get_queue().shards, shards, lambda _: None).flow())
-    # Claimed groups come first, because a claim takes the group that has waited longest.
+    # Create the claimed groups first, because a claim takes the longest-waiting group.
     store_claimed(client)
     store_unclaimed()
     worker_info: dict[str, str | int] = {"host": "old", "pid": 7, "state": "running"}
@@ -58,7 +58,7 @@ def get_shard(client: Any, group: str) -> RedisTransport:
 
 
 def store_claimed(client: redis.Redis) -> None:
-    """Create the states that involve a claim, including leases held by a crashed worker."""
+    """Create the group states that require a claim, including a crashed worker's leases."""
     get_queue().set_rate("1000/s:1000")
     publish_numbers("doomed", 1, 2, 3)
     [doomed] = claim(client, "doomed")
@@ -86,13 +86,13 @@ def store_claimed(client: redis.Redis) -> None:
     transport.ack(finished)
     transport.nack(retried, delay=3 * HOUR, error="OSError: busy")
     transport.settle(Settlement.halt(halted, "max_attempts", "ValueError: no"))
-    # Last, because the next claim would dead-letter the rest of this group.
+    # This must come last, because another claim would dead-letter the rest of the group.
     transport = get_shard(client, "doomed")
     transport.settle(Settlement.dead_group(doomed, "max_attempts", "ValueError: no"))
 
 
 def store_unclaimed() -> None:
-    """Create the states that don't involve a claim."""
+    """Create the group states that don't require a claim."""
     publish_numbers("waiting", 1, 2, 3)
     publish_numbers("urgent", 1, priority=4)
     publish_numbers("dead", 3)

@@ -1,7 +1,7 @@
-"""Print the outbox rows, inbox rows and task results that ce9bbe3 stores, with their Redis keys.
+"""Print the outbox rows, inbox rows, task results and Redis keys stored by commit ce9bbe3.
 
-Like `store.py`, it needs Redis 7.0 and runs from a checkout of that release. It therefore keeps the
-old names of the internals and test helpers that it calls:
+Like `store.py`, this script needs Redis 7.0 and runs from a checkout of that release, so it uses
+the old names of internal functions and test helpers:
 
     PYTHONPATH=. python ../groupqueue/tests/promises/store_rows.py > migration-0001.json
 """
@@ -32,7 +32,7 @@ from tests.servers import start_server
 
 
 def store_tasks() -> dict[str, str]:
-    """Leave a task in each state; return their ids."""
+    """Create one task in each state and return the task ids."""
     from groupqueue.testing import run_until_empty
     from tests.tasks import shop
 
@@ -52,7 +52,7 @@ def store_tasks() -> dict[str, str]:
 
 
 def store_inbox() -> None:
-    """Simulate a worker that commits its handlers but crashes before acknowledging."""
+    """Simulate a worker that commits its transactions but crashes before acknowledging messages."""
     from tests.outbox.test_once import claim, work
 
     @handler("promises.once", once=True)
@@ -71,7 +71,7 @@ def store_inbox() -> None:
 
 
 def store_outbox() -> None:
-    """Leave rows that were rejected, sent but not deleted, and never sent."""
+    """Create outbox rows in three states: rejected, sent but not deleted, and unsent."""
     publish_numbers("rejected", 1, 2, dedup_key="conflict", dedup_window=HOUR)
     with mock.patch("groupqueue.outbox.rows.delete"):
         publish_numbers("sent", 1)
@@ -87,14 +87,14 @@ def store_outbox() -> None:
 
 
 def publish_numbers(group: str, *numbers: int, **options: Any) -> None:
-    """Publish each number in a transaction of its own."""
+    """Publish each number in a separate transaction."""
     for number in numbers:
         with transaction.atomic():
             publish("promises.once", number, group=group, **options)
 
 
 def main(url: str) -> None:
-    """Store everything and print it; bytes are written as Latin-1."""
+    """Create the sample data and print it, decoding bytes as Latin-1."""
     settings.configure(
         INSTALLED_APPS=[
             "django.contrib.contenttypes",

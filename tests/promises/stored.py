@@ -29,12 +29,12 @@ def record_delivery(delivery: Delivery) -> None:
     handled.append(delivery)
 
 
-# An epoch time in ms (13 digits) or µs (16), standalone or one of the two in a message header.
+# Matches a Unix timestamp in ms (13 digits) or µs (16 digits), alone or in a message header.
 TIMESTAMP = re.compile(rb'\d{13}(?=(?:\d{13})?\[")|\b\d{13}(?:\d{3})?\b')
 
 
 def restore(client: Any, file: Path, *, hours_ago: float = 0) -> int:
-    """Restore keys as if they were stored `hours_ago`; return the shift of timestamps in ms."""
+    """Restore the keys as if they were `hours_ago` hours old. Return the time offset in ms."""
     handled.clear()
     stored = json.loads(file.read_text())
     shift_ms = time.time_ns() // 10**6 - int(hours_ago * 3_600_000) - stored["stored_ms"]
@@ -70,7 +70,7 @@ def _shift_timestamps(client: Any, key: bytes, shift_ms: int) -> None:
             client.hset(key, mapping={name: shift(v) for name, v in client.hgetall(key).items()})
         case b"zset":
             scores = client.zrange(key, 0, -1, withscores=True)
-            # Small scores are not timestamps, and the relay stores negated ones.
+            # Small scores are not timestamps. The relay stores timestamps as negative scores.
             client.zadd(
                 key, {n: s + shift_ms * ((s > 10**12) - (s < -(10**12))) for n, s in scores}
             )

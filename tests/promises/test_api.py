@@ -1,4 +1,4 @@
-"""Every name, parameter, default and option of each release still exists."""
+"""Tests that the names, parameters, defaults and options of earlier releases still exist."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from tests.promises.api import describe, find_breaks
 
 
 @pytest.mark.parametrize("release", ["acc2091", "ce9bbe3", "b23485e"])
-def test_released_api_is_kept(release: str) -> None:
+def test_api_is_backwards_compatible(release: str) -> None:
     released = json.loads(Path(__file__).with_name(f"api-{release}.json").read_text())
     if release == "ce9bbe3":
-        # These advertised the default of publish(), but always used the handler's own queue.
+        # These methods declared queue='default', but actually defaulted to the handler's queue.
         for method in ("publish", "apublish"):
             name = f"groupqueue.handlers.Handler.{method}"
             released[name] = released[name].replace("queue='default'", "queue=None")

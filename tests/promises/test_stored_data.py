@@ -1,4 +1,4 @@
-"""Redis data written by earlier releases stays readable and drains in order."""
+"""Tests that messages stored by earlier releases can be read and are delivered in order."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ STATES = {
 @pytest.mark.parametrize(
     ("file", "shards"), [(SCHEMA_1, 1), (SCHEMA_1, 16), (SCHEMA_2, 4), (SCHEMA_2, 7)]
 )
-def test_stored_data_drains_in_order(
+def test_stored_messages_are_delivered_in_order(
     default_client: redis.Redis, settings, file: Path, shards: int
 ) -> None:
     # After two hours, the crashed worker's leases and one message have expired.
@@ -102,7 +102,7 @@ def test_stored_data_drains_in_order(
     numbers = defaultdict(list)
     for delivery in handled:
         numbers[delivery.group].append(delivery.payload["n"])
-    assert sorted(numbers.pop("wide")) == [1, 2, 3, 4, 5]  # Concurrent, so unordered.
+    assert sorted(numbers.pop("wide")) == [1, 2, 3, 4, 5]  # Concurrent groups are unordered.
     assert numbers == {
         "batch": [1, 2, 3, 4],
         "dead": [3],

@@ -1,4 +1,4 @@
-"""Outbox rows, inbox rows and task results written by ce9bbe3 keep their meaning.
+"""Tests for compatibility with outbox rows, inbox rows and task results from commit ce9bbe3.
 
 `store_rows.py` generated the data and describes each group.
 """
@@ -89,7 +89,7 @@ def load_row(row: dict[str, Any], shift_ms: int) -> dict[str, Any]:
 
 @pytest.fixture
 def handled(migrated: None, monkeypatch: pytest.MonkeyPatch) -> Handled:
-    """The payloads for which the handler ran, by group."""
+    """The payloads received by the handler, keyed by group."""
     monkeypatch.setattr(handlers, "_handlers", {})
     payloads: Handled = defaultdict(list)
 
@@ -103,7 +103,7 @@ def handled(migrated: None, monkeypatch: pytest.MonkeyPatch) -> Handled:
 
 
 def test_outbox_rows_are_sent_once_in_order_and_with_their_options(handled: Handled) -> None:
-    # Peek, because the inbox would hide a message that was sent twice.
+    # Inspect the queue directly, because the inbox would hide duplicate messages.
     publish("promises.once", 3, group="sent")
     assert [message.payload for message in get_queue().peek("sent").messages] == [1, 2, 3]
 

@@ -124,7 +124,7 @@ def test_python_names_and_signatures_are_compatible(namespace: dict[str, Any]) -
 
 
 def accepts(function: Callable[..., Any], parameters: str) -> bool:
-    """Return whether all calls allowed by the released parameters still bind the same way."""
+    """Return whether the current signature is backwards compatible with the released one."""
     current = inspect.signature(function)
     released = inspect.signature(eval(f"(lambda {parameters}: None)")).parameters.values()
     for subset in (released, [param for param in released if param.default is param.empty]):
@@ -171,7 +171,7 @@ def test_signal_arguments_and_log_fields_are_compatible(default_client: redis.Re
     assert all("action" in fields for fields in records)
 
 
-def test_released_command_lines_parse() -> None:
+def test_command_lines_from_earlier_releases_are_accepted() -> None:
     for command, lines in SURFACE["commands"].items():
         parser = load_command_class("groupqueue", command).create_parser("manage.py", command)
         for line in lines:
@@ -230,7 +230,7 @@ def test_permissions_checks_extras_urls_and_fixtures_exist(request: pytest.Fixtu
     extras = importlib.metadata.metadata("groupqueue").get_all("Provides-Extra", [])
 
     assert set(SURFACE["permissions"]) <= permissions
-    assert set(SURFACE["checks"]) <= checks  # Another test compares that page with the code.
+    assert set(SURFACE["checks"]) <= checks  # The documented ids are verified in tests/docs.
     assert set(SURFACE["extras"]) <= set(extras)
     assert {name: reverse(name) for name in SURFACE["urls"]} == SURFACE["urls"]
     for fixture in SURFACE["pytest_fixtures"]:

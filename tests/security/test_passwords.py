@@ -246,7 +246,7 @@ def test_invalid_callable_result_error_omits_value(settings: Settings) -> None:
 
 def test_wrong_client_type_error_omits_repr() -> None:
     class LeakyClient:
-        """A client whose repr includes its password, as with some drivers."""
+        """A client that exposes its password in its repr, as some drivers do."""
 
         def __repr__(self) -> str:
             return "<password=night>"

@@ -19,7 +19,7 @@ Define = Callable[..., Any]
 
 @pytest.fixture
 def define(monkeypatch: pytest.MonkeyPatch) -> Define:
-    """Create or replace a module from its source, with `task` and a list `calls` predefined."""
+    """Return a function that builds a module from source, with `task` and `calls` predefined."""
     from groupqueue.tasks import compat, options, task
 
     monkeypatch.setattr(options, "_once_databases", set())

@@ -13,7 +13,7 @@ from tests.tasks.conftest import Define
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("default_client")
-def test_edit_arguments(define: Define) -> None:
+def test_halted_task_arguments_can_be_edited(define: Define) -> None:
     jobs = define("""
         @task(group="g", max_attempts=1, on_exhausted="halt", once=True)
         def divide(by):

@@ -1,4 +1,4 @@
-"""Tests for the names and options of tasks, and for deploys and return values."""
+"""Tests for task names, options, return values and behaviour during deployments."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def client(default_client: redis.Redis, settings: Settings) -> Iterator[redis.Re
 
 @pytest.fixture
 def finished() -> Iterator[list[Any]]:
-    """The results that `task_finished` was sent for outside a transaction."""
+    """The task results received from `task_finished` signals sent outside a transaction."""
     results = []
 
     def receive(task_result: Any, **_: object) -> None:
@@ -91,7 +91,7 @@ def test_tasks_are_shown_and_filtered_by_path(define: Define) -> None:
     assert "tests.jobs.a" not in command("dead", "--topic", "tests.jobs.b")
 
 
-def test_many_names_do_not_affect_topic_totals() -> None:
+def test_topic_totals_are_correct_with_many_task_names() -> None:
     transport = get_transport("default")
     labels = [to_label("django.tasks", f"job{number}") for number in range(150)] + ["orders.paid"]
     for chunk in calls.chunked([(label, TopicStats(handled=1)) for label in labels], 100):
@@ -104,7 +104,7 @@ def test_many_names_do_not_affect_topic_totals() -> None:
     assert "job0" in {item.name for item in trend.names}
 
 
-def test_metrics_keep_the_topic_and_add_the_name() -> None:
+def test_metrics_include_topic_and_task_name() -> None:
     prometheus = pytest.importorskip("groupqueue.integrations.prometheus")
     health, transport = Health([]), get_transport("default")
     for label in ("plain", to_label("django.tasks", "shop.job")):
@@ -133,7 +133,7 @@ def test_crashed_first_attempt_is_counted(define: Define, client: redis.Redis) -
     assert result.worker_ids == ["unknown", "run_until_empty"]
 
 
-def test_framework_logs_the_start_and_success(caplog: pytest.LogCaptureFixture) -> None:
+def test_framework_logs_task_start_and_success(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", compat.Task.__module__.removesuffix(".base"))
     shop.note.enqueue("x")
 
@@ -211,7 +211,7 @@ def test_rebuilt_task_keeps_its_options(define: Define) -> None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("outbox", [False, True])
-def test_duplicate_has_the_original_id(settings: Settings, *, outbox: bool) -> None:
+def test_duplicate_task_returns_the_original_id(settings: Settings, *, outbox: bool) -> None:
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"OUTBOX": outbox}}
     charge = shop.charge.using(dedup_key="a {literal} key")
     results = [charge.enqueue(17), charge.enqueue(17)]
@@ -239,7 +239,7 @@ def test_expiry_is_passed_to_the_message() -> None:
         "async def job(): return (await Group.objects.acreate(name='x')).name",
     ],
 )
-def test_once_skips_a_redelivery_and_succeeds(
+def test_once_task_succeeds_without_rerunning_on_redelivery(
     define: Define,
     monkeypatch: pytest.MonkeyPatch,
     finished: list[Any],
@@ -267,7 +267,9 @@ def test_once_skips_a_redelivery_and_succeeds(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_once_is_not_successful_if_the_commit_fails(define: Define, finished: list[Any]) -> None:
+def test_once_task_is_not_marked_successful_if_commit_fails(
+    define: Define, finished: list[Any]
+) -> None:
     source = (
         "@task(once=True, max_attempts=1)\ndef job(): links.create(group_id=9, permission_id=0)"
     )
@@ -300,7 +302,9 @@ def test_database_option_selects_the_transaction(
 
 
 @pytest.mark.parametrize("keyword", ["def", "async def"])
-def test_new_argument_waits_for_a_new_worker(define: Define, keyword: str) -> None:
+def test_task_with_unknown_argument_waits_for_an_updated_worker(
+    define: Define, keyword: str
+) -> None:
     header = f"@task(max_attempts=1, backoff=(1, 1), on_error={{Exception: 'halt'}})\n{keyword} job"
     define(f"{header}(a, b): pass").job.enqueue(1, b=2)
     define(f"{header}(a): pass")
@@ -309,11 +313,12 @@ def test_new_argument_waits_for_a_new_worker(define: Define, keyword: str) -> No
 
     assert (failure.outcome, type(failure.error)) == ("retry", UnknownTask)
     assert failure.parked_seconds >= 30
-    define(f"{header}(a, b): len(a)")  # A TypeError in the body is an ordinary failure.
+    # A TypeError raised inside the task function is an ordinary failure.
+    define(f"{header}(a, b): len(a)")
     assert run_failures(advance_parked=True) == ["halt"]
 
 
-def test_unimportable_tasks(define: Define, caplog: pytest.LogCaptureFixture) -> None:
+def test_unimportable_tasks_are_reported(define: Define, caplog: pytest.LogCaptureFixture) -> None:
     for source in (
         "__name__ = '__main__'\n@task\ndef job(): pass",
         "def plain(): pass\njob = task(plain)",
@@ -333,7 +338,7 @@ def test_unimportable_tasks(define: Define, caplog: pytest.LogCaptureFixture) ->
         result.refresh()
 
 
-def test_return_value_never_fails_a_task(define: Define) -> None:
+def test_unserializable_return_value_does_not_fail_the_task(define: Define) -> None:
     circular: list[object] = []
     circular.append(circular)
     for value, stored in [
@@ -346,7 +351,7 @@ def test_return_value_never_fails_a_task(define: Define) -> None:
         assert result.return_value == stored
 
 
-def test_task_takes_one_extra_round_trip_or_none(
+def test_storing_a_result_adds_one_round_trip(
     settings: Settings, client: redis.Redis, finished: list[Any]
 ) -> None:
     def count_calls() -> int:
@@ -367,7 +372,7 @@ def test_task_takes_one_extra_round_trip_or_none(
         finished[2].refresh()
 
 
-def test_attempts_and_errors_without_results(
+def test_attempts_and_errors_are_reported_when_results_are_disabled(
     settings: Settings, client: redis.Redis, finished: list[Any]
 ) -> None:
     configure(settings, RESULT_RETENTION=0)
@@ -381,7 +386,7 @@ def test_attempts_and_errors_without_results(
     assert not client.keys("*:result:*")
 
 
-def test_doctor_reports_results_that_fill_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_high_memory_use_by_task_results(monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(5):
         shop.note.enqueue("x" * 100_000)
     run_until_empty()
@@ -398,7 +403,7 @@ def test_doctor_reports_results_that_fill_the_server(monkeypatch: pytest.MonkeyP
     assert "RESULT_RETENTION" in finding.hint
 
 
-def test_backport_signals_and_exceptions(define: Define) -> None:
+def test_backport_signals_and_exceptions_are_supported(define: Define) -> None:
     backport = pytest.importorskip("django_tasks")
     signals, received = importlib.import_module("django_tasks.signals"), []
     job = define("@task\ndef job(): pass", task=backport.task).job

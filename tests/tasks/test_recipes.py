@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.usefixtures("default_client"), pytest.mark.django_db(transaction=True)]
 
 
-def test_waiting_in_a_view(
+def test_view_can_wait_for_task_result(
     define: Define, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tasks, views = blocks((DOCS / "how-to/task-results.md").read_text(), "python")
@@ -49,7 +49,8 @@ def test_waiting_in_a_view(
 def test_wagtail_tasks_for_a_deleted_object_do_not_halt(define: Define, settings: Settings) -> None:
     [block] = blocks((DOCS / "how-to/wagtail.md").read_text(), "python")
     settings.TASKS = define(block.text).TASKS
-    for module, name in (  # Stand-ins with Wagtail's paths and signatures.
+    # Stub tasks with the same import paths and signatures as Wagtail's tasks.
+    for module, name in (
         ("wagtail.tasks", "update_reference_index_task"),
         ("modelsearch.tasks", "insert_or_update_object_task"),
     ):

@@ -34,7 +34,7 @@ BACKEND = "groupqueue.tasks.GroupQueueBackend"
 
 @pytest.fixture(autouse=True)
 def client(default_client: redis.Redis, settings: Settings) -> Iterator[redis.Redis]:
-    """Start with an empty queue, whose retries do not become due during a test."""
+    """Start with an empty queue and a retry delay that is longer than any test."""
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"BACKOFF": (60, 300)}}
     yield default_client
     shop.calls.clear()
@@ -43,7 +43,7 @@ def client(default_client: redis.Redis, settings: Settings) -> Iterator[redis.Re
 
 @pytest.fixture
 def task_signals() -> Iterator[list[tuple[str, str]]]:
-    """The name and task status of each Tasks signal that is sent."""
+    """The signal name and task status for each signal sent by the Tasks framework."""
     received: list[tuple[str, str]] = []
     signals = ("task_enqueued", "task_started", "task_finished")
     receivers = {}
@@ -105,7 +105,7 @@ def test_retried_task_is_ready_and_counts_attempts(client: redis.Redis) -> None:
     ("failing", "error"),
     [("fail", LookupError), ("fail_async", LookupError)],
 )
-def test_exhausted_task_is_failed_until_resumed(
+def test_task_that_exhausts_its_attempts_has_failed_status_until_resumed(
     settings: Settings,
     caplog: pytest.LogCaptureFixture,
     task_signals: list[tuple[str, str]],
@@ -137,7 +137,7 @@ def test_exhausted_task_is_failed_until_resumed(
     assert result.status == "READY"
 
 
-def test_skipped_task_is_failed_until_redriven() -> None:
+def test_skipped_task_has_failed_status_until_redriven() -> None:
     first, second = shop.charge.enqueue(17), shop.charge.enqueue(17)
     queue = get_queue()
 
@@ -265,7 +265,7 @@ def test_enqueue_waits_for_commit_unless_disabled(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_task_in_outbox_is_ready(settings: Settings) -> None:
+def test_task_in_outbox_has_ready_status(settings: Settings) -> None:
     options = {"OUTBOX": True, "MAX_GROUP_DEPTH": 1}
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
     purged, result = shop.charge.enqueue(17), shop.charge.enqueue(17)
@@ -310,7 +310,7 @@ def test_modules_outside_the_project_are_not_imported() -> None:
     assert "antigravity" not in sys.modules
 
 
-def test_non_task_is_not_run_and_has_no_result() -> None:
+def test_undecorated_function_is_not_run_and_has_no_result() -> None:
     message = publish("orders.paid", 17, group=None)
     with pytest.raises(TaskResultDoesNotExist):
         shop.note.get_result(message)
@@ -383,7 +383,7 @@ def test_results_survive_resharding(
         run_until_empty()
 
 
-def test_result_of_task_enqueued_during_resharding(settings: Settings) -> None:
+def test_task_enqueued_during_resharding_has_a_result(settings: Settings) -> None:
     settings.GROUPQUEUE = dict(settings.GROUPQUEUE)  # Resets the cached shard layout on teardown.
     group = group_in_shard(1, 2)
     publish_many([Outgoing("t", 1, group=group)] * 1500)
@@ -395,7 +395,7 @@ def test_result_of_task_enqueued_during_resharding(settings: Settings) -> None:
     assert shop.note.get_result(result.id).status == "READY"
 
 
-def test_deferred_task_behind_many_newer_messages_is_ready() -> None:
+def test_deferred_task_has_ready_status_in_a_large_backlog() -> None:
     tomorrow = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
     waiting, cancelled = (shop.charge.using(run_after=tomorrow).enqueue(17) for _ in range(2))
     newer = [Outgoing("other", number, group="order:17") for number in range(2500)]

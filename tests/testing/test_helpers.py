@@ -242,7 +242,7 @@ def test_capture_ends_with_the_block() -> None:
     assert backlog() == 1
 
 
-def test_capture_of_one_queue_sends_to_others() -> None:
+def test_capturing_one_queue_does_not_affect_other_queues() -> None:
     with capture_published("billing") as published:
         send(1, queue="billing")
         send(2)
@@ -251,7 +251,7 @@ def test_capture_of_one_queue_sends_to_others() -> None:
     assert (backlog("billing"), backlog("default")) == (0, 1)
 
 
-async def test_capture_of_one_queue_with_apublish() -> None:
+async def test_capturing_one_queue_works_with_apublish() -> None:
     with capture_published("billing") as published:
         await apublish("note", 1, group="g", queue="billing")
         await apublish("note", 2, group="g")
@@ -339,7 +339,7 @@ def test_assertion_error_lists_expected_and_actual_messages(captured: Any) -> No
     assert third.endswith("queue 'billing', headers {'by': 'x'}")
 
 
-def test_wrong_count_fails(captured: Any) -> None:
+def test_assertion_fails_on_wrong_count(captured: Any) -> None:
     for count, expected in [(1, "once"), (3, "3 times"), (0, "0 times")]:
         with row(count), pytest.raises(AssertionError, match=f"be published {expected}, found 2"):
             captured.assert_published("orders.paid", count=count)
@@ -370,7 +370,7 @@ def test_clear_discards_captured_messages(no_redis: None) -> None:
 
 @override_settings(GROUPQUEUE={"default": UNREACHABLE})
 class CaptureInTestCaseTests(TestCase):
-    """Inside TestCase's transaction, which never commits."""
+    """Tests for capturing messages inside a TestCase, whose transaction is never committed."""
 
     def test_message_is_captured_when_commit_hooks_run(self) -> None:
         with capture_published() as published, self.captureOnCommitCallbacks(execute=True):
@@ -560,7 +560,7 @@ def test_raise_errors_false_collects_failures(handled: list[Any]) -> None:
     assert 4 <= failure.parked_seconds <= 8
 
 
-def test_exhausted_message_halts_its_group() -> None:
+def test_group_halts_when_message_exhausts_its_attempts() -> None:
     register_failing_handler(ZeroDivisionError(), max_attempts=1)
     publish("fail", 1, group="bad")
     send(2, group="bad")
@@ -868,7 +868,7 @@ def test_batch_failure_applies_to_first_unacknowledged_message() -> None:
     assert isinstance(failure.error, RuntimeError)
 
 
-def test_batch_error_keeps_acknowledged_progress() -> None:
+def test_batch_error_preserves_earlier_acknowledgements() -> None:
     register_batch_handler(5, fails_at=2)
     publish_batch(4)
 
@@ -960,7 +960,7 @@ def test_advance_parked_preserves_relative_due_times(handled: list[Any]) -> None
         if delivery.attempt <= len(delivery.payload):
             raise Retry(delay=delivery.payload[delivery.attempt - 1])
 
-    # Group a is due at 100 and 200 seconds, and group b in between.
+    # Group "a" is due after 100 and 200 seconds. Group "b" is due between those times.
     wait.publish([100, 100], group="a")
     wait.publish([150], group="b")
 
@@ -1141,7 +1141,7 @@ def hook(calls: list[Any], payload: object) -> Callable[[], None]:
 
 @override_settings(GROUPQUEUE={"default": IN_MEMORY})
 class RunInTestCaseTests(TestCase):
-    """Inside TestCase's transaction, which never commits."""
+    """Tests for running handlers inside a TestCase, whose transaction is never committed."""
 
     @classmethod
     def setUpTestData(cls) -> None:
@@ -1261,7 +1261,7 @@ class RunInTestCaseTests(TestCase):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_handlers_commit_when_the_test_has_no_transaction(handled: list[Any]) -> None:
+def test_handler_changes_are_committed_when_the_test_has_no_transaction(handled: list[Any]) -> None:
     calls: list[Any] = []
 
     @handler("save")

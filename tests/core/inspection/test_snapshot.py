@@ -27,7 +27,7 @@ def decode_snapshot(limit: int = 20, **overrides: Any) -> Snapshot:
     return snapshot_decoder(limit)(make_reply(now_ms=NOW, **lists | numbers | strings | overrides))
 
 
-def test_due_group():
+def test_due_group_is_decoded():
     [view] = decode_snapshot(waiting=[group()]).waiting
 
     assert (view.group, view.tier, view.state, view.depth) == ("g", 2, "due", 3)
@@ -36,7 +36,7 @@ def test_due_group():
     assert view.head_published_at == from_epoch_ms(1796007990000)
 
 
-def test_leased_group():
+def test_leased_group_is_decoded():
     row = group(due=b"1796008021297", token=b"17", left_ms=30_000, holder=b"w", deliveries=b"2")
 
     [view] = decode_snapshot(leased=[row]).leased
@@ -51,7 +51,7 @@ def test_group_due_in_current_millisecond():
     assert (view.state, view.wait_seconds) == ("due", 0)
 
 
-def test_front_arrival_wait_starts_at_publish_time():
+def test_wait_is_measured_from_publish_time_with_front_arrival():
     unknown, known = decode_snapshot(waiting=[group(due=b"0", head=b""), group(due=b"0")]).waiting[
         ::-1
     ]
@@ -61,7 +61,7 @@ def test_front_arrival_wait_starts_at_publish_time():
     assert (unknown.state, unknown.wait_seconds) == ("due", 0)
 
 
-def test_parked_group():
+def test_parked_group_is_decoded():
     row = group(due=b"1796008021297", deliveries=b"2", failures=b"2", error="böse".encode())
 
     [view] = decode_snapshot(parked=[row]).parked
@@ -74,7 +74,7 @@ def test_parked_group():
     )
 
 
-def test_held_group_time_and_reason():
+def test_held_group_includes_time_and_reason():
     for record, state, since, reason in [
         (b"paused 1796007991000 data fix", "paused", 1796007991000, "data fix"),
         (b"halted 1796007991000 max_attempts", "halted", 1796007991000, "max_attempts"),
@@ -93,7 +93,7 @@ def test_malformed_group_is_decoded():
 
     [view] = decode_snapshot(leased=[row]).leased
 
-    # Operators need an id to skip the head, even if it is corrupt.
+    # Operators need an id to skip the first message, even if the message is corrupt.
     assert (view.head_id, view.head_published_at, view.due_at) == ("short", None, None)
     assert view.last_error == "\N{REPLACEMENT CHARACTER}"
 
@@ -138,7 +138,7 @@ def test_parked_count_excludes_other_states():
     assert tier.parked == 0
 
 
-def test_workers_and_counters():
+def test_workers_and_counters_are_decoded():
     snapshot = decode_snapshot(
         workers=[
             make_reply(id=b"w1", seen_ms=b"1796007990297", fields=make_reply(host=b"a", pid=b"7")),
@@ -153,7 +153,7 @@ def test_workers_and_counters():
     assert (second.silent_seconds, second.fields) == (0, {})
 
 
-def test_leases_counted_fully():
+def test_lease_count_is_incomplete_at_scan_limit():
     for seen, expected in [(0, True), (1999, True), (2000, False), (2300, False)]:
         assert decode_snapshot(leases_seen=seen).leases_counted_fully is expected
 
