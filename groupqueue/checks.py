@@ -173,7 +173,7 @@ def get_retry_warnings(owner: str, policies: list[RetryPolicy]) -> Messages:
             f"{owner} gives up after {policy.max_attempts} attempts, before its max_block of"
             f" {format_duration(policy.max_block_seconds or 0)}, unless the error is transient",
             hint="To retry for that long, use retry_for (RETRY_FOR for a queue) instead. To keep"
-            " both limits, set max_attempts (MAX_ATTEMPTS) next to it.",
+            " both limits, also set max_attempts (MAX_ATTEMPTS for a queue).",
             id=f"{TAG}.W013",
         )
         for policy in policies

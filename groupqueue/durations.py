@@ -11,7 +11,7 @@ Duration = float | datetime.timedelta | str
 DURATION_HINT = "a duration such as '90s', '15m' or '3d'"
 UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 UNIT_PATTERN = r"s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?"
-"""The spellings of the units. Each starts with its key in UNIT_SECONDS."""
+"""The accepted unit names. The first letter of each name is its key in UNIT_SECONDS."""
 
 _DURATION = re.compile(rf"(\d{{1,9}}(?:\.\d+)?) ?({UNIT_PATTERN})")
 

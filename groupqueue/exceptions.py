@@ -87,7 +87,7 @@ class PartlyPublished(GroupQueueError):
 
     @classmethod
     def of(cls, stored: Mapping[int, str], total: int, error: GroupQueueError) -> PartlyPublished:
-        """Build the exception for stored messages that need not be consecutive.
+        """Build the exception from the stored messages, which may not be consecutive.
 
         Args:
             stored: Ids of the stored messages, keyed by their index in the call.
@@ -149,7 +149,7 @@ class InvalidArgument(GroupQueueError, ValueError):
 
 
 class CorruptMessage(GroupQueueError):
-    """A stored message cannot be decoded; it is exhausted without calling its handler."""
+    """A stored message cannot be decoded; ON_EXHAUSTED applies and the handler isn't called."""
 
 
 # Server errors -------------------------------------------------------------------

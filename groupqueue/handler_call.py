@@ -1,4 +1,4 @@
-"""The description of a handler call that middleware receives."""
+"""The `Call` object, which describes a handler call to middleware."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ class Call:
     outcome: CallOutcome | None = None
     """How the call ended, or None if the handler is still running or was interrupted."""
     done: int = 0
-    """The number of completed deliveries: all of them on success, else the acknowledged ones."""
+    """The number of completed deliveries. After a failure, only acknowledged deliveries count."""
     error: BaseException | None = None
     """The exception from the handler or required middleware, including Retry, Reject and Snooze."""
     retry_seconds: float | None = None
     """The delay before the next delivery, if the message was retried or snoozed."""
     reason: str = ""
-    """The reason code of an exhausted message, such as "max_attempts"."""
+    """The reason why the message won't be retried, such as "max_attempts"."""
 
     @property
     def delivery(self) -> Delivery:

@@ -43,7 +43,7 @@ log = logging.getLogger("groupqueue")
 MAX_WARNED_TOPICS = 100
 
 once_database: ContextVar[str] = ContextVar("groupqueue_once_database", default="")
-"""Database alias of the running `once` handler. Messages it publishes use that outbox."""
+"""The database alias of the running `once` handler, used for the messages that it publishes."""
 once_database_finders: list[Callable[[], list[str]]] = []
 """Functions that list the databases used by handler variants with `once`."""
 
@@ -80,7 +80,7 @@ class Handler(Generic[R_co]):
     ) -> None:
         functools.update_wrapper(self, function)
         self.topic = topic
-        """The topic that it handles."""
+        """The topic that the handler is registered for."""
         self.function = function
         """The decorated function."""
         self.queue = queue
@@ -92,7 +92,7 @@ class Handler(Generic[R_co]):
         self.coalesce = coalesce
         """Whether only the newest of a group's consecutive messages is handled."""
         self.window_ms = window_ms
-        """The age until which a group's first message waits for others, or 0."""
+        """How long to accumulate a group's messages before calling the handler, or 0."""
         self.is_async = _is_async(function)
         """Whether the function is a coroutine function."""
         self.timeout_seconds = timeout_seconds
@@ -104,11 +104,11 @@ class Handler(Generic[R_co]):
         self.label = topic
         """The key for metrics and failure details: the topic, plus the name of a variant."""
         self.signal_sender = self
-        """The registered handler, which also sends the signals of its variants."""
+        """The registered handler. It is also the sender of the signals for its variants."""
         self.resolve: Callable[[Delivery], Handler[Any]] | None = None
         """Returns the variant that handles a message. See `set_resolver`."""
         self.check_arguments: Callable[[Any], str] | None = None
-        """For tasks, returns why a payload's arguments are invalid, or an empty string."""
+        """For tasks, validates the arguments and returns an error message or an empty string."""
         self.defers_once = False
         """Whether the function applies `once` itself. See `variant`."""
         self._policy_changes = dict(policy_changes)
@@ -149,7 +149,7 @@ class Handler(Generic[R_co]):
     def set_resolver(
         self, read_name: Callable[[Any], object], resolve: Callable[[Delivery], Handler[Any]]
     ) -> None:
-        """Give each message of the topic its own name and options. For internal use.
+        """Set the functions that select a name and options for each message. For internal use.
 
         Args:
             read_name: Returns the display name for a payload, without importing anything.
@@ -209,7 +209,7 @@ class Handler(Generic[R_co]):
             base is not self
             and type(error) in base._error_policies.keys() - self._error_policies.keys()
         ):
-            # A variant's general limits don't shorten the retries that its topic grants an error.
+            # A variant's general retry limits don't shorten the topic's `on_error` retries.
             on_exhausted = self.policy_for(policy).on_exhausted
             return replace(base.policy_after(error, policy), on_exhausted=on_exhausted)
         policy = self.policy_for(policy)
@@ -415,18 +415,18 @@ def handler(
         batch: Pass a list of up to this many (1 to 1,000) consecutive deliveries from one group.
             Returning acknowledges them all; use `Delivery.acknowledge` to record partial progress.
             A retried message is delivered in a batch of one.
-        across_groups: Fill each batch with the leading messages of several groups. A failed batch
-            is split and rerun, without counting an attempt, until the failing group is alone.
-        coalesce: Handle only the newest of a group's consecutive waiting messages of this topic.
-            The older ones are acknowledged without a call.
-        window: With `coalesce` or `batch`, let the first message wait until it is this old, so
-            that others can gather. Seconds, a timedelta or a duration such as `"90s"`.
+        across_groups: Fill each batch with messages from several groups. A failed batch is split
+            and rerun, without counting an attempt, until the failing group is isolated.
+        coalesce: If a group has consecutive waiting messages with this topic, handle only the
+            newest. The older messages are acknowledged without calling the handler.
+        window: With `coalesce` or `batch`, how long to wait for more messages after the first one
+            is published. Seconds, a timedelta or a duration such as `"90s"`.
         max_attempts: Overrides the queue's MAX_ATTEMPTS.
         max_crashes: Overrides the queue's MAX_CRASHES.
         backoff: Overrides the queue's BACKOFF.
         max_block: Overrides the queue's MAX_BLOCK.
-        retry_for: Retry for this long after the first failure, such as `"3d"`, however many
-            attempts that takes. Replaces `max_attempts` and `max_block`.
+        retry_for: How long to retry after the first failure, such as `"3d"`, with no limit on
+            attempts. Replaces `max_attempts` and `max_block`.
         on_exhausted: Overrides the queue's ON_EXHAUSTED.
         on_error: Maps exception classes to policies. "retry" uses the handler's normal policy. An
             `on_exhausted` value applies that action without retrying. A dict overrides
@@ -529,7 +529,7 @@ def parse_variant_options(name: str, options: Mapping[str, Any]) -> dict[str, An
 
 
 def get_time_limited_policies(instance: Handler[Any], policy: RetryPolicy) -> list[RetryPolicy]:
-    """Return the effective policy wherever a handler or its `on_error` sets a time limit."""
+    """Return the retry policies for which the handler or its `on_error` sets a time limit."""
     return [
         replace(instance.policy_for(policy), **changes)
         for changes in (instance._policy_changes, *instance._error_policies.values())
@@ -538,13 +538,13 @@ def get_time_limited_policies(instance: Handler[Any], policy: RetryPolicy) -> li
 
 
 def get_once_databases() -> list[str]:
-    """Return the database of each handler or variant with `once`."""
+    """Return the database aliases of all handlers and variants that use `once`."""
     aliases = [instance.once for instance in list(_handlers.values()) if instance.once]
     return aliases + [alias for find in once_database_finders for alias in find()]
 
 
 def exhausts_on_first_crash(config: conf.QueueConfig) -> bool:
-    """Return whether the queue or any handler exhausts a message after a single crash.
+    """Return whether the queue or any handler applies ON_EXHAUSTED after a single crash.
 
     The crash may have been caused by another message that was in flight in the same process.
     """
@@ -671,7 +671,7 @@ def _validate_coalesce(topic: str, coalesce: object, batch: int | None) -> None:
     if coalesce and batch is not None:
         raise HandlerError(
             f"@handler({topic!r}, coalesce=True) cannot be combined with batch={batch}: use"
-            " coalesce to receive only the newest message, or batch to receive them all"
+            " 'coalesce' to receive only the newest message, or 'batch' to receive all messages"
         )
 
 
@@ -738,7 +738,7 @@ def _parse_policy_overrides(topic: str, path: str, options: Mapping[str, Any]) -
                 raise HandlerError(
                     f"@handler({topic!r}, {path}retry_for={options['retry_for']!r}) cannot be"
                     f" combined with {name}={options[name]!r}: use retry_for to limit only the"
-                    " time, or max_block with max_attempts for both"
+                    " time, or max_block and max_attempts to limit both time and attempts"
                 )
         overrides["max_block_seconds"] = overrides["outage_seconds"] = seconds
         return overrides | {"max_attempts": UNLIMITED_ATTEMPTS}

@@ -1,4 +1,4 @@
-"""Collect the messages that are outside their groups, for the admin and the command line."""
+"""Find unsent, scheduled, dead-lettered and finished messages for the admin and commands."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class RelatedMessages(NamedTuple):
     scheduled: tuple[Scheduled, ...]
     dead_letters: tuple[DeadLetter, ...]
     history: History | None
-    """None if HISTORY is off."""
+    """The matching history entries, or None if HISTORY is disabled."""
     incomplete: tuple[str, ...]
     """The sources that may have more matches: "outbox", "scheduled", "dead" or "history"."""
     calls: int
@@ -50,7 +50,7 @@ class RelatedMessages(NamedTuple):
 
 
 def find_related(queue: Queue, query: Query) -> RelatedMessages:
-    """Search the outbox first, because messages move from there to Redis."""
+    """Find matching messages. The outbox is read first because its messages move to Redis."""
     validate_group(query.text)
     config, view = conf.get_config(queue.name), queue.partial()
     outbox = search_outbox(queue.name, query)

@@ -80,7 +80,7 @@ def is_django_test_run() -> bool:
 
 
 def is_finished_run(name: str) -> bool:
-    """Return whether a name belongs to the current run, which is ending, or to a finished one.
+    """Return whether the named test run has finished. The current run counts as finished.
 
     A killed run is detected by its unlocked run file or, on another machine, by its age.
     """

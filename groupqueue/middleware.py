@@ -63,10 +63,10 @@ def partition_key(middleware: Sequence[Any], headers: Mapping[str, Any]) -> tupl
 
 
 class MiddlewareStack:
-    """Enters and exits the `handling` of each middleware, with `with` or `async with`.
+    """A sync and async context manager that runs the `handling` hook of each middleware.
 
-    Entering returns None, or the error of a required middleware, in which case the handler must
-    not run. The error is not raised, so that the outer middleware can see the failed attempt.
+    If a required middleware fails, its error is returned on entry and the handler must not run.
+    The error is returned rather than raised so that outer middleware can see the failed attempt.
     """
 
     def __init__(self, middleware: Sequence[Any], call: Call) -> None:
@@ -113,7 +113,7 @@ class MiddlewareStack:
 async def aprepare(
     prepare: Callable[[QueueConfig, Any], T], config: QueueConfig, messages: Any
 ) -> T:
-    """Call `prepare`, in the caller's database thread if any `publishing` hook needs it."""
+    """Call `prepare`, using the caller's database thread if a `publishing` hook runs queries."""
     for instance in config.middleware:
         if getattr(instance, "uses_database", False) and getattr(instance, "publishing", None):
             return await sync_to_async(prepare)(config, messages)

@@ -114,7 +114,7 @@ class _OutboxQuery(threading.Thread):
 
 
 def _query_outbox(queue: str) -> _OutboxQuery:
-    """Start a query or share the running one, so that scrapes don't pile up on a hung database."""
+    """Start an outbox query, or reuse the running query in case the database is unresponsive."""
     query = _outbox_queries.get(queue)
     if query is None or not query.is_alive() or query.age_seconds > OUTBOX_RETRY_SECONDS:
         query = _OutboxQuery(queue)

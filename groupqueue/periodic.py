@@ -172,7 +172,7 @@ def _read_statuses(queue: Queue, scheduled: Sequence[ScheduledHandler]) -> list[
     except ServerUnavailable:
         if not isinstance(queue, PartialQueue) or queue.shards.layout.in_use == 1:
             raise
-        # Identify the failed shards: during resharding a group can be in either of two.
+        # Identify the failed shards. During resharding, a group can be on its old or new shard.
         queue.run(read_shards(queue.shards, partial(calls.ticks, topics=[]), queue.skipped))
         if not queue.skipped:
             raise

@@ -388,7 +388,7 @@ def _write_to_outbox(outbox_db: str, queue: str, envelopes: Sequence[Envelope]) 
 
 
 def _send_now(queue: str, envelopes: Sequence[Envelope], outbox_db: str) -> Duplicates:
-    """Send messages now, either because they don't wait for a commit or because it is done."""
+    """Send messages immediately and return the duplicates."""
     if not outbox_db:
         return _send(queue, envelopes)
     from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - needs the outbox app
@@ -580,7 +580,7 @@ class _CommitHook:
         self._envelopes = envelopes
         self._chain: list[_CommitHook] = [] if predecessor is None else predecessor._chain
         self.stored_ids: dict[str, str] = {} if predecessor is None else predecessor.stored_ids
-        """Maps the ids of the chain's duplicates to those of the originals."""
+        """Maps the id of each duplicate message in the chain to the id of the original."""
         self._index = len(self._chain)
         self._chain.append(self)
 

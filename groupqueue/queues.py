@@ -257,7 +257,7 @@ class Queue:
         return await self.arun(self._operations.on_group_shard(calls.resume, group))
 
     def retry(self, group: str) -> bool:
-        """Retry a group's head now, skipping its backoff and the other groups of its tier.
+        """Retry a group's first message immediately, ahead of the other groups in its tier.
 
         If the group is halted, the message's attempt count is reset.
 
@@ -274,7 +274,7 @@ class Queue:
         return await self.arun(self._operations.on_group_shard(calls.retry, group))
 
     def errors(self) -> ErrorOverview:
-        """Summarise the errors of groups whose head has failed.
+        """Summarise the errors of groups whose first message has failed.
 
         Returns:
             The number of groups for each topic and error type.
@@ -501,7 +501,7 @@ class Queue:
 
         Args:
             message_id: Id of the message.
-            delay: Seconds, a timedelta or a string such as `"15m"`, from now.
+            delay: The new delay from now, as seconds, a timedelta or a string such as `"15m"`.
             eta: The new due time.
 
         Returns:
@@ -568,8 +568,8 @@ class Queue:
 
         Args:
             group: Name of the group.
-            upto: The `cutoff` from `explain`, to keep messages added since. Nothing is deleted if
-                they can no longer be separated from the earlier ones, for example after a redrive.
+            upto: The `cutoff` from `explain`. Messages added after the cutoff are kept. If the
+                cutoff is no longer valid, for example after a redrive, nothing is deleted.
 
         Returns:
             The number of messages deleted.
@@ -626,7 +626,7 @@ class Queue:
             limit: Maximum number of messages.
 
         Returns:
-            The newest messages, and how far back the history reaches.
+            The newest messages and the start of the recorded period.
 
         Raises:
             InvalidArgument: If `limit` is out of range.
@@ -645,10 +645,10 @@ class Queue:
             message_id: Id of the message.
 
         Returns:
-            The status. "handled" requires a record: either HISTORY is set, or in the last two hours
-            the message was redriven, or was among the first 200 of a group that was retried,
-            resumed or released. Any other message that has left its group is "dead" if it is among
-            the 500 newest dead letters, and "gone" otherwise.
+            The message's status. "handled" is only reported if the outcome was recorded. Without
+            HISTORY, outcomes are recorded for two hours for redriven messages and for the first 200
+            messages of a retried, resumed or released group. Any other removed message is "dead"
+            if it is among the 500 newest dead letters, and "gone" otherwise.
         """
         return self.follow_many([(group, message_id)])[0]
 
@@ -948,7 +948,7 @@ class Queue:
 
 
 class PartialQueue(Queue):
-    """A view of a queue for a single page or report, which skips unavailable shards.
+    """A view of a queue that skips unavailable shards. Use a new view for each page or report.
 
     Totals and lists cover the shards that respond, so check `skipped` after reading. A node that
     has failed is not tried again. Writes never skip a shard. Create one with `Queue.partial`.

@@ -66,7 +66,7 @@ Args:
     delivery (Delivery): The delivery that failed.
     error (BaseException): The exception.
     duration_seconds (float): Duration of the handler call.
-    retry_seconds (float | None): Delay before the next attempt; None if the message is exhausted.
+    retry_seconds (float | None): Delay before the next attempt, or None if no attempts remain.
 """
 
 message_expired = Signal()
@@ -95,7 +95,7 @@ Args:
 """
 
 group_halted = Signal()
-"""Sent when an exhausted message halts its group. Has the same arguments as `message_dead`."""
+"""Sent when a failed message halts its group. Has the same arguments as `message_dead`."""
 
 lease_lost = Signal()
 """Sent when a worker loses the lease on a message that is running or not yet settled.
@@ -158,7 +158,7 @@ def send_dead_lettered(queue: str, dead_lettered: Iterable[RemovedMessage]) -> N
             group=message.group,
             queue=queue,
             reason="group",
-            error="an earlier message in the group was exhausted",
+            error="an earlier message in the group exhausted its attempts",
             exception=None,
         )
 
@@ -175,7 +175,7 @@ async def asend(signal: Signal, sender: object, **arguments: Any) -> None:
 
 
 def _get_sender(sender: object) -> object:
-    """Replace a handler's variant with the handler that receivers are connected to."""
+    """Return the signal's sender. For a handler variant, this is the registered handler."""
     return getattr(sender, "signal_sender", sender)
 
 

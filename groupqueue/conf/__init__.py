@@ -80,7 +80,7 @@ class TaskOptions(NamedTuple):
     task_options: Mapping[str, Mapping[str, Any]]
 
     def get_retention_ms(self, delay_seconds: float = 0.0, *, is_finished: bool) -> int:
-        """Return the TTL of a result, extended by the task's delay if it is unfinished."""
+        """Return a result's TTL. For an unfinished task, the TTL includes the task's delay."""
         seconds = self.result_retention
         if not is_finished:
             seconds = max(seconds, PENDING_RESULT_RETENTION_SECONDS) + max(delay_seconds, 0.0)
@@ -113,7 +113,7 @@ def get_config(queue: str = "default") -> QueueConfig:
 
 
 def configured_queues() -> tuple[str, ...]:
-    """Return the names of all queues, in the setting's order."""
+    """Return the names of all queues, in the order in which they are defined."""
     return tuple(_load())
 
 
@@ -230,7 +230,7 @@ def get_task_errors() -> Iterator[SettingProblem]:
                 yield SettingProblem(
                     f"TASKS[{alias!r}]['OPTIONS']['DATABASE'] is {database!r}, which is not in"
                     f" GROUPQUEUE[{queue!r}]['OUTBOX']",
-                    f"Add it there, or use one of: {', '.join(outbox)}.",
+                    f"Add the database to OUTBOX, or use one of: {', '.join(outbox)}.",
                 )
 
 
@@ -348,7 +348,7 @@ def _find_conflicts(
         if options["RETRY_FOR"] and key in explicit_keys and options[key]:
             yield SettingProblem(
                 f"{path}['RETRY_FOR'] cannot be combined with {key!r}: {options[key]!r}",
-                "Use RETRY_FOR to limit only the time, or MAX_BLOCK with MAX_ATTEMPTS for both.",
+                "Remove one of them. To limit time and attempts, use MAX_BLOCK and MAX_ATTEMPTS.",
             )
     if options["OUTBOX"] and not has_outbox():
         yield SettingProblem(

@@ -170,7 +170,7 @@ def _clean_codec(path: str, value: object) -> Codec:
     if callable(getattr(instance, "encode", None)) and callable(getattr(instance, "decode", None)):
         return cast(Codec, instance)
     raise validators.invalid_value(
-        path, "a codec with encode and decode, or the dotted path of one", value
+        path, "a codec with encode() and decode() methods, or its dotted path", value
     )
 
 
@@ -284,10 +284,10 @@ KEYS: Mapping[str, Key] = {
     "SHARDS": Key(
         1,
         validators.integer(f"an integer from 1 to {MAX_SHARDS}", low=1, high=MAX_SHARDS),
-        "number of shards to spread groups over; a cluster can place them on different nodes",
+        "number of shards in the queue; in a cluster, shards can be on different nodes",
     ),
     "VISIBILITY_TIMEOUT": Key(
-        30, validators.seconds, "seconds until a lease expires unless its worker renews it"
+        30, validators.seconds, "number of seconds after which a lease expires unless it is renewed"
     ),
     "DEFAULT_PRIORITY": Key(
         LOWEST_TIER, _tier, "tier for groups published without a priority; 4 is the most urgent"
@@ -313,25 +313,25 @@ KEYS: Mapping[str, Key] = {
     "ON_EXHAUSTED": Key(
         "halt",
         validators.one_of(EXHAUSTED_POLICIES),
-        "action for an exhausted message; halt stops its group, dead_letter moves it to the dead"
-        " letters, and dead_letter_group also moves the messages behind it",
+        "action to take when a message exhausts its attempts; 'halt' stops its group, 'dead_letter'"
+        " dead-letters the message, and 'dead_letter_group' dead-letters the whole group",
     ),
     "MAX_BLOCK": Key(
         None,
         validators.optional(validators.seconds),
-        "seconds that a failing message may block its group before ON_EXHAUSTED applies;"
+        "number of seconds that a failing message may block its group before ON_EXHAUSTED applies;"
         " None for no time limit",
     ),
     "RETRY_FOR": Key(
         None,
         validators.optional(validators.long_seconds),
-        "how long to retry a failing message, such as '3d', however many attempts that takes;"
+        "how long to retry a failing message, such as '3d', with no limit on attempts;"
         " replaces MAX_ATTEMPTS and MAX_BLOCK",
     ),
     "OUTAGE_PATIENCE": Key(
         None,
         validators.optional(validators.seconds),
-        "seconds to keep retrying after transient errors, such as an unreachable database or API;"
+        "number of seconds to retry after transient errors, such as an unreachable database or API;"
         " None means one hour, unless MAX_ATTEMPTS, MAX_BLOCK or RETRY_FOR is set",
     ),
     "OUTAGE_ERRORS": Key(
@@ -354,8 +354,8 @@ KEYS: Mapping[str, Key] = {
     "HISTORY": Key(
         None,
         _clean_history,
-        "record finished messages, without payloads, within limits such as {'count': 100000,"
-        " 'age': 86400}; None records nothing",
+        "retention limits for the history of finished messages, such as {'count': 100000,"
+        " 'age': 86400}; payloads aren't stored, and None disables the history",
     ),
     "ARRIVAL": Key(
         "fair",
@@ -368,12 +368,13 @@ KEYS: Mapping[str, Key] = {
         "maximum number of messages waiting in a group; None for no limit",
     ),
     "DEDUP_WINDOW": Key(
-        300, validators.seconds, "seconds for which a dedup_key is remembered, as in SQS FIFO"
+        300, validators.seconds, "number of seconds to keep a dedup_key, as in SQS FIFO"
     ),
     "DEDUP_BY": Key(
         "content",
         validators.one_of(DEDUP_BY),
-        "whether a duplicate must have the same content (content) or only the same dedup_key (key)",
+        "how duplicates are detected; 'content' compares the dedup_key and the content, and 'key'"
+        " compares only the dedup_key",
     ),
     "MAX_PAYLOAD_BYTES": Key(
         1024 * 1024,
@@ -413,18 +414,18 @@ KEYS: Mapping[str, Key] = {
     "OUTBOX": Key(
         False,
         _clean_outbox,
-        "store messages in the publishing transaction until they reach Redis; True for the default"
+        "whether to store messages in the database until they reach Redis; True for the default"
         " database, or a list of aliases; requires the groupqueue.outbox app",
     ),
     "INBOX_RETENTION": Key(
         86400,
         validators.long_seconds,
-        "minimum number of seconds to remember a message processed by a once=True handler",
+        "minimum number of seconds to keep the ids of messages processed by once=True handlers",
     ),
     "FAILOVER_PATIENCE": Key(
         FAILOVER_SECONDS,
         validators.duration(low=0, high=MAX_FAILOVER_SECONDS),
-        "seconds that a call waits for a failover or slot migration, with Cluster or Sentinel",
+        "number of seconds to wait for a failover or slot migration when using Cluster or Sentinel",
     ),
     "CONFIRM": Key(
         0,
@@ -441,15 +442,19 @@ KEYS: Mapping[str, Key] = {
 # The OPTIONS of groupqueue.tasks.GroupQueueBackend in the setting TASKS.
 TASK_KEYS = {
     "ON_COMMIT": Key(
-        True, validators.boolean, "whether a task enqueued in a transaction waits for its commit"
+        True, validators.boolean, "whether to defer enqueuing tasks until the transaction commits"
     ),
     "RESULT_RETENTION": Key(
         86400,
         _clean_result_retention,
-        "seconds for which the result of a finished task is kept; 0 stores no results",
+        "number of seconds to keep task results; 0 disables result storage",
     ),
     "DATABASE": Key(
-        None, _clean_database, "the database whose transaction and outbox tasks follow"
+        None,
+        _clean_database,
+        "alias of the database whose transaction and outbox are used to enqueue tasks",
     ),
-    "TASK_OPTIONS": Key({}, _clean_task_options, "options for tasks, by dotted path or pattern"),
+    "TASK_OPTIONS": Key(
+        {}, _clean_task_options, "per-task options, keyed by dotted path or pattern"
+    ),
 }

@@ -149,7 +149,7 @@ class Delivery(Generic[P_co]):
         return self._is_acknowledged
 
     def acknowledge(self) -> None:
-        """Mark this message of a batch as handled, even if the handler fails later.
+        """Mark this message as handled, even if the batch handler fails later.
 
         If the handler raises an exception, the acknowledged messages at the start of the batch are
         removed from the queue, and the failure is attributed to the first unacknowledged message.

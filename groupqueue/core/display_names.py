@@ -1,7 +1,7 @@
 """Display names for topics that carry several kinds of message, such as tasks.
 
-A message's name is its topic, unless the topic's handler derives one from the payload. Where there
-is no payload to read, as in metrics and failure details, both are stored as one string: the label.
+A message's name is its topic, unless the handler derives a name from the payload. Metrics and
+failure details have no payload, so they store the topic and name in one string, called a label.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from groupqueue.core.messages import MAX_TOPIC_LENGTH
 LABEL_SEPARATOR = "\x1f"
 
 name_readers: dict[str, Callable[[Any], object]] = {}
-"""The functions that read a name from a payload, by topic. See `Handler.set_resolver`."""
+"""Maps topics to functions that extract a name from a payload. See `Handler.set_resolver`."""
 
 
 def get_name(topic: str, payload: Any) -> str:
-    """Return a message's name. A malformed payload is named after its topic."""
+    """Return a message's display name, falling back to its topic if the payload is malformed."""
     if topic not in name_readers:
         return topic
     try:
@@ -35,6 +35,6 @@ def to_label(topic: str, name: str) -> str:
 
 
 def split_label(label: str) -> tuple[str, str]:
-    """Return the topic and the name in a label."""
+    """Split a label into its topic and name."""
     topic, _, name = label.partition(LABEL_SEPARATOR)
     return topic, name or topic

@@ -1,4 +1,4 @@
-"""Keep the former names of renamed fields working."""
+"""Backwards-compatible aliases for renamed fields."""
 
 from __future__ import annotations
 

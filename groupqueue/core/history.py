@@ -36,10 +36,10 @@ class HistoryEntry:
         name: A task's dotted path if the task ran, otherwise the topic.
         outcome: "handled", "superseded", "expired", "dead" (dead-lettered) or "skipped"
             (dead-lettered by an operator).
-        attempts: Number of deliveries since it was published, resumed after a halt or redriven.
-        finished_at: When it left its group, by the server's clock.
-        duration_seconds: Duration of the handler call that finished it, or None if there was none.
-        worker: Id of the worker that settled it, if any.
+        attempts: Number of deliveries since the message was published, resumed or redriven.
+        finished_at: The server time at which the message was removed from its group.
+        duration_seconds: Duration of the final handler call, or None if no handler was called.
+        worker: Id of the worker that settled the message, if any.
     """
 
     id: str
@@ -58,7 +58,7 @@ class History(NamedTuple):
 
     Attributes:
         entries: The messages, newest first.
-        since: How far back the history reaches, or None if it is empty or off.
+        since: The start of the recorded period, or None if the history is empty or disabled.
         is_complete: Whether these are all the matching entries.
     """
 
@@ -68,7 +68,7 @@ class History(NamedTuple):
 
 
 class HistoryLimits(NamedTuple):
-    """The HISTORY setting."""
+    """The retention limits from the HISTORY setting."""
 
     max_age_ms: int
     argument: str
@@ -140,7 +140,7 @@ def encode_page(entries: Sequence[RawEntry]) -> bytes:
 
 
 def split_pages(pages: Iterable[bytes], containing: bytes = b"") -> Iterator[RawEntry]:
-    """Yield each page's entries, newest first, if they contain the given lowercase text."""
+    """Yield the entries of each page that contain the given lowercase text, newest first."""
     for page in pages:
         parts = _RUN_END.split(page)
         for index in range(len(parts) - 4, -1, -3):

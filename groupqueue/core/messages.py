@@ -29,8 +29,8 @@ ID_LENGTH, TIMESTAMP_LENGTH = 32, 13
 HEADER_LENGTH = ID_LENGTH + 2 * TIMESTAMP_LENGTH
 
 SLOT_SEPARATOR = b"\xff"
-"""A started message of a concurrent group is stored as a subgroup, whose name is the group name,
-this byte and the message id. The byte never occurs in valid UTF-8."""
+"""Each in-progress message of a concurrent group is stored as a subgroup, whose name consists of
+the group name, this separator and the message id. The separator never occurs in valid UTF-8."""
 
 
 def split_slot(group: bytes) -> tuple[bytes, bytes]:
@@ -249,7 +249,7 @@ class Lease(NamedTuple):
 
 
 new_lease: Callable[..., Lease] = partial(Lease.__new__, Lease)
-"""The constructor without alias handling, for code that runs once per message."""
+"""A faster constructor that skips alias handling, for use on hot paths."""
 accept_field_alias(Lease, "place", "lane")
 
 

@@ -56,7 +56,7 @@ def get_payload_type(function: object) -> PayloadType:
 
 
 def get_field_names(function: object) -> set[str]:
-    """Return the annotated fields of a handler's payload type, or none if it isn't a class."""
+    """Return the field names of a handler's payload class, or an empty set for other types."""
     try:
         classes = _find_payload_type(function).__mro__
         return {name for base in classes for name in inspect.get_annotations(base)}

@@ -12,11 +12,11 @@ lagging_nodes: ContextVar[set[Hashable] | None] = ContextVar("lagging_nodes", de
 
 @contextmanager
 def shared_replica_wait(lagging: set[Hashable] | None = None) -> Iterator[None]:
-    """Let the calls in this block wait out the CONFIRM timeout only once.
+    """Limit the calls in this block to one full CONFIRM timeout in total.
 
-    After that, calls to the same node are performed and raise NotConfirmed without waiting, and
-    other nodes get a short timeout. A nested block joins the outer one. To join consecutive blocks,
-    pass each the same, initially empty, set.
+    After a timeout, calls to the same node still run but raise NotConfirmed without waiting, and
+    calls to other nodes use a short timeout. Nested blocks share the outer block's state. To share
+    state between consecutive blocks, pass the same initially empty set to each block.
     """
     if lagging is None:
         lagging = lagging_nodes.get()

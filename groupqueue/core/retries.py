@@ -12,7 +12,7 @@ OnExhausted = Literal["halt", "dead_letter", "dead_letter_group"]
 EXHAUSTED_POLICIES: tuple[OnExhausted, ...] = ("halt", "dead_letter", "dead_letter_group")
 
 UNLIMITED_ATTEMPTS = sys.maxsize
-"""The attempt limit under `retry_for`, which only limits time."""
+"""The attempt limit used with `retry_for`, which allows any number of attempts."""
 OUTAGE_SECONDS = 3600.0
 FAILOVER_SECONDS, MAX_FAILOVER_SECONDS = 30, 300
 """How long a call waits for a new primary. The server deduplicates retries for ten minutes."""

@@ -139,7 +139,7 @@ class Shards:
     def of_message(
         self, message_id: str, make: ShardOperation[T], is_found: Callable[[T], bool]
     ) -> Flow[T]:
-        """Try shards until one has the message, most likely first, and return the last result."""
+        """Try each shard, most likely first, until the message is found. Return the last result."""
 
         def attempt(layout: Layout) -> Flow[T]:
             # Make two passes while resharding: the message may move to a shard already visited.

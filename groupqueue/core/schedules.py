@@ -110,7 +110,7 @@ class Schedule:
     times: Interval | Cron
     group: str
     missed: Missed
-    """Whether ticks missed while no worker was running produce one message or none."""
+    """Whether to publish a catch-up message for ticks missed while no worker was running."""
     overlap: Overlap
     """Whether a tick is queued or skipped while the previous tick's message is unfinished."""
 
@@ -179,14 +179,14 @@ def build_schedule(
         }
         for name, value in dependent_options.items():
             if value is not None:
-                raise ConfigurationError(f"{path(name)} requires cron or every")
+                raise ConfigurationError(f"{path(name)} requires the cron or every option")
         return None
     if cron is not None and every is not None:
-        raise ConfigurationError(f"{path('cron')} cannot be combined with every")
+        raise ConfigurationError(f"{path('cron')} and 'every' are mutually exclusive")
     times: Interval | Cron
     if every is not None:
         if timezone is not None:
-            raise ConfigurationError(f"{path('timezone')} applies to cron, not to every")
+            raise ConfigurationError(f"{path('timezone')} applies to 'cron', not to 'every'")
         times = Interval(_validate_interval(path("every"), every))
     else:
         times = _validate_cron(path("cron"), cron, _validate_timezone(path("timezone"), timezone))

@@ -26,7 +26,7 @@ def to_dict(instance: Any) -> dict[str, Any]:
 
 
 def history_to_dict(history: History) -> dict[str, Any]:
-    """Serialize finished messages and how far back the history reaches."""
+    """Serialize the history's entries and the start of the recorded period."""
     return {
         "entries": list(map(to_dict, history.entries)),
         "since": _to_json_value(history.since),

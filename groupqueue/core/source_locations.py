@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class CallSite(NamedTuple):
-    """A line of code in one execution of its module."""
+    """A source location, tied to a specific import or reload of its module."""
 
     code: CodeType
     line: int

@@ -9,7 +9,7 @@ TaskState = Literal["READY", "RUNNING", "FAILED", "SUCCESSFUL"]
 """The states of Django's Tasks framework. A task waiting for a retry is READY."""
 
 Unrecorded = Literal["", "start", "crash"]
-"""An attempt that a record may lack: the current one, or a first one that crashed."""
+"""A placeholder for an unrecorded attempt: the current attempt, or a first attempt that crashed."""
 
 
 class TaskEvent(NamedTuple):
@@ -35,7 +35,7 @@ class TaskRecord(NamedTuple):
     error: str = ""
     """The error that halted the task's group, if any."""
     is_missing: bool = False
-    """Whether the message was not found. Only the front of a long group has been searched."""
+    """Whether the message was not found. In a long group, only the first messages are searched."""
 
     def events_with_state(self, state: TaskState) -> list[TaskEvent]:
         """Return the transitions into the given state."""

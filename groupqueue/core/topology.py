@@ -25,7 +25,7 @@ class Layout(NamedTuple):
 
     shards: int
     former: int = 0
-    """The previous shard count, for as long as processes may still use it."""
+    """The previous shard count, which is kept while processes are still allowed to use it."""
     phase: Phase = ""
     version: int = 0
     """Incremented at each resharding step. 0 if the layout is unknown or not stored."""
@@ -102,7 +102,7 @@ class MessagesMigrating(GroupQueueError):
     """Nothing was published because some of the groups are migrating to other shards."""
 
     left: frozenset[str] = frozenset()
-    """The ids of messages whose groups have already migrated. Empty if one is still in transit."""
+    """The ids of messages whose groups have migrated. Empty if any group is still migrating."""
 
 
 def parse_routing_error(text: str) -> GroupQueueError | None:

@@ -1,4 +1,4 @@
-"""Script calls that supersede messages and let them gather in windows."""
+"""Script calls that coalesce messages and manage batching windows."""
 
 from __future__ import annotations
 
@@ -24,34 +24,34 @@ class Survivor(NamedTuple):
     lease: Lease
     """The lease as it will be once this message is the head."""
     position: int
-    """The message's index in its group. With 0, nothing is removed."""
+    """The message's index in its group. If it is 0, no messages are removed."""
     read_limit: int
     """The number of following messages to read."""
     window_ms: int = 0
 
 
 class Candidates(NamedTuple):
-    """The messages whose timestamps allow them to supersede a head. See `supersede.lua`."""
+    """The messages that may supersede a group's first message. See `supersede.lua`."""
 
     status: Literal["ok", "more", "moved", "stale"]
     messages: Sequence[Leased]
 
 
 class Window(NamedTuple):
-    """How long the messages of a topic gather before a call."""
+    """The period during which a topic's messages accumulate before the handler is called."""
 
     topic: str
     duration_ms: int
     size: int = 0
-    """The number of messages that ends the window, or 0 for no limit."""
+    """The message count at which the window closes early, or 0 for no limit."""
     is_shared: bool = False
-    """Whether the groups of a shard fill one batch together."""
+    """Whether a batch combines messages from several groups on the same shard."""
 
 
 def supersede(
     prefix: str, survivors: Sequence[Survivor], *, rates: Rates = NO_RATES
 ) -> ScriptCall[list[Candidates]]:
-    """Make each survivor the only message of its lease, and read the messages after it."""
+    """Move each lease to its superseding message, and read the messages that follow."""
     validate_batch_size(survivors, MAX_LEASES_PER_CALL, "leases")
 
     def decode(reply: Reply) -> list[Candidates]:
@@ -66,7 +66,7 @@ def supersede(
 def open_windows(
     prefix: str, window: Window, leases: Sequence[Lease], *, rates: Rates = NO_RATES
 ) -> ScriptCall[list[bool]]:
-    """Park the groups whose heads must wait. The result says which leases were released."""
+    """Park groups until their windows close. The result indicates which leases were released."""
     validate_batch_size(leases, MAX_LEASES_PER_CALL, "leases")
     arguments = [*_encode_window(window), *_encode_rates(rates), len(leases)]
     for lease in leases:
@@ -77,7 +77,7 @@ def open_windows(
 
 
 def sweep_windows(prefix: str, window: Window, *, interval_ms: int = 0) -> ScriptCall[int]:
-    """Check a page of open windows, and count those that remain. A duration of 0 ends them."""
+    """Check a page of windows and count those still open. A duration of 0 closes the windows."""
     arguments = [*_encode_window(window), interval_ms]
     return ScriptCall("sweep_windows", prefix, arguments, decode_count, repeatable=True)
 

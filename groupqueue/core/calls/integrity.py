@@ -43,14 +43,14 @@ class SurveyPage(NamedTuple):
     backlog: int | None
     """The tier's stored message count, or None if it isn't an integer."""
     concurrent_groups: list[str]
-    """The concurrent groups on this page that have started messages."""
+    """The concurrent groups on this page that have in-progress messages."""
 
 
 class CheckResult(NamedTuple):
     """The faults found by an audit call or fixed by a repair call."""
 
     checked: int
-    """The number of leading names that were checked. The rest need another call."""
+    """The number of names checked so far. The remaining names require another call."""
     faults: list[FaultRow]
 
 

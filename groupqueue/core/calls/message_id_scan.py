@@ -17,7 +17,7 @@ ScanSource = Literal["messages", "groups", "dead"]
 
 
 class IdPage(NamedTuple):
-    """One reply of lua/inspection/scan_ids.lua."""
+    """A page of message ids returned by lua/inspection/scan_ids.lua."""
 
     version: bytes
     ids: list[str]

@@ -70,7 +70,7 @@ class RateChange(NamedTuple):
     former: str
     """The previous rate limit, such as "10/m"."""
     cursor: str
-    """Cursor for the next page of a concurrent group's started messages; "0" when done."""
+    """Cursor for the next page of a concurrent group's in-progress messages; "0" when done."""
 
 
 def rate(
@@ -99,11 +99,11 @@ class TierChange(NamedTuple):
     is_known: bool
     """Whether the group has messages."""
     cursor: str
-    """Cursor for the next page of a concurrent group's started messages; "0" when done."""
+    """Cursor for the next page of a concurrent group's in-progress messages; "0" when done."""
 
 
 def set_tier(prefix: str, group: str, tier: int, cursor: str = "0") -> ScriptCall[TierChange]:
-    """Move a group, its backlog and one page of its started messages to another tier."""
+    """Move a group, its backlog and one page of its in-progress messages to another tier."""
     arguments = (encode_name(group), tier, cursor)
     return ScriptCall(
         "set_tier",

@@ -21,7 +21,7 @@ class LastTick(NamedTuple):
     """A schedule's last tick. The fields are empty until a worker first checks the schedule."""
 
     times: str
-    """The cron expression or interval that was in effect at the time."""
+    """The cron expression or interval that was in effect at the last tick."""
     tick_ms: int
     became: str
 

@@ -200,7 +200,7 @@ class RelayElection(NamedTuple):
     is_elected: bool
     """Whether this worker is now the relay."""
     remembered: Sequence[str]
-    """Ids recorded as relayed. Those whose rows no longer exist can be removed."""
+    """The ids of relayed messages. An id can be removed once its outbox row has been deleted."""
 
 
 def relay(

@@ -10,7 +10,7 @@ from groupqueue.core.topology import Layout
 
 
 def layout(prefix: str, newer: str = "", *, if_unused: str = "") -> ScriptCall[Layout]:
-    """Propose a layout to a shard and read its current one. An unused shard adopts `if_unused`."""
+    """Propose a layout and return the stored layout. `if_unused` initializes an unused shard."""
 
     def decode(reply: Reply) -> Layout:
         return Layout.read(reply[0].decode(errors="replace"))
@@ -30,7 +30,7 @@ class MoveStatus(NamedTuple):
 
 
 def move_status(prefix: str, cursor: str = "0") -> ScriptCall[MoveStatus]:
-    """Read a shard's status, whatever its layout. The last page has the cursor "0"."""
+    """Read a shard's status without validating its layout. The last page has the cursor "0"."""
 
     def decode(reply: Reply) -> MoveStatus:
         stored, groups, scheduled, dead_letters, next_cursor, fields = reply
@@ -44,7 +44,7 @@ def move_status(prefix: str, cursor: str = "0") -> ScriptCall[MoveStatus]:
 def replicated(
     prefix: str, shards: Sequence[int] = (), *, clear: bool = False
 ) -> ScriptCall[set[int]]:
-    """Add to the record of shards that have replicas, or clear it; return the record."""
+    """Update or clear the stored list of shards that have replicas, and return the list."""
 
     def decode(reply: Reply) -> set[int]:
         return set(map(int, reply))
@@ -80,7 +80,10 @@ def leavers(prefix: str, cursor: str = "") -> ScriptCall[MigrationPage]:
 
 
 def seal(prefix: str, *, commit: bool) -> ScriptCall[bool]:
-    """Prepare or commit sealing the migration list. The result is False if it is incomplete."""
+    """Run the prepare or commit step of finalizing the migration list.
+
+    The result is False if the list is incomplete.
+    """
     return ScriptCall("seal", prefix, (int(commit),), decode_success, repeatable=True)
 
 
@@ -94,7 +97,7 @@ class MigrationBatch(NamedTuple):
     number: int
     target: int
     data: list[bytes]
-    """Empty if nothing can be sent yet."""
+    """The serialized data, which is empty if no group is ready to migrate."""
 
 
 def pack(

@@ -26,13 +26,13 @@ def retry(prefix: str, group: str, *, operation: str = "") -> ScriptCall[bool]:
 def edit(
     prefix: str, group: str, message_id: str, old: bytes, new: bytes, *, operation: str = ""
 ) -> ScriptCall[str]:
-    """Replace a halted head's body. The result is "ok", "not halted", "changed" or "expired"."""
+    """Replace a halted message's body. Returns "ok", "not halted", "changed" or "expired"."""
     arguments = (encode_name(group), encode_name(message_id), old, new, operation or new_id())
     return ScriptCall("edit", prefix, arguments, decode_status, repeatable=True)
 
 
 def purge_upto(prefix: str, group: str, cutoff: str, *, operation: str = "") -> ScriptCall[int]:
-    """Delete the messages that a cutoff covers. The result is the number deleted."""
+    """Delete a group's messages up to `cutoff`. The result is the number deleted."""
     if not isinstance(cutoff, str) or not _PURGE_CUTOFF.fullmatch(cutoff):
         raise InvalidArgument(f"the cutoff must come from explain(), got {cutoff!r}")
     arguments = (encode_name(group), cutoff, operation or new_id())
@@ -42,6 +42,6 @@ def purge_upto(prefix: str, group: str, cutoff: str, *, operation: str = "") -> 
 def withdraw(
     prefix: str, group: str, message_id: str, database: str, *, operation: str = ""
 ) -> ScriptCall[bool]:
-    """Keep an outbox message from being stored. The result is False if it already was."""
+    """Prevent an outbox message from being published. The result is False if it is too late."""
     arguments = (encode_name(group), message_id, database, operation or new_id())
     return ScriptCall("withdraw", prefix, arguments, decode_success, repeatable=True)

@@ -1,4 +1,4 @@
-"""Script calls that search and sample stored messages and move the history."""
+"""Script calls that search and sample messages, and migrate history between shards."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MAX_LOOKUP_BYTES = 5 * 1024 * 1024
 
 
 class SourcePage(NamedTuple):
-    """The matches in one source. The last page has an empty cursor."""
+    """A page of search results from one source. The last page has an empty cursor."""
 
     cursor: bytes
     omitted: int
@@ -23,7 +23,7 @@ class SourcePage(NamedTuple):
 
 
 class LookupPage(NamedTuple):
-    """One reply of lua/inspection/lookup.lua."""
+    """A page of results returned by lua/inspection/lookup.lua."""
 
     now_ms: int
     oldest_ms: int | None
@@ -49,7 +49,7 @@ def lookup(
 def move_history(
     prefix: str, limits: bytes, added: Sequence[tuple[int, bytes]], deleted: Sequence[bytes] = ()
 ) -> ScriptCall[bool]:
-    """Delete pages of the history, then add others with their scores."""
+    """Delete and insert history pages on a shard during resharding."""
     rows: list[tuple[int | str, bytes]] = [*(("", page) for page in deleted), *added]
     arguments = (limits, *(value for row in rows for value in row))
     return ScriptCall("move_history", prefix, arguments, decode_success, repeatable=True)

@@ -137,7 +137,7 @@ class Settlement(NamedTuple):
         return cls("halt", lease, to_single_line(reason), truncate_for_storage(error), done)
 
     def with_details(self, topic: str, traceback: str = "") -> Settlement:
-        """Return a copy with the topic, or label, and the traceback's last 4,000 characters."""
+        """Return a copy that includes the topic and the last 4,000 characters of the traceback."""
         label = to_label(*map(to_single_line, split_label(topic)))
         text = f"{label}\n{traceback[-MAX_TRACEBACK_CHARACTERS:]}"
         return self._replace(details=text.encode(errors="replace").decode())

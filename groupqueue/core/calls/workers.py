@@ -38,12 +38,12 @@ FIRST_SCHEMA_VERSION = 1
 MAX_LEASES_PER_CALL = 400
 MAX_BATCH = 1000
 MAX_LEASED_MESSAGES, MAX_LEASED_BYTES = 10_000, 4 * 1024 * 1024
-"""The most that one call leases. Also defined in lua/worker/_claim.lua."""
+"""Per-call limits on leased messages and bytes. Also defined in lua/worker/_claim.lua."""
 MAX_TOPICS_PER_CALL = 100
 ALL_FETCHES = 2**53
-"""Greater than any fetch sequence number."""
+"""A sentinel that is greater than any fetch sequence number."""
 STILL_PROMOTING = -2
-"""The wait time returned by a fetch that is still promoting due scheduled messages."""
+"""The wait time that a fetch returns while due messages are still being added to their groups."""
 
 
 class RemovedMessage(NamedTuple):
@@ -89,7 +89,7 @@ class Preference(NamedTuple):
 
     min_tier: int = 0
     preferred: int = 0
-    """The number of claims reserved for urgent groups. The rest go to the longest-waiting."""
+    """The number of claims reserved for urgent groups. Other claims are ordered by wait time."""
     threshold: int = -1
     """The lowest tier that counts as urgent, or -1 for the highest tier with a due group."""
 
@@ -262,10 +262,10 @@ def extend(
     max_messages: int = MAX_LEASED_MESSAGES,
     max_bytes: int = MAX_LEASED_BYTES,
 ) -> ScriptCall[list[Lease]]:
-    """Add their groups' next messages to distinct leases, each given with its maximum size.
+    """Extend each lease with more messages from its group, up to the requested size.
 
-    The result has one lease per request, which is the same object if it is unchanged or has ended.
-    `max_messages` and `max_bytes` limit the total that is added.
+    The leases must be distinct. The result has one lease per request; unchanged or ended leases
+    are returned as is. `max_messages` and `max_bytes` limit the total added across all leases.
     """
     validate_batch_size(requests, MAX_LEASES_PER_CALL, "leases")
 
@@ -356,7 +356,7 @@ class Heartbeat(NamedTuple):
     unhandled: int
     """The number of groups parked because of a missing handler. See `adopt()`."""
     clock_back_ms: int = 0
-    """How far the server's clock is behind its latest lease, if the clock was set back."""
+    """The time by which the server's clock lags the latest lease after being set back."""
     jobs: Sequence[str] = ()
     """The ids of bulk jobs that no live worker is running."""
     peers: int = 1
@@ -364,7 +364,7 @@ class Heartbeat(NamedTuple):
     behind: Sequence[int] = ()
     """Shards on which other workers have recently left due groups unclaimed."""
     snoozes: Sequence[int | bytes] = ()
-    """The encoded summary of snoozing groups, if this worker should log it."""
+    """The encoded summary of snoozed groups, if this worker should log it."""
 
 
 def heartbeat(

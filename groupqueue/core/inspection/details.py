@@ -357,7 +357,7 @@ def agenda_decoder(codec: Codec) -> Callable[[Any], Agenda]:
 
 
 def decode_explanation(reply: Any, shard: int | None = None, registry: Any = None) -> Explanation:
-    """Decode an `explain` reply. `registry` is the reply of shard 0, which has all heartbeats."""
+    """Decode an `explain` reply. `registry` is shard 0's reply, with the worker heartbeats."""
     fields = pairs_to_dict(reply)
     now_ms, queue_free_us = fields["now_ms"], fields["queue_free_us"]
     view = decode_group(fields["group"], now_ms)

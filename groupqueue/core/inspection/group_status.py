@@ -34,7 +34,7 @@ def describe_state(view: GroupView) -> str:
         "paused": "paused by an operator" + (f": {view.held_reason}" if view.held_reason else ""),
         "parked": f"waiting for the next attempt after {failures}"
         if view.failures
-        else "postponed without a failure, for example by its handler's window or a snooze",
+        else "postponed, for example by a batching window or a snooze",
         "unhandled": f"no worker that claimed it has a handler for topic {view.unhandled_topic!r}",
         "scheduled": "its first message blocks the group until it is due",
         "rate-limited": "delayed by its rate limit" + (f": {view.rate}" if view.rate else ""),

@@ -27,14 +27,14 @@ from groupqueue.core.router import Shards
 _Match = TypeVar("_Match", Scheduled, DeadLetter, HistoryEntry)
 
 MIN_ID_LENGTH = 8
-"""The shortest id prefix that matches. Also defined in lua/inspection/lookup.lua."""
+"""The minimum length of an id prefix in a search. Also defined in lua/inspection/lookup.lua."""
 
 
 class Query(NamedTuple):
-    """What to look for, and how much work to spend on it."""
+    """The search text and the limits of a search."""
 
     text: str
-    """A group name or, with `is_search`, also part of one or the start of a message id."""
+    """A group name. If `is_search` is true, partial names and message id prefixes also match."""
     limit: int
     """The maximum number of matches from each source."""
     is_search: bool = False
@@ -51,7 +51,7 @@ class Query(NamedTuple):
 
 
 class Matches(NamedTuple):
-    """The messages that match a query. Those of the group with exactly that name come first."""
+    """The messages that match a query, with exact matches on the group name first."""
 
     scheduled: tuple[Scheduled, ...]
     dead_letters: tuple[DeadLetter, ...]
@@ -69,7 +69,7 @@ def look_up(
     query: Query,
     skipped: SkippedShards | None = None,
 ) -> Flow[Matches]:
-    """Search a group's shard, or all shards for a search and during resharding."""
+    """Find matching messages. Searches, and lookups during resharding, read every shard."""
     query = query._replace(sources=[name for name in query.sources if limits or name != "history"])
 
     def scan(prefix: str) -> Flow[_Scan]:
@@ -172,7 +172,7 @@ def _scan_shard(
 
 
 def _filter_history(pages: list[bytes], query: Query, cutoff_ms: int) -> Iterator[RawEntry]:
-    """Yield enough exact and partial matches to exceed the limit."""
+    """Yield exact and partial matches, including enough extra entries to detect truncation."""
     for variant in (query._replace(is_search=False), query)[: 1 + query.is_search]:
         text = query.text.encode().lower() + (b"" if variant.is_search else b"\xfe")
         entries = split_pages((page for page in pages if text in page.lower()), text)

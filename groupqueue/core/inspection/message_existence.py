@@ -1,4 +1,4 @@
-"""Determine exactly which messages a shard still stores, however long their groups are.
+"""Determine which messages are still stored on a shard, regardless of group size.
 
 A scan takes many calls, and messages move in between. They normally move in one direction: from the
 schedule to the tail of their group, towards its head, into a slot if the group is concurrent, and
@@ -25,7 +25,7 @@ def find_stored(
         include_dead: Whether dead letters count as stored.
 
     Returns:
-        The ids that were found; all others are certainly gone. None if the scan was invalidated.
+        The ids of the messages that are still stored, or None if the scan was invalidated.
     """
     message_ids = {message_id for _, message_id in messages}
     steps: list[tuple[ScanSource, list[tuple[str, str]]]] = [

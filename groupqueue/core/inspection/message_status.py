@@ -29,7 +29,7 @@ State = Literal[
     "unknown",
 ]
 FINAL_OUTCOMES = ("handled", "superseded", "expired")
-"""The outcomes after which a message cannot return. A dead letter may have been redriven."""
+"""Final outcomes. Dead-lettering isn't final, because the message can be redriven."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +61,7 @@ def parse_status(state: str, error: str = "") -> MessageStatus:
 def read_statuses(
     prefix: str, messages: Sequence[tuple[str, str]]
 ) -> Flow[tuple[MessageStatus, ...]]:
-    """Read the status of messages given as (group, id) pairs, however long their groups are.
+    """Read the status of messages given as (group, id) pairs, regardless of group size.
 
     Messages that have left their group are looked up in their receipts, the newest 500 dead
     letters and the history.
@@ -70,7 +70,7 @@ def read_statuses(
     statuses = dict(zip(messages, (yield from read_queued_statuses(prefix, messages)), strict=True))
     if deep := [message for message, status in statuses.items() if status.state == "unknown"]:
         stored = yield from find_stored(prefix, deep, include_dead=False)
-        # They may have been delivered during the scan.
+        # The messages may have been delivered during the scan.
         statuses.update(zip(deep, (yield from read_queued_statuses(prefix, deep)), strict=True))
         for message in deep:
             if stored is not None and statuses[message].state == "unknown":

@@ -21,11 +21,12 @@ def read_shards(
 
     Args:
         shards: The queue's shards.
-        operation: Describes the read for one shard.
+        operation: Builds the call or flow that reads one shard.
         skipped: Collects the unavailable shards. None requires all shards to respond.
 
     Raises:
-        ServerUnavailable: If no shard responds, or if one doesn't and `skipped` is None.
+        ServerUnavailable: If all shards are unavailable. If `skipped` is None, a single
+            unavailable shard also raises this error.
     """
     if skipped is None:
         return dict(enumerate((yield from shards.each(operation))))

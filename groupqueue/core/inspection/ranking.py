@@ -26,7 +26,8 @@ class RankedGroups(NamedTuple):
     """A page of ranked groups.
 
     Attributes:
-        total: Total number of groups. Each started message of a concurrent group counts as one.
+        total: Total number of groups. In a concurrent group, each in-progress message counts
+            separately.
         cursor: Cursor for the next page. Empty on the last page and after 5,000 groups.
         groups: The groups on this page, in ranking order.
         is_complete: Whether all groups were compared.
@@ -78,7 +79,7 @@ class _ShardRanking(NamedTuple):
 
 
 def _rank_shard(prefix: str, order: Order, limit: int, shards: int) -> Flow[_ShardRanking]:
-    """Find a shard's top groups, within its share of the scan budget."""
+    """Find a shard's top-ranked groups. The scan limit is divided between the shards."""
     scores: dict[str, int] = {}
     cursor, total = b"0", 0
     count = min(NAMES_PER_CALL, math.ceil(MAX_CALLS * NAMES_PER_CALL / shards))

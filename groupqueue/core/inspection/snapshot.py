@@ -79,8 +79,8 @@ class GroupView:
         width: The concurrency limit of a concurrent group, otherwise 0.
         in_flight: Number of a concurrent group's messages being handled.
         started: Number of a concurrent group's messages that have started but not finished.
-        halted: Number of started messages that are halted.
-        is_started: Whether this view describes a single started message of a concurrent group.
+        halted: Number of a concurrent group's messages that are halted.
+        is_started: Whether this view describes one in-progress message of a concurrent group.
     """
 
     group: str
@@ -194,8 +194,8 @@ class Snapshot:
         shards: The snapshot of each shard, if the queue is sharded.
         shard: The shard number, for a snapshot in `shards`.
         unavailable_shards: Shards missing from the totals and from `shards`. See `Queue.partial()`.
-        snoozed: If any groups are snoozing, an object with their number (`groups`, `is_complete`),
-            the `longest_group` and its `longest_seconds`.
+        snoozed: A summary of the snoozed groups, if any, with the attributes `groups`,
+            `is_complete`, `longest_group` and `longest_seconds`.
     """
 
     taken_at: datetime.datetime
@@ -453,7 +453,7 @@ def _heartbeat_ms(score: bytes) -> int:
 
 
 def heartbeat_age_seconds(score: bytes, now_ms: int) -> float | None:
-    """Return the age of a heartbeat from its registry score, or None if there is no score."""
+    """Return a heartbeat's age from its sorted set score, or None if there is no score."""
     return max(0, now_ms - _heartbeat_ms(score)) / 1000 if score else None
 
 

@@ -14,9 +14,9 @@ class SnoozeSummary:
     """The groups whose first message was snoozed and has neither finished nor failed since.
 
     Attributes:
-        groups: Their number. Each snoozed message of a concurrent group counts separately.
-        longest_group: The group that has been snoozing longest.
-        longest_seconds: Time since its first snooze.
+        groups: Number of snoozed groups. In a concurrent group, each message counts separately.
+        longest_group: The group that has been snoozed for the longest time.
+        longest_seconds: Time since that group was first snoozed.
         is_complete: False if there were too many groups to count.
     """
 

@@ -22,7 +22,7 @@ from groupqueue.core.router import Shards
 def resume_halted(
     shards: Shards, groups: Sequence[GroupView], per_second: float | None
 ) -> Flow[int]:
-    """Resume the groups that are still halted by the same failure, and return their number."""
+    """Resume the groups that are still halted by the same failure, and return the count."""
     resumed = 0
     for index, group in enumerate(groups):
         if index and per_second:
@@ -32,7 +32,7 @@ def resume_halted(
 
 
 class ForegroundRunner:
-    """Redrive or drop dead letters shard by shard, under one rate limit."""
+    """Redrive or drop dead letters one shard at a time, with a shared rate limit."""
 
     def __init__(self, job: BulkJob, codec: Codec) -> None:
         self.processed = 0

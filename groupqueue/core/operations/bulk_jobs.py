@@ -30,7 +30,7 @@ class BulkJob:
         kind: "resume" for halted groups, or "redrive" or "drop" for dead letters.
         wanted: A `HaltFilter` for "resume", otherwise a `LetterFilter`.
         per_second: Maximum number of groups or dead letters per second, or None for no limit.
-            A redrive to the front moves each group at once, so the limit is an average.
+            Without `to_tail`, a group's dead letters are redriven together, so this is an average.
         who: The user who requested the job.
         why: The reason that the user gave.
         to_tail: Redrive to the end of each group instead of the front. A worker from a release
@@ -132,7 +132,7 @@ def submit_job(prefix: str, job: BulkJob, upto: str = "") -> calls.Flow[str]:
 
 
 class JobPage(NamedTuple):
-    """All jobs, or one job and a page of its tracked messages."""
+    """A list of all jobs, or a single job with a page of the messages that it tracks."""
 
     cursor: str
     """Cursor for the next page; "0" on the last page."""
@@ -143,7 +143,7 @@ class JobPage(NamedTuple):
 
 
 def read_jobs(prefix: str, job_id: str = "", cursor: str = "0") -> calls.ScriptCall[JobPage]:
-    """Read all jobs, or one of them."""
+    """Read the job with the given id, or all jobs if no id is given."""
     return calls.jobs(prefix, job_id, cursor, _decode_page)
 
 

@@ -50,7 +50,7 @@ def plan_dead_letters(
     Args:
         job: The operation and its options.
         refs: The dead letters, oldest first.
-        isolate_groups: Never redrive two groups in one step, so that they fail independently.
+        isolate_groups: Whether to redrive each group in a separate step, to isolate failures.
         pause_reason: The reason to store if a group has to be paused.
         interrupted: Groups that an earlier attempt left paused with that reason.
     """
@@ -83,7 +83,7 @@ def find_paused_groups(prefix: str, reason: str) -> Flow[set[str]]:
 def _plan_front(
     refs: Sequence[DeadLetterRef], size: int, pause_reason: str, interrupted: Collection[str]
 ) -> Iterator[Step]:
-    """Keep each group in one step, since it must not be claimed until all its messages are back."""
+    """Redrive each group in a single step so that it can't be claimed while partly restored."""
     by_group = _split_by_group(refs)
     batch: list[DeadLetterRef] = []
     for group in dict.fromkeys((*interrupted, *by_group)):
@@ -133,7 +133,7 @@ def _redrive_paused(
         return 0  # Entries without a group are malformed.
     owns_pause = yield calls.pause(prefix, group, reason)
     if not owns_pause:
-        # Take over the pause of an interrupted redrive, but leave an operator's in place.
+        # Resume a group paused by an interrupted redrive, but not one paused by an operator.
         explanation: Explanation = yield calls.explain(prefix, group, decode_explanation)
         owns_pause = explanation.group.held_reason == reason
     redriven = 0

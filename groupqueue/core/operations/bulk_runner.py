@@ -37,7 +37,7 @@ from groupqueue.core.router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
 
 TRANSIENT_ERRORS = (ServerUnavailable, ServerOutOfMemory, WrongShards)
-"""Errors that restart the job. Other errors in a step only fail that step."""
+"""Errors that cause the job to restart. Any other error fails only the current step."""
 POLL_INTERVAL_SECONDS = 2.0
 MAX_POLL_INTERVAL_SECONDS = 30.0
 MAX_TRACKING_SECONDS = 3600.0
@@ -88,7 +88,7 @@ class _JobRunner:
         self._unlogged = 0
 
     def log_changes(self) -> Flow[None]:
-        """Record the number of changes since the last call in the audit log."""
+        """Write an audit log entry with the number of changes made since the previous entry."""
         count, self._unlogged = self._unlogged, 0
         if not (count and self._definition):
             return
@@ -175,7 +175,7 @@ class _JobRunner:
     def _plan_shard(
         self, job: JobView, definition: BulkJob, prefix: str
     ) -> Flow[list[tuple[Step, Flow[int]]]]:
-        """Return a shard's steps with their routed flows, ignoring failures newer than the job."""
+        """Return a shard's steps and flows, ignoring failures after the job was submitted."""
         shard = self._shards.number(prefix)
         if isinstance(definition.wanted, HaltFilter):
             # `job.since` uses shard 0's clock. The cutoff has the time on the other shards.
@@ -287,7 +287,7 @@ class _JobRunner:
         self._progress = self._progress._replace(
             handled=self._progress.handled + states["handled"],
             failed_again=self._failed_permanently + states["retried"],
-            # The outcome of a message deep in its group is awaited until the group is shorter.
+            # A message far back in a long group has an unknown status, so count it as waiting.
             waiting=states["waiting"] + states["trying"] + states["unknown"],
         )
         yield from self.report_progress()

@@ -1,4 +1,4 @@
-"""Summarize failing groups by topic, exception class and where it was raised."""
+"""Summarize failing groups by topic, exception class and source location."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _GROUP, _LABEL, _ERROR, _KIND, _ORIGIN, _HALTED_MS, _FIRST_MS, _LAST_MS = _FIELD
 
 @dataclass(frozen=True, slots=True)
 class ErrorSample:
-    """An example of a kind of error.
+    """A sample error message and the group in which it occurred.
 
     Attributes:
         group: An affected group.
@@ -45,14 +45,14 @@ class ErrorSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ErrorKind:
-    """The groups whose first message failed with the same topic and origin.
+    """A set of groups whose failures have the same topic, exception class and source location.
 
     Errors without an origin are grouped by `error` instead.
 
     Attributes:
         topic: The topic, or an empty string if no worker reported it.
-        error: The first line of the error, with numbers and ids replaced by `#`. Only the
-            exception class if that line differs between the groups.
+        error: The first line of the error, with numbers and ids replaced by `#`. If that line
+            differs between the groups, only the exception class is given.
         retried: Number of groups that are being retried.
         halted: Number of groups that are halted.
         first_at: Time of the earliest failure.
@@ -87,8 +87,8 @@ class ErrorOverview(NamedTuple):
 
     Attributes:
         kinds: The kinds of error, those affecting the most groups first.
-        groups: Number of groups whose first message has failed. Each started message of a
-            concurrent group counts as one.
+        groups: Number of groups whose first message has failed. In a concurrent group, each
+            in-progress message counts separately.
         groups_seen: Number of those groups that were scanned.
         is_complete: Whether `kinds` covers all failing groups.
     """
@@ -104,13 +104,13 @@ class ErrorPage(NamedTuple):
 
     overview: ErrorOverview
     total: int
-    """The number of kinds on all pages."""
+    """The total number of error kinds across all pages."""
     halted: int
-    """The number of halted groups on all pages."""
+    """The total number of halted groups across all pages."""
     is_exact: bool
     """False if the filter may match more halted groups than were counted."""
     until: datetime.datetime
-    """A value for `HaltFilter.until` that excludes later halts on every shard's clock."""
+    """A value for `HaltFilter.until` that excludes later halts, even if shard clocks differ."""
 
 
 def read_errors(
@@ -134,7 +134,7 @@ def read_errors(
         rows = [row for row in rows if matches(row[_ERROR] + b"\n" + row[_KIND])]
     if selection.topic:
         names = cache(lambda label: split_label(decode_text(label)))
-        # `find_halted` reads the head of a group whose failure has no name.
+        # If a failure has no recorded name, `find_halted` reads it from the group's first message.
         halted_names = {names(row[_LABEL])[1] for row in rows if row[_HALTED_MS]}
         is_exact &= halted_names.isdisjoint(("", *name_readers))
         rows = [row for row in rows if selection.topic in names(row[_LABEL])]
@@ -161,7 +161,7 @@ class _Scan(NamedTuple):
 
 
 def _scan(prefix: str, shards: Shards, max_calls: int) -> Flow[_Scan]:
-    """Read a shard's failing groups, within its share of `max_calls`."""
+    """Read a shard's failing groups. `max_calls` is divided between the shards."""
     rows: dict[bytes, _Row] = {}  # Pages may overlap.
     cursor, total, started_ms = b"0", 0, 0
     for _ in range(math.ceil(max_calls / shards.layout.in_use)):

@@ -8,16 +8,16 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.snapshot import GroupView
 
 STARTED_PER_CALL = 1000
-"""The number of a concurrent group's started messages that one `purge` call deletes."""
+"""The number of in-progress messages that one `purge` call deletes from a concurrent group."""
 
 
 def count_purgeable(group: GroupView) -> int:
-    """Return the number of messages that a group's purge cutoff covers."""
+    """Return the number of messages that purging a group up to its cutoff would delete."""
     return group.depth + min(group.started, STARTED_PER_CALL)
 
 
 def purge_group(prefix: str, group: str, upto: str | None = None) -> Flow[int]:
-    """Delete a group's messages, or those that a cutoff covers, and return the number deleted."""
+    """Delete a group's messages, optionally up to a cutoff, and return the number deleted."""
     if upto is not None:
         return int((yield calls.purge_upto(prefix, group, upto)))
     deleted = 0
@@ -29,7 +29,7 @@ def purge_group(prefix: str, group: str, upto: str | None = None) -> Flow[int]:
 
 
 def set_group_tier(prefix: str, group: str, tier: int) -> Flow[bool]:
-    """Move a group and its started messages to a tier. Return False if the group is empty."""
+    """Move a group and its in-progress messages to a tier. Return False if the group is empty."""
     exists, cursor = False, ""
     while cursor != "0":
         change: calls.TierChange = yield calls.set_tier(prefix, group, tier, cursor or "0")
@@ -40,8 +40,8 @@ def set_group_tier(prefix: str, group: str, tier: int) -> Flow[bool]:
 def set_group_rate(prefix: str, group: str, argument: str) -> Flow[str]:
     """Set the rate limit of a group, or of the queue if `group` is empty; return the old limit.
 
-    The old limit may have delayed a concurrent group's started messages. Each call makes one page
-    of them due.
+    In a concurrent group, in-progress messages that were delayed by the old limit are made due,
+    one page per call.
     """
     operation = new_id()
     change: calls.RateChange = yield calls.rate(prefix, group, argument, operation=operation)

@@ -95,7 +95,7 @@ def find_halted(prefix: str, codec: Codec, selection: HaltFilter) -> Flow[list[G
 
 
 def read_halted_head(prefix: str, group: str, message_id: str) -> Flow[Lease | None]:
-    """Read a message, as a lease without a token, if it is the head of a halted group or slot."""
+    """Return a halted message as a lease with no token, or None if the message isn't halted."""
     subgroup = group + SLOT_SEPARATOR.decode(errors="surrogateescape") + message_id
     now_ms, rows = yield calls.describe(prefix, [group, subgroup])
     for view in (decode_group(row, now_ms) for row in rows):

@@ -20,7 +20,7 @@ PAGE_SIZE = 128
 
 
 def migrate_history(call_shard: Callable[..., Flow[Any]], source: int, shards: int) -> Flow[None]:
-    """Move the entries that don't belong in `source`. See `Resharding._call_shard`."""
+    """Move history entries from shard `source` to the shards that now store their groups."""
     cursor = calls.FIRST_CURSORS["history"]
     while cursor:
         read = partial(calls.lookup, cursors={"history": cursor})

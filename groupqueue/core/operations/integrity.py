@@ -22,7 +22,7 @@ class FaultKind(NamedTuple):
     """A type of data corruption."""
 
     level: Level
-    """An "error" causes delayed, lost, duplicated or mishandled messages."""
+    """The severity. An "error" can cause messages to be delayed, lost, duplicated or mishandled."""
     text: str
     is_mendable: bool = True
 
@@ -55,9 +55,9 @@ FAULT_KINDS = {
         " (number marked and id of the failed message; group size): {detail}",
     ),
     "no-place": FaultKind(
-        "error", "is a started message of a concurrent group, but its slot is {detail}"
+        "error", "is an in-progress message of a concurrent group, but its slot is {detail}"
     ),
-    "stray-place": FaultKind("error", "has a slot with no matching started message: {detail}"),
+    "stray-place": FaultKind("error", "has a slot with no matching in-progress message: {detail}"),
     "bad-width": FaultKind("error", "is a concurrent group with a non-numeric width: {detail}"),
     "lock-without-messages": FaultKind("error", "is leased and has no messages"),
     "left-over": FaultKind("error", "has no messages, but has leftover data: {detail}"),
@@ -302,7 +302,7 @@ class _Auditor:
                 if not self._is_repair:
                     yield from self._check("list", page.names)
                     self._record_faults("group", self._find_misplaced(page.names))
-                # Started messages have their own keys, which have already been checked.
+                # In-progress messages have their own keys, which have already been checked.
                 yield from self._check("group", page.concurrent_groups)
                 for group in page.concurrent_groups:
                     yield from self._survey(f"places:{group}", f"places:{group}")
@@ -313,7 +313,7 @@ class _Auditor:
                 yield FaultRow(group, "wrong-shard", str(expected))
 
     def _check_records(self) -> Flow[None]:
-        """Scan the shard-wide records, which also reveals leftovers of empty groups."""
+        """Scan the shard-wide records, including any data left behind by empty groups."""
         for source in _GROUP_SOURCES:
             yield from self._survey("group", source)
         counts: dict[int, _TierCount] = {}

@@ -249,7 +249,7 @@ class Operations:
     ) -> Flow[int]:
         shards = self._shards
         yield from self._validate_filter(selection)
-        # The runner gets its filter per shard.
+        # The filter is passed to the runner separately for each shard.
         job = BulkJob(kind=kind, wanted=LetterFilter(), to_tail=to_tail, per_second=per_second)
         if shards.layout.in_use > 1 and not (selection.entries or selection.upto):
             # Exclude messages that are dead-lettered while earlier shards are being processed.
@@ -278,7 +278,7 @@ class Operations:
             selection.refuse_bare_entries((yield from self._shards.learn()).in_use)
 
     def _broadcast(self, operation: ShardOperation[T]) -> Flow[list[T]]:
-        """Apply a change to all shards. If `patient`, continue past unavailable ones."""
+        """Apply a change to all shards. If `patient` is true, try every shard before failing."""
         results, errors = list[T](), list[ServerUnavailable]()
         while (shard := len(results) + len(errors)) < self._shards.layout.in_use:
             try:

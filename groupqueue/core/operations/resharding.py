@@ -125,7 +125,7 @@ class Resharding:
         return sorted(groups), unavailable
 
     def _read_shards(self) -> Flow[list[calls.MoveStatus]]:
-        """Adopt the newest layout of any shard, since shard 0 may have lost it in a failover."""
+        """Use the newest layout on any shard, since shard 0 may be out of date after a failover."""
         statuses: list[calls.MoveStatus] = []
         while len(statuses) < max(self._layout.shards, self._layout.former, self._target):
             statuses.append((yield calls.move_status(self._shards.prefix(len(statuses)))))
@@ -209,7 +209,7 @@ class Resharding:
             )
             is_tied = current != layout and current.version == layout.version
             if is_tied and current.phase == layout.phase == "listing":
-                # Shard 0 lost the start of another change in a failover. Nothing has moved yet.
+                # A failover on shard 0 lost the start of another run. No groups have moved yet.
                 newer = layout._replace(version=layout.version + 1)
                 return (yield from self._broadcast_layout(newer, shards))
         self._shards.layout = self._layout = layout
@@ -238,7 +238,7 @@ class Resharding:
                     yield from self._call_shard(
                         shard, partial(calls.unpack, data=(2, "token", last_token))
                     )
-                # One wait covers all pages, unless a failover has lost some.
+                # Wait for replicas once for all pages, unless a failover has lost some pages.
                 is_complete &= not (yield from self._call_shard(shard, calls.leavers)).cursor
 
     def _list_shard(self, shard: int, shared: set[tuple[bytes, ...]]) -> Flow[int]:
