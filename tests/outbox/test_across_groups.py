@@ -1,4 +1,4 @@
-"""Tests for `once` with the leases of several groups, on each database."""
+"""Tests for `once` with batches that span several groups, on each database backend."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def claim_all() -> list[InFlight]:
 
 
 def handle_together(members: list[InFlight]) -> list[str]:
-    """Handle leases in one call, splitting it as a worker does. Return their outcomes."""
+    """Handle the leases as one batch, split it as a worker would, and return the outcomes."""
     mixer = Mixer()
     for member in members:
         mixer.add(member)
@@ -65,7 +65,7 @@ def handle_together(members: list[InFlight]) -> list[str]:
     return [member.settlement.outcome for member in members]
 
 
-def test_handled_messages_are_left_out() -> None:
+def test_already_handled_messages_are_excluded_from_batch() -> None:
     calls = declare()
     publish_round(0)
     commit_without_ack(legacy=True)
@@ -85,7 +85,7 @@ def test_handled_messages_are_left_out() -> None:
     assert len({fence.token for fence in fences}) == 4
 
 
-def test_one_lost_lease_rolls_back_the_call() -> None:
+def test_losing_one_lease_rolls_back_whole_batch() -> None:
     calls = declare(lambda: mark_lost(members[2:]))
     publish_round(0)
     members = claim_all()
@@ -96,7 +96,7 @@ def test_one_lost_lease_rolls_back_the_call() -> None:
     assert effects() == [0, 1]
 
 
-def test_stale_group_is_fenced_without_failing_others() -> None:
+def test_stale_lease_is_rejected_without_failing_other_groups() -> None:
     calls = declare()
     publish_round(0)
     members = claim_all()
@@ -109,7 +109,7 @@ def test_stale_group_is_fenced_without_failing_others() -> None:
     assert calls == [[9], [0], [1]]
 
 
-def test_fence_that_changed_since_the_read_is_a_conflict() -> None:
+def test_concurrent_change_of_fencing_token_causes_conflict() -> None:
     declare(is_async=True)
     publish_round(0)
     run_until_empty()
@@ -127,7 +127,7 @@ def test_fence_that_changed_since_the_read_is_a_conflict() -> None:
     assert InboxRecord.objects.count() == 6
 
 
-def test_prefetched_state_saves_reads_and_may_be_outdated(monkeypatch) -> None:
+def test_prefetched_state_avoids_queries_and_is_safe_when_stale(monkeypatch) -> None:
     calls = declare()
     publish_round(0)
     first, second, overtaken = members = claim_all()

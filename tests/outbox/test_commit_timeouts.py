@@ -1,4 +1,4 @@
-"""A commit waits once for a frozen server or missing replicas, whatever it has published."""
+"""Tests that an unresponsive server or missing replicas cause only one timeout per commit."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def commit_with_savepoints() -> None:
 
 
 @pytest.mark.parametrize("outbox", [True, False])
-def test_missing_replicas_are_awaited_once_per_commit(
+def test_missing_replicas_cause_one_timeout_per_commit(
     configure: Configure, default_server: Server, monkeypatch: pytest.MonkeyPatch, *, outbox: bool
 ) -> None:
     monkeypatch.setattr(replication, "WAIT_MS", 1)
@@ -54,7 +54,7 @@ def test_missing_replicas_are_awaited_once_per_commit(
     assert [payloads(group) for group in GROUPS] == [[1, 1]] * len(GROUPS)
 
 
-def test_frozen_server_times_out_once_per_commit(
+def test_unresponsive_server_causes_one_timeout_per_commit(
     configure: Configure, default_server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     errors = []

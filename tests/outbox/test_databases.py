@@ -61,7 +61,7 @@ SET_LOCK_TIMEOUT = {
 def database(
     request: pytest.FixtureRequest, django_db_setup: None, django_db_blocker: Any
 ) -> Iterator[Database]:
-    """A server-backed database with the outbox tables."""
+    """A PostgreSQL or MariaDB database with the outbox tables."""
     database: Database = request.param()
     queries._database_names.clear()
     try:
@@ -162,7 +162,7 @@ def test_concurrent_async_handlers_use_separate_transactions(
 
 @pytest.mark.long
 @pytest.mark.usefixtures("database")
-def test_large_messages_wait_for_full_group(
+def test_large_messages_stay_in_outbox_while_group_is_full(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})

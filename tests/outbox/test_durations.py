@@ -1,4 +1,4 @@
-"""Delays, expiry and dedup windows count from the commit, whichever process sends a row."""
+"""Tests that delays, expiry and deduplication windows are measured from the commit time."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def age_rows(hours: float) -> None:
 
 
 def publish_earlier(payload: object, **options: Any) -> str:
-    """Publish as if the transaction had been open for two hours since the call."""
+    """Publish a message as if its transaction committed two hours after the `publish()` call."""
     message_id = f"{time.time_ns() // 1_000_000 - 2 * HOUR_MS:012x}{new_id()[12:]}"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(publishing, "new_id", lambda: message_id)
@@ -55,7 +55,7 @@ def publish_earlier(payload: object, **options: Any) -> str:
 
 
 def relay_elsewhere() -> None:
-    """Send rows as another process would, without knowing this one's commit times."""
+    """Send outbox rows as another process would, without the locally recorded commit times."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(commit_times, "_by_message_id", weakref.WeakValueDictionary())
         relay()
@@ -74,7 +74,7 @@ def _page_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("sender", ["publisher", "relay later", "relay during an earlier hook"])
-def test_durations_count_from_the_commit(sender: str, default_client: redis.Redis) -> None:
+def test_durations_are_measured_from_commit_time(sender: str, default_client: redis.Redis) -> None:
     with unsent() if sender == "relay later" else contextlib.nullcontext(), transaction.atomic():
         if sender == "relay during an earlier hook":
             transaction.on_commit(relay_elsewhere)
@@ -90,7 +90,7 @@ def test_durations_count_from_the_commit(sender: str, default_client: redis.Redi
 
 
 @pytest.mark.parametrize("is_alive", [True, False])
-def test_relay_waits_for_the_commit_time_then_uses_the_publish_time(
+def test_relay_waits_for_commit_time_then_falls_back_to_publish_time(
     monkeypatch: pytest.MonkeyPatch, *, is_alive: bool
 ) -> None:
     with transaction.atomic():
@@ -123,7 +123,7 @@ def test_short_transaction_needs_no_extra_statement(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.usefixtures("_page_sizes")
-def test_equal_delays_keep_their_order(default_client: redis.Redis) -> None:
+def test_messages_with_equal_delays_keep_their_order(default_client: redis.Redis) -> None:
     with transaction.atomic():
         ids = publish_many(Outgoing("t", n, group="group", delay=HOUR) for n in range(9))
     relay()

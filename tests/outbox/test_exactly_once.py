@@ -50,7 +50,7 @@ def work(in_flight: InFlight) -> str:
 
 
 def release(in_flight: InFlight) -> None:
-    """End a lease as if its worker had died before it could settle it."""
+    """End a lease as if the worker had crashed before settling it."""
     get_transport().settle(Settlement.release(in_flight.lease))
 
 
@@ -59,7 +59,7 @@ def names() -> list[str]:
 
 
 def declare(hook: Callable[[Delivery], None] = lambda _: None) -> None:
-    """Declare a handler that writes a row, publishes and may fail."""
+    """Declare a handler that writes a row, publishes a message and optionally fails."""
     get_queue().pause("follows")
 
     @handler("add", once=True)
@@ -77,7 +77,7 @@ def test_redelivered_batch_is_not_applied_twice() -> None:
     assert work(first) == "ack"
     release(first)
 
-    for _ in range(2):  # First only d is new, then nothing is.
+    for _ in range(2):  # Only d is new in the first round, and nothing is new in the second.
         redelivery = claim(batch=4)
         assert work(redelivery) == "ack"
         release(redelivery)
@@ -89,7 +89,7 @@ def test_redelivered_batch_is_not_applied_twice() -> None:
     assert len(fence.message_ids.split()) == 4
 
 
-def test_failed_handler_is_rolled_back_and_retried() -> None:
+def test_failed_attempt_is_rolled_back_and_retried() -> None:
     failures = [ValueError("first")]
 
     def fail(_: Delivery) -> None:

@@ -1,4 +1,4 @@
-"""The outbox works on fakeredis, which lacks some of the Lua functions of a real server."""
+"""Tests for the outbox on fakeredis, which lacks some of a real server's Lua functions."""
 
 from __future__ import annotations
 

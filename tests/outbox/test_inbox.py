@@ -62,7 +62,7 @@ def database(
 
 
 def declare(*hooks: Callable[[], object], is_async: bool = False, batch: int | None = None) -> None:
-    """Declare a handler that inserts its payloads. Each call then runs the next hook."""
+    """Declare a handler that inserts its payloads and then calls the next of the given hooks."""
     pending = list(hooks)
 
     def insert(argument: Any) -> None:
@@ -83,7 +83,7 @@ def commit_without_ack(*, legacy: bool = False) -> None:
     in_flight = claim()
     assert work(in_flight) == "ack"
     release(in_flight)
-    if legacy:  # Leave only what a worker without inbox records writes.
+    if legacy:  # Simulate an older worker, which doesn't write inbox records.
         InboxRecord.objects.all().delete()
         HandledMessages.objects.update(recorded_token=None)
 
@@ -98,7 +98,9 @@ def work_in_another_thread() -> str:
 
 
 @pytest.mark.parametrize("options", [{}, {"batch": 2}, {"is_async": True}], ids=str)
-def test_failover_that_loses_claims_and_acks(default_client: redis.Redis, options: Any) -> None:
+def test_messages_are_handled_once_after_failover_loses_acks(
+    default_client: redis.Redis, options: Any
+) -> None:
     declare(**options)
     for number in range(5):
         publish("add", number, group="group")
@@ -114,7 +116,7 @@ def test_failover_that_loses_claims_and_acks(default_client: redis.Redis, option
 
 
 @pytest.mark.parametrize("legacy", [False, True])
-def test_unacked_message_is_skipped_and_redriven(*, legacy: bool) -> None:
+def test_unacked_message_is_handled_once_after_skip_and_redrive(*, legacy: bool) -> None:
     declare()
     first, _ = (publish("add", number, group="group") for number in (1, 2))
     commit_without_ack(legacy=legacy)
@@ -127,7 +129,7 @@ def test_unacked_message_is_skipped_and_redriven(*, legacy: bool) -> None:
     assert effects() == [1, 2]
 
 
-def test_older_message_is_redriven_ahead_of_an_unacked_one() -> None:
+def test_unacked_message_is_handled_once_after_older_one_is_redriven() -> None:
     declare()
     first, _ = (publish("add", number, group="group") for number in (1, 2))
     get_queue().skip("group", first)
@@ -139,7 +141,7 @@ def test_older_message_is_redriven_ahead_of_an_unacked_one() -> None:
 
 
 @pytest.mark.parametrize("legacy", [False, True])
-def test_group_becomes_concurrent_with_unacked_head(*, legacy: bool) -> None:
+def test_unacked_message_is_handled_once_if_group_becomes_concurrent(*, legacy: bool) -> None:
     declare()
     publish("add", 1, group="group")
     commit_without_ack(legacy=legacy)
@@ -149,7 +151,7 @@ def test_group_becomes_concurrent_with_unacked_head(*, legacy: bool) -> None:
     assert effects() == [1, 2]
 
 
-def test_batch_error_is_not_blamed_on_a_handled_message() -> None:
+def test_batch_error_is_not_counted_against_handled_message() -> None:
     declare(lambda: None, lambda: 1 / 0, batch=2)
     _, second = (publish("add", number, group="group") for number in (1, 2))
     commit_without_ack()
@@ -160,7 +162,7 @@ def test_batch_error_is_not_blamed_on_a_handled_message() -> None:
     assert effects() == [1]
 
 
-def test_returning_after_lease_lost_rolls_back() -> None:
+def test_transaction_rolls_back_if_handler_returns_after_lease_loss() -> None:
     declare(lambda: mark_lost([in_flight]))
     publish("add", 1, group="group")
     in_flight: InFlight = claim()
@@ -173,7 +175,7 @@ def test_returning_after_lease_lost_rolls_back() -> None:
 
 
 @pytest.mark.parametrize("width", [None, 2])
-def test_tokens_restart_below_the_stored_one(width: int | None) -> None:
+def test_messages_are_handled_once_after_token_reset(width: int | None) -> None:
     declare()
     publish("add", 1, group="group", width=width)
     commit_without_ack()
@@ -219,7 +221,7 @@ def test_stuck_handler_does_not_block_the_redelivery(width: int | None) -> None:
     assert effects() == [1, 2]
 
 
-def test_autocommit_off(database: Database) -> None:
+def test_transaction_is_committed_when_autocommit_is_off(database: Database) -> None:
     declare(lambda: publish("other", None, group="next"))
     publish("add", 1, group="group")
     connection.close()
@@ -232,7 +234,7 @@ def test_autocommit_off(database: Database) -> None:
     assert not connection.get_autocommit()
 
 
-def test_autocommit_off_and_reconnect_after_the_commit() -> None:
+def test_autocommit_stays_off_after_reconnect() -> None:
     def publish_after_disconnect() -> None:
         connection.on_commit(connection.close)
         publish("other", None, group="next")
@@ -279,7 +281,7 @@ def test_close_old_connections_keeps_the_transaction(*, is_async: bool) -> None:
     assert effects() == [1]
 
 
-def test_closing_the_connection_is_not_an_outage() -> None:
+def test_closing_the_connection_is_not_treated_as_transient_error() -> None:
     declare(connections.close_all)
     publish("add", 1, group="group")
     in_flight = claim()

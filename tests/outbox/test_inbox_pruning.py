@@ -1,4 +1,4 @@
-"""Inbox rows are deleted only when they have expired and their messages are certainly gone."""
+"""Tests that inbox rows are deleted only after they expire and their messages leave Redis."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def fill(count: int) -> list[str]:
     return list(publish_many([Outgoing("t", number, group="group") for number in range(count)]))
 
 
-def test_records_of_stored_messages_are_kept(configure: Configure) -> None:
+def test_records_are_kept_while_messages_are_in_redis(configure: Configure) -> None:
     kept = {record(publish("t", 0, group="wide", width=2), "wide")}
     assert get_transport().claim("worker", 300).lane
     record(new_id())
@@ -88,7 +88,7 @@ def test_retention_is_configurable(configure: Configure) -> None:
     assert recorded() == {kept}
 
 
-def test_redelivery_restarts_the_retention(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_redelivery_restarts_retention_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})
     handler("t", once=True)(lambda delivery: pytest.fail("handled twice"))
     message_id = record(publish("t", 0, group="group"))
@@ -98,7 +98,9 @@ def test_redelivery_restarts_the_retention(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("move", ["redrive", "skip", "start", "promote"])
-def test_message_moves_between_any_two_calls(move: str, default_client: redis.Redis) -> None:
+def test_record_is_kept_if_message_moves_during_scan(
+    move: str, default_client: redis.Redis
+) -> None:
     queue = get_queue()
 
     def run(step: int) -> None:
@@ -123,7 +125,7 @@ def test_message_moves_between_any_two_calls(move: str, default_client: redis.Re
         run(step)
 
 
-def test_long_group_shrinks_during_the_scan() -> None:
+def test_records_are_kept_if_large_group_shrinks_during_scan() -> None:
     kept = {record(message_id) for message_id in fill(6000)[3000::100]}
 
     def consume(call: calls.ScriptCall[Any]) -> None:
@@ -150,7 +152,7 @@ def test_nothing_is_pruned_during_resharding(configure: Configure) -> None:
     assert recorded() == {moving}
 
 
-def test_damaged_group_key_does_not_stop_pruning(default_client: redis.Redis) -> None:
+def test_corrupt_group_key_does_not_stop_pruning(default_client: redis.Redis) -> None:
     default_client.set(f"{get_queue().prefix}:q:damaged", "not a list")
     record(new_id(), "damaged")
     record(new_id())
@@ -172,7 +174,7 @@ def test_unavailable_shard_is_skipped(configure: Configure) -> None:
     assert recorded() == {kept}
 
 
-def test_pass_resumes_after_each_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pruning_resumes_after_each_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbox_pruning, "ROWS_PER_QUERY", 2)
     monkeypatch.setattr(inbox_pruning, "MESSAGES_PER_SCAN", 3)
     kept = {record(message_id) for message_id in fill(5)}
@@ -191,13 +193,13 @@ def test_short_lived_pruner_makes_progress(monkeypatch: pytest.MonkeyPatch) -> N
     expired = {record(new_id()) for _ in range(40)}
     pruner = InboxPruner("default", "default")
 
-    for _ in range(15):  # One step each: too few to read all rows.
+    for _ in range(15):  # Each pruner runs one step, which is not enough to read all rows.
         pruner.prune(get_transport(), deadline=0)
 
     assert recorded() < expired
 
 
-def test_queries_do_not_visit_unexpired_rows() -> None:
+def test_queries_do_not_scan_unexpired_rows() -> None:
     record(new_id())
     for queue in ("default", "Default", "default2"):
         HandledMessages.objects.create(

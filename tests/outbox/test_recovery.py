@@ -1,4 +1,4 @@
-"""Senders and the relay under concurrency, database failures and unavailable shards."""
+"""Tests for the outbox with concurrent senders, database failures and unavailable shards."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.outbox.test_sender import payloads, relay
 
 pytestmark = pytest.mark.usefixtures("configure")
 on_sqlite = pytest.mark.django_db(transaction=True)
-# Not behind PgBouncer, where a session setting would outlive the connection.
+# PgBouncer is excluded because a session setting would outlive the connection.
 on_servers = pytest.mark.parametrize("database", SERVERS[:2], indirect=True)
 
 
@@ -64,7 +64,7 @@ def groups_on(shard: int) -> list[str]:
 
 
 def break_connection(failure: str) -> None:
-    """Lose this thread's session, or make it read-only as on a demoted primary."""
+    """Terminate this thread's database session, or make it read-only as on a demoted primary."""
     statement = {
         ("postgresql", "lost"): "SELECT pg_terminate_backend(pg_backend_pid())",
         ("postgresql", "read-only"): "SET default_transaction_read_only = on",
@@ -92,7 +92,7 @@ def test_concurrent_senders_reject_a_row_once(monkeypatch: pytest.MonkeyPatch) -
 
 
 @on_sqlite
-def test_copies_of_a_row_are_delivered_once() -> None:
+def test_duplicate_rows_are_delivered_once() -> None:
     with unsent():
         publish("t", 1, group="group")
     copy = OutgoingMessage.objects.get()
@@ -124,7 +124,7 @@ def test_writes_send_no_model_signals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @on_sqlite
 @pytest.mark.parametrize("statement", ["list_pending", "delete"])
-def test_relay_resigns_after_database_error(
+def test_relay_gives_up_leadership_after_database_error(
     statement: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = worker("broken")

@@ -15,7 +15,7 @@ from tests.outbox.conftest import Configure
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_page_deletes_only_displayed_rows(configure: Configure, admin_client: Client) -> None:
+def test_admin_page_deletes_only_displayed_rows(configure: Configure, admin_client: Client) -> None:
     configure(MAX_GROUP_DEPTH=1)
     ids = [publish("t", number, group="<g>") for number in range(3)]
     page = get_page(admin_client, admin_url("outbox"))
@@ -33,7 +33,9 @@ def test_page_deletes_only_displayed_rows(configure: Configure, admin_client: Cl
 
 
 @pytest.mark.usefixtures("configure")
-def test_rejected_rows(admin_client: Client, default_client: redis.Redis) -> None:
+def test_rejected_rows_can_be_listed_retried_and_deleted(
+    admin_client: Client, default_client: redis.Redis
+) -> None:
     _, first, second = (publish("t", number, group="g", dedup_key="k") for number in range(3))
     assert admin_url("outbox") in get_page(admin_client, admin_url("overview")).html
     assert first in run_cli("outbox", "--state", "rejected").stdout
@@ -57,9 +59,9 @@ def test_row_is_either_sent_or_deleted(configure: Configure) -> None:
     configure(SHARDS=2)
 
     assert run_cli("outbox-delete", deleted.message_id, "--yes").code == 0
-    deleted.save()  # As seen by a sender that read the row before it was deleted.
+    deleted.save()  # Simulate a sender that read the row before it was deleted.
     run_cli("relay")
-    sent.save()  # As left by a sender that has yet to delete it.
+    sent.save()  # Simulate a sender that has sent the row but not yet deleted it.
 
     assert run_cli("outbox-delete", sent.message_id, "--yes").code == 1
     assert [message.payload for message in get_queue().peek("g").messages] == [0, 2]

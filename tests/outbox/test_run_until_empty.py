@@ -67,10 +67,10 @@ def test_capture_excludes_messages_from_failed_handler() -> None:
     assert not OutgoingMessage.objects.exists()
 
 
-def test_works_without_database_access() -> None:
+def test_run_until_empty_works_without_database_access() -> None:
     assert run_until_empty().processed == 0
 
 
 class WithoutDatabase(SimpleTestCase):
-    def test_works_in_simple_test_case(self) -> None:
+    def test_run_until_empty_works_in_simple_test_case(self) -> None:
         assert run_until_empty().processed == 0

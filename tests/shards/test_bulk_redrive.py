@@ -55,7 +55,7 @@ def run_background(job: BulkJob, sleep: Sleep) -> int:
 @pytest.mark.parametrize("run", [run_foreground, run_background])
 @pytest.mark.parametrize("to_tail", [False, True])
 @pytest.mark.parametrize("per_second", [None, 10])
-def test_order_and_rate_limit(
+def test_redrive_preserves_order_and_respects_rate_limit(
     run: Callable[[BulkJob, Sleep], int], per_second: int | None, *, to_tail: bool
 ) -> None:
     counts, queue = {FIRST: 120, SECOND: 10}, get_queue()
@@ -70,7 +70,7 @@ def test_order_and_rate_limit(
         expected = ["waiting", *range(count)] if to_tail else [*range(count), "waiting"]
         assert [message.payload for message in queue.peek(group, limit=200).messages] == expected
         assert queue.explain(group).state == "due"
-    # Only a background job also sleeps after its last step.
+    # Unlike a foreground redrive, a background job sleeps after its last step.
     assert sum(delays) == (12 + (run is run_background) if per_second else 0)
     if to_tail and per_second:
         assert set(delays) == {1}
@@ -103,7 +103,7 @@ def test_resharding_aborts_foreground_redrive() -> None:
     assert payloads(SECOND) == [0, 1, 2]
 
 
-def test_job_without_to_tail_keeps_old_format() -> None:
+def test_job_is_stored_in_old_format_unless_to_tail_is_set() -> None:
     stored = {
         "kind": "redrive",
         "wanted": {"entries": []},

@@ -1,4 +1,4 @@
-"""Fail over the source or the target at every step of resharding.
+"""Tests for a failover of the source or target shard at every step of resharding.
 
 Each shard has its own server. Its replica is a snapshot, taken only when a call waits for replicas.
 """
@@ -80,7 +80,7 @@ class Scenario:
             primary.replicate()
 
     def publish(self, payload: bytes, groups: tuple[str, ...] = GROUPS) -> None:
-        """Publish from a new process for each group. A retry has the same dedup key."""
+        """Publish to each group as a new process would. Retries reuse the deduplication key."""
         for group in groups:
             options = EnvelopeOptions(dedup_key=f"{group}{payload[0]}", dedup_ms=10**7, digest="d")
             envelope = Envelope(new_id(), group, 0, payload, options)
@@ -88,7 +88,7 @@ class Scenario:
             calls.run_flow(flow, self._perform, self._reopen_groups)
 
     def reshard(self, victim: Primary, failing_step: int, *, restart: bool) -> bool:
-        """Reshard with a failover before a step is acknowledged; return whether it was reached."""
+        """Reshard, failing over before the given step replicates. Return whether the step ran."""
         steps = itertools.count()
 
         def perform(call: calls.ScriptCall[Any]) -> Any:
@@ -124,7 +124,7 @@ class Scenario:
         return transport.perform(dataclasses.replace(step, replicas=0))
 
     def _reopen_groups(self, _seconds: float) -> None:
-        """Expire the deadline until which publishers wait, instead of sleeping."""
+        """Expire the publishers' wait deadline so that the test doesn't have to sleep."""
         for prefix, primary in self.primaries.items():
             for group in primary.client.hkeys(f"{prefix}:moving"):
                 primary.client.hset(f"{prefix}:moving", group, 1)

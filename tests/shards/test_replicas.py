@@ -1,4 +1,4 @@
-"""The reshard command with real replicas: discovery, timeouts, the opt-out and failovers."""
+"""Tests for the `reshard` subcommand with real replicas, including timeouts and failovers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def start(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
-    """Start a server, or a replica of the given one."""
+    """Start a server, optionally as a replica of another server."""
 
     def start(primary: Server | None = None) -> Server:
         options = ["--repl-diskless-sync", "no", "--appendonly", "no"]
@@ -65,7 +65,7 @@ def disconnect(primary: Server, replica: Server) -> None:
     send_command(primary, "CLIENT", "KILL", "TYPE", "replica")
 
 
-def test_resume_after_replica_timeout(
+def test_resharding_can_resume_after_replica_timeout(
     configure: Configure, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     primary = start()
@@ -116,7 +116,9 @@ def test_ignore_replicas_overrides_confirm(configure: Configure) -> None:
     assert payloads(MIGRATING) == [1]
 
 
-def test_denied_discovery_suggests_ignore_replicas(configure: Configure, start: Start) -> None:
+def test_replica_discovery_permission_error_suggests_ignore_replicas(
+    configure: Configure, start: Start
+) -> None:
     primary = start()
     configure(1, CONNECTION=primary.url)
     publish("t", 1, group=MIGRATING)
@@ -127,7 +129,7 @@ def test_denied_discovery_suggests_ignore_replicas(configure: Configure, start: 
     assert payloads(MIGRATING) == [1]
 
 
-def test_replicas_are_discovered_without_info(
+def test_replicas_are_discovered_without_info_command(
     configure: Configure, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     primary = start()
@@ -142,7 +144,7 @@ def test_replicas_are_discovered_without_info(
     assert ReplicaWaiter(get_transport(), 0, print).has_replicas(SOURCE)
 
 
-def test_frozen_sentinel_costs_one_timeout(
+def test_unresponsive_sentinel_causes_only_one_timeout(
     configure: Configure, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     primary = start()
@@ -163,7 +165,7 @@ def test_acks_during_sentinel_failover_are_ignored(
 ) -> None:
     primary = start()
     promoted, lagging = start(primary), start(primary)
-    # Sentinel cannot reconfigure this replica, which holds the failover open.
+    # Sentinel cannot reconfigure this replica, so the failover stays in progress.
     send_command(lagging, "CONFIG", "SET", "replica-priority", "0")
     send_command(lagging, "ACL", "SETUSER", "default", "-client|kill")
     perform, failed = ReplicaWaiter.perform, []
@@ -198,7 +200,7 @@ def test_acks_during_sentinel_failover_are_ignored(
 
 
 @pytest.mark.long
-def test_waits_for_disconnected_sentinel_replica(
+def test_resharding_waits_for_disconnected_sentinel_replica(
     configure: Configure, start: Start, tmp_path: Path
 ) -> None:
     primary = start()
@@ -215,7 +217,7 @@ def test_waits_for_disconnected_sentinel_replica(
 @pytest.mark.parametrize(
     "script", ["unpack", "pack", "seal"] if os.environ.get("GROUPQUEUE_TEST_ALL") else ["unpack"]
 )
-def test_cluster_failover_that_loses_a_step(
+def test_resharding_survives_lost_write_in_cluster_failover(
     script: str, configure: Configure, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     groups, perform, failed = [f"g{n}" for n in range(30)], RedisTransport.perform, []
@@ -244,7 +246,7 @@ def test_cluster_failover_that_loses_a_step(
         assert [payloads(group) for group in groups] == [[0, 1, 2]] * len(groups)
         assert get_queue().audit().faults == ()
 
-        # A disconnected replica counts, with or without permission to list the nodes.
+        # Resharding waits for a disconnected replica, even without permission to list the nodes.
         primary = cluster.get_primary(SOURCE)
         disconnect(primary, cluster.get_replica(SOURCE))
         for rule in ("+cluster|nodes", "-cluster|nodes"):

@@ -23,7 +23,7 @@ def claim(prefix: str):
     return get_transport().perform(calls.claim(prefix, "worker", visibility_ms=60_000))
 
 
-def test_allow_former_accepts_old_shard_count(configure: Configure) -> None:
+def test_old_shard_count_is_accepted_with_allow_former(configure: Configure) -> None:
     publish("t", 1, group=MIGRATING)
 
     assert "set SHARDS to 2" in run_cli("reshard", "--to", 2, "--allow-former").stdout
@@ -41,7 +41,7 @@ def test_allow_former_accepts_old_shard_count(configure: Configure) -> None:
     assert [action.verb for action in get_queue().actions()] == ["reshard"] * 2
 
 
-def test_reshard_preconditions() -> None:
+def test_reshard_fails_if_preconditions_are_not_met() -> None:
     assert "--yes" in run_cli("reshard", "--to", 2).error
     assert "from 1 to 256" in run_cli("reshard", "--to", 0, "--yes").error
     job = run_cli("redrive", "--all", "--background", "--json").document["job"]
@@ -184,7 +184,7 @@ def test_lost_migration_list_is_rebuilt(
     assert payloads(MIGRATING) == [1, 2]
 
 
-def test_listing_resumes_only_on_same_server(
+def test_group_listing_resumes_only_on_same_server(
     default_client: redis.Redis,
 ) -> None:
     publish("t", 1, group=MIGRATING)
@@ -248,7 +248,9 @@ def test_external_publisher_uses_new_count_after_migration(
 
 
 @pytest.mark.parametrize(("choice", "expected"), [("discard", [3]), ("keep", [1, 3])])
-def test_leftovers_option(default_client: redis.Redis, choice: str, expected: list[int]) -> None:
+def test_leftover_messages_require_leftovers_option(
+    default_client: redis.Redis, choice: str, expected: list[int]
+) -> None:
     reshard(2)
     publish("t", 1, group=MIGRATING)
     publish("t", 2, group=MIGRATING, delay=3600)
@@ -272,7 +274,7 @@ def test_leftovers_option(default_client: redis.Redis, choice: str, expected: li
     assert get_queue().audit().faults == ()
 
 
-def test_late_discard_ignores_reused_shard() -> None:
+def test_delayed_discard_does_not_affect_reused_shard() -> None:
     reshard(2)
     reshard(1)
     retired = get_transport().perform(calls.layout(SECOND)).stored
@@ -284,7 +286,7 @@ def test_late_discard_ignores_reused_shard() -> None:
     assert payloads(MIGRATING) == [1]
 
 
-def test_commands_suggested_during_a_move_keep_allow_former(configure: Configure) -> None:
+def test_commands_suggested_during_resharding_include_allow_former(configure: Configure) -> None:
     publish("t", 1, group=MIGRATING)
     reshard(2, until="pack")
 
@@ -296,7 +298,7 @@ def test_commands_suggested_during_a_move_keep_allow_former(configure: Configure
         publish("t", 2, group=MIGRATING)
 
 
-def test_resharding_lost_by_shard_zero_is_superseded(default_client: redis.Redis) -> None:
+def test_new_resharding_succeeds_after_shard_zero_loses_layout(default_client: redis.Redis) -> None:
     publish("t", 1, group=MIGRATING)
     reshard(3, until="lagging")
     default_client.delete(f"{FIRST}:layout")
@@ -307,7 +309,9 @@ def test_resharding_lost_by_shard_zero_is_superseded(default_client: redis.Redis
 
 
 @pytest.mark.parametrize("until", ["unpack", "seal"])
-def test_move_listed_by_an_earlier_release_resumes(default_client: redis.Redis, until: str) -> None:
+def test_resharding_started_by_older_release_can_be_resumed(
+    default_client: redis.Redis, until: str
+) -> None:
     publish("t", 1, group=MIGRATING)
     reshard(2, until=until)
     for prefix in (FIRST, SECOND):
@@ -315,13 +319,13 @@ def test_move_listed_by_an_earlier_release_resumes(default_client: redis.Redis, 
 
     reshard(2, until="seal")
 
-    # Its list stays sealed only if publishers may have been redirected already.
+    # The migration list stays sealed only if publishers may already have been redirected.
     assert (default_client.hget(f"{FIRST}:move", "listed") == b"all") == (until == "seal")
     reshard(2)
     assert payloads(MIGRATING) == [1]
 
 
-def test_new_process_learns_the_layout_without_shard_zero() -> None:
+def test_new_process_discovers_layout_without_shard_zero() -> None:
     reshard(2)
 
     def perform(call: calls.ScriptCall[object]) -> object:

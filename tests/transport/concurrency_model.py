@@ -22,14 +22,14 @@ class Message:
     deliveries: int = 0
     failures: int = 0
     is_parked: bool = False
-    """Whether it was parked as the head of a sequential group."""
+    """Whether the message was parked as the head of a sequential group."""
     origin: tuple[int, int] = (0, 0)
-    """The tier and width of its group when it was dead-lettered."""
+    """The tier and width that the group had when the message was dead-lettered."""
 
 
 @dataclass
 class Group:
-    """A group's queued and started messages."""
+    """A group's queued and in-progress messages."""
 
     name: str
     tier: int = 0
@@ -37,7 +37,7 @@ class Group:
     queued: list[Message] = field(default_factory=list)
     started: dict[str, Message] = field(default_factory=dict)
     in_flight: set[str] = field(default_factory=set)
-    """Ids of the started messages that occupy a slot, including those with expired leases."""
+    """Ids of the in-progress messages that occupy a slot, even if their leases have expired."""
     halted: set[str] = field(default_factory=set)
     """Ids of the halted messages. An empty string means that the group itself is halted."""
     paused: bool = False
@@ -104,7 +104,7 @@ class Model:
         self.claim(result)
 
     def promote(self, ids: Iterable[str]) -> None:
-        """Move scheduled messages to their groups, and lift the hold on held ones."""
+        """Move scheduled messages to their groups, and make held messages deliverable."""
         ids = [message_id for message_id in ids if not self.held.pop(message_id, None)]
         self._enqueue([self.scheduled.pop(message_id) for message_id in ids])
 
@@ -146,7 +146,7 @@ class Model:
         self._reset_if_empty(group)
 
     def claim(self, result: Turned) -> None:
-        """Apply the new leases and the expired and dead-lettered messages of a fetch."""
+        """Record the leases, expired messages and dead letters that a fetch returned."""
         for removed in result.expired:
             group = self.groups[removed.group]
             message = group.started.get(removed.id) or self._find_queued(group, removed.id, result)
@@ -226,7 +226,7 @@ class Model:
         group.halted.clear()
 
     def skip(self, group: Group, message_id: str, status: str) -> None:
-        """Dead-letter a head or started message, unless it is leased."""
+        """Dead-letter a group's head or an in-progress message, unless it is leased."""
         started = group.started.get(message_id)
         message = started or next(iter(group.queued), None)
         if (group.name, message_id if started else "") in self.leases:
@@ -254,7 +254,7 @@ class Model:
         return len(removed)
 
     def cancel(self, message_id: str, status: str, now_ms: float) -> None:
-        """Cancel a message that is still scheduled, or held and not yet due."""
+        """Cancel a scheduled message, or a held message that is not yet due."""
         if not self.scheduled.pop(message_id, None):
             message = self.held[message_id]
             if message.due_ms <= now_ms:
@@ -268,7 +268,7 @@ class Model:
         self.ended += 1
 
     def redrive(self, ids: Collection[str], *, to_tail: bool) -> None:
-        """Redrive dead letters, given oldest first."""
+        """Redrive the given dead letters, which must be sorted oldest first."""
         redriven = [
             message for message_id in ids for message in self.dead if message.id == message_id
         ]

@@ -79,7 +79,7 @@ def proxy(server: Server) -> Iterator[Proxy]:
 
 @pytest.fixture
 def instant_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Retry without delay, and the same number of times regardless of machine speed."""
+    """Use a fixed number of immediate retries, regardless of machine speed."""
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", (0.0,) * 4)
     monkeypatch.setattr("groupqueue.transport.base.RETRY_WINDOW_SECONDS", ONE_HOUR)
 

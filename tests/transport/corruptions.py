@@ -43,7 +43,7 @@ async def failed(shard: Shard) -> None:
 
 
 async def dead_lettering(shard: Shard) -> None:
-    """Like `waiting`, with the head dead-lettered and the other message marked to follow it."""
+    """Like `waiting`, but message 1 is a dead letter and message 2 is marked to become one."""
     await waiting(shard)
     lease = await shard.transport.claim("worker", 60)
     await shard.transport.settle(Settlement.dead_group(lease, "why"))
@@ -62,7 +62,7 @@ async def rate_limited(shard: Shard) -> None:
 
 
 async def holding(shard: Shard) -> None:
-    """Like `waiting`, but message 1 holds the group for a minute."""
+    """Like `waiting`, but message 1 blocks the group for a minute."""
     await send(shard, held("group", b"1", tier=2))
     await shard.publish("group", b"2")
 
@@ -115,7 +115,7 @@ class Corruption(NamedTuple):
     faults: str
     """The expected "subject fault" pairs, in any order. Queue-level faults have no subject."""
     handled: str = "12"
-    """Which messages are handled after repair."""
+    """The messages that should be handled after the repair."""
 
     async def apply(self, shard: Shard) -> None:
         """Flush the server, set up the initial state and run the commands."""
@@ -175,7 +175,7 @@ GROUPS = [
     Corruption(waiting, "HDEL prio group", "group no-tier"),
     Corruption(waiting, "HSET prio group high", "group no-tier"),
     Corruption(waiting, "HSET prio group 4", "wrong-backlog, wrong-backlog, group wrong-tier"),
-    # Every record but the list:
+    # Only the message list is missing:
     Corruption(
         leased,
         "ZREM ready:2 group; HDEL prio group; HDEL attempts group; HDEL holders group;"

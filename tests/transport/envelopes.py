@@ -92,7 +92,7 @@ async def wait_server_time(shard: Shard, milliseconds: int) -> None:
 
 
 def set_due(shard: Shard, *ids: str, in_ms: int = -10_000) -> None:
-    """Make scheduled messages, and any groups they hold, due `in_ms` from now.
+    """Make scheduled messages, and any groups they block, due in `in_ms` milliseconds.
 
     They are due in the given order, and overdue by default.
     """
@@ -135,7 +135,7 @@ async def promote(shard: Shard) -> calls.Turned:
 
 
 async def handle_all(shard: Shard, want: int = 50) -> list[Lease]:
-    """Claim and ack until nothing is due, and return the leases."""
+    """Claim and acknowledge all due messages, and return the leases."""
     handled: list[Lease] = []
     finished: list[Settlement] = []
     while True:
@@ -157,7 +157,7 @@ def get_due_ms(shard: Shard, message_id: str) -> float | None:
 
 
 def stat(shard: Shard, name: str) -> int:
-    """Return a counter."""
+    """Return the value of a counter."""
     return int(shard.redis.hget(shard.named("stats"), name) or 0)
 
 

@@ -15,7 +15,7 @@ LUA = resources.files("groupqueue") / "lua"
 
 
 class Header(NamedTuple):
-    """The contract at the top of a script."""
+    """The header comment of a script, which declares its interface."""
 
     title: str
     flags: str
@@ -28,7 +28,7 @@ class Header(NamedTuple):
 
 @contextmanager
 def override(files: dict[str, str]) -> Iterator[None]:
-    """Make the loader use these files, given by path, instead of the packaged ones."""
+    """Make the loader use the given Lua files instead of the packaged ones."""
     _clear_caches()
     try:
         with mock.patch.object(scripts, "_read_files", return_value=files):
@@ -69,7 +69,7 @@ def read_code(part: str) -> str:
 
 
 def header(name: str) -> Header:
-    """Parse the contract of a script."""
+    """Parse the header of a script."""
     lines = []
     for line in read(name).splitlines():
         if not line.startswith("-- "):
@@ -89,7 +89,7 @@ def header(name: str) -> Header:
 
 
 def _repeated(text: str) -> tuple[str, ...]:
-    """Return the names after `then per item:`, on the same line or indented below it."""
+    """Return the argument names that follow `then per item:` in a script header."""
     match = re.search(r"^then per \w+:(.*)\n((?:  +\w+ .*\n)*)", text, re.MULTILINE)
     if match is None:
         return ()
@@ -104,7 +104,7 @@ def readme() -> str:
 
 
 def table(heading: str) -> list[list[str]]:
-    """Return the rows of the README's table under a heading, their cells stripped."""
+    """Return the rows of the README table under a heading, with whitespace stripped."""
     section = readme().split(f"## {heading}\n", 1)[1].split("\n## ", 1)[0]
     rows = [line for line in section.splitlines() if line.startswith("|")]
     return [[cell.strip() for cell in row.strip("|").split("|")] for row in rows[2:]]
@@ -117,7 +117,7 @@ def permissions() -> list[str]:
 
 
 def get_commands(part: str) -> set[str]:
-    """Return the commands that a script or section calls by a literal name."""
+    """Return the Redis commands that appear as string literals in a script or section."""
     pattern = r'(?:redis\.p?call|read|read_key|try_read)\("(\w+)"'
     return set(re.findall(pattern, read_code(part)))
 

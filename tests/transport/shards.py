@@ -69,7 +69,7 @@ class Shard:
 
     @property
     def clock_tolerance_ms(self) -> float:
-        """How far two clock readings may differ: a process can be preempted between them."""
+        """The tolerance for comparing two clock readings, which allows for process preemption."""
         return 5 + (time.monotonic() - self._created) * 1000
 
     async def publish(self, group: str, *payloads: bytes, priority: int = 0) -> list[str]:
@@ -134,7 +134,7 @@ class Shard:
             yield
 
     async def claim_all(self, worker_id: str = "worker", visibility: float = 60) -> list[Lease]:
-        """Claim until nothing is due."""
+        """Claim groups until none is due."""
         leases: list[Lease] = []
         while lease := await self.transport.claim(worker_id, visibility):
             leases.append(lease)
@@ -234,7 +234,7 @@ def open_client(url: str, *, flush: bool = True) -> Iterator[redis.Redis]:
 
 @asynccontextmanager
 async def open_transport(mode: str, url: str, prefix: str, **options: Any) -> AsyncIterator[Any]:
-    """Yield a sync or async transport for a URL. Either way, its methods are awaitable."""
+    """Yield a sync or async transport for a URL, with awaitable methods in both cases."""
     with contextmanager(_project_client)(mode, url) as client:
         transport: Any = (
             AsyncRedisTransport(client, prefix, **options)

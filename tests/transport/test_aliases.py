@@ -1,4 +1,4 @@
-"""Former names of arguments and fields still work."""
+"""Tests that renamed arguments and fields still work under their old names."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from groupqueue.exceptions import InvalidArgument
 from tests.transport.shards import Shard
 
 
-async def test_hands_is_alias_of_free_threads(proxied_shard: Shard):
+async def test_free_threads_argument_accepts_its_old_name(proxied_shard: Shard):
     shard = proxied_shard
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(6)])
     shard.redis.delete(shard.named("wake"))
@@ -53,12 +53,12 @@ def test_renamed_fields_can_be_read_passed_and_replaced():
     assert result.buried == result.dead_lettered == removed
 
 
-def test_has_options():
+def test_has_options_is_true_for_delay_but_not_priority():
     assert Outgoing("topic", 1, group="group", delay=0).has_options
     assert not Outgoing("topic", 1, group="group", priority=2).has_options
 
 
-def test_lets_through_accepts_letter():
+def test_dead_letter_filter_accepts_old_keyword_argument():
     letter = Mock(group="group", error="")
     assert LetterFilter(group="group").lets_through(letter=letter)
     assert not LetterFilter(group="other").lets_through(letter=letter)

@@ -29,7 +29,7 @@ def transport(server: Server, queue_prefix: str) -> Iterator[RedisTransport]:
 
 
 def begin(transport: RedisTransport, want: int = 1) -> Callable[[], list[str]]:
-    """Send a fetch and return a function that waits for the claimed groups."""
+    """Send a fetch request and return a function that reads the claimed groups from the reply."""
     call = calls.turn(transport.prefix, "worker", [], want, visibility_ms=3_600_000)
     get_reply = transport.begin(call)
     return lambda: [lease.group for lease in get_reply().leases]

@@ -148,7 +148,7 @@ def daemon_pid(directory: Path) -> int:
 
 
 def is_in_use(directory: Path) -> bool:
-    """Return whether any process holds a user lock."""
+    """Return whether any process holds a lock that marks the server as in use."""
     descriptor = daemon.open_lock(directory / "users.lock")
     try:
         return not daemon.try_lock(descriptor)
@@ -166,7 +166,7 @@ def wait_until_stopped(directory: Path) -> None:
     wait_until(lambda: is_stopped(directory), f"the server in {directory} to exit")
 
 
-def test_server_is_shared_and_stops_with_last_user(directory, start):
+def test_shared_server_stops_when_last_client_exits(directory, start):
     first, second = start(), start()
     assert first.read_line() == second.read_line() == str(embedded.socket_path(directory))
     assert execute(directory, "SET", "kept", "yes") is True
@@ -248,7 +248,7 @@ def test_lock_is_reacquired_after_descriptors_are_closed(directory, start):
     assert is_in_use(directory)
 
 
-def test_frozen_server_is_not_restarted(directory):
+def test_unresponsive_server_is_not_restarted(directory):
     path = embedded.ensure_running(directory)
     pid = server_pid(directory)
 
@@ -261,7 +261,7 @@ def test_frozen_server_is_not_restarted(directory):
     assert server_pid(directory) == pid
 
 
-def test_lock_timeout_names_lock_file(directory, monkeypatch):
+def test_lock_timeout_error_includes_lock_file(directory, monkeypatch):
     monkeypatch.setattr(embedded, "LOCK_TIMEOUT_SECONDS", 0.1)
     directory.mkdir(mode=0o700)
     for name in ("users.lock", "start.lock"):
@@ -309,7 +309,7 @@ def is_alive(pid: int) -> bool:
 
 
 def count_starts(directory: Path) -> int:
-    """Return the number of server starts in the log."""
+    """Return how many times the server has started, according to its log."""
     return (directory / "valkey.log").read_text().count("Ready to accept connections")
 
 
@@ -391,7 +391,7 @@ async def test_publish_reports_startup_failure(directory, settings, monkeypatch)
     monkeypatch.undo()  # The teardown of `directory` may need the temporary directory.
 
 
-def test_persistence_eviction_and_log_truncation(directory):
+def test_server_is_configured_for_durability_and_log_is_truncated(directory):
     directory.mkdir(mode=0o700)
     with (directory / "valkey.log").open("wb") as log:
         log.truncate(daemon.MAX_LOG_BYTES + 1)

@@ -84,7 +84,7 @@ def test_permission_error_mentions_acl_rules():
         assert "ACL rules" in str(translate_error(error_class(message)))
 
 
-def test_nothing_stored_only_if_no_attempt_reached_server():
+def test_error_says_nothing_stored_only_if_server_was_never_reached():
     lost, refused = ServerUnavailable("the reply was lost"), NotReached("connection refused")
 
     not_stored = as_publish_error(combine_errors(refused, refused))

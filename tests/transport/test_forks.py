@@ -183,7 +183,9 @@ def held_in_thread(lock: Any) -> Iterator[None]:
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-def test_fork_while_pool_lock_is_held(server: Server, redis_client: redis.Redis, queue_prefix: str):
+def test_fork_is_safe_while_pool_lock_is_held(
+    server: Server, redis_client: redis.Redis, queue_prefix: str
+):
     transport = RedisTransport(redis.Redis.from_url(server.url), queue_prefix)
     transport.publish("group", b"parent")
 
@@ -196,7 +198,7 @@ def test_fork_while_pool_lock_is_held(server: Server, redis_client: redis.Redis,
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-def test_fork_while_transport_cache_lock_is_held():
+def test_fork_is_safe_while_transport_cache_lock_is_held():
     connections.reset_transports()
 
     with held_in_thread(connections._lock):
@@ -204,7 +206,7 @@ def test_fork_while_transport_cache_lock_is_held():
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-def test_fork_while_signal_lock_is_held():
+def test_fork_is_safe_while_signal_lock_is_held():
     def receiver(**_arguments: object) -> None:
         """The signal is only sent if it has a receiver."""
 

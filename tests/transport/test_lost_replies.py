@@ -185,7 +185,7 @@ async def test_operator_actions_are_idempotent(shard: Shard):
                 assert await shard.transport.perform(call) == result
                 assert shard.dump() == before
 
-            # A new operation id is not a retry, and finds nothing to change.
+            # A call with a new operation id is not treated as a retry, and has nothing to change.
             another = replace(call, arguments=[*call.arguments[:-1], new_id()])
             assert await shard.transport.perform(another) in (False, "moved", "not scheduled")
 

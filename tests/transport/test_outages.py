@@ -28,7 +28,7 @@ def count_blocked_clients(client: redis.Redis) -> int:
 
 @both_modes
 @pytest.mark.usefixtures("instant_retries")
-async def test_unreachable_server_stores_nothing(
+async def test_unreachable_server_error_says_nothing_was_stored(
     mode: str, queue_prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     def fail_lookup(*_: object, **__: object) -> Any:

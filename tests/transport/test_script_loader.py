@@ -30,7 +30,7 @@ def test_shared_section_is_included_once():
     assert assemble(f"{SCRIPT}--@include b\n", library) == "#!lua\nC\nA\nB\n"
 
 
-def test_includes_of_a_lazy_section_are_local_to_it():
+def test_lazy_section_has_its_own_include_scope():
     library = "--@define a\n--@include b\nA\n--@define b\nB\n"
 
     assert assemble("-- FLAGS\n--@lazy a\n--@include b\nX\n", library) == (
@@ -38,7 +38,7 @@ def test_includes_of_a_lazy_section_are_local_to_it():
     )
 
 
-def test_section_can_have_the_name_of_a_script():
+def test_section_and_script_can_share_a_name():
     assert assemble("-- FLAGS\n--@include x\nX\n", "--@define x\nA\n") == "#!lua\nA\nX\n"
 
 

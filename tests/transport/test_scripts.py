@@ -652,7 +652,7 @@ def test_failure_03_only_expected_sections_modify_locks():
 
 
 def test_lazy_sections_define_the_function_that_their_wrapper_calls():
-    """Otherwise the wrapper would call itself forever and block the server."""
+    """If the function were missing, the wrapper would recurse forever and block the server."""
     text = "\n".join(map(lua_files.read, PARTS))
     lazy = set(re.findall(r"^--@lazy (\w+)$", text, re.MULTILINE))
 
@@ -661,7 +661,7 @@ def test_lazy_sections_define_the_function_that_their_wrapper_calls():
         assert f"local function {name}(" in lua_files.read_code(f"@{name}")
 
 
-def test_includes_match_calls():
+def test_included_sections_match_called_functions():
     all_included = set()
     with collect_failures() as row:
         for part in PARTS:

@@ -1,4 +1,4 @@
-"""Children that are forked without Python's fork hooks, as by uWSGI, share no state."""
+"""Tests that processes share no state when forked without Python's fork hooks, as in uWSGI."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ def test_transport_is_usable_after_interrupted_wait(
     assert transport.claim("worker", ONE_HOUR) is not None
 
 
-def test_frozen_or_killed_server_raises(
+def test_wait_raises_if_server_is_unresponsive_or_killed(
     transport: RedisTransport, spare_server: Server, monkeypatch: pytest.MonkeyPatch
 ):
     assert transport.wait_for_hint(0.01, goes_on=lambda: True) is False

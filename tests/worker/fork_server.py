@@ -176,7 +176,7 @@ def main() -> None:
 
 
 def _serve() -> dict[str, Any] | None:
-    """Return the request in each forked child, or None in the server on EOF."""
+    """Fork for each request. Return the request in the child, or None in the server on EOF."""
     children: dict[int, socket.socket] = {}
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(os.environ[ADDRESS_ENV_VAR])

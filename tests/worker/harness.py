@@ -181,11 +181,11 @@ class WorkerHarness:
         self.add_queue(self.queue, **self.config.queues[self.queue] | keys)
 
     def connect_workers_via(self, url: str) -> None:
-        """Make workers, but not the test, connect through another URL such as a proxy."""
+        """Make the workers connect through another URL, such as a proxy. The test is unaffected."""
         self.config.queues[self.queue] = self.config.queues[self.queue] | {"CONNECTION": url}
 
     def add_app(self, name: str, handlers: str) -> Path:
-        """Create an app with the given handlers.py, and install it in future workers."""
+        """Create an app with the given handlers.py, and install it in workers started later."""
         app = self.directory / "apps" / name
         app.mkdir(parents=True)
         (app / "__init__.py").write_text('"""A temporary test app."""\n')
@@ -253,7 +253,7 @@ class WorkerHarness:
         self.wait_until(has_no_leases, f"the leases of process {pid} to expire")
 
     def publish_suspect(self, topic: str, group: str, **payload: Any) -> str:
-        """Publish a message leased to a dead worker. `expire_lease` makes it available."""
+        """Publish a message and lease it to a dead worker. Call `expire_lease` to release it."""
         message_id = self.publish(topic, group, **payload)
         assert get_transport(self.queue).claim("dead-worker", 3600) is not None
         return message_id
@@ -278,7 +278,7 @@ class WorkerHarness:
         publish_many(messages, queue=self.queue, on_commit=False)
 
     def open_gate(self, name: str = "gate") -> None:
-        """Unblock all current and future handlers that wait at a gate."""
+        """Create a gate file, which unblocks all handlers that wait for it."""
         (self.directory / f"gate-{name}").touch()
 
     def wait_for_started(self, count: int = 1, **details: Any) -> list[Trace]:

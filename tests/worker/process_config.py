@@ -37,7 +37,7 @@ class ProcessConfig:
         return path
 
     def apply_constants(self) -> None:
-        """Set the constants in this process."""
+        """Apply the overrides for module constants in this process."""
         for path, value in self.constants.items():
             module, _, name = path.rpartition(".")
             if not hasattr(importlib.import_module(module), name):

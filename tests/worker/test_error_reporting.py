@@ -1,4 +1,4 @@
-"""Tests for reporting exhausted messages to Sentry and the log."""
+"""Tests for reporting permanently failed messages to Sentry and the log."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ GROUPS = ("sync", "async", "batch", "forwarded", "typed", "corrupt")
 
 @pytest.fixture(scope="module")
 def finished(shared_harness: WorkerHarness) -> WorkerHarness:
-    """A harness whose worker ran with Sentry and exhausted one message in each group."""
+    """A harness with Sentry enabled, in which one message per group has failed permanently."""
     harness = shared_harness
     harness.add_app("shop", APP)
     harness.configure(MAX_ATTEMPTS=2, ON_EXHAUSTED="dead_letter")

@@ -52,7 +52,7 @@ def test_messages_start_in_order_up_to_width(live_harness: WorkerHarness, group:
         live_harness.open_gate(f"{group}.{n}")
 
 
-def test_halted_message_reports_group_name_and_others_continue(
+def test_halt_is_reported_with_group_name_and_other_messages_continue(
     live_harness: WorkerHarness, group: str
 ) -> None:
     message_id = live_harness.publish("fail", group, width=2)

@@ -133,7 +133,7 @@ RedisTransport.renew = failing_renew
 """
 
 
-def test_operator_release_sends_lease_lost_once(
+def test_operator_release_sends_lease_lost_signal_once(
     harness: WorkerHarness,
 ) -> None:
     for group, width in (("plain", None), ("concurrent", 2), ("concurrent", 2)):

@@ -12,7 +12,7 @@ TEXT = "Jörg\x1b[2J\r\nFORGED\u2028"
 
 
 @pytest.mark.parametrize("name", ["groupqueue.worker", "django.tasks"])
-def test_exception_text_cannot_start_a_line(name, caplog):
+def test_exception_text_cannot_forge_log_line(name, caplog):
     log_escaping.install()
     group = ExceptionGroup(TEXT, [OSError(TEXT), SyntaxError(TEXT, ("f", 1, 1, TEXT))])
     error = ValueError(TEXT)

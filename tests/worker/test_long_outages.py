@@ -53,7 +53,7 @@ def test_failure_28_reconnect_backoff_is_capped() -> None:
     assert client.paused_until <= time.monotonic() + MAX_BACKOFF_SECONDS
 
 
-def test_signal_stops_further_process_starts(
+def test_no_processes_are_started_after_shutdown_signal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     starts = []

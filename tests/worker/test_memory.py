@@ -39,7 +39,7 @@ def leaking(delivery):
 
 
 def growth_per_message(harness: WorkerHarness, topic: str, count: int, *, warm_up: int) -> float:
-    """Drain `count` messages and return the bytes of growth per message after the warm-up.
+    """Handle `count` messages and return the memory growth in bytes per message after warm-up.
 
     The worker keeps encountering new groups throughout.
     """

@@ -16,7 +16,7 @@ from tests.servers import Server
 from tests.worker.harness import WorkerHarness
 
 
-def test_burst_exits_when_nothing_is_due(harness: WorkerHarness) -> None:
+def test_burst_worker_exits_when_nothing_is_due(harness: WorkerHarness) -> None:
     harness.configure(BACKOFF=(3600, 3600))
     harness.publish("fail", "parked")
     harness.publish_numbered("note", ["g1", "g2", "g3"], 5)
@@ -28,7 +28,7 @@ def test_burst_exits_when_nothing_is_due(harness: WorkerHarness) -> None:
     assert {trace.reason for trace in harness.traces.all("worker_stopping")} == {"burst"}
 
 
-def test_burst_handles_messages_published_by_handlers(
+def test_burst_worker_handles_messages_published_by_handlers(
     harness: WorkerHarness,
 ) -> None:
     other = f"{harness.queue}.other"
@@ -143,7 +143,7 @@ def test_priority_share_carries_over_between_fetches() -> None:
 # Output -----------------------------------------------------------------------------------
 
 
-def test_banner_and_summary(harness: WorkerHarness, default_server: Server) -> None:
+def test_worker_prints_banner_and_summary(harness: WorkerHarness, default_server: Server) -> None:
     harness.publish_numbered("note", ["g1", "g2"], 2)
     harness.publish("steer", "g3", error="reject")
     options = ("--burst", "--processes", 2, "--concurrency", 3)

@@ -24,7 +24,7 @@ GROUPS = [f"g{number}" for number in range(10)]
 
 
 def publish_load(harness: WorkerHarness, count: int) -> None:
-    """Publish slightly slow messages, leaving time to inject faults."""
+    """Publish messages whose handlers are slow enough for the test to inject faults."""
     for n, group in itertools.product(range(count), GROUPS):
         harness.publish("work", group, n=n, seconds=0.002)
 
@@ -155,7 +155,7 @@ def test_failure_10_killed_connections_cause_no_duplicates(
 
 
 def kill_connections(client: redis.Redis) -> int:
-    """Kill every connection except the test's own, and return how many."""
+    """Kill every connection except the test's own, and return the number killed."""
     return int(client.client_kill_filter(_type="normal", skipme=True))
 
 
@@ -295,7 +295,7 @@ def test_hung_server_does_not_block_other_queue(harness: WorkerHarness, valkey: 
     ]
 
 
-def test_suspect_is_released_while_other_server_hangs(
+def test_crash_suspect_is_released_while_other_server_is_unresponsive(
     harness: WorkerHarness, valkey: Server
 ) -> None:
     harness.configure(MAX_CRASHES=2)
@@ -315,7 +315,7 @@ def test_suspect_is_released_while_other_server_hangs(
     )
     harness.publish("note", "healthy")
     harness.wait_for_ended(group="healthy")
-    # The suspect isn't alone, because a lease on the hung server is still unsettled.
+    # The message can't run in isolation while a lease on the unresponsive server is unsettled.
     assert harness.traces.all("started", group="suspect") == []
     valkey.resume()
 
@@ -323,7 +323,7 @@ def test_suspect_is_released_while_other_server_hangs(
 
 
 def start_on_two_servers(harness: WorkerHarness, valkey: Server) -> Worker:
-    """Start a worker on two servers, blocked on a message from the second."""
+    """Start a worker for two servers, and block a handler on a message from the second server."""
     harness.add_queue("elsewhere", CONNECTION=valkey.url, VISIBILITY_TIMEOUT=60)
     harness.publish("gate", "elsewhere", queue="elsewhere")
     for n in range(2):

@@ -34,7 +34,7 @@ def shared_outbox(harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch) -> No
     harness.config.databases = {"default": shared}
 
 
-def test_burst_drains_outbox_before_exiting(harness: WorkerHarness) -> None:
+def test_burst_worker_drains_outbox_before_exiting(harness: WorkerHarness) -> None:
     for number in range(4):
         publish("kept", {"n": number}, group="g", queue=harness.queue)
     harness.client.set(
@@ -48,7 +48,7 @@ def test_burst_drains_outbox_before_exiting(harness: WorkerHarness) -> None:
 
 
 @pytest.mark.long
-def test_process_that_is_recycled_before_its_first_poll_relays(harness: WorkerHarness) -> None:
+def test_outbox_is_relayed_if_process_is_recycled_before_first_poll(harness: WorkerHarness) -> None:
     harness.add_app(
         "slow", "from groupqueue.outbox import relay\nrelay.POLL_INTERVAL_SECONDS = 3600"
     )

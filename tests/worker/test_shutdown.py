@@ -27,7 +27,7 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT)
 def assert_drains_then_exits(
     harness: WorkerHarness, worker: Worker, send: Callable[[], object], *, processes: int = 1
 ) -> None:
-    """Assert that the first signal drains and the second releases the remaining leases.
+    """Assert that the first signal drains the worker and the second releases its leases.
 
     The worker must be newly started, with a total concurrency of 2 across `processes`.
     """
@@ -209,7 +209,7 @@ def test_interrupted_messages_are_logged_up_to_limit(harness: WorkerHarness) -> 
     assert "moonlight" not in worker.log
 
 
-def test_interrupted_lost_lease_is_not_logged_as_released(
+def test_lost_lease_is_not_logged_as_released_at_shutdown(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     delivery = Delivery(LEASE, CONTENT, "default")
@@ -328,7 +328,9 @@ def test_supervisor_kills_unresponsive_process(
     worker.wait_for_logged("killing it")
 
 
-def test_shutdown_while_server_is_down(valkey_harness: WorkerHarness, valkey: Server) -> None:
+def test_worker_shuts_down_while_server_is_down(
+    valkey_harness: WorkerHarness, valkey: Server
+) -> None:
     valkey_harness.publish("gate")
     worker = valkey_harness.start_worker("--shutdown-timeout", 1)
     valkey_harness.wait_for_started()
@@ -389,12 +391,12 @@ def test_signal_during_process_startup_exits_cleanly(
     assert "Traceback" not in worker.log
 
 
-def test_repeated_signals_exit_cleanly(harness: WorkerHarness) -> None:
+def test_worker_exits_cleanly_after_repeated_signals(harness: WorkerHarness) -> None:
     worker = harness.start_worker()
     harness.wait_for_processes()
 
     def has_ended() -> bool:
-        with contextlib.suppress(ProcessLookupError):  # It has just exited.
+        with contextlib.suppress(ProcessLookupError):  # The process has just exited.
             worker.request_stop()
         return not worker.is_running
 
@@ -455,7 +457,7 @@ def test_signal_handlers_are_restored_after_handler(harness: WorkerHarness, by: 
     assert worker.wait() == 0
 
 
-def test_ctrl_c_with_reload_drains_then_releases(harness: WorkerHarness) -> None:
+def test_ctrl_c_with_reload_drains_worker_then_releases_leases(harness: WorkerHarness) -> None:
     worker = harness.start_worker("--reload", "--concurrency", 2)
 
     assert_drains_then_exits(harness, worker, lambda: worker.signal_all(signal.SIGINT))

@@ -27,7 +27,7 @@ def arguments(trace: Trace) -> list[str]:
 
 
 @sync_and_async
-def test_success_sends_started_and_succeeded(
+def test_success_sends_started_and_succeeded_signals(
     live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
     message = live_harness.publish(f"note{suffix}", group)
@@ -43,7 +43,7 @@ def test_success_sends_started_and_succeeded(
 
 
 @sync_and_async
-def test_failure_sends_failed_and_dead(
+def test_failure_sends_failed_and_dead_signals(
     live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
     message = live_harness.publish(f"fail{suffix}", group)
@@ -77,7 +77,7 @@ def test_failure_log_includes_queue_and_next_step(live_harness: WorkerHarness, g
         assert next_step in line
 
 
-def test_corrupt_message_sends_dead_without_delivery(
+def test_dead_signal_for_corrupt_message_has_no_delivery(
     live_harness: WorkerHarness, group: str
 ) -> None:
     get_transport(live_harness.queue).publish(group, b"corrupt data")
@@ -88,7 +88,7 @@ def test_corrupt_message_sends_dead_without_delivery(
     assert (dead.sender, dead.reason) == ("None", "corrupt")
 
 
-def test_expired_message_sends_expired_and_is_not_handled(
+def test_expired_message_triggers_signal_and_is_not_handled(
     live_harness: WorkerHarness, group: str
 ) -> None:
     queue = get_queue(live_harness.queue)
@@ -116,7 +116,7 @@ def wait_for_clock_tick(harness: WorkerHarness) -> None:
     )
 
 
-def test_publish_in_handler_sends_published(live_harness: WorkerHarness, group: str) -> None:
+def test_publish_in_handler_sends_published_signal(live_harness: WorkerHarness, group: str) -> None:
     live_harness.publish("relay", group, n=7, to=live_harness.queue)
     [note] = live_harness.wait_for_ended(topic="note", group="relayed")
 
@@ -126,7 +126,7 @@ def test_publish_in_handler_sends_published(live_harness: WorkerHarness, group: 
     assert (published.message_id, published.topic) == (note.id, "note")
 
 
-def test_worker_lifecycle_signals(
+def test_worker_sends_lifecycle_signals(
     harness: WorkerHarness,
 ) -> None:
     worker = harness.start_worker()

@@ -40,7 +40,7 @@ def test_one_thread_runs_per_key(gate: threading.Event) -> None:
     assert list(threads._threads) == ["a"]
 
 
-def test_shard_call_runs_inline_when_out_of_threads(harness: WorkerHarness) -> None:
+def test_shard_call_runs_inline_if_thread_cannot_start(harness: WorkerHarness) -> None:
     harness.configure(SHARDS=2)
     threads, function = ShardThreads("test"), mock.Mock()
 
@@ -51,7 +51,7 @@ def test_shard_call_runs_inline_when_out_of_threads(harness: WorkerHarness) -> N
     function.assert_called_once_with()
 
 
-def test_reaper_logs_each_shard_when_out_of_threads(caplog: pytest.LogCaptureFixture) -> None:
+def test_reaper_logs_thread_start_failure_for_each_shard(caplog: pytest.LogCaptureFixture) -> None:
     with no_threads:
         lease_reaper.Reaper(["default"]).reap("worker", {"default": 2})
 

@@ -68,7 +68,7 @@ class Traces:
                 "token": delivery.fencing_token,
                 "n": delivery.payload.get("n") if isinstance(delivery.payload, dict) else None,
             }
-        if self._file is None:  # Avoid the lock otherwise: a fork may inherit it locked.
+        if self._file is None:  # Lock only when needed: a forked child may inherit a held lock.
             with self._lock:
                 self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         trace = [event, time.monotonic(), os.getpid(), threading.get_ident(), details]

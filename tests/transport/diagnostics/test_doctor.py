@@ -69,7 +69,7 @@ def test_high_memory_usage_is_reported(raw_client: redis.Redis):
     used = raw_client.info("memory")["used_memory"]
     raw_client.config_set("maxmemory", used * 10)
     assert run_checks(raw_client) == []
-    # The filler outweighs client buffers, which come and go. SET would inflate them as well.
+    # The filler is much larger than the fluctuating client buffers, which SET would inflate.
     raw_client.setrange("filler", used * 6, b"x")
     raw_client.config_set("maxmemory", int(raw_client.info("memory")["used_memory"] * 1.1))
 

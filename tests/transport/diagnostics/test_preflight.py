@@ -81,7 +81,7 @@ class StubTransport:
         self._info = info
 
     def client_of(self, _prefix: str) -> StubTransport:
-        """Double as the client."""
+        """Return this object, which also acts as the Redis client."""
         return self
 
     def eval(self, *_arguments: object) -> list[bytes]:
@@ -155,7 +155,7 @@ def check_with_acl(
 
 
 def suggested_rules(finding: Finding) -> str:
-    """Return the rules that the hint proposes."""
+    """Return the ACL rules suggested in a finding's hint."""
     rules = re.search(r"ACL SETUSER app (.*?)\. ", finding.hint)
     assert rules is not None
     return rules[1]

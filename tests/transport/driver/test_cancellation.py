@@ -16,7 +16,7 @@ ROUNDS = 90
 
 
 def unknown_leases(count: int) -> list[Lease]:
-    """Return leases that nobody holds. The reply to renewing them has one entry per lease."""
+    """Return dummy leases. Renewing them produces a reply with one entry per lease."""
     return [Lease(f"nobody-{n}", n, "0" * 32, b"", 0, 1, 0, 0, 0) for n in range(count)]
 
 

@@ -60,7 +60,7 @@ async def test_failure_21_unusual_client_options_are_supported(
 async def test_non_utf8_group_name_round_trips(
     server: Server, redis_client: redis.Redis, queue_prefix: str, mode: str
 ):
-    # Only other programs can write such a group; a worker must still get past it.
+    # Only other programs can create such a group, but it must not block a worker.
     redis_client.rpush(f"{queue_prefix}:q:\udcff".encode(errors="surrogateescape"), b"\xfe" * 60)
     redis_client.zadd(f"{queue_prefix}:ready:0", {b"\xff": 1})
     async with open_transport(mode, server.url, queue_prefix) as transport:

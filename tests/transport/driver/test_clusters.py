@@ -47,7 +47,7 @@ TRANSPORTS = (RedisTransport, AsyncRedisTransport)
 def cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Cluster]:
-    """Two primaries."""
+    """A cluster with two primaries."""
     with running_cluster(request.param, tmp_path_factory.mktemp("cluster"), primaries=2) as cluster:
         yield cluster
 
@@ -86,7 +86,7 @@ def group_depth(cluster: Cluster, prefix: str) -> int:
 
 
 def claim(prefix: str) -> calls.ScriptCall[Any]:
-    """Return a call that is not repeatable."""
+    """Return a call that cannot be retried safely."""
     return calls.claim(prefix, "worker", visibility_ms=3_600_000)
 
 
@@ -139,7 +139,7 @@ def test_wrong_url_scheme_suggests_correct_one(
 
 
 @pytest.mark.parametrize("transport_class", TRANSPORTS)
-async def test_all_shards_are_served_despite_dead_seed(
+async def test_all_shards_are_reachable_when_seed_node_is_down(
     transport_class: type, cluster: Cluster, open_transport: TransportFactory
 ):
     transport = open_transport(
@@ -157,7 +157,7 @@ async def test_all_shards_are_served_despite_dead_seed(
     assert len({await call_async(transport.client_of, prefix) for prefix in prefixes}) == 2
 
 
-async def test_only_patient_calls_wait_for_slot_migration(
+async def test_fail_fast_calls_do_not_wait_for_slot_migration(
     cluster: Cluster,
     open_transport: TransportFactory,
     queue_prefix: str,
@@ -215,7 +215,7 @@ def on_retry(transport: Any, callback: Callable[[], object]) -> None:
 
 
 @pytest.mark.parametrize("transport_class", TRANSPORTS)
-async def test_unreachable_cluster_stores_nothing(
+async def test_unreachable_cluster_error_says_nothing_was_stored(
     transport_class: type, open_transport: TransportFactory
 ):
     transport = open_transport(
@@ -317,7 +317,7 @@ def test_cleanup_covers_all_primaries(cluster: Cluster, monkeypatch: pytest.Monk
 
 
 @pytest.mark.long
-async def test_calls_fail_over_from_frozen_primary(
+async def test_calls_fail_over_from_unresponsive_primary(
     tmp_path: Path,
     open_transport: TransportFactory,
     queue_prefix: str,
@@ -351,7 +351,7 @@ async def test_calls_fail_over_from_frozen_primary(
 
 
 @pytest.mark.long
-async def test_cluster_over_tls(
+async def test_cluster_supports_tls(
     tmp_path: Path, open_transport: TransportFactory, queue_prefix: str
 ):
     certificates, port = tls.Certificates(tmp_path / "certificates"), free_port()

@@ -60,7 +60,7 @@ def transport(
     raw_client: redis.Redis,
     clock: list[float],
 ) -> Any:
-    """A transport whose user accepts any token, and its credential provider."""
+    """A transport and its credential provider, for a Redis user that accepts any token."""
     raw_client.execute_command("ACL", "SETUSER", USER, "on", "nopass", "~gq:*", "+@all")
     tokens = TokenProvider()
     options: Any = {"port": spare_server.port, "credential_provider": tokens, "client_name": USER}
@@ -102,7 +102,7 @@ async def test_new_credentials_trigger_reconnect(
     await transport.close()
 
 
-async def test_ever_changing_token_reconnects_once_per_interval(
+async def test_constantly_changing_token_causes_one_reconnect_per_interval(
     transport: Any, raw_client: redis.Redis, clock: list[float]
 ):
     transport, tokens = transport

@@ -1,4 +1,4 @@
-"""An unavailable node or replica is waited for once, and affects no other node."""
+"""Tests that an unavailable node or replica causes one timeout and doesn't affect other nodes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ Connect = Callable[..., Any]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Two primaries without replicas."""
+    """A cluster with two primaries and no replicas."""
     directory = tmp_path_factory.mktemp("cluster")
     with running_cluster(available_kinds()[0], directory, primaries=2) as cluster:
         yield cluster
@@ -71,7 +71,7 @@ async def send(transport: Any, prefix: str = "") -> None:
 
 
 async def send_eventually(transport: Any, prefix: str = "") -> None:
-    """Publish until it succeeds."""
+    """Publish a message, retrying until the call succeeds."""
     async with asyncio.timeout(DEADLINE_SECONDS):
         while True:
             try:
@@ -81,7 +81,7 @@ async def send_eventually(transport: Any, prefix: str = "") -> None:
 
 
 def record_attempts(transport: Any) -> list[object]:
-    """Return a list that gets an entry for each attempt of a call."""
+    """Return a list that records every call attempt."""
     attempts, attempt = [], transport._attempt
     transport._attempt = lambda call: (attempts.append(call), attempt(call))[1]
     return attempts
@@ -174,7 +174,7 @@ async def test_outbox_calls_back_off_once_for_dead_server(
     assert len(attempts) == 2
 
 
-async def test_frozen_server_times_out_once_for_all_shards(
+async def test_unresponsive_server_causes_one_timeout_for_all_shards(
     spare_server: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", 0.2)
@@ -189,7 +189,7 @@ async def test_frozen_server_times_out_once_for_all_shards(
 
 
 @pytest.mark.long
-async def test_frozen_node_is_skipped_until_it_responds(cluster: Cluster, connect: Connect):
+async def test_unresponsive_node_is_skipped_until_it_recovers(cluster: Cluster, connect: Connect):
     affected, (healthy, *_) = (shards_on(cluster, node) for node in cluster.nodes)
     transport = connect(cluster.url, FAILOVER_PATIENCE=0.01)
     await send(transport, healthy)
@@ -206,7 +206,7 @@ async def test_frozen_node_is_skipped_until_it_responds(cluster: Cluster, connec
 
 
 @pytest.mark.long
-async def test_frozen_seed_does_not_fail_the_first_call(
+async def test_first_call_succeeds_despite_unresponsive_seed_node(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", DEADLINE_SECONDS)
@@ -253,14 +253,14 @@ async def test_unknown_endpoint_does_not_resolve_to_queried_host(
             ServerUnavailable, match=r"cluster-announce-hostname.*nothing was stored"
         ):
             await send(transport, prefix)
-        prefer("unknown-endpoint")  # This does mean the queried host.
+        prefer("unknown-endpoint")  # This endpoint type refers to the queried host.
         await send(transport, prefix)
     finally:
         prefer("ip")
 
 
 def count_waits(server: Server) -> int:
-    """Return how many WAIT commands a server has run since this was last called."""
+    """Return the number of WAIT commands that a server has run since the previous check."""
     with redis.Redis.from_url(server.url) as client:
         count = client.info("commandstats").get("cmdstat_wait", {"calls": 0})["calls"]
         client.config_resetstat()
@@ -268,7 +268,7 @@ def count_waits(server: Server) -> int:
 
 
 @pytest.mark.long
-async def test_missing_replicas_are_awaited_once_per_node(
+async def test_missing_replicas_cause_one_timeout_per_node(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(replication, "WAIT_MS", 1)
@@ -291,7 +291,7 @@ async def test_missing_replicas_are_awaited_once_per_node(
         await send(transport, prefix)
 
 
-def test_syncing_replica_does_not_satisfy_confirm(
+def test_syncing_replica_does_not_count_as_confirmation(
     own_server: Server, settings: Any, tmp_path: Path
 ):
     settings.GROUPQUEUE = {"default": {"CONNECTION": own_server.url, "CONFIRM": 1}}

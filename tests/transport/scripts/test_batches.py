@@ -186,7 +186,7 @@ async def test_crashed_batch_is_redelivered_individually(shard: Shard):
     assert not lease.is_alone
 
 
-async def test_only_poison_message_of_batch_is_exhausted(shard: Shard):
+async def test_only_poison_message_of_batch_exhausts_its_attempts(shard: Shard):
     await publish_numbers(shard, 4)
     crashes: dict[bytes, int] = {}
     done: list[bytes] = []

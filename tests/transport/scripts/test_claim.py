@@ -15,7 +15,7 @@ CLAIMERS = 20
 INVALID_DURATIONS = (-1, math.nan, math.inf, "30", None, True)
 
 
-async def test_claim_on_empty_queue(shard: Shard):
+async def test_claim_on_empty_queue_returns_nothing(shard: Shard):
     assert await shard.claim() is None
     assert await shard.turn(want=400) == Turned([], [], wait_ms=-1, expired=[], dead_lettered=[])
     assert shard.names() == set()

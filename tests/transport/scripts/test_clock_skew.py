@@ -68,7 +68,7 @@ async def test_failure_40_lease_keeps_its_duration(shard: Shard):
     assert abs(shard.place("leased")[1] - shard.now_ms() - ttl_ms) <= shard.clock_tolerance_ms
 
 
-async def test_lease_renewed_after_jump_is_not_shortened(shard: Shard):
+async def test_lease_renewed_after_clock_jump_is_not_shortened(shard: Shard):
     await shard.publish("group")
     lease = await shard.transport.claim("alive", 600)
     rewind_clock(shard)
@@ -97,7 +97,7 @@ async def test_pauses_holds_and_long_backoffs_are_preserved(shard: Shard):
     assert shard.place("long backoff")[1] > shard.now_ms() + 2 * HOUR_MS
 
 
-async def test_unhandled_group_is_adopted_after_jump(shard: Shard):
+async def test_unhandled_group_is_adopted_after_clock_jump(shard: Shard):
     await shard.publish("unhandled")
     lease = await shard.claim()
     await shard.transport.settle(Settlement.unhandled(lease, 3600, "gone"))
@@ -110,7 +110,7 @@ async def test_unhandled_group_is_adopted_after_jump(shard: Shard):
     assert await claim_groups(shard) == ["unhandled"]
 
 
-async def test_each_jump_is_corrected_once(shard: Shard):
+async def test_each_clock_jump_is_corrected_once(shard: Shard):
     await lease_one(shard, "leased")
     rewind_clock(shard)
     assert await claim_groups(shard) == []
@@ -125,7 +125,7 @@ async def test_each_jump_is_corrected_once(shard: Shard):
     assert shard.redis.pttl(shard.named("clock")) > HOUR_MS
 
 
-async def test_correction_handles_1000_groups_per_call(shard: Shard):
+async def test_clock_correction_updates_1000_groups_per_call(shard: Shard):
     await lease_one(shard, "leased")
     names = [f"g{number}" for number in range(1500)]
     await shard.publish_many([(name, b"1", number % 2) for number, name in enumerate(names)])
@@ -141,7 +141,7 @@ async def test_correction_handles_1000_groups_per_call(shard: Shard):
     audit(shard)
 
 
-async def test_rate_limit_delay_is_capped_after_jump(shard: Shard):
+async def test_rate_limit_delay_is_capped_after_clock_jump(shard: Shard):
     rates = Rates(queue=Rate(MINUTE_MS * 1000), group=Rate(MINUTE_MS * 1000))
     await shard.publish("group", b"1", b"2")
     [lease] = (await shard.turn(rates=rates, visibility=30)).leases
@@ -155,7 +155,7 @@ async def test_rate_limit_delay_is_capped_after_jump(shard: Shard):
     assert abs(shard.place("group")[1] * 1000 - int(free_us)) < 1
 
 
-async def test_heartbeat_detects_jump_on_idle_queue(shard: Shard):
+async def test_heartbeat_detects_clock_jump_on_idle_queue(shard: Shard):
     heartbeat = calls.heartbeat(shard.prefix, "alive", {"pid": 7}, kept_ms=MINUTE_MS)
     await lease_one(shard, "leased", visibility=10)
     await shard.publish("due")
@@ -171,7 +171,7 @@ async def test_heartbeat_detects_jump_on_idle_queue(shard: Shard):
     assert shard.redis.pttl(shard.keys.lock("leased")) <= 10_000 + shard.clock_tolerance_ms
 
 
-async def test_heartbeat_reports_jump_and_removes_stale_workers(shard: Shard):
+async def test_heartbeat_reports_clock_jump_and_removes_stale_workers(shard: Shard):
     async def heartbeat(worker: str) -> calls.Heartbeat:
         return await shard.perform(calls.heartbeat, worker, {"pid": 7}, kept_ms=MINUTE_MS)
 

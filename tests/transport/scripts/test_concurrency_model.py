@@ -71,7 +71,7 @@ class Simulation:
         self.shard, self.random, self.model = shard, random.Random(seed), Model()
         self.history: list[str] = []
         self.worker_leases: dict[str, list[Lease]] = {worker: [] for worker in WORKERS}
-        """The leases that each worker believes it holds."""
+        """The leases issued to each worker, including any that it has since lost."""
         self.operations = [name[3:] for name in dir(self) if name.startswith("do_")]
 
     async def step(self) -> None:
@@ -130,7 +130,7 @@ class Simulation:
         self.worker_leases[worker] = [lease for lease in held if lease not in chosen]
         seen, settlements = set(), []
         for lease in chosen:
-            if key(lease) in seen:  # a group settles once per call
+            if key(lease) in seen:  # Each group can be settled only once per call.
                 self.worker_leases[worker].append(lease)
             else:
                 seen.add(key(lease))

@@ -40,7 +40,7 @@ def get_bodies(shard: Shard) -> list[bytes]:
 
 
 def get_dead_letters(shard: Shard) -> list[tuple[str, str, str, str]]:
-    """Return id, reason, error and deliveries of each dead letter, oldest first."""
+    """Return the id, reason, error and delivery count of each dead letter, oldest first."""
     return [
         (
             fields[b"element"][:32].decode(),
@@ -82,7 +82,7 @@ async def test_group_is_dead_lettered_in_order(shard: Shard):
     assert remaining <= {"backlog", "dead", "fence", "publisher", "stats", "wake"}
 
 
-async def test_single_message_group_is_not_marked(shard: Shard):
+async def test_single_message_group_needs_no_dead_letter_marker(shard: Shard):
     await fail_group(shard, 1)
 
     assert get_flags(shard) is None
@@ -127,7 +127,7 @@ async def test_batch_messages_before_failure_are_acked(shard: Shard):
     check(shard)
 
 
-async def test_held_messages_are_dead_lettered_before_due(shard: Shard):
+async def test_held_messages_are_dead_lettered_even_if_not_due(shard: Shard):
     await shard.publish("group")
     ids = await send(shard, held("group"), held("group"))
     await shard.transport.settle(Settlement.dead_group(await shard.claim(), "why"))
@@ -268,7 +268,7 @@ async def test_wrong_key_type_defers_only_affected_group(shard: Shard):
             check(shard)
 
 
-async def test_malformed_mark_is_ignored(shard: Shard):
+async def test_malformed_dead_letter_marker_is_ignored(shard: Shard):
     for mark in ("", "many", "0 x", "-5 x"):
         with shard.row(mark):
             await fail_group(shard, 3)
@@ -278,7 +278,7 @@ async def test_malformed_mark_is_ignored(shard: Shard):
             assert get_flags(shard) is None
 
 
-async def test_mark_is_cleared_when_group_is_empty(shard: Shard):
+async def test_dead_letter_marker_is_cleared_when_group_is_empty(shard: Shard):
     await fail_group(shard, 3)
     shard.redis.hset(shard.named("doomed"), "group", "99 id")
     assert len(await finish_dead_lettering(shard)) == 2

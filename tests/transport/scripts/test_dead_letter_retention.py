@@ -18,7 +18,7 @@ async def trim(shard: Shard, *, age: int | None = None, count: int | None = None
 
 
 async def trim_all(shard: Shard, **limits: Any) -> list[int]:
-    """Trim repeatedly and return the number deleted by each call."""
+    """Trim repeatedly and return the number of dead letters that each call deleted."""
     steps = []
     while removed := await trim(shard, **limits):
         steps.append(removed)
@@ -44,7 +44,7 @@ async def test_trim_by_count_deletes_oldest(shard: Shard):
     assert stat(shard, "trimmed") == 3
 
 
-async def test_trim_by_age(shard: Shard):
+async def test_trim_by_age_deletes_old_entries(shard: Shard):
     entries = add_aged_entries(shard, 5, 4, 3, 2, 1)
 
     assert await trim_all(shard, age=int(3.5 * HOUR_MS)) == [2]
@@ -71,7 +71,7 @@ async def test_trim_keeps_entries_within_limits(shard: Shard):
     assert shard.dump() == before
 
 
-async def test_trim_without_dead_letters(shard: Shard):
+async def test_trim_without_dead_letters_is_noop(shard: Shard):
     assert await trim(shard, age=1, count=1) == 0
     assert shard.names() == set()
 
@@ -94,7 +94,7 @@ async def test_failure_39_trim_is_bounded_per_call(sync_shard: Shard):
         assert get_entry_ids(shard) == old_entries[1800 - remaining :]
 
 
-async def test_trim_dead_letters_created_by_settlement(shard: Shard):
+async def test_dead_letters_created_by_settlement_can_be_trimmed(shard: Shard):
     await publish_dead_letters(shard, "a", 1, 2, 3)
     await publish_dead_letters(shard, "b", 1, 2, 3)
 

@@ -144,7 +144,7 @@ async def drain_by_group(shard: Shard) -> list[tuple[str, Any]]:
 # Reading ---------------------------------------------------------------------------------
 
 
-async def test_dead_letter_fields(shard: Shard):
+async def test_dead_letter_has_expected_fields(shard: Shard):
     before = shard.now_ms()
     await shard.publish("gruppe ü", body({"n": 1}, "orders.paid"), priority=3)
     await shard.transport.nack(await shard.transport.claim("worker", 60), error="first")
@@ -178,7 +178,7 @@ async def test_listing_is_newest_first_and_limited(shard: Shard):
     ] == entries[-1:]
 
 
-async def test_filter_by_fields(shard: Shard):
+async def test_dead_letters_can_be_filtered_by_field(shard: Shard):
     add_dead_letter(shard, LONG_AGO_MS + 1, "a", reason="rejected")
     add_dead_letter(shard, LONG_AGO_MS + 2, "b", reason="poison", error="TypeError: listed twice")
     add_dead_letter(shard, LONG_AGO_MS + 3, "b", reason="rejected")
@@ -303,7 +303,7 @@ async def test_redrive_keeps_failures_of_leased_head(shard: Shard):
     assert (redelivered.id, redelivered.deliveries, redelivered.failures) == (running.id, 3, 2)
 
 
-async def test_redrive_to_tail(shard: Shard):
+async def test_redrive_to_tail_appends_messages(shard: Shard):
     await publish_dead_letters(shard, "group", 1, 2)
     await shard.publish("group", body(3))
     position = shard.place("group")
@@ -315,7 +315,7 @@ async def test_redrive_to_tail(shard: Shard):
     check(shard)
 
 
-async def test_redrive_to_tail_of_leased_group(shard: Shard):
+async def test_redrive_can_append_to_leased_group(shard: Shard):
     await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     running = await shard.transport.claim("worker", 60)
@@ -327,7 +327,7 @@ async def test_redrive_to_tail_of_leased_group(shard: Shard):
     assert await shard.transport.ack(running) == 1
 
 
-async def test_redrive_multiple_groups(shard: Shard):
+async def test_multiple_groups_can_be_redriven_together(shard: Shard):
     groups = [f"group-{number}" for number in range(7)]
     add_dead_letters(shard, groups, 5)
     await shard.publish_many([(group, body(5), 0) for group in groups])
@@ -402,7 +402,7 @@ async def test_redrive_resumes_group_after_lost_pause_reply(sync_shard: Shard):
         call = flow.send(await shard.transport.perform(call))
     await shard.transport.perform(call)
 
-    # The retry recognises the pause as its own.
+    # The retry detects that the first attempt paused the group.
     reply = await shard.transport.perform(call)
     assert reply is True
     with suppress(StopIteration):
@@ -427,7 +427,7 @@ async def test_redrive_keeps_operator_pause(shard: Shard):
         assert await drain(shard) == list(range(count))
 
 
-async def test_redrive_keeps_halt(shard: Shard):
+async def test_halted_group_stays_halted_after_redrive(shard: Shard):
     await publish_dead_letters(shard, "group", 1)
     await create_group_in_state(shard, "halted")
 
@@ -550,7 +550,7 @@ async def test_stale_lease_cannot_settle_redriven_message(shard: Shard):
     assert await drain(shard) == [1, 2]
 
 
-async def test_redrive_by_entry_id(shard: Shard):
+async def test_dead_letters_can_be_redriven_by_entry_id(shard: Shard):
     await publish_dead_letters(shard, "group", 1, 2, 3, 4)
     entries = [dead_letter.entry for dead_letter in (await list_dead_letters(shard)).letters]
 
@@ -561,7 +561,7 @@ async def test_redrive_by_entry_id(shard: Shard):
     check(shard)
 
 
-async def test_redrive_by_filter(shard: Shard):
+async def test_dead_letters_can_be_redriven_by_filter(shard: Shard):
     add_dead_letters(shard, ["a", "b"], 3)
 
     assert await redrive(shard, LetterFilter(group="a")) == 3
@@ -613,7 +613,7 @@ async def test_redrive_history_is_recorded(shard: Shard):
 # Deleting ---------------------------------------------------------------------------------
 
 
-async def test_drop_deletes_and_counts(shard: Shard):
+async def test_drop_deletes_and_counts_dead_letters(shard: Shard):
     await publish_dead_letters(shard, "group", 1, 2, 3)
     entries = [dead_letter.entry for dead_letter in (await list_dead_letters(shard)).letters]
 
@@ -660,7 +660,7 @@ async def test_drop_does_not_affect_groups(shard: Shard):
 LAST_ENTRY = f"{2**64 - 1}-{2**64 - 1}"
 
 
-async def test_skip_fails_when_stream_is_exhausted(real_shard: Shard):
+async def test_skip_fails_when_stream_ids_run_out(real_shard: Shard):
     shard = real_shard
     [identifier] = await shard.publish("group")
     shard.redis.xadd(shard.named("dead"), {"a": "b"}, LAST_ENTRY)
@@ -672,7 +672,7 @@ async def test_skip_fails_when_stream_is_exhausted(real_shard: Shard):
     assert shard.dump() == before
 
 
-async def test_group_halts_when_stream_is_exhausted(real_shard: Shard):
+async def test_group_halts_when_stream_ids_run_out(real_shard: Shard):
     shard = real_shard
     for make_settlement in (Settlement.dead, Settlement.dead_group):
         shard.redis.flushdb()
@@ -706,7 +706,7 @@ async def test_group_halts_when_stream_is_exhausted(real_shard: Shard):
         assert (await shard.transport.claim("worker", 60)).id == first.id
 
 
-async def test_group_dead_lettering_waits_when_stream_is_exhausted(real_shard: Shard):
+async def test_group_dead_lettering_waits_when_stream_ids_run_out(real_shard: Shard):
     shard = real_shard
     await shard.publish("group", b"1", b"2")
     lease = await shard.transport.claim("worker", 60)

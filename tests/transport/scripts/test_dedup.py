@@ -118,7 +118,7 @@ async def test_window_of_scheduled_message_starts_at_publish(shard: Shard):
     assert shard.redis.pttl(shard.named("dedup:key")) > 0
 
 
-async def test_cancel_frees_key(shard: Shard):
+async def test_cancel_releases_dedup_key(shard: Shard):
     for hold in (False, True):
         with shard.row(hold):
             first = keyed("key", due=f"+{SOON_MS}")
@@ -131,7 +131,7 @@ async def test_cancel_frees_key(shard: Shard):
             assert bodies(await handle_all(shard)) == [b"other"]
 
 
-async def test_cancel_keeps_reused_key(shard: Shard):
+async def test_cancel_keeps_dedup_key_reused_by_another_message(shard: Shard):
     first, second = keyed("key", due=f"+{SOON_MS}"), keyed("key", body=b"other")
     await send(shard, first)
     expire_key(shard, "key")

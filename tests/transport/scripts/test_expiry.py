@@ -86,13 +86,13 @@ async def test_dropped_messages_do_not_count_towards_fetch_limit(shard: Shard):
 
     assert {lease.group for lease in result.leases} == {"live-0", "live-1", "live-2"}
     assert len(result.expired) == 20
-    # Groups whose messages have all expired leave nothing behind.
+    # No keys remain for groups whose messages have all expired.
     await shard.turn(*map(Settlement.ack, result.leases))
     assert leftover_keys(shard) == set()
     assert {int(remaining) for remaining in shard.redis.hvals(shard.named("backlog"))} == {0}
 
 
-async def test_dropping_is_bounded_per_call(shard: Shard):
+async def test_number_of_dropped_messages_is_limited_per_call(shard: Shard):
     # One large group, then many small ones.
     for count, groups in ((2010, 1), (8, 150)):
         with shard.row((count, groups)):
@@ -108,7 +108,7 @@ async def test_dropping_is_bounded_per_call(shard: Shard):
                 claimed += result.leases
                 dropped.append(len(result.expired))
                 if len(claimed) < groups:
-                    # The worker should fetch again immediately, and another is woken.
+                    # The worker should fetch again immediately, and a second worker is woken.
                     assert (result.wait_ms, shard.redis.llen(shard.named("wake"))) == (0, 1)
                 audit(shard)
 

@@ -47,7 +47,7 @@ async def test_tokens_increase_after_data_loss_or_clock_jump(shard: Shard):
     assert [await get_next_token(shard) for _ in range(3)] == [ahead + 1, ahead + 2, ahead + 3]
 
 
-async def test_tokens_increase_despite_corrupt_fence(shard: Shard):
+async def test_tokens_increase_despite_corrupt_fence_key(shard: Shard):
     for stored in ("9007199254740992", "9" * 20, "9" * 400, "inf", "nan"):
         with shard.row(stored):
             await shard.publish("group", b"1", b"2")

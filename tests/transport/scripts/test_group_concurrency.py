@@ -191,7 +191,7 @@ async def test_subgroups_share_rate_limit_and_are_not_batched(shard: Shard):
     assert [lease.rest for lease in leases] == [(), (), ()]
 
 
-async def test_scheduled_and_expired_messages(shard: Shard):
+async def test_concurrent_group_promotes_due_and_drops_expired_messages(shard: Shard):
     later, brief = EnvelopeOptions(width=3, due=LATER), EnvelopeOptions(width=2, expires_ms=1)
     [old] = await send_expired(shard, concurrent("group")._replace(options=brief))
     ids = await send(
@@ -205,7 +205,7 @@ async def test_scheduled_and_expired_messages(shard: Shard):
     assert [(removed.group, removed.id) for removed in result.expired] == [("group", old)]
 
 
-async def test_drained_group_loses_its_width(shard: Shard):
+async def test_width_is_reset_when_group_drains(shard: Shard):
     await publish_concurrent(shard, 7, width=3)
 
     handled: list[bytes] = []
@@ -300,7 +300,7 @@ async def test_increased_width_applies_immediately(shard: Shard):
     audit(shard)
 
 
-async def test_increased_width_prefers_waiting_subgroups(shard: Shard):
+async def test_waiting_subgroups_get_slots_first_when_width_increases(shard: Shard):
     await publish_concurrent(shard, 6, width=3)
     leases = await fetch(shard)
     await settle(shard, *(Settlement.retry(lease, 3600, "boom") for lease in leases))
@@ -414,7 +414,7 @@ async def test_skipping_subgroup_wakes_worker(shard: Shard):
     assert shard.redis.llen(shard.named("wake")) == 1
 
 
-async def test_paused_group_starts_no_messages(shard: Shard):
+async def test_paused_group_delivers_no_messages(shard: Shard):
     await publish_concurrent(shard, 4, width=2)
     first, second = await fetch(shard)
     await shard.perform(calls.pause, "group", "why")
@@ -515,7 +515,7 @@ async def test_purge_deletes_subgroups(shard: Shard):
     assert leftover_keys(shard) == set()
 
 
-async def test_explain_inspect_and_peek(shard: Shard):
+async def test_explain_inspect_and_peek_support_concurrent_groups(shard: Shard):
     ids = await publish_concurrent(shard, 5, width=2)
     await fetch(shard)
 
@@ -538,7 +538,7 @@ async def test_explain_inspect_and_peek(shard: Shard):
         assert (page.depth, [message.id for message in page.messages]) == (5, ids[start:][:limit])
 
 
-async def test_explain_group_with_only_subgroups(shard: Shard):
+async def test_explain_supports_group_with_only_subgroups(shard: Shard):
     await publish_concurrent(shard, 4, width=4)
     parked, halted, *_ = await fetch(shard)
     await settle(
@@ -643,7 +643,7 @@ async def test_wrong_subgroup_key_type_loses_no_message(shard: Shard):
     shard.redis.delete(key)
     shard.make_due("group", 0)
     assert [lease.id for lease in await fetch(shard)] == [identifier]
-    # Once the message has started, peek reports the bad key.
+    # Once the message is in progress, peek reports the invalid key.
     shard.redis.delete(key)
     shard.redis.sadd(key, "foreign")
     with pytest.raises(WrongKeyType, match=identifier):

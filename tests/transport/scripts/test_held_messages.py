@@ -77,7 +77,7 @@ async def test_later_messages_wait_for_held_message(shard: Shard):
 
     set_due(shard, first)
 
-    # Once it is due, it is retried like any other message.
+    # Once the held message is due, it is retried like any other message.
     await shard.transport.nack(await shard.claim())
     handled = await handle_all(shard)
     assert (bodies(handled), handled[0].failures) == ([b"1", b"2", b"3"], 1)
@@ -188,7 +188,7 @@ async def test_requeued_head_is_not_blocked_by_held_message(shard: Shard):
 # Pausing, changing tiers and skipping -----------------------------------------------------
 
 
-async def test_resume_keeps_hold(shard: Shard):
+async def test_held_message_still_blocks_group_after_resume(shard: Shard):
     for paused in ("before", "after", "under a lease"):
         with shard.row(paused):
             lease = None
@@ -228,7 +228,7 @@ async def test_group_stays_paused_after_hold_ends(shard: Shard):
             assert (await shard.claim()).id == identifier
 
 
-async def test_set_tier_keeps_hold(shard: Shard):
+async def test_held_message_still_blocks_group_after_tier_change(shard: Shard):
     [identifier] = await send(shard, held("group"))
 
     assert (await shard.perform(calls.set_tier, "group", 4)).is_known
@@ -324,7 +324,7 @@ async def test_due_held_message_cannot_be_cancelled_or_rescheduled(shard: Shard)
 
 async def test_leased_held_head_is_unaffected_by_cancel_and_reschedule(shard: Shard):
     [identifier] = await send(shard, held("group"))
-    # No script leases a held message early, so force it.
+    # The scripts never lease a held message early, so create that state manually.
     shard.make_due("group", 0)
     lease = await shard.claim()
     position = shard.place("group")
@@ -352,7 +352,7 @@ async def test_cancel_searches_first_1000_messages(shard: Shard):
 # Rescheduling ----------------------------------------------------------------------------------
 
 
-async def test_reschedule_updates_hold(shard: Shard):
+async def test_reschedule_changes_due_time_of_held_message(shard: Shard):
     [identifier] = await send(shard, held("group", due="+2000000"))
     for due in ("+500000", "+5000000"):
         assert await reschedule(shard, identifier, due) is True

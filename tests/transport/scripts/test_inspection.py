@@ -46,7 +46,7 @@ async def test_empty_shard_lists_all_tiers(shard: Shard):
     assert snapshot.leases_counted_fully
 
 
-async def test_front_arrival_wait_is_measured_from_publish(sync_shard: Shard):
+async def test_wait_time_of_group_added_at_front_starts_at_publish(sync_shard: Shard):
     shard = sync_shard
     for number in range(3):
         call = calls.publish(
@@ -57,7 +57,7 @@ async def test_front_arrival_wait_is_measured_from_publish(sync_shard: Shard):
             arrival="front",
         )
         await shard.transport.perform(call)
-    # Make the longest-waiting group one that does not sort first by name.
+    # Ensure that the longest-waiting group is not also the first in alphabetical order.
     head = shard.redis.lindex(shard.keys.fifo("front-2"), 0)
     hour_ago = b"%d" % (shard.now_ms() - 3_600_000)
     shard.redis.lset(shard.keys.fifo("front-2"), 0, head[:32] + hour_ago + head[45:])
@@ -188,7 +188,7 @@ async def test_snapshot_includes_worker_fields(shard: Shard):
     assert 0 <= worker.silent_seconds < 60
 
 
-async def test_counters_are_totals(shard: Shard):
+async def test_counters_are_cumulative(shard: Shard):
     await shard.publish("group", b"1", b"2")
     await shard.transport.ack(await shard.transport.claim("worker", 60))
 

@@ -392,7 +392,7 @@ async def test_wrong_queue_key_type_aborts_audit(sync_shard: Shard):
 
 
 async def test_busy_queue_passes_audit(sync_shard: Shard):
-    """Publish, claim and settle between any two steps of an audit."""
+    """The audit finds no faults when messages are published and handled between its steps."""
     shard = sync_shard
     finished: list[Settlement] = []
     number = 0

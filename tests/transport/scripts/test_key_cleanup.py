@@ -11,7 +11,7 @@ from tests.transport.shards import Shard
 
 
 async def drain(shard: Shard) -> int:
-    """Acknowledge all due messages and return their number."""
+    """Acknowledge all due messages and return how many there were."""
     acked, settlements = 0, list[Settlement]()
     while leases := (await shard.turn(*settlements, want=400)).leases:
         acked += len(leases)
@@ -54,7 +54,7 @@ async def test_failure_38_operations_leak_no_keys(shard: Shard):
 
 
 async def reset_operator_state(shard: Shard) -> None:
-    """Clear all stops, pauses and rate overrides, and deregister the worker."""
+    """Start the queue, resume its groups, clear rate overrides and deregister the worker."""
     await shard.perform(calls.start)
     for group in shard.redis.hkeys(shard.named("paused")):
         await shard.perform(calls.resume, group.decode() or "group")
@@ -99,7 +99,7 @@ async def test_dead_lettering_leaves_only_the_stream(shard: Shard):
     assert shard.redis.xlen(shard.named("dead")) == 6
 
 
-async def test_resume_and_depart_delete_their_keys(shard: Shard):
+async def test_resuming_and_deregistering_leave_no_keys(shard: Shard):
     await shard.perform(calls.pause, "group", "why")
     assert leftover_keys(shard) == {"paused"}
     await shard.perform(calls.resume, "group")

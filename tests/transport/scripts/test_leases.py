@@ -56,7 +56,7 @@ async def test_large_renewal_is_split_into_calls(shard: Shard):
 # Recovering ----------------------------------------------------------------------------------
 
 
-async def test_recover_releases_own_leases_after_token(shard: Shard):
+async def test_recover_releases_worker_leases_newer_than_token(shard: Shard):
     await shard.publish_many([(group, b"1", 0) for group in "abcde"])
     await shard.transport.nack(await shard.claim(), error="boom")
     b, c = await shard.claim(), await shard.claim()

@@ -86,7 +86,7 @@ async def test_set_tier_keeps_group_state(shard: Shard):
                 check(shard)
 
 
-async def test_set_tier_on_empty_group(shard: Shard):
+async def test_set_tier_on_empty_group_is_noop(shard: Shard):
     await pause(shard)
     before = shard.dump()
 
@@ -250,7 +250,7 @@ async def test_expired_lease_cannot_be_released(shard: Shard):
     assert (await shard.transport.claim("worker", 30)).crashes == 1
 
 
-async def test_release_keeps_pause(shard: Shard):
+async def test_paused_group_stays_paused_after_release(shard: Shard):
     await create_group_in_state(shard, "leased, then paused")
 
     assert await release(shard) is True
@@ -326,7 +326,7 @@ async def test_purge_resets_tier_and_counters(shard: Shard):
     assert (lease.priority, lease.deliveries, lease.failures) == (1, 1, 0)
 
 
-async def test_purge_multiple_groups(shard: Shard):
+async def test_multiple_groups_can_be_purged_together(shard: Shard):
     await shard.publish_many([(f"group-{n}", b"1", n % 5) for n in range(10) for _ in range(3)])
 
     assert await purge(shard, *(f"group-{n}" for n in range(8)), "unknown") == (8, 24)
@@ -362,7 +362,7 @@ async def test_failure_30_purge_frees_memory_in_background(real_shard: Shard):
 # Explaining ------------------------------------------------------------------------------
 
 
-async def test_explain_and_peek_in_every_state(shard: Shard):
+async def test_explain_and_peek_work_in_every_group_state(shard: Shard):
     with collect_failures() as row:
         for state in STATES:
             with row(state):
@@ -383,7 +383,7 @@ async def test_explain_and_peek_in_every_state(shard: Shard):
                 assert (peeked.depth, [message.id for message in peeked.messages]) == (2, ids)
 
 
-async def test_explain_empty_group(shard: Shard):
+async def test_explain_reports_state_of_empty_group(shard: Shard):
     assert (await explain(shard)).state == "empty"
 
     await pause(shard)
@@ -429,7 +429,7 @@ async def test_queue_position_counts_only_due_groups(shard: Shard):
     assert (parked.groups_ahead, parked.groups_above) == (0, 0)
 
 
-async def test_explain_in_large_queue(sync_shard: Shard):
+async def test_explain_reports_position_in_large_queue(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{n}", b"1", n % 5) for n in range(5000)])
     await shard.publish_many([("group", b"1", 0)] * 5000)
@@ -446,7 +446,7 @@ async def test_explain_in_large_queue(sync_shard: Shard):
 # Peeking ---------------------------------------------------------------------------------
 
 
-async def test_peek_pagination(shard: Shard):
+async def test_peek_is_paginated(shard: Shard):
     bodies = [CODEC.encode("topic", number, {"h": 1}) for number in range(10)]
     await shard.publish("group", *bodies)
 
@@ -463,7 +463,7 @@ async def test_peek_pagination(shard: Shard):
     assert {page.depth for page in pages} == {10}
 
 
-async def test_peek_unknown_group(shard: Shard):
+async def test_peek_returns_nothing_for_unknown_group(shard: Shard):
     assert await peek(shard) == (0, ())
 
 

@@ -25,7 +25,7 @@ from tests.transport.shards import Shard, envelope, open_transport
 
 
 def exhaust_memory(shard: Shard) -> None:
-    """Put the server out of memory and flush its script cache."""
+    """Make the server exceed its memory limit, and flush its script cache."""
     shard.redis.script_flush()
     shard.redis.config_set("maxmemory", 1)
 

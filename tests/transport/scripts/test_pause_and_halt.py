@@ -152,7 +152,7 @@ async def test_resume_resets_attempts_only_after_halt(shard: Shard):
 # Skipping --------------------------------------------------------------------------------
 
 
-async def test_skip_dead_letters_head(shard: Shard):
+async def test_skip_moves_first_message_to_dead_letters(shard: Shard):
     first, second = await shard.publish("group", b"1", b"2", priority=1)
     await shard.transport.nack(await shard.claim(), 600, error="boom")
 

@@ -47,7 +47,7 @@ async def test_message_round_trip(shard: Shard):
     assert lease.expires_ms == 0
 
 
-async def test_unusual_group_names_and_payloads(shard: Shard):
+async def test_unusual_group_names_and_payloads_are_preserved(shard: Shard):
     for group in GROUPS:
         with shard.row(group):
             await shard.publish(group, b"first", b"second")

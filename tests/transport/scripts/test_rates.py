@@ -77,7 +77,7 @@ async def test_deliveries_are_one_interval_apart(shard: Shard):
     [first] = (await shard.turn(rates=GROUP_LIMIT)).leases
     result = await shard.turn(Settlement.ack(first), rates=GROUP_LIMIT)
 
-    # A token is the server's clock in µs at the claim.
+    # A fencing token is the server time of the claim in µs.
     assert get_rate_state(shard) == (first.token + HOUR_US,) * 2
     assert result.leases == []
     assert shard.place("group")[1] == pytest.approx((first.token + HOUR_US) / 1000, abs=0.0005)
@@ -104,7 +104,7 @@ async def test_burst_is_followed_by_steady_rate(shard: Shard):
     assert bodies(await handle(shard, rates)) == [b"3"]
     advance_time(shard, 2 * HOUR_MS)
     assert bodies(await handle(shard, rates)) == [b"4", b"5"]
-    # Idle time accumulates at most one burst.
+    # An idle group accumulates capacity for at most one burst.
     advance_time(shard, 100 * HOUR_MS)
     shard.make_due("group", 0)
     assert len(await handle(shard, rates)) == 3
@@ -227,7 +227,7 @@ async def test_override_takes_precedence_until_cleared(shard: Shard):
             assert len(await handle(shard, rates)) == 1
             assert await set_rate(shard, "1/h:5", group) == ""
             assert len(await handle(shard, rates)) == 5
-            # The override applies to workers without a rate, and repeating it resets nothing.
+            # The override also applies to workers without a limit. Setting it again is a no-op.
             assert await set_rate(shard, "1/h:5", group) == "1/h:5"
             assert await shard.claim() is None
             assert await set_rate(shard, "none", group) == "1/h:5"

@@ -48,7 +48,7 @@ async def test_heartbeat_keeps_existing_schema(shard: Shard):
     assert shard.redis.hget(shard.named("meta"), "schema") == str(SCHEMA_VERSION + 1).encode()
 
 
-async def test_depart_removes_worker(shard: Shard):
+async def test_depart_removes_worker_from_registry(shard: Shard):
     await heartbeat(shard, "w1")
     await heartbeat(shard, "w2")
 

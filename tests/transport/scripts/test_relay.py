@@ -89,7 +89,7 @@ async def test_rejected_messages_do_not_block_others(shard: Shard):
     audit(shard)
 
 
-async def test_one_leader_per_database(shard: Shard):
+async def test_each_database_has_one_relay_leader(shard: Shard):
     replies = [await elect(shard, name) for name in ("anna", "ben", "anna")]
     assert [reply.is_elected for reply in replies] == [True, False, True]
     assert (await elect(shard, "ben", database="another")).is_elected

@@ -81,7 +81,7 @@ async def test_fetch_reports_next_due_time(shard: Shard):
     assert 900_000 < (await promote(shard)).wait_ms <= 1_000_000
 
 
-async def test_only_new_earliest_message_wakes_worker(shard: Shard):
+async def test_scheduled_message_wakes_worker_only_if_due_first(shard: Shard):
     wakeups = []
     for due in ("+5000000", "+6000000", "+4000000", "+4500000"):
         await send(shard, scheduled("group", due=due))
@@ -218,7 +218,7 @@ async def test_fetch_claims_nothing_until_promotion_completes(shard: Shard):
     seen = []
     while shard.redis.exists(shard.named("scheduled")):
         result = await shard.perform(calls.turn, "worker", [], 1, visibility_ms=60_000)
-        # The worker should fetch again immediately, and another is woken.
+        # The worker should fetch again immediately, and a second worker is woken.
         assert (result.wait_ms, shard.redis.llen(shard.named("wake")) > len(seen)) == (0, True)
         remaining = shard.redis.zcard(shard.named("scheduled"))
         seen.append((result.is_joining, len(result.leases), remaining))
@@ -264,7 +264,7 @@ async def test_promotion_is_limited_by_payload_size(shard: Shard):
 # Cost -------------------------------------------------------------------------------------
 
 
-async def test_command_count_without_scheduled_messages(real_shard: Shard):
+async def test_unused_scheduling_adds_one_command(real_shard: Shard):
     shard = real_shard
     await shard.publish_many([("warm", b"1", 0), ("up", b"2", 0)])
     [lease] = (await shard.turn(want=1)).leases
@@ -272,7 +272,7 @@ async def test_command_count_without_scheduled_messages(real_shard: Shard):
     published = await shard.count(shard.publish("group"))
     result = await shard.count(shard.turn(Settlement.ack(lease), want=1, number=1))
 
-    # Unused scheduling, deduplication and expiry cost one command: the next due time check.
+    # When scheduling, deduplication and expiry are unused, only the next due time is checked.
     assert sum(published.values()) == 16, published
     assert sum(result.values()) == 39, result
 

@@ -61,12 +61,12 @@ async def test_failure_02_stale_token_cannot_settle(shard: Shard):
 
             assert shard.dump() == before
             assert (excinfo.value.lease, excinfo.value.word) == (stale, "stale")
-            # Not OutcomeUnknown, which a repeated call would raise.
+            # A retried call would raise OutcomeUnknown instead.
             assert type(excinfo.value) is StaleLease
             assert await shard.transport.ack(holder) == 1
 
 
-async def test_lost_lease_cannot_settle(shard: Shard):
+async def test_lost_lease_cannot_be_settled(shard: Shard):
     for loss, (status, lose) in LOSSES.items():
         for name, end_lease in SETTLE_METHODS.items():
             with shard.row((loss, name)):
@@ -208,7 +208,7 @@ async def test_dead_letter_includes_error_and_counters(shard: Shard):
     assert (next_lease.payload, next_lease.deliveries, next_lease.failures) == (b"good", 1, 0)
 
 
-async def test_poison_message_adds_no_failure(shard: Shard):
+async def test_poison_message_does_not_increase_failure_count(shard: Shard):
     await shard.publish("group")
     for _ in range(3):
         await shard.claim()

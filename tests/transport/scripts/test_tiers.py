@@ -72,16 +72,16 @@ async def test_claim_takes_longest_waiting_group_from_min_priority(shard: Shard)
             assert claimed == [tier for tier in (1, 4, 0, 3, 2) if tier >= min_priority]
 
 
-async def test_fetch_applies_preference(shard: Shard):
+async def test_fetch_applies_priority_preference(shard: Shard):
     for published, want, preference, claimed in (
         # The highest tier comes first, then the longest wait within it.
         ("0a 4b 4c 2d", 4, Preference(preferred=4), "b c d a"),
         # Claims beyond the preferred count are ordered by waiting time.
         ("0a 2b 4c 4d", 3, Preference(preferred=1), "c a b"),
-        # Tiers at or above the threshold are equal. If they are empty, all tiers are.
+        # Tiers at or above the threshold rank equally. If they are empty, all tiers rank equally.
         ("0a 3b 4c", 2, Preference(preferred=2, threshold=3), "b c"),
         ("0a 1b", 2, Preference(preferred=2, threshold=3), "a b"),
-        # A threshold below min_tier does not widen the claim.
+        # Tiers below min_tier are excluded even if the threshold is lower.
         ("1a 3b", 2, Preference(min_tier=2, preferred=2, threshold=1), "b"),
     ):
         with shard.row((published, preference)):

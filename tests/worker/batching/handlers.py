@@ -57,7 +57,7 @@ def process(delivery: Delivery) -> None:
 
 
 def process_batch(deliveries: list[Delivery]) -> None:
-    """Process each message in order, waiting at its gate if it has one."""
+    """Process the messages in order, blocking until each message's gate file (if any) exists."""
     record_call(deliveries)
     for delivery in deliveries:
         if "gate" in delivery.payload:

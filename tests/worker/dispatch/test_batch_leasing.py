@@ -22,7 +22,7 @@ PREFIX = "gq:{default:0}"
 
 @pytest.fixture(autouse=True)
 def leased(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[int]]:
-    """The size of the lease of each handler call, by topic."""
+    """The number of messages leased for each handler call, by topic."""
     monkeypatch.setattr(handlers, "_handlers", {})
     monkeypatch.setattr(batch_leasing, "HEADS_ONLY_SECONDS", 3600)
     monkeypatch.setattr("groupqueue.worker.dispatch.prefetch.MAX_PREFETCH", 0)
@@ -46,7 +46,7 @@ def extend(*leases, **options):
     return get_transport().perform(calls.extend(PREFIX, requests, visibility_ms=1, **options))
 
 
-def test_each_lease_has_its_handlers_size(leased):
+def test_lease_size_matches_handler_batch_size(leased):
     for topic in leased:
         send(topic, [topic] * 4)
 
@@ -64,7 +64,7 @@ def scripts(monkeypatch) -> list[str]:
     return scripts
 
 
-def test_shallow_groups_need_no_second_call(scripts):
+def test_small_groups_are_leased_in_one_call(scripts):
     for number, topic in enumerate(["plain", "large"] * 5):
         send(str(number), [topic])
 
@@ -72,7 +72,7 @@ def test_shallow_groups_need_no_second_call(scripts):
     assert scripts.count("extend") == 1
 
 
-def test_uniform_batches_need_no_second_call(leased, scripts):
+def test_batches_of_same_size_are_leased_in_one_call(leased, scripts):
     send("g", ["small"] * 10 + ["large"] * 5)
 
     drain_queue()
@@ -107,7 +107,7 @@ def test_lost_reply_is_not_mistaken_for_a_crash(leased, monkeypatch):
     assert leased["large"] == [1, 4]
 
 
-def test_leases_beyond_the_limit_of_one_call_are_extended(monkeypatch):
+def test_leases_are_extended_in_several_calls_if_needed(monkeypatch):
     monkeypatch.setattr(calls, "MAX_LEASED_BYTES", 1)
     for group in "abc":
         send(group, ["large"] * 3)
@@ -127,7 +127,7 @@ def test_leases_beyond_the_limit_of_one_call_are_extended(monkeypatch):
         ({"rates": Rates(group=Rate(10**10, 3))}, [3, 3]),
     ],
 )
-def test_script_limits(options, added):
+def test_extend_respects_limits(options, added):
     for group in "ab":
         send(group, ["large"] * 6)
 
@@ -135,7 +135,7 @@ def test_script_limits(options, added):
 
 
 @pytest.mark.parametrize("change", ["released", "paused", "stopped", "widened", "extended"])
-def test_script_adds_nothing_after_a_change(change):
+def test_extend_is_noop_if_group_or_lease_has_changed(change):
     send("g", ["large"] * 6)
     lease = claim().lease
     {

@@ -77,7 +77,7 @@ def make_client(harness: WorkerHarness, batch: int | None = None) -> ShardClient
 
 
 def fetch(client: ShardClient, *, use_windows: bool = True) -> list[InFlight]:
-    """Fetch as the dispatcher does, and return the leases that would start."""
+    """Fetch as the dispatcher does, and return the leases that are ready to be handled."""
     items = [claim() for claim in client.start_fetch(Demand(400, 400, None, always_false)).result()]
     assert all(map(prepare, items))
     client.coalesce_or_park(items, use_windows=use_windows)
@@ -95,7 +95,7 @@ def sweep(harness: WorkerHarness, window: Window, **options: int) -> int:
 
 
 def get_wait_ms(harness: WorkerHarness, position: int = 0, group: str = "g") -> float:
-    """Return how long after the publication of one of its messages a group is due."""
+    """Return the delay between a message's publish time and its group's due time."""
     element = harness.client.lindex(harness.keys.named(f"q:{group}"), position)
     return harness.client.zscore(harness.keys.ready(0), group) - int(element[32:45])
 
@@ -159,7 +159,7 @@ def test_only_the_newest_of_consecutive_messages_is_handled(harness, handled):
         ({}, {"delay": HOUR, "hold": True}, [1]),
     ],
 )
-def test_conditions_for_superseding(harness, handled, first, second, expected):
+def test_only_eligible_messages_are_superseded(harness, handled, first, second, expected):
     harness.configure(MIDDLEWARE=[f"{__name__}.Tenants"])
     harness.publish("edit", n=1, options=first)
     harness.publish("edit", n=2, options=second)
@@ -170,7 +170,7 @@ def test_conditions_for_superseding(harness, handled, first, second, expected):
 
 
 @pytest.mark.parametrize("body", [b"corrupt", b'["edit",{"n":"text"}]'])
-def test_invalid_message_supersedes_nothing(harness, handled, body):
+def test_invalid_message_does_not_supersede_earlier_messages(harness, handled, body):
     harness.publish_numbered("edit", ["g"], 3)
     get_transport(harness.queue).publish("g", body)
 
@@ -178,13 +178,13 @@ def test_invalid_message_supersedes_nothing(harness, handled, body):
     assert handled == [2]
 
 
-def test_concurrent_groups_neither_coalesce_nor_wait(harness):
+def test_concurrent_groups_ignore_coalesce_and_window(harness):
     harness.publish_numbered("edit.window", ["g"], 5, width=2)
 
     assert heads(fetch(make_client(harness))) == [0, 1]
 
 
-def test_superseded_messages_do_not_return_after_a_crash(harness):
+def test_superseded_messages_are_not_redelivered_after_crash(harness):
     harness.publish_numbered("edit", ["g"], 6)
     client = make_client(harness, batch=4)
     assert heads(fetch(client)) == [5]
@@ -195,7 +195,7 @@ def test_superseded_messages_do_not_return_after_a_crash(harness):
     assert (heads([item]), item.lease.crashes, harness.group("g").depth) == ([5], 1, 1)
 
 
-def test_newer_message_replaces_a_failed_one_with_fresh_attempts(harness):
+def test_superseding_failed_message_resets_attempts(harness):
     harness.publish("edit", n=1)
     client = make_client(harness)
     client.transport.settle(Settlement.retry(fetch(client)[0].lease, 0, "boom"))
@@ -222,7 +222,7 @@ def test_redriven_message_does_not_replace_newer_ones(harness, handled, to_tail)
     assert handled == ([3, 0] if to_tail else [1, 3])
 
 
-def test_stale_lease_removes_nothing(harness):
+def test_stale_lease_cannot_supersede_messages(harness):
     harness.publish_numbered("edit", ["g"], 3)
     client = make_client(harness)
     intercept_removal(client, lambda perform: harness.expire_lease("g") or perform())
@@ -232,7 +232,7 @@ def test_stale_lease_removes_nothing(harness):
 
 
 @pytest.mark.parametrize("has_run", [True, False])
-def test_lost_reply_costs_no_delivery(harness, monkeypatch, has_run):
+def test_lost_reply_does_not_increase_delivery_count(harness, monkeypatch, has_run):
     def lose_reply(perform):
         if has_run:
             perform()
@@ -249,7 +249,7 @@ def test_lost_reply_costs_no_delivery(harness, monkeypatch, has_run):
     assert (heads([item]), item.lease.deliveries) == ([2], 1)
 
 
-def test_long_backlog_continues_at_the_next_claim(harness, monkeypatch):
+def test_coalescing_of_long_backlog_continues_at_next_claim(harness, monkeypatch):
     monkeypatch.setattr(coalescing, "MAX_ROUNDS", 2)
     harness.publish_numbered("edit", ["g"], 25)
     client = make_client(harness)
@@ -266,7 +266,7 @@ def test_byte_limit_does_not_end_coalescing(harness):
 
 
 @pytest.mark.parametrize("scope", ["queue", "group"])
-def test_call_uses_one_unit_of_a_rate_and_waiting_uses_none(harness, scope):
+def test_only_handler_calls_count_towards_rate_limit(harness, scope):
     harness.configure(RATE={scope: "1/h:3"})
     client, started = make_client(harness, batch=10), []
     for _ in range(4):
@@ -283,7 +283,7 @@ def test_call_uses_one_unit_of_a_rate_and_waiting_uses_none(harness, scope):
 # Windows --------------------------------------------------------------------------------
 
 
-def test_window_counts_from_the_first_message_and_is_not_repeated(harness):
+def test_window_starts_at_first_message_and_does_not_restart(harness):
     client = make_client(harness)
     harness.publish("edit.window", n=1)
     assert fetch(client) == []
@@ -294,7 +294,7 @@ def test_window_counts_from_the_first_message_and_is_not_repeated(harness):
     assert not get_queue(harness.queue).audit().faults
 
     get_queue(harness.queue).retry("g")
-    client.release(fetch(client))  # As when all threads are busy.
+    client.release(fetch(client))  # Simulate a worker whose threads are all busy.
     assert heads(fetch(client)) == [2]
 
 
@@ -309,13 +309,13 @@ def test_window_ends_before_any_message_expires(harness):
 
 
 @pytest.mark.parametrize(("count", "max_batch"), [(3, None), (2, 2)])
-def test_full_batch_does_not_wait(harness, count, max_batch):
+def test_full_batch_is_delivered_before_window_ends(harness, count, max_batch):
     harness.publish_numbered("batch", ["g"], count)
 
     assert heads(fetch(make_client(harness, max_batch))) == [0]
 
 
-def test_sweeps_take_turns_and_reach_every_group(harness):
+def test_window_checks_are_throttled_and_cover_all_groups(harness):
     client, window = make_client(harness), Window("batch", HOUR_MS, 3)
     harness.publish_numbered("batch", [f"g{n:04}" for n in range(1100)], 1)
     assert fetch(client) + fetch(client) + fetch(client) == []
@@ -390,7 +390,7 @@ def batch(deliveries):
 
 
 @pytest.mark.long
-def test_workers_wait_for_windows_but_a_burst_does_not(harness):
+def test_workers_wait_for_windows_except_in_burst_mode(harness):
     def wait_for_call(number: int) -> list[int]:
         return harness.traces.wait_for("called", number)[number - 1].numbers
 

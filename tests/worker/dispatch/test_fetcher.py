@@ -31,12 +31,12 @@ def always_fast(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class FakeClient(ShardClient):
-    """A shard client that always has another group and records its fetches."""
+    """A fake shard client that records its fetches and never runs out of groups."""
 
     extender = SimpleNamespace(record_fetch=lambda *_: None)
 
     def __init__(self, name: str, events: list[str], *, fills_demand: bool = False) -> None:
-        """Each fetch claims one group, or all that were requested if `fills_demand` is set."""
+        """Whether a fetch claims all of the requested groups instead of only one."""
         self.config = dataclasses.replace(conf.get_config(), name=name)
         self.assignment = ShardAssignment(1)
         self.finished = []
@@ -80,7 +80,7 @@ class EmptyClient(FakeClient):
 
 
 def make_dispatcher(*clients: ShardClient, **options: Any) -> tuple[Dispatcher, PrefetchQueue]:
-    """Return an unstarted dispatcher with a history of fast handlers, and its prefetch queue."""
+    """Return an unstarted dispatcher that treats handlers as fast, and its prefetch queue."""
     dispatcher = Dispatcher(
         clients,
         SimpleNamespace(track=lambda _: None),  # type: ignore[arg-type]
@@ -188,7 +188,7 @@ def test_wakeup_during_fetch_is_not_lost() -> None:
     assert (empty.has_wakeup, empty.next_due) == (True, 0.0)
 
 
-def test_burst_polls_again_if_handler_finishes_during_fetch() -> None:
+def test_burst_worker_polls_again_if_handler_finishes_during_fetch() -> None:
     other, empty = FakeClient("a", []), EmptyClient("b", [])
     dispatcher, prefetched = make_dispatcher(other, empty, concurrency=1, burst=True)
     prefetched.add(dummy_lease())

@@ -1,4 +1,4 @@
-"""Tests for running sync and async handlers in the slots of one pool."""
+"""Tests for running sync and async handlers in the same pool."""
 
 from __future__ import annotations
 
@@ -114,7 +114,9 @@ def test_async_handlers_without_sync_calls_need_no_threads(runner: Runner) -> No
 
 @pytest.mark.parametrize("outcome", ["ack", "release"])
 @pytest.mark.parametrize("first", ["sync", "async"])
-def test_sync_and_async_handlers_share_the_slots(runner: Runner, first: str, outcome: str) -> None:
+def test_sync_and_async_handlers_share_concurrency_limit(
+    runner: Runner, first: str, outcome: str
+) -> None:
     gate, started = threading.Event(), []
 
     def block(delivery: Delivery) -> None:
@@ -150,7 +152,7 @@ def test_blocked_event_loop_does_not_hold_up_other_leases(runner: Runner, monkey
     assert runner.outcomes(SLOTS) == ["ack"] * SLOTS
 
 
-def test_each_async_call_keeps_one_thread_that_is_then_reused(runner: Runner) -> None:
+def test_async_handler_gets_dedicated_thread_that_is_later_reused(runner: Runner) -> None:
     barrier, threads = asyncio.Barrier(2), []
 
     async def query(delivery: Delivery) -> None:
@@ -188,7 +190,7 @@ def test_task_that_outlives_its_handler_does_not_share_a_thread(runner: Runner) 
     assert threads[0] is threads[1] is not threads[2]
 
 
-def test_cancelled_handler_is_cleaned_up_before_it_is_settled(runner: Runner, monkeypatch) -> None:
+def test_cancelled_handler_is_cleaned_up_before_settlement(runner: Runner, monkeypatch) -> None:
     events: list[str] = []
     monkeypatch.setattr(sync_to_async_threads, "clean_connections", lambda: events.append("clean"))
 

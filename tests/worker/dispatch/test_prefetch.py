@@ -119,7 +119,7 @@ NO_PREFETCH_TIMEOUT = {"groupqueue.worker.dispatch.prefetch.PREFETCH_TIMEOUT_SEC
 
 
 def fill(harness: WorkerHarness) -> None:
-    """Publish fast messages, then one blocking message per thread, then more fast ones."""
+    """Publish one blocking message per thread between two sets of non-blocking messages."""
     harness.publish_numbered("note", FAST, 2)
     harness.publish_numbered("gate", SLOW, 1)
     harness.publish_numbered("note", BEHIND, 1)
@@ -149,12 +149,12 @@ def test_stalled_leases_move_to_another_worker(harness: WorkerHarness) -> None:
     for group in BEHIND:
         [trace] = harness.wait_for_ended(group=group)
         assert trace.pid != pid
-        # Releasing it didn't count a delivery.
+        # Releasing the lease didn't increase the delivery count.
         assert (trace.deliveries, trace.attempt) == (1, 1)
 
 
 @pytest.mark.long
-def test_late_worker_gets_share_of_groups(harness: WorkerHarness) -> None:
+def test_newly_started_worker_gets_share_of_groups(harness: WorkerHarness) -> None:
     harness.config.constants |= ALWAYS_FAST
     for group in FAST[:16]:
         harness.publish("republish", group, to=harness.queue)

@@ -28,7 +28,7 @@ def test_group_rate_limit_is_enforced(harness: WorkerHarness) -> None:
         assert score == pytest.approx((ended[0].token + HOUR_US) / 1000, abs=1)
 
 
-def test_running_message_finishes_after_queue_is_stopped(harness: WorkerHarness) -> None:
+def test_running_handler_finishes_after_queue_is_stopped(harness: WorkerHarness) -> None:
     queue = get_queue(harness.queue)
     harness.publish("gate")
     harness.publish("note")
@@ -43,7 +43,7 @@ def test_running_message_finishes_after_queue_is_stopped(harness: WorkerHarness)
 
     assert worker.wait() == 0
     assert [trace.topic for trace in harness.traces.all("ended")] == ["gate"]
-    # A burst doesn't wait for a stopped queue.
+    # A worker in burst mode doesn't wait for a stopped queue.
     assert harness.start_worker("--burst").wait() == 0
     assert harness.backlog() == 1
 

@@ -63,13 +63,13 @@ def set_layout(harness: WorkerHarness, layout: str) -> None:
 
 
 def get_worker_fields(harness: WorkerHarness, field: str, shard: int = 0) -> list[Any]:
-    """Return a field of each worker in a shard's registry."""
+    """Return the given field for each worker that is registered on a shard."""
     keys = prefix(harness, shard)
     workers: Any = harness.client.zrange(f"{keys}:workers", 0, -1)
     return [harness.client.hget(f"{keys}:worker:{worker.decode()}", field) for worker in workers]
 
 
-def test_burst_drains_all_shards_and_deregisters(
+def test_burst_worker_drains_all_shards_and_deregisters(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(SHARDS=4)
@@ -142,7 +142,7 @@ def test_worker_follows_resharding_and_exits_on_stale_setting(
 
 
 @pytest.mark.long
-def test_retired_shard_is_settled_and_deregistered(harness: WorkerHarness) -> None:
+def test_worker_settles_leases_and_deregisters_from_retired_shard(harness: WorkerHarness) -> None:
     harness.config.constants |= FAST_HEARTBEATS
     harness.configure(SHARDS=4)
     harness.publish("gate", group_in(3))
@@ -198,7 +198,7 @@ def test_dead_letter_retention_is_split_across_shards(harness: WorkerHarness) ->
 
 
 @pytest.mark.long
-def test_suspect_waits_for_messages_from_other_shards(harness: WorkerHarness) -> None:
+def test_crash_suspect_waits_for_running_handlers_on_other_shards(harness: WorkerHarness) -> None:
     harness.config.constants["groupqueue.worker.dispatch.crash_isolation.MAX_WAIT_SECONDS"] = 3600
     harness.configure(SHARDS=4, MAX_CRASHES=2)
     keys, suspect = prefix(harness, 2), group_in(2)
@@ -225,7 +225,7 @@ def beat(harness: WorkerHarness, worker: str, **fields: str) -> calls.Heartbeat:
     return calls.run_flow(flow, get_transport(harness.queue).perform, time.sleep)
 
 
-def test_watched_shards_shrink_as_peers_grow() -> None:
+def test_worker_watches_fewer_shards_as_more_workers_join() -> None:
     assignment = ShardAssignment(16)
     for peers, watched in ((1, 16), (8, 16), (32, 4), (1000, 1), (2, 16)):
         assignment.rebalance(peers)
@@ -276,7 +276,7 @@ def test_worker_polls_shard_with_reported_backlog(valkey_harness: WorkerHarness)
     )
 
 
-def test_lease_holder_is_alive_before_first_shard_heartbeat(harness: WorkerHarness) -> None:
+def test_lease_holder_counts_as_alive_before_first_shard_heartbeat(harness: WorkerHarness) -> None:
     harness.configure(SHARDS=4)
     harness.publish("note", group_in(3))
     beat(harness, "new", pid="1")

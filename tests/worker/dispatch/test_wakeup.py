@@ -101,7 +101,7 @@ def test_parked_group_is_handled_when_due(idle: WorkerHarness, group: str) -> No
     assert [trace.attempt for trace in idle.traces.all("started", group=group)] == [1, 2, 3]
 
 
-def test_burst_handles_only_due_messages(
+def test_burst_worker_handles_only_due_messages(
     harness: WorkerHarness,
 ) -> None:
     def send(group: str, count: int, **options: float) -> None:
@@ -150,7 +150,7 @@ def test_min_priority_worker_does_not_consume_wakeups(
         valkey_harness.publish("note", n=n)
         [trace] = valkey_harness.wait_for_ended(n=n)
         assert trace.pid != high
-    # It polls, so it handles high-priority messages while the other worker is busy.
+    # This worker polls, so it handles high-priority messages while the other worker is busy.
     valkey_harness.publish("gate", "low")
     valkey_harness.wait_for_started(group="low")
     for n in range(3, 6):

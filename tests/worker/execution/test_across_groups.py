@@ -1,4 +1,4 @@
-"""Tests for batches that contain messages of several groups."""
+"""Tests for batches that contain messages from several groups."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def configure(settings, default_server) -> Callable[..., None]:
 
 
 def send(names: Iterable[str], topic: str = "mixed", **options: Any) -> None:
-    """Publish messages such as "a1", whose group is the first character."""
+    """Publish payloads such as "a1", using the first character as the group name."""
     publish_many([Outgoing(topic, name, group=name[0], **options) for name in names])
 
 
@@ -77,13 +77,13 @@ def remaining(groups: str) -> dict[str, tuple[str, int]]:
 
 
 @pytest.mark.parametrize("options", [{"across_groups": True}, {"across_groups": "yes", "batch": 5}])
-def test_invalid_declaration(options):
+def test_invalid_declaration_is_rejected(options):
     with pytest.raises(HandlerError, match=r"across_groups.*got (None|'yes')"):
         handler("mixed", **options)
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_call_has_leading_messages_of_many_groups(drain, is_async):
+def test_batch_contains_first_messages_of_several_groups(drain, is_async):
     tokens = set()
     calls = declare(lambda delivery: tokens.add(delivery.fencing_token), is_async=is_async)
     handler("plain")(lambda delivery: calls.append(delivery.payload))
@@ -108,7 +108,7 @@ def test_batch_is_filled_from_all_shards(drain, configure):
     assert [len(call.split()) for call in calls] == [150, 20]
 
 
-def test_deep_group_does_not_lease_others(drain):
+def test_large_group_fills_batch_without_other_groups(drain):
     calls = declare(batch=3)
     send(["a1", "a2", "a3", "b1", "b2", "c1", "c2"])
 
@@ -117,7 +117,7 @@ def test_deep_group_does_not_lease_others(drain):
     assert calls == ["a1 a2 a3", "b1 b2 c1", "c2"]
 
 
-def test_byte_limit(drain, monkeypatch):
+def test_batch_respects_byte_limit(drain, monkeypatch):
     monkeypatch.setattr(cross_group_batching, "MAX_LEASED_BYTES", 1500)
     calls = declare()
     send("abcd", headers={"padding": "x" * 800})
@@ -127,7 +127,7 @@ def test_byte_limit(drain, monkeypatch):
     assert calls == ["a b", "c d"]
 
 
-def test_priorities_and_rates(drain, configure):
+def test_batch_respects_priorities_and_rate_limits(drain, configure):
     configure(PRIORITY_SHARE=1, RATE={"group": "1/h"})
     calls = declare(batch=2)
     send(["a1", "a2", "b1"])
@@ -194,7 +194,7 @@ def test_failure_only_counts_against_failing_group(drain, error, state, is_async
     assert remaining("abcd") == {"c": state}
 
 
-def test_acknowledgements_count_per_group(drain, configure):
+def test_acknowledgements_are_tracked_per_group(drain, configure):
     def process(delivery):
         fail_on("c1", ValueError())(delivery)
         if delivery.payload in ("a2", "b1"):
@@ -235,7 +235,7 @@ def test_payloads_are_validated_and_restored_after_split(drain):
     assert remaining("abc") == {"b": ("halted", 1)}
 
 
-def test_groups_are_retried_alone_after_transient_error(drain, default_client):
+def test_groups_are_retried_separately_after_transient_error(drain, default_client):
     def process(delivery):
         if delivery.deliveries == 1:
             raise ConnectionError
@@ -250,7 +250,7 @@ def test_groups_are_retried_alone_after_transient_error(drain, default_client):
     assert (calls[0], sorted(calls[1:])) == ("a b c", ["a", "b", "c"])
 
 
-def test_max_crashes_of_one_disables_mixing(drain):
+def test_max_crashes_of_one_disables_cross_group_batches(drain):
     calls = declare(max_crashes=1)
     send("ab")
 
@@ -259,7 +259,7 @@ def test_max_crashes_of_one_disables_mixing(drain):
     assert calls == ["a", "b"]
 
 
-def test_message_that_one_crash_exhausts_does_not_wait_behind_batch():
+def test_message_with_max_crashes_of_one_is_not_leased_during_batch():
     states = []
     calls = declare(lambda _: states.append(remaining("b")), batch=3)
     handler("fragile", max_crashes=1)(lambda delivery: calls.append(delivery.payload))
@@ -270,7 +270,7 @@ def test_message_that_one_crash_exhausts_does_not_wait_behind_batch():
     drain_queue()
 
     assert states[0] == {"b": ("due", 0)}
-    assert calls == ["a c d", "b", "e f"]  # It has kept its position.
+    assert calls == ["a c d", "b", "e f"]  # Group b has kept its position.
 
 
 def test_run_until_empty_releases_leases_when_it_raises():

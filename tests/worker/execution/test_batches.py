@@ -73,7 +73,7 @@ def numbers(traces: list[Trace]) -> list[int]:
 
 
 def delivery_counts(traces: list[Trace]) -> list[tuple[int, int, int, int]]:
-    """Return number, attempt, deliveries and crashes of each delivery."""
+    """Return the message number, attempt, delivery count and crash count of each delivery."""
     return [(trace.n, trace.attempt, trace.deliveries, trace.crashes) for trace in traces]
 
 
@@ -132,7 +132,7 @@ def test_error_fails_first_unacknowledged_message(
     assert numbers(succeeded) == [0, 1, 0, 1, 2, 3, 4]
 
 
-def test_only_leading_acknowledgements_count(live_harness: WorkerHarness, group: str) -> None:
+def test_acknowledgements_after_a_gap_are_ignored(live_harness: WorkerHarness, group: str) -> None:
     with paused(live_harness.queue, group):
         live_harness.publish("batch", group, n=0)
         live_harness.publish("batch", group, n=1, acknowledge=True)
@@ -177,7 +177,9 @@ def test_retry_snooze_and_reject_apply_to_first_unacknowledged(
     assert (view.head_id, view.deliveries, view.depth) == (ids["snooze"], 0, 2)
 
 
-def test_error_after_acknowledging_all_is_ignored(live_harness: WorkerHarness, group: str) -> None:
+def test_error_is_ignored_if_all_messages_were_acknowledged(
+    live_harness: WorkerHarness, group: str
+) -> None:
     with paused(live_harness.queue, group):
         live_harness.publish("batch", group, n=0, acknowledge=True)
         live_harness.publish("batch", group, n=1, acknowledge=True, late=True)
@@ -317,7 +319,7 @@ def test_shutdown_acks_finished_messages_and_releases_rest(
     worker = batching.start_worker("--batch", 10, "--concurrency", 5)
     batching.wait_for_started(8)
 
-    # The running message finishes, but the rest of its lease isn't started.
+    # The in-progress message finishes, but the lease's remaining messages aren't handled.
     worker.signal()
     batching.traces.wait_for("worker_stopping")
     batching.open_gate("first")
@@ -426,7 +428,7 @@ def test_lost_lease_stops_batch_and_signals_each_message(
 
 
 @pytest.mark.long
-def test_crash_in_mixed_batch_only_halts_its_cause(batching: WorkerHarness) -> None:
+def test_crash_in_mixed_batch_halts_only_responsible_group(batching: WorkerHarness) -> None:
     batching.configure(MAX_CRASHES=2)
     for n, group in enumerate("abbc"):
         batching.publish("mixed", group, n=n, kill=n == 2)
@@ -520,7 +522,7 @@ def test_timeout_resets_between_messages(in_flight: InFlight) -> None:
     )
 
 
-def test_lease_lost_between_messages_marks_next_delivery(in_flight: InFlight) -> None:
+def test_next_delivery_reports_lease_lost_between_messages(in_flight: InFlight) -> None:
     seen: list[Delivery] = []
 
     def lose_lease() -> bool:

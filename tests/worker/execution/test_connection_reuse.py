@@ -31,7 +31,7 @@ def postgresql() -> Iterator[PostgreSQL]:
 
 
 @pytest.mark.parametrize("value", ["-1", "nan", "forever"])
-def test_invalid_age_is_rejected(value: str) -> None:
+def test_invalid_conn_max_age_is_rejected(value: str) -> None:
     with pytest.raises(CommandError, match=f"--conn-max-age.*{value}"):
         call_command("run_group_workers", conn_max_age=value)
 
@@ -66,7 +66,7 @@ def test_worker_reuses_connections_or_warns_once(
     assert worker.log.count("--conn-max-age") == warnings
 
 
-def test_age_applies_to_open_connections_but_not_to_pools(
+def test_conn_max_age_applies_to_open_connections_but_not_pools(
     tmp_path: Path, django_db_blocker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for settings in connections.settings.values():
@@ -83,7 +83,7 @@ def test_age_applies_to_open_connections_but_not_to_pools(
 
 
 def get_fixes(database: Database, role: str = "handler", **settings: Any) -> list[str]:
-    """Return what is reported when a thread runs one query per message."""
+    """Run one query per message in a thread, and return the resulting reconnection reports."""
     fixes: list[str] = []
     detector = ReconnectDetector(lambda _, fix: fixes.append(fix))
     detector.start()

@@ -1,4 +1,4 @@
-"""Test handlers' writes after a database failover, and with AUTOCOMMIT = False."""
+"""Tests for database writes in handlers after a failover and with AUTOCOMMIT = False."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def options(kind: str, database: Database, harness: WorkerHarness) -> dict[str, 
 
 
 @pytest.mark.parametrize("kind", [POSTGRESQL, POOL, MARIADB])
-def test_one_retry_reaches_the_new_primary(database, options, harness: WorkerHarness) -> None:
+def test_first_retry_connects_to_new_primary(database, options, harness: WorkerHarness) -> None:
     harness.configure(MAX_ATTEMPTS=2)
     cases = [("steps", step) for step in ("write", "wrapped", "caught", "driver")]
     cases += [("steps.async", "write"), ("steps.once", "write")]
@@ -87,7 +87,7 @@ def test_only_mysql_read_only_options_are_detected() -> None:
 
 
 @pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, POOL, MARIADB])
-def test_without_autocommit_only_uncommitted_work_fails(
+def test_handler_fails_without_autocommit_only_if_it_does_not_commit(
     kind, database, options, harness: WorkerHarness
 ) -> None:
     options["AUTOCOMMIT"] = False
@@ -139,7 +139,7 @@ def test_without_autocommit_only_uncommitted_work_fails(
 
 
 @pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, MARIADB])
-def test_without_autocommit_middleware_can_commit(
+def test_middleware_can_commit_when_autocommit_is_off(
     kind, database, options, harness: WorkerHarness
 ) -> None:
     options["AUTOCOMMIT"] = False
@@ -147,7 +147,7 @@ def test_without_autocommit_middleware_can_commit(
     for topic in ("steps", "steps.async"):
         for after in ([], ["rollback"], ["INVALID", "commit"], ["commit"]):
             harness.publish(topic, steps=["write", "publish"], after=after)
-        if kind == "postgresql":  # Rolling the RESET back would hide the table from the next one.
+        if kind == "postgresql":  # Rolling back RESET would hide the table from the next handler.
             harness.publish(topic, steps=["SET search_path = a", "commit"], after=["RESET ALL"])
             harness.publish(topic, steps=["read"])
     harness.config.queues[harness.queue] = harness.config.queues[harness.queue] | {

@@ -1,4 +1,4 @@
-"""Tests for handlers that return normally but must not be acknowledged."""
+"""Tests for messages that must not be acknowledged even though their handler returned normally."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ for group in ("returns", "terminated"):
 """
 
 
-def test_fork_without_hooks_neither_settles_nor_ignores_sigterm() -> None:
+def test_child_forked_without_hooks_does_not_settle_or_ignore_sigterm() -> None:
     environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.settings"}
 
     output = subprocess.check_output([sys.executable, "-c", C_FORK], cwd=ROOT, env=environment)
@@ -61,7 +61,7 @@ def test_fork_without_hooks_neither_settles_nor_ignores_sigterm() -> None:
 
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_returning_after_lease_lost_releases_the_message(monkeypatch, kind: str) -> None:
+def test_message_is_released_if_handler_returns_after_lease_loss(monkeypatch, kind: str) -> None:
     def lose_lease(delivery: Any) -> None:
         mark_lost([in_flight])
 

@@ -26,17 +26,17 @@ def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
 
 
 def dead_letter_queue(harness: WorkerHarness) -> str:
-    """Return the name of the queue whose exhausted messages become dead letters."""
+    """Return the name of the queue that dead-letters messages after their last attempt."""
     return f"{harness.queue}.letters"
 
 
 def counts(traces: list[Trace]) -> list[tuple[int, int, int]]:
-    """Return attempt, deliveries and crashes of each delivery."""
+    """Return the attempt number, delivery count and crash count of each delivery."""
     return [(trace.attempt, trace.deliveries, trace.crashes) for trace in traces]
 
 
 def reasons(harness: WorkerHarness, group: str) -> list[tuple[str, str]]:
-    """Return id and reason of a group's dead letters, oldest first."""
+    """Return the id and reason of each of a group's dead letters, oldest first."""
     return [
         (split_element(letter["element"].encode())[0], letter["reason"])
         for letter in harness.dead_letters(group, dead_letter_queue(harness))
@@ -78,7 +78,7 @@ def test_failure_11_failure_parks_only_its_group(
     assert "simulated failure" in view.last_error or error == "retry"
 
 
-def test_exhausted_message_halts_group_until_resumed(
+def test_last_failed_attempt_halts_group_until_resumed(
     live_harness: WorkerHarness, group: str
 ) -> None:
     message = live_harness.publish("recover", group, n=0, gate=group)
@@ -111,7 +111,9 @@ def test_exhausted_message_halts_group_until_resumed(
     assert attempts == [1, 2, 1]
 
 
-def test_exhausted_message_is_dead_lettered(live_harness: WorkerHarness, group: str) -> None:
+def test_message_is_dead_lettered_after_last_attempt(
+    live_harness: WorkerHarness, group: str
+) -> None:
     queue = dead_letter_queue(live_harness)
     message = live_harness.publish("fail", group, queue=queue)
     live_harness.publish("note", group, queue=queue)
@@ -204,7 +206,7 @@ def test_retry_uses_custom_delay_and_counts_attempt(
 
 
 @pytest.mark.parametrize(("error", "reason"), [("reject", "no such order"), ("no_reason", "None")])
-def test_reject_exhausts_message_immediately(
+def test_rejected_message_is_not_retried(
     live_harness: WorkerHarness, group: str, error: str, reason: str
 ) -> None:
     live_harness.publish("steer", group, error=error)
@@ -253,7 +255,7 @@ def test_snooze_parks_group_for_delay(live_harness: WorkerHarness, group: str) -
 # Corrupt messages and unknown topics ------------------------------------------------------
 
 
-def test_corrupt_message_is_exhausted_immediately(live_harness: WorkerHarness, group: str) -> None:
+def test_corrupt_message_is_not_retried(live_harness: WorkerHarness, group: str) -> None:
     for queue in (live_harness.queue, dead_letter_queue(live_harness)):
         get_queue(queue).pause(group)
         live_harness.publish("note", group, queue=queue, n=0)

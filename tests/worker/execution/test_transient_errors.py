@@ -62,7 +62,7 @@ def test_transient_errors_are_retried_for_an_hour(
     reason, attempts, seconds = fail_until_exhausted(always(OperationalError("connection refused")))
     assert reason == "outage"
     assert attempts > 12  # The maximum backoff is five minutes.
-    # Real time counts towards the hour as well as the skipped pauses.
+    # Both the real elapsed time and the skipped retry delays count towards the hour.
     assert seconds == pytest.approx(HOUR, abs=5 + time.monotonic() - started)
 
     configure(settings)

@@ -72,7 +72,7 @@ def test_payload_is_converted_to_annotated_type(handled: list[Any]) -> None:
     assert handled == [PAID, [PAID, PAID], stored]
 
 
-def test_invalid_payload_is_exhausted_with_field_name(handled: list[Any]) -> None:
+def test_invalid_payload_fails_permanently_and_error_names_field(handled: list[Any]) -> None:
     received: list[Any] = []
 
     def receive(reason: str, delivery: Delivery, **_: object) -> None:

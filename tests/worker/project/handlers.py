@@ -39,7 +39,7 @@ BLOCK_SECONDS = 100.0
 
 
 def is_gate_open(delivery: Delivery) -> bool:
-    """Return whether the gate named in the payload is open."""
+    """Return whether the gate file named in the payload exists."""
     return is_open(delivery.payload.get("gate", "gate"))
 
 
@@ -58,7 +58,7 @@ async def async_wait_until(condition: Callable[[], bool]) -> None:
 
 @handler("note")
 def note(delivery: Delivery) -> None:
-    """Only record traces."""
+    """Record the start and end of the call, and do nothing else."""
     traces.record("started", delivery)
     traces.record("ended", delivery)
 
@@ -73,7 +73,7 @@ async def note_async(delivery: Delivery) -> None:
 
 @handler("gate")
 def gate(delivery: Delivery) -> None:
-    """Wait until the test opens the gate."""
+    """Block until the test creates the gate file."""
     traces.record("started", delivery)
     wait_until(lambda: is_gate_open(delivery), "the gate", seconds=BLOCK_SECONDS)
     traces.record("ended", delivery, lease_lost=delivery.lease_lost)
@@ -81,7 +81,7 @@ def gate(delivery: Delivery) -> None:
 
 @handler("late")
 def late(delivery: Delivery) -> None:
-    """Wait at the gate, then optionally fail. A redelivery waits at the second gate."""
+    """Wait for the gate file, then optionally fail. Redeliveries wait for a second gate file."""
     traces.record("started", delivery)
     gate = "gate" if delivery.crashes == 0 else "second"
     wait_until(lambda: is_open(gate), f"the gate {gate}", seconds=BLOCK_SECONDS)
@@ -92,7 +92,7 @@ def late(delivery: Delivery) -> None:
 
 @handler("gate.async")
 async def gate_async(delivery: Delivery) -> None:
-    """Wait until the test opens the gate, on the event loop."""
+    """Wait asynchronously until the test creates the gate file."""
     traces.record("started", delivery)
     await async_wait_until(lambda: is_gate_open(delivery))
     traces.record("ended", delivery, lease_lost=delivery.lease_lost)
@@ -100,7 +100,7 @@ async def gate_async(delivery: Delivery) -> None:
 
 @handler("barrier")
 def barrier(delivery: Delivery) -> None:
-    """Wait until `parties` handlers run concurrently, and record which is in the main thread."""
+    """Wait until `parties` handlers are running, and record whether this is the main thread."""
     is_main = True
     try:
         signal.signal(signal.SIGUSR2, signal.SIG_IGN)
@@ -153,7 +153,7 @@ def work(delivery: Delivery) -> None:
 
 @handler("watch_lease")
 def watch_lease(delivery: Delivery) -> None:
-    """Run until the lease is lost or the gate opens."""
+    """Run until the lease is lost or the gate file exists."""
     traces.record("started", delivery)
     wait_until(
         lambda: delivery.lease_lost or is_gate_open(delivery),
@@ -165,7 +165,7 @@ def watch_lease(delivery: Delivery) -> None:
 
 @handler("hold_connection")
 def hold_connection(delivery: Delivery) -> None:
-    """Hold the project client's only connection while waiting at the gate."""
+    """Hold the only connection of the project's Redis client until the gate file exists."""
     pool = one_connection().connection_pool
     held = pool.get_connection()
     traces.record("started", delivery)
@@ -184,7 +184,7 @@ def relay(delivery: Delivery) -> None:
 
 @handler("republish")
 def republish(delivery: Delivery) -> None:
-    """Republish the message until the gate opens, to sustain a backlog."""
+    """Keep the queue busy by republishing the message until the gate file exists."""
     if not is_gate_open(delivery):
         to = delivery.payload["to"]
         publish("republish", {"to": to}, group=delivery.group, queue=to)
@@ -239,7 +239,7 @@ def start_program(delivery: Delivery) -> Callable[[], int]:
 
 
 def should_fail(delivery: Delivery) -> bool:
-    """Return True for the first `times` attempts, or for all by default."""
+    """Return True for the first `times` attempts, or for every attempt if `times` is unset."""
     return bool(delivery.attempt <= delivery.payload.get("times", sys.maxsize))
 
 
@@ -264,7 +264,7 @@ async def fail_async(delivery: Delivery) -> None:
 
 @handler("recover")
 def recover(delivery: Delivery) -> None:
-    """Fail until the gate opens."""
+    """Fail until the test creates the gate file."""
     traces.record("started", delivery)
     if not is_gate_open(delivery):
         raise RuntimeError("simulated failure")
@@ -284,7 +284,7 @@ def raise_with_long_backoff(delivery: Delivery) -> None:
 
 
 def raise_named(delivery: Delivery) -> None:
-    """Raise the exception named in the payload until the gate opens."""
+    """Raise the exception named in the payload until the test creates the gate file."""
     traces.record("started", delivery)
     errors = {"value": UnicodeError, "os": TimeoutError, "key": KeyError}
     if delivery.payload.get("error") and not is_gate_open(delivery):
@@ -301,7 +301,7 @@ BY_ERROR: Any = {
 
 @handler("fail.by_class", on_error=BY_ERROR)
 def fail_by_class(delivery: Delivery) -> None:
-    """Fail under a separate policy for each exception class."""
+    """Raise an exception whose class determines the failure policy."""
     raise_named(delivery)
 
 
@@ -347,7 +347,7 @@ def build_exception(payload: dict[str, Any]) -> BaseException:
 
 
 def fail_then_snooze(delivery: Delivery) -> None:
-    """Fail `failures` times, then snooze until the gate opens."""
+    """Fail `failures` times, then snooze until the test creates the gate file."""
     if delivery.attempt <= delivery.payload.get("failures", 0):
         raise RuntimeError("simulated failure")
     if not is_gate_open(delivery):
@@ -371,7 +371,7 @@ async def snooze_async(delivery: Delivery) -> None:
 
 @handler("crash")
 def crash(delivery: Delivery) -> None:
-    """Kill the process. The first delivery waits for `neighbours` other handlers to start."""
+    """Kill the process. On the first delivery, wait for `neighbours` handlers to start first."""
     traces.record("started", delivery)
     if delivery.crashes == 0:
         traces.wait_for("started", delivery.payload.get("neighbours", 0), topic="gate")
@@ -417,7 +417,7 @@ async def exit_in_background() -> None:
 
 
 def fork_and_wait(delivery: Delivery) -> int | None:
-    """Fork. The child returns, raises or exits, and the parent returns the child's exit code."""
+    """Fork a child that returns, raises or exits, and return its exit code in the parent."""
     child = os.fork()
     if child:
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
@@ -474,7 +474,7 @@ def freeze(delivery: Delivery) -> None:
 
 
 def query(sql: str) -> Any:
-    """Return the first value of a query."""
+    """Run a query and return the first value of its result."""
     with connection.cursor() as cursor:
         cursor.execute(sql)
         return cursor.fetchone()[0]
@@ -531,7 +531,7 @@ def record_session(delivery: Delivery) -> None:
 
 
 def write_at_gate(delivery: Delivery) -> None:
-    """Insert a row, then wait at the gate inside the transaction."""
+    """Insert a row, and keep the transaction open until the gate file exists."""
     with transaction.atomic():
         write_note()
         session = query("SELECT pg_backend_pid()")

@@ -41,7 +41,7 @@ def test_each_process_registers_itself(harness: WorkerHarness) -> None:
     assert re.fullmatch(rf"night shift:{night}:[0-9a-f]{{8}}", named.id)
 
 
-def test_heartbeat_reports_counts_running_messages_and_state(harness: WorkerHarness) -> None:
+def test_heartbeat_reports_state_counters_and_in_progress_messages(harness: WorkerHarness) -> None:
     harness.config.constants |= FAST_HEARTBEATS
     harness.configure(MAX_ATTEMPTS=1)
     harness.publish_numbered("note", ["g1"], 3)
@@ -86,7 +86,7 @@ def test_short_lived_worker_reports_metrics(
     assert all(0 < stats.median_seconds < 60 for stats in topics)
 
 
-def test_backwards_clock_is_logged_once(harness: WorkerHarness) -> None:
+def test_backward_clock_jump_is_logged_once(harness: WorkerHarness) -> None:
     harness.config.constants |= FAST_HEARTBEATS
     harness.client.set(harness.keys.named("fence"), int(time.time() + 7200) * 1_000_000)
     harness.publish("note", "g1")

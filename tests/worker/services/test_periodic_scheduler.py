@@ -33,7 +33,7 @@ def test_two_workers_handle_each_tick_once_in_order(harness: WorkerHarness) -> N
     assert all(tick.microsecond == 0 and tick.utcoffset() == timedelta(0) for tick in ticks)
 
 
-def test_burst_handles_missed_tick(
+def test_burst_worker_handles_missed_tick(
     harness: WorkerHarness,
 ) -> None:
     harness.add_app("ticking", HANDLERS.format(every="1000d", queue=harness.queue))
@@ -72,7 +72,7 @@ def test_halted_schedule_is_logged_immediately(harness: WorkerHarness) -> None:
 
 
 @pytest.mark.long
-def test_process_that_may_be_recycled_ticks_at_startup(harness: WorkerHarness) -> None:
+def test_scheduler_runs_at_startup_if_process_recycling_is_enabled(harness: WorkerHarness) -> None:
     harness.add_app("ticking", HANDLERS.format(every="1000d", queue=harness.queue))
     harness.configure(VISIBILITY_TIMEOUT=3600)
     harness.config.constants["groupqueue.worker.leases.MAX_TICK_SECONDS"] = 3600

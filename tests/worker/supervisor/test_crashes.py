@@ -56,7 +56,7 @@ def test_failure_01_supervisor_frees_crashed_leases_immediately(
     harness.publish("parent", "forked", by="fork")
     worker = harness.start_worker("--concurrency", 2)
     [first] = harness.wait_for_started(group="killed")
-    # The fork outlives its parent but can't settle the parent's lease.
+    # The forked child outlives its parent but can't settle the parent's lease.
     [orphan] = harness.traces.wait_for("child", group="forked")
 
     os.kill(first.pid, signal.SIGKILL)
@@ -96,7 +96,7 @@ def test_failure_01_crashes_do_not_lose_or_reorder_messages(
     for traces in traces_by_group.values():
         handled = [trace.n for trace in traces]
         assert sorted(set(handled)) == list(range(count))
-        # A crash may repeat the messages of a lease but never skips one.
+        # After a crash, leased messages may be redelivered but are never skipped.
         assert all(after <= before + 1 for before, after in itertools.pairwise(handled))
 
 
@@ -321,7 +321,7 @@ def test_failure_08_only_crashing_message_is_marked_poison(
 # Quarantine -------------------------------------------------------------------------------
 
 
-def test_waiting_suspect_is_not_blamed_for_crash(
+def test_crash_is_not_counted_against_waiting_message(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(MAX_CRASHES=2)
@@ -345,7 +345,7 @@ def test_waiting_suspect_is_not_blamed_for_crash(
     assert (started.deliveries, started.crashes) == (2, 1)
 
 
-def test_suspect_runs_alone_without_blocking_process(
+def test_crash_suspect_runs_in_isolation_without_blocking_process(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(MAX_CRASHES=2)

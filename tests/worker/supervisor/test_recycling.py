@@ -53,7 +53,7 @@ def test_processes_are_replaced_one_at_a_time() -> None:
     third.process, third.status = mock.Mock(), dict(status)
     assert step() == [(second, "recycle"), (third, "defer")]
     slots[3].status["started"] = True
-    assert step() == []  # Its predecessor is still running.
+    assert step() == []  # The process being replaced is still running.
     first.is_done = True
     assert step() == [(third, "recycle")]
     assert first not in slots
@@ -67,7 +67,9 @@ def test_invalid_limits_are_rejected() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("limit", ["--burst", "--max-messages=5"])
-def test_finite_run_continues_in_replacements(harness: WorkerHarness, limit: str) -> None:
+def test_burst_and_max_messages_runs_continue_after_recycling(
+    harness: WorkerHarness, limit: str
+) -> None:
     harness.publish_numbered("note", "ab" if limit != "--burst" else "a", 5)
 
     worker = harness.start_worker(limit, "--max-messages-per-child=2", "--max-memory-per-child=1M")
@@ -79,7 +81,7 @@ def test_finite_run_continues_in_replacements(harness: WorkerHarness, limit: str
 
 
 @pytest.mark.long
-def test_shutdown_timeout_only_applies_once_the_worker_stops(harness: WorkerHarness) -> None:
+def test_shutdown_timeout_applies_only_during_worker_shutdown(harness: WorkerHarness) -> None:
     harness.publish("gate", "finishes")
     harness.publish("gate.async", "interrupted", gate="never")
     worker = harness.start_worker(
@@ -101,7 +103,7 @@ def test_shutdown_timeout_only_applies_once_the_worker_stops(harness: WorkerHarn
 
 
 @pytest.mark.long
-def test_project_metrics_outlive_a_leaking_process(
+def test_project_metrics_survive_recycling_of_leaking_process(
     harness: WorkerHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))

@@ -1,4 +1,4 @@
-"""Handlers of every kind, which write their payload to the current schema."""
+"""Handlers of each supported type that write their payload to the current tenant's schema."""
 
 from __future__ import annotations
 

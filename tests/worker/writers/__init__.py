@@ -1,4 +1,4 @@
-"""An app whose handlers use the database as their messages instruct."""
+"""An app whose handlers run the database operations listed in each payload."""
 
 import contextlib
 

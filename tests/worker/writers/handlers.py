@@ -37,7 +37,7 @@ def execute(sql: str) -> None:
 
 
 def demote() -> None:
-    """Make the existing sessions read-only; new ones can write."""
+    """Make the existing database sessions read-only, without affecting new sessions."""
     execute(READ_ONLY[connection.vendor])
     if pool := getattr(connection, "pool", None):
         with pool.connection() as other:
