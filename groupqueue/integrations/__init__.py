@@ -24,7 +24,7 @@ def get_automatic_middleware() -> SentryMiddleware | None:
     sdk = sys.modules.get("sentry_sdk")
     if sdk is None:
         return None
-    # Missing before version 2, and while the package is being imported.
+    # The attribute is missing before sentry-sdk 2, and while the package is being imported.
     is_initialized = getattr(sdk, "is_initialized", None)
     return _load_sentry_middleware() if is_initialized is not None and is_initialized() else None
 
@@ -44,7 +44,7 @@ def _load_sentry_middleware() -> SentryMiddleware | None:
 def _report_exhausted_without_call(
     delivery: Delivery | None, exception: BaseException | None, reason: str, **kwargs: Any
 ) -> None:
-    """Report to Sentry a message that was exhausted without its handler being called."""
+    """Report to Sentry a message that failed permanently before its handler was called."""
     was_called = delivery is not None and exception is not None
     # Send one event for a dead-lettered group rather than one per message.
     if was_called or reason == "group" or not (sentry := get_automatic_middleware()):

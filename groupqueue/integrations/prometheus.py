@@ -75,13 +75,13 @@ def queue_metrics(
     readings: Mapping[str, Reading | GroupQueueError],
     outboxes: Mapping[str, Backlog] | None = None,
 ) -> str:
-    """Render queue metrics. A queue whose reading is an error is reported as down."""
+    """Render queue metrics. A queue that could not be read is reported as down."""
     metrics = _Metrics()
     for queue, reading in readings.items():
         is_up = isinstance(reading, Reading) and not reading.snapshot.unavailable_shards
-        metrics.gauge("up", "1 while all shards of the queue can be read", is_up, queue=queue)
+        metrics.gauge("up", "1 if all shards of the queue can be read", is_up, queue=queue)
         if isinstance(reading, Reading):
-            text = "1 while the queue's gauges cover only some of its shards"
+            text = "1 if the queue's gauges cover only some of its shards"
             metrics.gauge("partial", text, not is_up, queue=queue)
             _add_queue(metrics, queue, reading)
             _add_shards(metrics, queue, reading.snapshot)
@@ -94,7 +94,7 @@ def queue_metrics(
 def worker_metrics(health: Health) -> str:
     """Render a worker's metrics from its supervisor's health data."""
     metrics = _Metrics()
-    text = "1 while all worker processes are ready to claim messages"
+    text = "1 if all worker processes are ready to claim messages"
     metrics.gauge("worker_ready", text, not health.readiness_errors())
     for (queue, label), counts in list(health.metrics.items()):
         labels = _topic_labels(queue, *split_label(label))
@@ -131,7 +131,7 @@ def _add_queue(metrics: _Metrics, queue: str, reading: Reading) -> None:
             "Groups whose next message has no handler in any worker",
             sum(topic.groups for topic in snapshot.unhandled),
         ),
-        ("stopped", "1 while an operator has stopped the queue", bool(snapshot.stopped_since)),
+        ("stopped", "1 if an operator has stopped the queue", bool(snapshot.stopped_since)),
         (
             "drained_in_seconds",
             "Estimated time to drain, based on the last two minutes",
@@ -149,7 +149,7 @@ def _add_queue(metrics: _Metrics, queue: str, reading: Reading) -> None:
 
 
 def _add_shards(metrics: _Metrics, queue: str, snapshot: Snapshot) -> None:
-    up_text = "1 while the shard can be read"
+    up_text = "1 if the shard can be read"
     for shard in snapshot.unavailable_shards:
         metrics.gauge("shard_up", up_text, 0, queue=queue, shard=str(shard))
     for part in snapshot.shards:
@@ -163,7 +163,7 @@ def _add_shards(metrics: _Metrics, queue: str, snapshot: Snapshot) -> None:
 
 
 def _add_outbox(metrics: _Metrics, queue: str, backlog: Backlog) -> None:
-    text = "1 while all outbox databases of the queue can be read"
+    text = "1 if all outbox databases of the queue can be read"
     metrics.gauge("outbox_up", text, not backlog.trouble, queue=queue)
     if backlog.trouble:
         return
@@ -178,7 +178,7 @@ def _add_outbox(metrics: _Metrics, queue: str, backlog: Backlog) -> None:
 def _add_topics(metrics: _Metrics, queue: str, reading: Reading) -> None:
     minutes = (reading.snapshot.taken_at - reading.trend.minutes[0].at).total_seconds() / 60
     for work in (*reading.trend.topics, *reading.trend.names):
-        # Percentiles cannot be added up, so a topic keeps its totals in a family of their own.
+        # Percentiles cannot be summed, so per-topic totals use a separate metric family.
         labels = _topic_labels(queue, work.topic, work.name)
         family = "name" if "name" in labels else "topic"
         for name, text, value in (
@@ -210,7 +210,7 @@ class _Metrics(Collector):
     def family(self, family_class: type[M], name: str, text: str, labels: Iterable[str]) -> M:
         """Get or create a metric family."""
         if name not in self._families:
-            # "name" is optional. A sample with one value fewer omits the last label.
+            # The last label, "name", is omitted from samples that have no value for it.
             keys = [*dict.fromkeys([*labels, "name"])]
             self._families[name] = family_class(f"groupqueue_{name}", text, labels=keys)
         return cast("M", self._families[name])

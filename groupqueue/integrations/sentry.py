@@ -1,4 +1,4 @@
-"""Report exhausted messages to Sentry and propagate its traces.
+"""Report permanently failed messages to Sentry, and propagate Sentry traces.
 
 Enabled automatically when the Sentry SDK is initialised.
 """
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class SentryMiddleware:
-    """Run each handler call in its own scope and span, and report exhausted messages."""
+    """Run each handler call in its own scope and span, and report permanent failures."""
 
     def __init__(self) -> None:
         add_global_event_processor(_drop_duplicate_log_events)
@@ -37,7 +37,7 @@ class SentryMiddleware:
         headers = dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers())
         baggage = (message.headers or {}).get("baggage")
         if isinstance(baggage, str):
-            # Keep third-party baggage. Sentry items are stale ones from reused headers.
+            # Keep third-party baggage, but drop stale Sentry items left in reused headers.
             kept = [item for item in baggage.split(",") if not item.strip().startswith("sentry-")]
             headers["baggage"] = ",".join(filter(None, [*kept, headers.get("baggage")]))
         return headers
@@ -75,7 +75,7 @@ class SentryMiddleware:
         exception: BaseException | None,
         **_: Any,
     ) -> None:
-        """Report a message that was exhausted without its handler being called.
+        """Report a message that failed permanently before its handler was called.
 
         Takes the arguments of the `message_dead` signal.
         """
@@ -138,7 +138,7 @@ def _start_span(delivery: Delivery) -> Any:
 
 
 def _drop_duplicate_log_events(event: Any, hint: Any) -> Any:
-    """Drop log events about exhausted messages, which this middleware already reports."""
+    """Drop log events about permanent failures, which this middleware already reports."""
     record: Any = (hint or {}).get("log_record")
     is_reported = getattr(record, "action", "") in ("group_halted", "message_dead")
     return None if is_reported and record.name == "groupqueue.worker" else event

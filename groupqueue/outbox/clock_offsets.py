@@ -1,4 +1,4 @@
-"""Convert local times to a shard's clock."""
+"""Convert local timestamps to the server time of a shard."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ OFFSET_STEP_MS = 100
 
 
 class ClockReading(NamedTuple):
-    """A server's time, read between two local monotonic times."""
+    """A server timestamp, with the local monotonic times before and after it was read."""
 
     server_ms: int
     sent_at: float

@@ -1,4 +1,4 @@
-"""Track when rows were committed, because delays, expiry and dedup windows count from then.
+"""Track commit times, from which delays, expiry and deduplication windows are measured.
 
 A row is inserted before its commit time is known, so it holds the time of the publish call. The
 publisher knows the commit time, but writes it to the row only if another process is likely to
@@ -26,7 +26,7 @@ log = logging.getLogger("groupqueue")
 
 # If a commit follows the publish call within this time, the publish time is accurate enough.
 TOLERANCE_MS = 50
-# A publisher that has neither sent a row nor recorded its commit time by then is presumed dead.
+# A publisher is presumed dead if it doesn't send a row or record its commit time within this time.
 PUBLISHER_TIMEOUT_SECONDS = 0.5
 POLL_SECONDS = 0.01
 
@@ -49,7 +49,10 @@ class Commit:
 
 
 def track(connection: BaseDatabaseWrapper, envelopes: Iterable[Envelope]) -> Commit | None:
-    """Track the commit of the open transaction for as long as the result is referenced."""
+    """Track the current transaction's commit time.
+
+    The caller must keep a reference to the returned object.
+    """
     message_ids = [envelope.id for envelope in envelopes if is_timed(envelope)]
     if not message_ids or not connection.commit_on_exit:
         return None
@@ -59,7 +62,7 @@ def track(connection: BaseDatabaseWrapper, envelopes: Iterable[Envelope]) -> Com
         commit = Commit(connection.alias)
         # A TestCase never commits, and captureOnCommitCallbacks() relies on the hooks' positions.
         if not getattr(connection.atomic_blocks[0], "_from_testcase", False):
-            # It runs first because the project's own hooks may be slow, or raise.
+            # Run this hook first, because the project's hooks may be slow or raise an exception.
             hooks.insert(0, (set(), commit.on_commit, False))
     commit.message_ids += message_ids
     _by_message_id.update(dict.fromkeys(message_ids, commit))
@@ -73,7 +76,7 @@ def is_timed(envelope: Envelope) -> bool:
 
 
 def local_time_ms(message_id: str) -> int | None:
-    """Return the commit time of a message whose commit hooks this process is running."""
+    """Return a message's commit time, if this process is running its on-commit hooks."""
     commit = _by_message_id.get(message_id)
     return None if commit is None else commit.time_ms or queries.now_ms()
 

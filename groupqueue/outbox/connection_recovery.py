@@ -1,4 +1,4 @@
-"""Recover database connections that no request cycle cleans up."""
+"""Recover broken database connections outside Django's request cycle."""
 
 from __future__ import annotations
 

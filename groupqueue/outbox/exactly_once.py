@@ -41,7 +41,7 @@ def call_once(
     is_held: Callable[[], bool],
     first_read: Reader | None = None,
 ) -> Any:
-    """Call a handler with those of its messages that have not been handled yet.
+    """Call a handler, skipping the messages that have already been handled.
 
     Args:
         handler: The function to call.
@@ -70,7 +70,7 @@ async def acall_once(
     is_held: Callable[[], bool],
     first_read: Reader | None = None,
 ) -> Any:
-    """Async version of `call_once`. The transaction is in the thread that runs the queries."""
+    """Async version of `call_once`. The transaction runs in the same thread as the queries."""
     for read in _get_readers(first_read):
         attempt = _attempt(argument, using, is_held, read)
         new = await sync_to_async(attempt.__enter__)()
@@ -113,7 +113,7 @@ def _attempt(
         if repeated := state.handled_ids.intersection(by_id):
             with handler_transaction(using, is_held):
                 inbox_queries.refresh(using, first.queue, repeated)
-            # If the rest of a batch fails, the error must not count against these.
+            # A failure in the rest of the batch must not count against already handled messages.
             for delivery in deliveries:
                 if delivery.id in repeated:
                     delivery.acknowledge()
@@ -124,7 +124,7 @@ def _attempt(
         is_recorded = False
         try:
             with handler_transaction(using, is_held):
-                # A copy, because a batch handler may consume its list.
+                # Pass a copy, because a batch handler may modify the list.
                 yield list(new) if isinstance(argument, list) else new[0]
                 check_lease()
                 inbox_queries.record(using, new, state.fences)
@@ -143,7 +143,7 @@ def _attempt(
 
 
 def _check_fences(deliveries: list[Delivery], state: inbox_queries.State) -> None:
-    """Raise StaleLease if a later lease of any of the groups has committed."""
+    """Raise StaleLease if a transaction was committed under a newer lease of any group."""
     leases = {(delivery.place, delivery.fencing_token): delivery for delivery in deliveries}
     for (place, token), delivery in leases.items():
         fence = state.fences.get(place)

@@ -22,9 +22,9 @@ from groupqueue.outbox.models import HandledMessages, InboxRecord
 from groupqueue.transport.redis import RedisTransport
 
 INTERVAL_SECONDS = 300.0
-# The same thread relays the outbox, which must not wait for a long pass.
+# Pruning shares a thread with the outbox relay, so it must not block for long.
 MAX_SLICE_SECONDS = 0.5
-# Every scan reads all dead letters, so it pays to check many messages at once.
+# Every scan reads all dead letters, so checking many messages at once is more efficient.
 MESSAGES_PER_SCAN = 20_000
 ROWS_PER_QUERY = 500
 
@@ -36,12 +36,12 @@ class _Row(NamedTuple):
 
 
 class InboxPruner:
-    """Prunes one queue's inbox in one database, a time slice per call."""
+    """Incrementally prunes a queue's inbox in one database. Each call has a time limit."""
 
     def __init__(self, queue: str, using: str) -> None:
         self._config = conf.get_config(queue)
         self._using = using
-        # A worker whose lease is still valid by its own clock relies on the records.
+        # Keep the records for as long as a worker could still consider its lease valid.
         self._retention_seconds = max(self._config.inbox_retention, self._config.visibility_timeout)
         self._next_pass_at = 0.0
         self._suspended: tuple[Flow[None], ScriptCall[Any] | float] | None = None
@@ -92,7 +92,7 @@ class InboxPruner:
         ordered = expired.order_by(time_field, "pk")
         columns = ordered.values_list(time_field, "pk", group_field, ids_field)
         unread, has_more = Q(), True
-        # Start small: a burst worker may exit after one time slice, and must get to delete rows.
+        # Start with a small batch, so that even a short-lived burst worker deletes some rows.
         scan_size = ROWS_PER_QUERY
         while has_more:
             batch: list[_Row] = []
@@ -109,7 +109,7 @@ class InboxPruner:
             scan_size = min(4 * scan_size, MESSAGES_PER_SCAN)
             is_stored = yield from self._check(batch)
             for chunk in calls.chunked(batch, ROWS_PER_QUERY):
-                # Filtering `expired` spares rows that a worker has written in the meantime.
+                # Filter on `expired` again to keep rows that a worker has updated in the meantime.
                 to_delete = [row.pk for row in chunk if is_stored[row.pk] is False]
                 expired.filter(pk__in=to_delete)._raw_delete(self._using)
                 to_keep = [row.pk for row in chunk if is_stored[row.pk]]
@@ -117,7 +117,10 @@ class InboxPruner:
                 yield 0.0
 
     def _check(self, batch: Sequence[_Row]) -> Flow[dict[int, bool | None]]:
-        """Return for each primary key whether a message of that row is stored; None if unknown."""
+        """Map each row's primary key to whether any of its messages still exists.
+
+        None means that this could not be determined.
+        """
         shards = self._config.shards
         # A row that is still in an outbox is sent again if Redis loses its data.
         in_outbox: set[str] = set()

@@ -48,7 +48,7 @@ class State(NamedTuple):
     handled_ids: set[str]
 
     def of(self, delivery: Delivery) -> State:
-        """Return what reading just one of the messages would have returned."""
+        """Return the inbox state for a single message."""
         places = [place for place in _possible_places(delivery) if place in self.fences]
         fences = {place: self.fences[place] for place in places}
         return State(fences, self.handled_ids & {delivery.id})
@@ -120,7 +120,7 @@ def record(using: str, deliveries: Sequence[Delivery], fences: Mapping[bytes, Fe
 
 
 def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
-    """Restart the retention period of redelivered messages, whose ack may be lost again."""
+    """Restart the retention period of redelivered messages, in case they are delivered again."""
     records = InboxRecord.objects.using(using).filter(queue_key=queue_key(queue))
     records.filter(message_id__in=message_ids).update(seen_ms=now_ms())
 
@@ -183,7 +183,10 @@ def _fence_statement(queue: str, write: _FenceWrite) -> tuple[str, list[object]]
 
 
 def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, list[object]]:
-    """Return PostgreSQL that writes the fences in order, skipping those that have changed."""
+    """Return a PostgreSQL statement that writes fence rows in order.
+
+    Rows that have changed since they were read are skipped.
+    """
     keys, places, tokens, ids, _ = zip(*writes, strict=True)
     sql = (
         f"{_INSERT_FENCES} SELECT token, token, ids, %s, %s, key, decode(place, 'hex')"

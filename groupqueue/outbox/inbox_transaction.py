@@ -1,4 +1,4 @@
-"""The database transaction around a handler with `once`."""
+"""The database transaction for handlers that use the `once` option."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def autocommit(using: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def handler_transaction(using: str, is_held: Callable[[], bool]) -> Iterator[None]:
-    """Run a block atomically. `is_held` returns whether it is still worth waiting for a lock."""
+    """Run a block atomically. Stop waiting for the write lock if `is_held` returns False."""
     connection = connections[using]
     with transaction.atomic(using=using), _prevent_close(connection):
         if connection.vendor == "sqlite":
@@ -47,8 +47,8 @@ def handler_transaction(using: str, is_held: Callable[[], bool]) -> Iterator[Non
 
 @contextlib.contextmanager
 def _prevent_close(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    # close_old_connections() closes any connection that is in a transaction. Handlers call it out
-    # of habit, and so do libraries such as Channels.
+    # close_old_connections() closes any connection that is in a transaction. It is commonly called
+    # by handlers and by libraries such as Channels.
     vars(connection)["close_if_unusable_or_obsolete"] = lambda: None
     try:
         yield
@@ -57,7 +57,7 @@ def _prevent_close(connection: BaseDatabaseWrapper) -> Iterator[None]:
             raise
         # The driver's error would be mistaken for a database outage.
         raise TransactionManagementError(
-            f"a handler with once must not close its connection to database {connection.alias!r};"
+            f"a 'once' handler must not close its connection to database {connection.alias!r};"
             " its transaction was rolled back"
         ) from None
     finally:
@@ -70,7 +70,7 @@ def _take_write_lock(connection: BaseDatabaseWrapper, is_held: Callable[[], bool
     Once a transaction has read data, SQLite fails with "database is locked" instead of waiting for
     the lock.
     """
-    # The handlers ahead of this one may together take longer than the connection's own timeout.
+    # The total wait for other handlers' locks may exceed the connection's timeout.
     deadline = time.monotonic() + MAX_LOCK_WAIT_SECONDS
     while True:
         try:

@@ -53,7 +53,7 @@ def list_rows(
     start: int = 0,
     limit: int = 10**9,
 ) -> OutboxPage:
-    """Return the matching rows by database, oldest first."""
+    """Return the matching rows, ordered by database and then oldest first."""
     if state:
         validate_choice("state", state, STATES)
     total, rows = 0, list[OutboxRow]()

@@ -32,7 +32,7 @@ class OutgoingMessage(models.Model):
 
 
 class InboxRecord(models.Model):
-    """A message whose handler with `once` has committed."""
+    """A record that a message was handled, written in the transaction of a `once` handler."""
 
     message_id = models.CharField(max_length=32)
     queue_key = models.CharField(max_length=32)
@@ -45,7 +45,7 @@ class InboxRecord(models.Model):
         constraints = (
             models.UniqueConstraint(fields=("message_id", "queue_key"), name="gq_inbox_message"),
         )
-        # Without the queue, so that the planner never picks this index to look up a message.
+        # Omit the queue, so that the planner never uses this index to look up a message.
         indexes = (models.Index(fields=("seen_ms",), name="gq_inbox_seen"),)
 
     def __str__(self) -> str:
@@ -53,14 +53,14 @@ class InboxRecord(models.Model):
 
 
 class HandledMessages(models.Model):
-    """A group's fence row: the last lease under which a handler with `once` has committed.
+    """A group's fence row, which records the lease of the last committed `once` transaction.
 
-    Workers of releases without `InboxRecord` detect redeliveries by this row alone.
+    Older workers that predate `InboxRecord` use only this row to detect redeliveries.
     """
 
     queue = models.CharField(max_length=64)
     place = models.BinaryField()
-    """The name that was leased: a group, or a subgroup of a concurrent group."""
+    """The name of the leased group, or of the subgroup if the group is concurrent."""
     group_key = models.CharField(max_length=32)
     """A digest of `place`, so that comparisons don't depend on the collation."""
     token = models.BigIntegerField()

@@ -1,4 +1,4 @@
-"""Sort a backlog that spans several calls, so that overdue messages are enqueued in due order.
+"""Sort a large outbox backlog so that overdue messages are enqueued in order of due time.
 
 This only decides which call sends a row. Within a call, rows are sorted by `order_rows` in
 lua/publish/_outbox.lua.
@@ -21,15 +21,18 @@ def due_ms(row: Row) -> int | None:
 
 
 def sort_by_enqueue_time(backlog: Sequence[Row]) -> list[Row]:
-    """Sort rows, given in insertion order, by when they'd have been enqueued without an outage."""
+    """Sort rows by the time at which they would have been enqueued without an outage.
+
+    The rows must be passed in insertion order.
+    """
     floors: dict[str, int] = {}
     last_due: dict[tuple[str, str], int] = {}
     earliest: dict[int, tuple[int, int]] = {}
     ranks: dict[int, tuple[int, int]] = {}
     for row in backlog:
         group, options = row.envelope.group, row.envelope.options
-        # Whatever the publishers' clocks say, nothing overtakes an earlier unscheduled message,
-        # or an earlier one with the same delay.
+        # Even if the publishers' clocks differ, a message is never placed before an earlier message
+        # that has the same delay or is unscheduled.
         floor = max(floors.get(group, 0), row.committed_ms)
         ranks[row.key] = earliest[row.key] = (floor, floor)
         if options and (due := due_ms(row)):

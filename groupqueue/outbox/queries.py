@@ -43,12 +43,12 @@ class Row(NamedTuple):
 
     @property
     def is_provisional(self) -> bool:
-        """Whether the row still has the time of its publish call, which is the time in its id."""
+        """Whether the row's timestamp is still the publish time rather than the commit time."""
         return self.committed_ms == get_timestamp_ms(self.envelope.id)
 
 
 def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
-    """Insert messages in the open transaction. Outside one, reconnect once if necessary."""
+    """Insert messages into the outbox. Outside a transaction, reconnect once if necessary."""
     try:
         _insert(using, queue, envelopes)
     except Error as error:
@@ -165,7 +165,7 @@ def stored_times(using: str, keys: Iterable[int]) -> dict[int, int]:
 
 
 def set_commit_time(using: str, message_ids: Collection[str], time_ms: int) -> None:
-    """Replace the time of the publish call with that of the commit."""
+    """Replace the rows' publish time with the commit time."""
     for chunk in chunked(list(message_ids), MAX_BATCH_ROWS):
         sql = f"SELECT id FROM {_TABLE} WHERE message_id IN {_params(chunk)} AND published_ms <> %s"
         keys = [key for (key,) in select(using, sql, [*chunk, time_ms])]
@@ -186,7 +186,7 @@ def now_ms() -> int:
 
 
 def commit_time_ms() -> int:
-    """Return the time rounded up, so that it differs from the provisional time of any row."""
+    """Return the current time, rounded up so that it differs from any row's publish time."""
     return now_ms() + 1
 
 
@@ -214,7 +214,7 @@ def delete(using: str, rows: Iterable[Row]) -> None:
 
 
 def reject(using: str, row: Row, reason: str) -> bool:
-    """Mark a row as rejected. Return False if another sender has dealt with it already."""
+    """Mark a row as rejected. Return False if another sender has already processed it."""
     return _update_pending(using, [row.key], "refused = %s", [reason]) > 0
 
 
@@ -283,7 +283,10 @@ def _update_pending(using: str, keys: Iterable[int], assignment: str, values: li
 
 
 def _mysql_join(keys: Sequence[int]) -> str:
-    """Pick rows by key. With IN, MySQL scans a small table and waits for uncommitted rows."""
+    """Return a join that selects rows by primary key.
+
+    With an IN clause, MySQL would scan a small table and block on uncommitted rows.
+    """
     wanted = " UNION ALL SELECT ".join(["%s AS id", *["%s"] * (len(keys) - 1)])
     table = f"{_TABLE} AS message FORCE INDEX (PRIMARY)"
     return f"(SELECT {wanted}) AS wanted STRAIGHT_JOIN {table} ON message.id = wanted.id"

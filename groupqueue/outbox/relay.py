@@ -62,7 +62,10 @@ class Relay(threading.Thread):
                     return
 
     def stop(self) -> None:
-        """Poll one last time and resign. A recycled process may not last until its first poll."""
+        """Poll one last time and release the relay role.
+
+        Without this poll, a process that is recycled quickly might never send any rows.
+        """
         self._stopping.set()
         self.join(MAX_POLL_SECONDS)
 
@@ -140,8 +143,8 @@ class TableRelay:
 
     def _poll(self, transport: RedisTransport, sender: Sender, *, leader_only: bool) -> None:
         deadline = time.monotonic() + MAX_POLL_SECONDS
-        # After a database error, send without the role until that works: a healthy worker can
-        # take over, and a lone worker still recovers.
+        # After a database error, don't acquire the relay role until sending succeeds again. A
+        # healthy worker can then take over, and this worker still recovers if it is the only one.
         is_leader = not self._has_database_failed and self._acquire_leadership(transport)
         must_send = is_leader or self._has_database_failed or not leader_only
         if not (must_send or self._has_unattended_shard(transport)):
@@ -193,9 +196,9 @@ class TableRelay:
         return is_vacant
 
     def _request_role(self, transport: RedisTransport, prefix: str, deleted: list[str]) -> set[str]:
-        """Request a shard's relay role, and return the ids that it has recorded as sent.
+        """Request the relay role for a shard, and return the message ids recorded as sent.
 
-        The shard can forget each id once its outbox row has been deleted.
+        Each id can be removed from the shard once its outbox row has been deleted.
         """
         if not self._database_name:
             with autocommit(self._using):

@@ -8,7 +8,7 @@ from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.outbox.listing import OutboxRow, OutboxUnavailable, list_rows
 
 MAX_SCANNED_ROWS = 1000
-"""Only full names and ids are indexed, so a search reads this many of the oldest rows."""
+"""The number of rows that a search scans, oldest first. Only exact matches can use an index."""
 
 
 class OutboxMatches(NamedTuple):

@@ -37,7 +37,7 @@ MAX_LISTED_ROWS = 10_000
 MAX_SORTED_ROWS = 100_000
 MAX_GROUPS_PER_QUERY = 1000
 CLOCK_MAX_AGE_SECONDS = 30.0
-# Durations need a more recent reading, because a failover changes the server's clock.
+# Time-based options need a more recent clock reading, because a failover changes the clock.
 OFFSET_MAX_AGE_SECONDS = 1.0
 
 _clock_readings: dict[str, ClockReading] = {}
@@ -66,11 +66,11 @@ class Sender:
         self._pending: list[queries.RowInfo] = []
         """The rows to send next."""
         self._listed_at = 0.0
-        """A monotonic time taken before those rows were read."""
+        """The monotonic time just before the pending rows were read."""
         self._is_done = False
         """Whether the last query reached the end of the table."""
         self._own: Sequence[Envelope] = ()
-        """The messages of the publisher that is waiting for this sender, if any."""
+        """The messages that the calling publisher has just committed, if any."""
         self._own_times: dict[str, int] = {}
         """Commit times of the publisher's unsent messages that have time-based options."""
         self._original_ids: dict[str, str] = {}
@@ -177,7 +177,10 @@ class Sender:
         return entries
 
     def _list(self, limit: int, groups: set[str] | None) -> tuple[list[queries.RowInfo], set[str]]:
-        """Return rows in send order, plus the overdue groups if the rows span several calls."""
+        """Return the rows in send order.
+
+        If sending takes several calls, also return the groups that have overdue messages.
+        """
         blocked = self._blocked_groups if groups is None else ()
         entries = queries.list_pending(
             self._using, self._queue, limit=limit, only=groups, exclude=blocked

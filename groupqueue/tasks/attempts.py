@@ -50,10 +50,10 @@ class Attempt:
         """Whether the outcome is written to Redis."""
 
     def must_record_start(self, *, needs_history: bool) -> bool:
-        """Return whether starting takes a round trip.
+        """Return whether the start of the attempt must be recorded in Redis.
 
-        Usually it doesn't: the `result` script infers a first attempt from the group's lease, and
-        `record` stores it with the outcome.
+        This is usually unnecessary: the `result` script infers a first attempt from the group's
+        lease, and `record` stores the attempt with its outcome.
         """
         delivery = self._delivery
         is_inferred = delivery.deliveries == 1 and delivery.is_head
@@ -80,7 +80,10 @@ class Attempt:
         return [*context, *result.args], result.kwargs
 
     def succeed(self, sender: type, returned: tuple[Any] | None) -> None:
-        """Record the return value, or a redelivery that `once` skipped if `returned` is None."""
+        """Record that the task succeeded.
+
+        `returned` is None if the `once` option skipped a redelivered task.
+        """
         if self.stores_result or self.has_finish_receivers:
             try:
                 self._record("SUCCESSFUL", self._encode(returned), "start")
@@ -111,7 +114,7 @@ class Attempt:
         return True
 
     def send_failed(self, task: Task[..., Any], error: BaseException) -> None:
-        """Send `task_finished` after `fail`."""
+        """Send `task_finished` for a failure that `fail()` has recorded."""
         task, traceback = deserialize_task(self._delivery.payload, task), error.__traceback__
         try:
             raise error  # Django's receiver logs the exception from sys.exc_info().

@@ -183,7 +183,7 @@ class GroupQueueBackend(_BaseGroupBackend):
 
         def record(prefix: str) -> calls.ScriptCall[TaskRecord]:
             call = calls.record_published(prefix, result.id, group, body, kept_ms=kept_ms)
-            # The outbox has the task, so the commit need not wait for a failover.
+            # The task is stored in the outbox, so there is no need to wait for a failover.
             return replace(call, patient=not config.outbox)
 
         try:
@@ -281,7 +281,10 @@ class DummyBackend(_BaseGroupBackend, compat.DummyBackend):
 
 
 def _choose_database(database: str | None) -> str | None:
-    """Follow a running `once` handler's transaction, unless DATABASE has one of its own."""
+    """Choose the database whose transaction the task is enqueued in.
+
+    A running `once` handler's database is used unless a transaction is open on DATABASE.
+    """
     if database and connections[database].in_atomic_block:
         return database
     return once_database.get() or database

@@ -1,6 +1,7 @@
 """Connect to the signals and exceptions of both Django and the django-tasks backport.
 
-Packages such as Wagtail still use the backport on Django 6.0+. It only matters once imported.
+Packages such as Wagtail still use the backport on Django 6.0+. The backport is ignored until it has
+been imported.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _EXCEPTION_NAMES: dict[type[Exception], str] = {
 
 
 def is_observed(signal: Signal) -> bool:
-    """Return whether a signal has receivers in either framework, apart from their own logging."""
+    """Return whether a signal has receivers other than either framework's logging receivers."""
     name = _SIGNAL_NAMES[signal]
     return _has_receivers(_PACKAGE, name) or (_HAS_BOTH and _has_receivers("django_tasks", name))
 
@@ -56,7 +57,7 @@ def is_logged() -> bool:
 
 @contextlib.contextmanager
 def shared_exceptions() -> Iterator[None]:
-    """Raise Django's task exceptions so that the backport's classes catch them too."""
+    """Re-raise Django's task exceptions so that they also match the backport's classes."""
     try:
         yield
     except tuple(_EXCEPTION_NAMES) as error:

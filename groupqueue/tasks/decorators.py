@@ -24,7 +24,7 @@ R = TypeVar("R")
 Group = str | Callable[..., str | None]
 
 CONFIGURED = ""
-"""The rule of a group name that was read from a message: whichever the task has now."""
+"""A marker for group names read from a message. The task's current group rule applies."""
 
 
 class GroupName(str):
@@ -50,7 +50,7 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
     max_block: Duration | None = None
     """Overrides the queue's MAX_BLOCK."""
     retry_for: Duration | None = None
-    """How long to retry, however many attempts that takes."""
+    """How long to keep retrying, regardless of the number of attempts."""
     on_exhausted: OnExhausted | None = None
     """Overrides the queue's ON_EXHAUSTED."""
     on_error: Mapping[Any, ErrorPolicy] | None = field(default=None, hash=False)

@@ -19,7 +19,7 @@ log = logging.getLogger("groupqueue")
 
 
 def load_task(path: str) -> Task[..., Any]:
-    """Import the task named in a message, which is untrusted input, or raise UnknownTask."""
+    """Import a task from an untrusted dotted path, or raise UnknownTask."""
     module = path.rpartition(".")[0]
     if module not in sys.modules and not _is_in_project(module):
         raise UnknownTask(f"{path!r} is not in an installed app or in the settings package")
@@ -33,7 +33,7 @@ def load_task(path: str) -> Task[..., Any]:
 
 
 def validate_importable(task: Task[..., Any]) -> None:
-    """Raise InvalidTask unless a worker would find this task under its path."""
+    """Raise InvalidTask if a worker could not import this task by its dotted path."""
     path, module = task.module_path, task.func.__module__
     hint = "apply @task to a module-level function in an installed app, and keep its name"
     if module in ("__main__", "__mp_main__"):
@@ -49,7 +49,7 @@ def validate_importable(task: Task[..., Any]) -> None:
 
 
 def _get_definition(task: Task[..., Any]) -> tuple[object, ...]:
-    # No backend has the empty alias, so TASK_OPTIONS are left out.
+    # An empty alias matches no backend, so TASK_OPTIONS is not applied.
     return task.module_path, task.takes_context, select_handler_options(get_options(task, ""))
 
 

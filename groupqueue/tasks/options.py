@@ -47,10 +47,10 @@ def get_own_options(task: Task[..., Any]) -> dict[str, Any]:
 
 
 def record_declaration(task: Task[..., Any]) -> None:
-    """Store the options of a function's first task on the function.
+    """Store a task's options on its function when the task is first declared.
 
-    They survive there when another package rebuilds the task from Django's standard fields, even
-    around a wrapper, because `functools.wraps` copies attributes.
+    This preserves the options if another package rebuilds the task from Django's standard fields.
+    It also works for wrapped functions, because `functools.wraps` copies attributes.
     """
     options = get_own_options(task)
     declared = vars(task.func).setdefault(_DECLARED, {})
@@ -75,7 +75,11 @@ def get_options(task: Task[..., Any], alias: str) -> dict[str, Any]:
 
 
 def apply_settings(path: str, alias: str, declared: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge patterns (shortest first), the declared options and the entry for the exact path."""
+    """Merge a task's declared options with TASK_OPTIONS.
+
+    Patterns are applied first (shortest to longest), then the declared options, and finally the
+    entry for the task's exact path.
+    """
     entries = conf.task_options(alias).task_options
     options: dict[str, Any] = {}
     for pattern in sorted(entries, key=len):
@@ -101,7 +105,7 @@ def validate_options(where: str, options: Mapping[str, Any]) -> None:
 
 
 def select_handler_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return those of the options that a worker applies."""
+    """Return the subset of options that workers apply."""
     return {name: options[name] for name in HANDLER_OPTIONS if options.get(name) is not None}
 
 
@@ -120,7 +124,7 @@ def build_variant(
 
 
 def find_once_databases() -> list[str]:
-    """Return the databases of tasks with `once`, whose outbox and inbox need maintenance."""
+    """Return the databases used by `once` tasks, for outbox and inbox maintenance."""
     if not conf.has_outbox():
         return []
     _import_task_modules()
@@ -140,7 +144,10 @@ def find_time_limited_tasks() -> list[Task[..., Any]]:
 
 
 def _override(options: dict[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge two levels of options. `retry_for` and the other retry limits replace each other."""
+    """Merge two sets of options.
+
+    Setting `retry_for` clears the other retry limits, and vice versa.
+    """
     if overrides.get("retry_for"):
         options = options | {"max_attempts": None, "max_block": None}
     elif overrides.get("max_attempts") or overrides.get("max_block"):

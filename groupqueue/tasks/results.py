@@ -32,7 +32,7 @@ from groupqueue.tasks.options import OPTIONS
 log = logging.getLogger("groupqueue.worker")
 
 TOPIC, ASYNC_TOPIC = "django.tasks", "django.tasks.async"
-# Longer tracebacks keep their end, which shows where the error was raised.
+# Longer tracebacks are truncated at the start, because the end shows where the error was raised.
 MAX_TRACEBACK_LENGTH = 10_000
 _MESSAGE_REMOVED = "the message expired, or was dead-lettered or deleted before the task finished"
 _UNSTORED_FIELDS = {"func", "takes_context", *OPTIONS} - {"group"}
@@ -122,12 +122,15 @@ def enqueued_at(message_id: str) -> datetime.datetime:
 
 
 def encode_return_value(delivery: Delivery, config: conf.QueueConfig, value: Any) -> bytes:
-    """Encode a return value, or None if it cannot be stored: the task's work is done either way."""
+    """Encode a task's return value.
+
+    A value that cannot be stored is replaced with None, and the task still succeeds.
+    """
     try:
         return _encode_value(delivery.topic, config, value)
     except Exception as error:
         log.error(
-            "Task %s succeeded, but its return value (%s) cannot be stored and reads as None: %s",
+            "Task %s succeeded, but its return value (%s) cannot be stored; using None instead: %s",
             delivery.name,
             type(value).__name__,
             # Other errors may quote the value.

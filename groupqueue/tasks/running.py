@@ -30,8 +30,8 @@ from groupqueue.tasks.compat import (
 from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.results import ASYNC_TOPIC, TOPIC
 
-# During a deploy, an old worker may receive a task or an argument that it doesn't have yet. Retry
-# for about an hour.
+# During a deploy, an old worker may receive a task or an argument that only the new code defines.
+# Retry for about an hour.
 ON_ERROR: Any = {UnknownTask: {"max_attempts": 20}}
 
 _variants: dict[tuple[str, str, str], tuple[Task[..., Any], Handler[Any]]] = {}
@@ -39,18 +39,21 @@ _variants: dict[tuple[str, str, str], tuple[Task[..., Any], Handler[Any]]] = {}
 
 @handler(TOPIC, on_error=ON_ERROR)
 def run(delivery: Delivery) -> None:
-    """Run a task. Workers call the task's variant of this handler instead."""
+    """Run a task. Workers use a copy of this handler that has the task's options."""
     _resolve(run, delivery)(delivery)
 
 
 @handler(ASYNC_TOPIC, on_error=ON_ERROR)
 async def arun(delivery: Delivery) -> None:
-    """Run an async task. Workers call the task's variant of this handler instead."""
+    """Run an async task. Workers use a copy of this handler that has the task's options."""
     await _resolve(arun, delivery)(delivery)
 
 
 def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
-    """Return the handler for a message's task, or one that raises the reason why there is none."""
+    """Return the handler for a message's task.
+
+    If the task cannot be loaded, return a handler that raises the error.
+    """
     payload = delivery.payload
     try:
         path, alias = payload["task"], payload["using"]["backend"]
@@ -76,7 +79,7 @@ def _build_failing_variant(base: Handler[Any], payload: Any, error: Exception) -
         return options.build_variant(
             base, name, fail, alias, options.apply_settings(name, alias, {})
         )
-    except Exception:  # The payload or the settings are the cause.
+    except Exception:  # The payload or the settings are invalid.
         return base.variant(name, fail)
 
 
@@ -126,7 +129,10 @@ async def _arun(
 
 
 async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_receivers: bool) -> Any:
-    """Use a thread only for calls that block. Receivers need the one with the task's database."""
+    """Call a sync function, using a thread only if it may block.
+
+    Signal receivers must run in the thread that holds the task's database connection.
+    """
     if uses_redis or has_receivers:
         return await sync_to_async(function, thread_sensitive=has_receivers)()
     return function()
@@ -150,7 +156,7 @@ def _check_signature(task: Task[..., Any], args: list[Any], kwargs: dict[str, An
         inspect.signature(task.func).bind_partial(*args, **kwargs)
     except TypeError as error:
         raise UnknownTask(
-            f"this worker's version of {task.module_path!r} takes other arguments: {error}"
+            f"this worker's version of {task.module_path!r} takes different arguments: {error}"
         ) from None
 
 
@@ -174,7 +180,7 @@ def _record_failure(
 def _record_crash(
     delivery: Delivery | None, error: str, exception: BaseException | None, **_: object
 ) -> None:
-    """Record the failure of a task that was exhausted by worker crashes, without an exception."""
+    """Record the failure of a task that reached the crash limit without raising an exception."""
     if delivery is not None and exception is None:
         _record_failure(delivery, GroupQueueError(error), None, "crash")
 

@@ -45,7 +45,7 @@ from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
 WORKER_ID = "run_until_empty"
-# Generous, because nothing renews the lease and the handler may be paused in a debugger.
+# The timeout is long because the lease isn't renewed and the handler may be paused in a debugger.
 LEASE_SECONDS = 3600.0
 LEASE_MS = round(LEASE_SECONDS * 1000)
 
@@ -221,7 +221,7 @@ class _InlineWorker:
         return True
 
     def _gather(self, first: InFlight) -> Mixer:
-        """Prepare a lease and, if its handler has `across_groups`, those of further groups."""
+        """Prepare a lease, and claim more groups if its handler uses `across_groups`."""
         mixer, budget = Mixer(), self._remaining_deliveries()
         in_flight: InFlight | None = first
         while in_flight is not None:
@@ -393,7 +393,7 @@ def _handle(in_flight: InFlight) -> None:
 
 
 async def _handle_async(in_flight: InFlight) -> None:
-    # Enter middleware from the event loop, as a worker does. Otherwise tests would pass with a
+    # Run the middleware on the event loop, as a worker does. Otherwise tests would pass with a
     # middleware that lacks `uses_database` and prepares the wrong connection in production.
     async with get_middleware_stack(in_flight) or contextlib.nullcontext() as error:
         hooks = transactions.run_commit_hooks()

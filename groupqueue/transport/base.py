@@ -52,7 +52,7 @@ BRIEF_OUTAGE_SECONDS = 0.7
 DISCOVERY_TIMEOUT_SECONDS = 0.25
 POLL_SECONDS = 0.05
 
-# Workers send these from one thread per shard, and skipping one could cost a lease.
+# Workers send these calls from one thread per shard. Skipping one could cause a lease to be lost.
 _LEASE_SCRIPTS = frozenset({"renew", "turn", "recover"})
 
 # All transports in this process, so that they can be reset after a fork.
@@ -117,7 +117,7 @@ class Transport(ABC, Generic[N]):
         """Return a node with its own connection pool for the client's server."""
 
     def _node(self, cluster: Cluster, address: Address, *, quick: bool = False) -> N:
-        """Return the connections to a node; `quick` ones have the short discovery timeout."""
+        """Return the client for a node. With `quick`, it uses the short discovery timeout."""
         if node := self._nodes.get((address, quick)):
             return node
         node = self._new_node(cluster.client_at(address))
@@ -139,7 +139,7 @@ class Transport(ABC, Generic[N]):
             reply = yield self._node(cluster, address, quick=quick).read_slots
             with search.track_query(address):
                 if isinstance(reply, Exception):
-                    if not quick:  # Missing the short timeout doesn't prove that a node is frozen.
+                    if not quick:  # A node that exceeds the short timeout may only be slow.
                         self._record_error(address, self.prefix, reply, started_at)
                     raise reply
                 cluster.update_slots(address, reply)
@@ -340,7 +340,7 @@ class Transport(ABC, Generic[N]):
         validate_integer("want", want, 0)
         if hands is not None:
             if options["free_threads"] is not None:
-                raise InvalidArgument("pass either free_threads or its alias hands, not both")
+                raise InvalidArgument("pass either 'free_threads' or its alias 'hands', not both")
             options["free_threads"] = hands
         options["visibility_ms"] = calls.to_milliseconds(visibility, "visibility", positive=True)
         result: Turned = yield calls.turn(self.prefix, worker_id, settlements, want, **options)

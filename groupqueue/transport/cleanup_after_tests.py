@@ -22,7 +22,7 @@ SCAN_TIMEOUT_SECONDS = 10.0
 
 
 def clear() -> None:
-    """Delete the keys of this test run, and of killed runs, from the servers that it used.
+    """Delete the Redis keys left by this test run and by earlier runs that were killed.
 
     In a parallel run, the main process cleans up the servers named in the settings. Errors are
     ignored, so that they don't affect the test result.

@@ -108,7 +108,10 @@ def is_timeout(error: BaseException | None) -> bool:
 
 
 def combine_errors(earlier: ServerUnavailable, later: ServerUnavailable) -> ServerUnavailable:
-    """Return the later of two attempts' errors. It is NotReached only if both were."""
+    """Combine the errors of two attempts.
+
+    The result is the later error, but is NotReached only if neither attempt was executed.
+    """
     if isinstance(later, NotReached) and not isinstance(earlier, NotReached):
         combined = ServerUnavailable(*later.args)
         combined.__cause__ = later.__cause__

@@ -45,7 +45,7 @@ class ReplicaWaiter:
         self._epoch: int | None = None
 
     def has_replicas(self, prefix: str) -> bool:
-        """Return whether a shard has a replica, connected or not, or CONFIRM requires one.
+        """Return whether a shard has a replica (even if disconnected) or CONFIRM is set.
 
         Raises:
             ReplicasUnavailable: If the server rejects the query.
@@ -68,9 +68,9 @@ class ReplicaWaiter:
             raise translate_error(error) from error
 
     def perform(self, call: ScriptCall[T]) -> T:
-        """Perform a repeatable call. If it requires any replica, wait for all that are online.
+        """Perform an idempotent call. If it requires replication, wait for all online replicas.
 
-        Any of them could be promoted. The whole call is retried, not just WAIT, because a new
+        Any replica could be promoted. The whole call is retried, not just WAIT, because a new
         primary would acknowledge a WAIT without having the call's writes.
 
         Raises:
@@ -90,7 +90,7 @@ class ReplicaWaiter:
             else:
                 if self._check_epoch():
                     return result
-                reason = "a Sentinel failover is in progress, or no Sentinel responds"
+                reason = "a Sentinel failover is in progress, or no Sentinel is responding"
             status = f"waiting for the replicas of {call.prefix}: {reason}"
             if time.monotonic() >= deadline:
                 raise ReplicasUnavailable(f"timed out {status}")
@@ -99,7 +99,7 @@ class ReplicaWaiter:
             self._recount(call.prefix, minimum=0)
 
     def perform_without_waiting(self, call: ScriptCall[T]) -> T:
-        """Perform a call, ignoring both the replicas that it requires and CONFIRM."""
+        """Perform a call without waiting for replicas, even if CONFIRM is set."""
         return self._transport.perform(dataclasses.replace(call, replicas=0, confirmed=False))
 
     def _discover(self, client: redis.Redis) -> bool:
@@ -110,9 +110,9 @@ class ReplicaWaiter:
         return _primary_knows_replica(client, "connected_slaves")
 
     def _check_epoch(self) -> bool:
-        """Return whether a Sentinel failover since the last check can be ruled out.
+        """Return True only if no Sentinel failover can have occurred since the last check.
 
-        During one, the former primary accepts writes, and the replicas that have not been
+        During a failover, the former primary accepts writes, and the replicas that have not been
         reconfigured yet acknowledge them. All of those writes are lost.
         """
         if self._sentinels is None:
@@ -132,7 +132,7 @@ class ReplicaWaiter:
 
     def _recount(self, prefix: str, *, minimum: int) -> None:
         node = self._transport.node_of(prefix)
-        # On an error the last count stays, and the next call waits for the failover.
+        # After an error, keep the previous replica count. The next call waits for the failover.
         with suppress(ServerUnavailable, *DRIVER_ERRORS):
             info = _replication_info(self._transport.client_of(prefix))
             replicas = [info[name] for name in info if re.fullmatch(r"slave\d+", name)]

@@ -24,7 +24,7 @@ class Placement(NamedTuple):
 
     shards_by_primary: dict[str, list[int]]
     shards_needed: int | None
-    """The lowest number of shards that uses every primary; None if no number does."""
+    """The smallest shard count that uses every primary, or None if there is no such count."""
 
 
 def get_placement(queue: str) -> Placement | None:
@@ -56,7 +56,7 @@ def is_on_known_node(queue: str) -> bool:
 
 
 class FailedNodes:
-    """Limit a series of reads to one timeout per unavailable node, however many shards it has."""
+    """Tracks unavailable nodes, so that each causes only one timeout in a series of reads."""
 
     def __init__(self) -> None:
         self._errors: dict[Address | None, str] = {}

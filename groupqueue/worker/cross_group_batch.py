@@ -17,7 +17,8 @@ class MixedBatch(InFlight):
 
     def __init__(self, members: Sequence[InFlight]) -> None:
         first = members[0]
-        self.members: Sequence[InFlight] = ()  # Keep the base class's defaults from reaching them.
+        # Empty for now, so that the base class doesn't overwrite the members' attributes.
+        self.members: Sequence[InFlight] = ()
         super().__init__(
             first.queue,
             first.lease,
@@ -29,11 +30,11 @@ class MixedBatch(InFlight):
         )
         self.members = members
         self.should_split = False
-        """Whether the call failed with an error that any one group may have caused."""
+        """Whether the call failed with an error that a single group could have caused."""
 
     @property
     def started_at(self) -> float | None:
-        """The start of the call. Stored on the members, where timeouts are checked."""
+        """The call's start time. It is stored on the member leases for timeout checks."""
         return self.members[0].started_at
 
     @started_at.setter
@@ -43,7 +44,7 @@ class MixedBatch(InFlight):
 
     @property
     def expires_at(self) -> float:
-        """When the first of the leases expires."""
+        """The earliest expiry time of the member leases."""
         return min(member.expires_at for member in self.members)
 
     @expires_at.setter
@@ -62,7 +63,7 @@ class MixedBatch(InFlight):
             member.is_lost = value
 
     def sort_acknowledged(self) -> None:
-        """Move each group's leading acknowledged deliveries to the front, where they count."""
+        """Move each group's leading acknowledged deliveries to the front of the batch."""
         leading = {
             delivery
             for member in self.members
@@ -71,7 +72,7 @@ class MixedBatch(InFlight):
         self.deliveries.sort(key=lambda delivery: delivery not in leading)
 
     def distribute(self) -> None:
-        """Apply the outcome to the members. Those without a settlement must run again."""
+        """Apply the call's outcome to each lease. Leases left unsettled must run again."""
         # There is no outcome after an internal error.
         outcome = self.settlement or Settlement.release(self.lease, 1.0)
         finished = set(self.deliveries[: self.done])

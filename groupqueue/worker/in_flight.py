@@ -42,9 +42,12 @@ class InFlight:
     shard: int = 0
     """The shard that holds the lease. Its token is only valid there."""
     claim_size: int = 1
-    """The number of messages that the claim asked for, or the maximum if there were no more."""
+    """The number of messages requested by the claim.
+
+    It is set to the maximum if the group had no more messages.
+    """
     batch_size: int = 1
-    """The number of messages that the head's handler can take in one call."""
+    """The maximum batch size of the first message's handler."""
     is_deferred: bool = False
     """Whether Redis may have to extend, coalesce or park the lease before it starts."""
     is_mixable: bool = False
@@ -53,7 +56,7 @@ class InFlight:
     """The process that holds the lease. Used to detect a fork in a handler."""
     handler: Handler[Any] | None = None
     deliveries: list[Delivery] = field(default_factory=list)
-    """The deliveries passed to handlers so far, or about to be, starting with the head."""
+    """The deliveries that have been prepared for handlers so far, in order."""
     done: int = 0
     """The number of finished deliveries."""
     timings: list[tuple[str, float]] | None = None
@@ -61,12 +64,14 @@ class InFlight:
     prefetched_with: Iterable[InFlight] = ()
     """A live view of the leases that are waiting for a handler slot."""
     inbox_state: State | None = None
-    """The head's inbox state, if it was read while the lease was waiting."""
+    """The prefetched inbox state of the first message, if any."""
     is_suspect: bool = False
-    """Whether one more crash would exhaust the message. If so, it runs in isolation so that it
-    isn't blamed for another message's crash."""
+    """Whether the message is one crash away from the crash limit.
+
+    If so, it runs in isolation so that crashes caused by other messages don't count against it.
+    """
     is_counted: bool = True
-    """Whether Redis counts this delivery. A waiting suspect must not be blamed for a crash."""
+    """Whether Redis counts this delivery. False while the message waits in quarantine."""
     started_at: float | None = None
     """The monotonic time at which the handler was called, or None if it hasn't been."""
     run_until: float | None = None
@@ -82,7 +87,7 @@ class InFlight:
     is_lost: bool = False
     """Whether the lease is known to be lost."""
     is_uncertain: bool = False
-    """Whether the reply to a fetch that carried the settlement was lost."""
+    """Whether the settlement was sent to Redis but the reply was lost."""
 
     @property
     def settlement(self) -> Settlement | None:
@@ -124,7 +129,7 @@ class InFlight:
         return count
 
     def add_timing(self, label: str, seconds: float, count: int = 1) -> None:
-        """Note a handler call that covered the next `count` deliveries, for the history."""
+        """Record the handler's duration for the history of the next `count` deliveries."""
         if self.timings is None:
             self.timings = [(label, seconds)] * count
         else:

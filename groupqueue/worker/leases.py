@@ -74,7 +74,7 @@ class LeaseRenewer(threading.Thread):
         self._leases.pop(id(in_flight), None)
 
     def abandon(self, predicate: Callable[[InFlight], bool]) -> None:
-        """Let the matching leases of running handlers expire, without releasing them."""
+        """Stop renewing the matching leases of running handlers, so that the leases expire."""
         for in_flight in list(self._leases.values()):
             if (
                 in_flight.started_at is not None
@@ -190,7 +190,8 @@ class LeaseRenewer(threading.Thread):
             if in_flight.lease.token not in lost:
                 in_flight.renewed_at = requested_at
                 in_flight.expires_at = requested_at + visibility
-        # A lease with a settlement may simply have been settled. The fetch reply decides.
+        # A lease may be missing because it was just settled. The fetch reply shows whether it was
+        # lost.
         mark_lost(
             (item for item in due if item.lease.token in lost and item.settlement is None),
             self._send_signal,

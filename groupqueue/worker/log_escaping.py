@@ -15,7 +15,7 @@ LOGGERS = ("groupqueue", "groupqueue.worker", "django.tasks", "django_tasks")
 
 
 def install() -> None:
-    """Filter the loggers rather than a handler, so that the project's handlers are covered."""
+    """Add the escaping filter to the loggers, so that it applies to all log handlers."""
     for name in LOGGERS:
         logging.getLogger(name).addFilter(escape_record)
 

@@ -10,7 +10,7 @@ from groupqueue.core.histogram import TopicStats, bin_durations
 
 
 class HandlerMetrics:
-    """Collects handler durations for one queue. Handlers only pay for a list append."""
+    """Collects handler durations for one queue. Recording a duration only appends to a list."""
 
     def __init__(self) -> None:
         self.handled: defaultdict[str, list[float]] = defaultdict(list)

@@ -271,7 +271,8 @@ class WorkerProcess:
     def _on_loop_ended(self) -> NoReturn:
         """Exit after a handler has stopped the event loop.
 
-        The culprit is unknown, so the leases of all async handlers expire and count as crashes.
+        It isn't known which handler stopped the loop, so the leases of all async handlers expire
+        and count as crashes.
         """
         self._renewer.abandon(
             lambda in_flight: in_flight.handler is not None and in_flight.handler.is_async
@@ -363,7 +364,7 @@ class WorkerProcess:
         self.force_exit()
 
     def _on_unknown_schema(self, schema: int | str) -> None:
-        """Stop, because the keys were written by a newer version or edited manually."""
+        """Stop the worker because the queue's schema version is not supported."""
         log.error(
             "The queue has schema %r, but this version supports schema %s; upgrade groupqueue, or"
             " correct the 'schema' field of the queue's 'meta' key if it was edited manually",
@@ -375,7 +376,7 @@ class WorkerProcess:
         self._dispatcher.stop("newer schema")
 
     def _on_wrong_shards(self, error: WrongShards) -> None:
-        """Stop, because handlers can't publish to a queue with a different shard count."""
+        """Stop the worker because the queue's shard count differs from the settings."""
         if self._exit_code != EXIT_CONFIGURATION:
             log.error("%s", error, extra={"action": "wrong_shards"})
         self._exit_code = EXIT_CONFIGURATION

@@ -1,4 +1,4 @@
-"""Decide when a worker process asks its supervisor to be replaced."""
+"""Decide when a worker process should be replaced."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ class RecyclingLimits:
     """Enforces --max-messages-per-child and --max-memory-per-child.
 
     A process that reaches a limit stops claiming until the supervisor answers "recycle" or "defer".
-    After "defer", it works normally until its turn comes.
+    After "defer", the process keeps handling messages until the supervisor can replace it.
     """
 
     def __init__(self, options: WorkerOptions, report: Callable[[dict[str, object]], None]) -> None:
-        """Create this once the process has started, so that it measures the initial memory."""
+        """Measure the initial memory use. The process must have finished starting up."""
         self.messages = 0
         """The number of messages that the process has attempted, whatever their outcome."""
         self.is_deferred = False
@@ -32,10 +32,10 @@ class RecyclingLimits:
         self._next_check_at = 0.0
         if self._max_bytes and (used_bytes := get_resident_bytes()) > self._max_bytes:
             report({"initial_bytes": used_bytes})
-            self._max_bytes = None  # A replacement would be no smaller.
+            self._max_bytes = None  # A replacement process would exceed the limit too.
 
     def check(self) -> None:
-        """Ask for a replacement if a limit has been reached."""
+        """Request a replacement process if a limit has been reached."""
         if self._has_asked or not self.messages:
             return
         if self.messages >= self._max_messages:
@@ -46,7 +46,7 @@ class RecyclingLimits:
                 self._ask(f"uses {used_bytes / 2**20:.0f}M, more than --max-memory-per-child")
 
     def limit_capacity(self, capacity: int) -> int:
-        """Reduce the number of leases to hold, so that none is prefetched beyond the limit."""
+        """Limit the lease capacity, so that prefetching doesn't exceed the message limit."""
         if self.is_deferred:
             return capacity
         if self._has_asked or self.messages >= self._max_messages:

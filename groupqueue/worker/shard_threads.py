@@ -1,4 +1,4 @@
-"""Run per-shard calls in threads so that a hung shard doesn't block the others."""
+"""Run per-shard calls in threads so that an unresponsive shard doesn't block the others."""
 
 from __future__ import annotations
 

@@ -78,7 +78,7 @@ return denied
 
 
 def required_commands(transport: RedisTransport) -> list[str]:
-    """Return all commands that a transport's user needs, as ACL rules name them."""
+    """Return the ACL names of all commands that the transport's Redis user needs."""
     return [*COMMANDS, *(name for name, _ in _extra_commands(transport))]
 
 

@@ -117,12 +117,12 @@ def _check_memory(client: redis.Redis, prefixes: Sequence[str]) -> Finding | Non
     text = f"{used / limit:.0%} of maxmemory is used; publishing will fail at 100%"
     hint = "Increase maxmemory, or check which groups, dead letters or other keys use the memory."
     count, size_bytes, is_complete = _measure_results(client, prefixes)
-    # The rest of an incomplete scan may hold many more.
+    # If the scan is incomplete, there may be many more task results.
     if count and (size_bytes >= used * MIN_RESULTS_RATIO or not is_complete):
         bound = "" if is_complete else "at least "
-        text += f"; {bound}{count:,} task results hold about {size_bytes / 1e6:,.1f} MB"
+        text += f"; {bound}{count:,} task results use about {size_bytes / 1e6:,.1f} MB"
         hint += (
-            " A result includes the task's arguments: pass smaller ones, or lower the task"
+            " A result includes the task's arguments. Pass less data, or lower the task"
             " backend's RESULT_RETENTION (0 stores no results)."
         )
     return Finding("memory", "warning", text, hint)

@@ -135,7 +135,7 @@ def _is_tcp(client: Any) -> bool:
 def _clone_pool(
     client: Any, pool_class: Any, kwargs: dict[str, Any], clone: Callable[[Any], Any]
 ) -> Any:
-    """Return a new pool modelled on the client's. A Sentinel pool keeps its discovery."""
+    """Return a new pool with the client's options, including any Sentinel discovery."""
     pool = client.connection_pool
     kwargs |= {"connection_class": pool.connection_class, "max_connections": _UNLIMITED}
     if not is_fake(client):

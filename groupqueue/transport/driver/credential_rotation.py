@@ -62,7 +62,7 @@ class SharedCredentials(CredentialProvider):
             return await getter()
 
     def claim_refresh(self) -> bool:
-        """Return True, to a single caller, when it is time to poll the provider again."""
+        """Return whether the provider should be polled. Only one caller per interval gets True."""
         now = time.monotonic()
         if now < self._next_refresh_at:
             return False

@@ -121,5 +121,8 @@ class _AsyncInterruptSafeMixin(_Connection):  # type: ignore[misc]
 
 
 def stringify_integers(args: Iterable[Any]) -> list[Any]:
-    """Convert integers to strings. hiredis crashes if a signal handler raises while it does so."""
+    """Convert integer arguments to strings.
+
+    hiredis crashes if a signal handler raises an exception during its own conversion.
+    """
     return [str(arg) if isinstance(arg, int) else arg for arg in args]

@@ -29,7 +29,7 @@ class Outage:
     probe_pid: int = 0
     """The process in which a probe is running. A forked child doesn't inherit the thread."""
     trial_shards: dict[str, str] = field(default_factory=dict)
-    """Outside a cluster, the one shard of each queue that is still tried after a timeout."""
+    """The shard of each queue that is still queried after a timeout. Not used in a cluster."""
 
     @property
     def is_frozen(self) -> bool:
@@ -73,7 +73,7 @@ class Health:
     def record_timeout(
         self, address: Address | None, since: float, client: Any, prefix: str
     ) -> Outage:
-        """Mark the node as frozen until it responds to a probe in a background thread."""
+        """Mark the node as unresponsive until a background probe gets a reply."""
         outage = self.record_wait(address, since)
         if not outage.is_frozen:
             probe = threading.Thread(
@@ -103,7 +103,7 @@ class Health:
 
 
 def _responds(client: Any, prefix: str) -> bool:
-    """Return False after a timeout; other errors are raised."""
+    """Probe a node and return False if it times out. Other errors are raised."""
     probe = clone_client(to_sync_client(client))
     try:
         probe.eval("return 1", 1, prefix)  # Unlike PING, this blocks during CLIENT PAUSE WRITE.

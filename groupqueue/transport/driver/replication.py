@@ -21,7 +21,8 @@ SCRIPTS = frozenset({"publish", "publish_with", "pack", "unpack", "layout"})
 # Both are well below the corresponding socket timeout.
 WAIT_MS = 2000
 FAIL_FAST_WAIT_MS = 500
-# Used for a commit's remaining nodes after one has timed out. Enough for a healthy replica.
+# The shorter timeout for the remaining nodes after one node has timed out during a commit. It is
+# long enough for a healthy replica.
 SHORT_WAIT_MS = 100
 
 # WAIT only covers the replication stream up to the connection's last write. A script writes nothing
@@ -80,7 +81,7 @@ class Confirmation:
         """
         reply, *rest = replies
         error = next((item for item in rest if isinstance(item, Exception)), None)
-        # Even after NOSCRIPT or a rejection, so that the retry doesn't wait a second time.
+        # Do this even after NOSCRIPT or a rejection, so that the retry doesn't wait again.
         if self._lagging is not None and rest and error is None and rest[-1] < self._replicas:
             self._lagging.add(self._node())
         if isinstance(reply, Exception):

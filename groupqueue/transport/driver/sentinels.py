@@ -13,14 +13,14 @@ SKIP_AFTER_TIMEOUT_SECONDS = 60.0
 
 
 class SentinelMonitor:
-    """Queries every Sentinel of a client, because only the leader of a failover reports it."""
+    """Queries all of a client's Sentinels, because only the leader reports a failover."""
 
     def __init__(self, client: redis.Redis) -> None:
         self._pool: Any = client.connection_pool
         self._skipped_until: dict[int, float] = {}
 
     def knows_replica(self) -> bool:
-        """Return whether any Sentinel knows a replica, connected or not.
+        """Return whether any Sentinel reports a replica, even a disconnected one.
 
         Raises:
             NotReached: If no Sentinel responds.
@@ -30,7 +30,7 @@ class SentinelMonitor:
         return any(int(state["num-slaves"]) for state in states)
 
     def stable_epoch(self) -> int | None:
-        """Return a number that grows with each failover, or None if one may be in progress."""
+        """Return the failover epoch, or None if a failover may be in progress."""
         states = self._read_states()
         if any("failover_in_progress" in state["flags"] for state in states):
             return None

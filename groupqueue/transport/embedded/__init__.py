@@ -89,7 +89,7 @@ def ensure_running(directory: Path) -> Path:
             path = socket_path(directory)
             _make_private(directory, is_data_directory=True)
             _acquire_user_lock(directory)
-            # Must follow the lock: an exiting daemon removes this directory while holding it.
+            # Acquire the lock first, because an exiting daemon holds it to remove this directory.
             _make_private(path.parent, is_data_directory=path.parent == directory)
             if not _is_running(directory, path):
                 _start(directory, path)
@@ -180,7 +180,7 @@ def _wait_for_lock(descriptor: int, path: Path, *, shared: bool) -> None:
 
 
 def _is_running(directory: Path, path: Path) -> bool:
-    """Return whether the server responds and has a daemon to shut it down."""
+    """Return whether the server responds and its supervising daemon is running."""
     return daemon.probe(path) is daemon.PingResult.SERVING and daemon.is_running(directory)
 
 

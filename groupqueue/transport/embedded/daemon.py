@@ -113,7 +113,7 @@ class Server:
                 raise StartupError(f"the server exited during startup.\n{self._read_log_tail()}")
             if time.monotonic() > deadline:
                 if state is PingResult.LOADING:
-                    return  # Stopping it would only make the next start load again.
+                    return  # Let the server finish loading, because a restart would begin again.
                 raise StartupError(f"the server is not responding on {self._socket_path}")
             time.sleep(POLL_SECONDS)
 

@@ -1,7 +1,7 @@
-"""Lease more than a group's first message only where a batch handler will use it.
+"""Extend leases to cover several messages when the handler accepts batches.
 
-Scripts cannot read topics. A worker therefore claims heads, decodes them, and extends the leases
-of batch handlers in a second call.
+Lua scripts cannot read topics. A worker therefore claims and decodes the first message of each
+group, and extends the leases of batch handlers in a second call.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from groupqueue.worker.in_flight import InFlight
 
 log = logging.getLogger("groupqueue.worker")
 
-# After seeing handlers with different batch sizes, claim only heads for this long.
+# How long to claim one message per group after encountering different batch sizes.
 HEADS_ONLY_SECONDS = 10.0
 MIN_READ_AHEAD = 16
 MAX_REMEMBERED_GROUPS = 10_000
 
 
 class LeaseExtender:
-    """Sizes the leases of one shard."""
+    """Decides how many messages each lease on a shard covers."""
 
     def __init__(
         self,
@@ -35,17 +35,19 @@ class LeaseExtender:
         visibility_ms: int,
     ) -> None:
         self.claim_size = 1
-        """Messages to claim per group. Above 1 while all heads need the same batch size, which
-        saves the second call."""
+        """The number of messages to claim per group.
+
+        While all handlers use the same batch size, claiming full batches saves the second call.
+        """
         self.expects_batches = False
-        """Whether it is worth asking a fetch which leases cannot be extended."""
+        """Whether the next fetch should report which leases cannot be extended."""
         self._batch_seen_at = -math.inf
         self._perform = perform
         self._prefix = prefix
         self._visibility_ms = visibility_ms
         self._heads_only_until = 0.0
         self._read_ahead: dict[str, int] = {}
-        """Lease limits for groups whose last batch ended early, for example at another topic."""
+        """Lease size limits for groups whose last batch was cut short, e.g. by a topic change."""
 
     def record_fetch(self, claimed: int, batches: Sequence[InFlight]) -> None:
         """Update `claim_size` after a fetch of `claimed` leases, which included `batches`."""
@@ -69,7 +71,7 @@ class LeaseExtender:
     ) -> int:
         """Fill the batches of prepared leases. Return the number of messages added to the leases.
 
-        The limits apply to the total that is added. Earlier leases are filled first.
+        The limits apply to the total across all leases. Earlier leases are filled first.
         """
         pending = [item for item in batches if self._is_extendable(item)]
         messages = size_bytes = 0

@@ -1,4 +1,4 @@
-"""Park groups in Redis while messages gather for a handler with a `window`."""
+"""Park groups in Redis while messages accumulate for a handler's batching window."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def open_windows(
     prefix: str,
     max_batch: int | None,
 ) -> None:
-    """Release the prepared leases of one shard that must wait, and set their `is_released`."""
+    """Release leases that must wait for a batching window, and mark them as released."""
     by_handler: dict[Handler[Any], list[InFlight]] = {}
     for item in items:
         lease = item.lease
@@ -52,14 +52,14 @@ def open_windows(
 
 
 def skip_windows(transport: RedisTransport, prefix: str) -> None:
-    """End the windows that other workers have opened in a shard."""
+    """Close the batching windows that other workers have opened in a shard."""
     for handler in _get_handlers():
         while transport.perform(calls.sweep_windows(prefix, calls.Window(handler.topic, 0))):
             continue
 
 
 class WindowSweeper:
-    """Ends windows early when a batch fills up or a new message would expire."""
+    """Closes batching windows early when a batch is full or a new message would expire."""
 
     def __init__(self, options: WorkerOptions) -> None:
         self._options = options
@@ -68,7 +68,10 @@ class WindowSweeper:
         self._transports: dict[str, RedisTransport] = {}
 
     def start(self) -> None:
-        """Sweep in the background if any handler has a window. A burst ends all windows instead."""
+        """Start checking batching windows in the background, if any handler uses them.
+
+        In burst mode, all windows are closed instead.
+        """
         if not self._handlers:
             return
         for queue in self._options.queues:
@@ -81,7 +84,8 @@ class WindowSweeper:
 
     def _run(self) -> None:
         while True:
-            self._sweep()  # First, because a recycled process may not outlast the interval.
+            # Check before waiting, because the process may be recycled before the interval ends.
+            self._sweep()
             time.sleep(SWEEP_SECONDS)
 
     def _sweep(self) -> None:
@@ -101,7 +105,9 @@ class WindowSweeper:
                 transport.perform(call)
         except GroupQueueError as error:
             # Fetches report the outage, and the windows still end at their deadlines.
-            log.debug("Could not sweep windows: %s", error, extra={"action": "sweep_failed"})
+            log.debug(
+                "Could not check open batching windows: %s", error, extra={"action": "sweep_failed"}
+            )
 
 
 def _get_handlers() -> list[Handler[Any]]:

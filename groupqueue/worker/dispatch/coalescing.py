@@ -1,4 +1,4 @@
-"""Move the leases of coalescing handlers to the newest of their consecutive messages.
+"""Skip to the newest of several consecutive messages for handlers that use `coalesce`.
 
 The older messages are removed before the handler is called, so a crash cannot bring them back.
 """
@@ -31,10 +31,11 @@ def coalesce(
     *,
     settle: Callable[[InFlight], None],
 ) -> None:
-    """Coalesce prepared leases of one shard. Those that must not be handled get a settlement.
+    """Coalesce the messages of each lease, and set a settlement on leases that must not run.
 
     Args:
-        items: The leases. Those of other handlers and of concurrent groups are ignored.
+        items: The prepared leases of one shard. Leases are ignored if the handler doesn't coalesce
+        or the group is concurrent.
         perform: Sends a script call.
         prefix: The shard's key prefix.
         settle: Receives additional settlements after an error.
@@ -72,13 +73,13 @@ def coalesce(
 
 
 def release_after_error(item: InFlight) -> None:
-    """Give up a lease that a failed call may have changed or ended."""
+    """Release a lease whose state is unknown after a failed call."""
     item.settlement = Settlement.release(item.lease, ERROR_DELAY_SECONDS)
     item.is_uncertain = True
 
 
 def _apply_reply(item: InFlight, survivor: Survivor, reply: Candidates) -> Survivor | None:
-    """Update a lease, and return its next request if it needs one."""
+    """Update a lease from a script reply, and return the follow-up request, if any."""
     if reply.status == "moved" and survivor.position:
         return survivor._replace(lease=item.lease, position=0, read_limit=FIRST_READ_SIZE)
     if reply.status in ("moved", "stale"):

@@ -1,4 +1,4 @@
-"""Run a message in isolation if one more crash would exhaust it.
+"""Run a message in isolation if it is one crash away from the crash limit.
 
 Such a message is called a suspect. It waits until the other messages in the process are settled,
 and nothing is claimed until it is settled too, so it is only blamed for a crash that it caused. Its
@@ -23,7 +23,10 @@ PARKED_SECONDS = 10.0
 
 
 class Quarantine:
-    """Holds at most one suspect. Used only by the dispatcher thread."""
+    """Isolates one message that is suspected of causing crashes.
+
+    Only the dispatcher thread uses this class.
+    """
 
     def __init__(
         self, start: Callable[[InFlight], None], on_released: Callable[[InFlight], None]
@@ -38,16 +41,16 @@ class Quarantine:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is no suspect, so that messages may be claimed."""
+        """Whether the quarantine is empty, so that new messages may be claimed."""
         return self._suspect is None
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a suspect is waiting for the other messages to be settled."""
+        """Whether a quarantined message is waiting for the other messages to be settled."""
         return self._suspect is not None and not self._has_started
 
     def add(self, suspect: InFlight, client: ShardClient, *, is_alone: bool) -> None:
-        """Quarantine a suspect, or release it if the quarantine is occupied."""
+        """Quarantine a message, or release it if another message is already quarantined."""
         if self._suspect is not None:
             # Two suspects must not share a process, even while one is only waiting.
             suspect.settlement = Settlement.release(suspect.lease, RELEASE_DELAY_SECONDS)
@@ -60,7 +63,10 @@ class Quarantine:
             self.release(PARKED_SECONDS)
 
     def step(self, *, is_alone: bool) -> None:
-        """Start the suspect once it is alone, and clear the quarantine once it is settled."""
+        """Start the quarantined message once no other message is in progress.
+
+        The quarantine is cleared when the message is settled.
+        """
         suspect, client = self._suspect, self._client
         if suspect is None or client is None:
             return
@@ -79,11 +85,11 @@ class Quarantine:
             self.release(PARKED_SECONDS)
 
     def record_end(self, in_flight: InFlight) -> None:
-        """Record that a lease has finished. Leases other than the suspect's are ignored."""
+        """Record that the quarantined lease has finished. Other leases are ignored."""
         self._has_ended = self._has_ended or in_flight is self._suspect
 
     def release(self, parked_seconds: float) -> None:
-        """Release the suspect unless its handler has already started."""
+        """Release the quarantined message unless its handler has already started."""
         suspect, client = self._suspect, self._client
         if suspect is None or client is None or self._has_started:
             return

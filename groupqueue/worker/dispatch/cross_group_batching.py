@@ -1,7 +1,7 @@
-"""Gather the leases of `across_groups` handlers into calls, and split the calls that fail.
+"""Build batches for `across_groups` handlers, and split the batches that fail.
 
-Claims cannot select a topic, so gathering also yields leases for other handlers. These wait here,
-in claim order, until a thread is free.
+Claims cannot filter by topic, so filling a batch also claims leases for other handlers. Those
+leases are queued in claim order until a thread is free.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from groupqueue.worker.cross_group_batch import MixedBatch
 from groupqueue.worker.execution.executor import prepare_again
 from groupqueue.worker.in_flight import InFlight
 
-# Gathering stops once this many calls are waiting. Also the most groups that it claims at a time.
+# The maximum number of waiting calls, and of groups claimed per fetch, while filling a batch.
 MAX_WAITING_CALLS = 64
-# Groups to claim per mixable lease in the previous fetch, so that a rare topic claims few others.
+# The number of groups to claim for each lease that the previous fetch added to a batch. This limits
+# how many unrelated groups are claimed when the topic is rare.
 CLAIM_GROWTH = 8
 # Leases that haven't started after this long are released for other workers.
 MAX_WAIT_SECONDS = 1.0
@@ -42,23 +43,24 @@ class Mixer:
         self.queue = ""
         """The queue to gather more leases from, or an empty string when not gathering."""
         self.room = self.room_bytes = 0
-        """How many more messages and bytes to gather."""
+        """The remaining capacity of the batch, in messages and in bytes."""
         self.running = 0
-        """The number of mixed batches that have been taken and haven't finished."""
+        """The number of cross-group batches in progress."""
         self.slotless = 0
         """The number of leases that need no handler slot, because they wait or share a call."""
         self._open: dict[Hashable, _Call] = {}
         self._gained = 0
 
     def add(self, in_flight: InFlight) -> None:
-        """Queue a prepared lease. A mixable one joins a matching call, and starts gathering."""
+        """Queue a prepared lease, adding it to a cross-group batch if possible."""
         self.slotless += 1
         if not in_flight.is_mixable:
             single = self._new_call()
             single.leases.append(in_flight)
             handler = in_flight.handler
             if handler and handler.policy_for(in_flight.queue.policy).is_poison(1):
-                single.release_at = 0.0  # Another call's crash would exhaust it while it waits.
+                # Release it now, because a crash in another handler would reach its crash limit.
+                single.release_at = 0.0
             return
         config, lease, messages = in_flight.queue, in_flight.lease, len(in_flight.deliveries)
         if not self.queue:
@@ -93,10 +95,10 @@ class Mixer:
         return min(self.room, CLAIM_GROWTH * gained, MAX_WAITING_CALLS) if self.has_room else 0
 
     def stop_gathering(self) -> None:
-        """Close the waiting calls to further leases."""
+        """Stop adding leases to the waiting batches."""
         self.queue, self._gained = "", 0
         if self._open:
-            # Count from now, so that a slow server can't make a batch overdue before it can start.
+            # Restart the timeout, so that slow fetches don't cause the batch to be released.
             for call in self.waiting:
                 if call.release_at:
                     call.release_at = max(call.release_at, time.monotonic() + MAX_WAIT_SECONDS)
@@ -104,7 +106,7 @@ class Mixer:
 
     @property
     def is_next_mixable(self) -> bool:
-        """Whether the next waiting call was gathered or split, rather than claimed in passing."""
+        """Whether the next waiting call is a cross-group batch."""
         return self.waiting[0].leases[0].is_mixable
 
     def take(self) -> InFlight:
@@ -117,7 +119,7 @@ class Mixer:
         return MixedBatch(leases)
 
     def take_overdue(self, now: float) -> list[InFlight]:
-        """Remove and return the leases that have waited too long. Infinity selects all."""
+        """Remove and return the leases that have waited too long (all if `now` is infinite)."""
         leases = [item for call in self.waiting if call.release_at <= now for item in call.leases]
         if leases:
             self.waiting = deque(call for call in self.waiting if call.release_at > now)
@@ -125,7 +127,7 @@ class Mixer:
         return leases
 
     def finish(self, batch: MixedBatch) -> list[InFlight]:
-        """Return the members that can be settled, and queue the others again in two halves."""
+        """Return the leases that can be settled, and requeue the rest as two smaller batches."""
         batch.distribute()
         batch.error = None  # Its traceback refers to the batch.
         self.running -= 1
@@ -137,7 +139,8 @@ class Mixer:
             else:
                 finished.append(member)
         self.slotless -= len(finished) - 1
-        # The halves have no deadline: once released, they would be mixed and fail again.
+        # The smaller batches never time out. If released, their leases would be combined into the
+        # same failing batch again.
         middle = len(failed) // 2
         self.waiting.extendleft(_Call(half) for half in (failed[middle:], failed[:middle]) if half)
         return finished

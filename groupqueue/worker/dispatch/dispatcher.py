@@ -62,7 +62,8 @@ class Dispatcher:
         self._threads = options.concurrency
         self._limits = ProcessLimits(options, on_claimed)
         self._events: SimpleQueue[Event] = SimpleQueue()
-        # Don't prefetch if a single crash exhausts a message: waiting messages would be blamed too.
+        # Don't prefetch if the crash limit is one, because a crash also counts against prefetched
+        # messages.
         is_prefetching = not any(exhausts_on_first_crash(client.config) for client in clients)
         waiting = PrefetchQueue(self._release, slots=self._threads)
         self._prefetched = waiting if is_prefetching else None
@@ -87,7 +88,7 @@ class Dispatcher:
         )
         self._mixer = Mixer()
         self._deferred: list[InFlight] = []
-        """The leases of the current fetch from the first deferred one onwards, in claim order."""
+        """The current fetch's first deferred lease and all later leases, in claim order."""
         self._listeners: dict[ShardClient, WakeupListener] = {}
         self._on_stopping = on_stopping
         self._has_reported_stop = False
@@ -101,7 +102,7 @@ class Dispatcher:
         self.failed = 0
         self.recycling: RecyclingLimits | None = None
         self.refill: Callable[[], bool] = lambda: False
-        """Called before a burst ends. Returns whether it added more messages."""
+        """A callback that runs before a burst worker exits and returns True if it added work."""
 
     def stop(self, reason: str) -> None:
         """Stop claiming. `run` returns once the running handlers are settled.
@@ -183,7 +184,10 @@ class Dispatcher:
             self.recycling.check()
 
     def _is_drained(self) -> bool:
-        """Return whether a burst is over. If not, poll the shards that may have more messages."""
+        """Return whether a burst worker can exit.
+
+        If not, poll the shards that may have more messages.
+        """
         pending = [client for client in self.clients if not client.is_drained]
         if not pending and self.refill():
             pending = self.clients
@@ -217,7 +221,10 @@ class Dispatcher:
         return self._limits.clamp(wanted)
 
     def _next_fetch_at(self) -> float:
-        """Return when to fetch next. A long prefetch queue delays it, to batch settlements."""
+        """Return the time of the next fetch.
+
+        It is delayed while many leases are prefetched, so that settlements are sent together.
+        """
         if self._prefetched is None or not self._prefetched.is_backlogged or self.stop_reason:
             return 0.0
         return self._fetcher.fetched_at + PREFETCH_WINDOW_SECONDS
@@ -270,7 +277,7 @@ class Dispatcher:
     def _extend(self, client: ShardClient, batches: list[InFlight]) -> None:
         mixer, limits = self._mixer, self._limits
         if mixer.queue == client.config.name and mixer.room > 0:
-            # These leases share what is left of the batch that is being gathered.
+            # These leases share the remaining capacity of the cross-group batch.
             joining = [in_flight for in_flight in batches if in_flight.is_mixable]
             batches = [in_flight for in_flight in batches if not in_flight.is_mixable]
             room = limits.clamp(mixer.room - sum(len(item.deliveries) for item in joining))
@@ -294,7 +301,7 @@ class Dispatcher:
     # Batches across groups ------------------------------------------------------------------
 
     def _gather(self) -> None:
-        """Claim groups that are already due until the batch that is being gathered is full."""
+        """Claim due groups until the current cross-group batch is full."""
         mixer = self._mixer
         self._fetcher.dispatch_claimed()
         while not self.stop_reason and self._quarantine.is_empty:
@@ -305,10 +312,11 @@ class Dispatcher:
         mixer.stop_gathering()
 
     def _start_waiting(self) -> None:
-        """Start the calls that wait in the mixer, or release them if they have waited too long."""
+        """Start the waiting handler calls, or release their leases if they have timed out."""
         mixer, now = self._mixer, time.monotonic()
         self._release(mixer.take_overdue(math.inf if self.stop_reason else now), to_front=True)
-        threads = self._threads + self._quarantine.is_waiting  # It has a slot, but no thread.
+        # A waiting quarantined message occupies a slot but not a thread.
+        threads = self._threads + self._quarantine.is_waiting
         spare = self._prefetched.spare if self._prefetched else 0
         while mixer.waiting:
             # A lease that is prefetched behind a slow batch would go to the back of the queue.
@@ -343,7 +351,7 @@ class Dispatcher:
             return
 
     def _collect_handled(self) -> None:
-        """Collect finished leases during a fetch, whose reply isn't needed until a thread is idle.
+        """Collect finished leases while a fetch is in progress, until a thread becomes idle.
 
         Other events are deferred. The reply doesn't reflect messages published in the meantime, so
         it would overwrite a wake-up signal. In burst mode finished leases are deferred too, because
@@ -486,7 +494,7 @@ class ProcessLimits:
             self._on_counted(self.messages_left)
 
     def clamp(self, messages: int) -> int:
-        """Limit a number of messages to what may still be claimed."""
+        """Cap a message count at the number of messages that may still be claimed."""
         return messages if self.messages_left is None else min(messages, self.messages_left)
 
     def reached(self, *, is_idle: bool, is_drained: bool) -> str:

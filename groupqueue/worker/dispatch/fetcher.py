@@ -14,7 +14,7 @@ from groupqueue.worker.dispatch.shard_client import Claim, Demand, ShardClient, 
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.in_flight import InFlight
 
-# If a fetch takes this long to fail, the server is assumed to be hung.
+# If a fetch takes this long to fail, the server is considered unresponsive.
 HUNG_SERVER_SECONDS = 1.0
 
 
@@ -41,7 +41,7 @@ class Fetcher:
             wanted: Returns just the number of groups to claim.
             on_claimed: Called with the number of leases that a fetch claimed.
             dispatch: Called with each claimed lease.
-            on_dispatched: Called after the leases of a fetch, with their shard and number.
+            on_dispatched: Called with the shard and the lease count after a fetch is dispatched.
             while_waiting: Called while Redis runs a fetch. If None, the leases of each fetch are
                 dispatched before the next one starts.
             on_recovered: Called when an unavailable shard responds again.
@@ -70,7 +70,7 @@ class Fetcher:
         self._fetch_lock.acquire(timeout=seconds)
 
     def fetch(self) -> bool:
-        """Fetch from each shard that has work to settle or claim. Return whether any shard did."""
+        """Fetch from each shard that has pending work. Return whether any fetch was made."""
         has_fetched = False
         now = time.monotonic()
         if self._has_claimed:
@@ -127,7 +127,7 @@ class Fetcher:
     def _start_recovery(self, rotation: ShardRotation, client: ShardClient, sent_at: float) -> None:
         unavailable = [client]
         if self.fetched_at - sent_at >= HUNG_SERVER_SECONDS:
-            # Other shards may share the hung server, and each would block for just as long.
+            # Other shards may be on the same unresponsive server, and would each time out too.
             unavailable += [other for other in rotation.active if not other.is_unavailable]
         for affected in unavailable:
             affected.is_unavailable = True

@@ -50,7 +50,7 @@ class HandlerPool:
         self._on_done = on_done
         self._on_loop_ended = on_loop_ended
         self._queue: SimpleQueue[InFlight | None] = SimpleQueue()
-        """Sync leases that already have a slot. None only wakes a thread."""
+        """Leases for sync handlers that already have a slot. A None entry just wakes a thread."""
         self._is_notified = False
         """Whether a thread has been notified but hasn't woken up yet."""
         self._is_closed = False
@@ -72,7 +72,7 @@ class HandlerPool:
         """Handle a lease as soon as a slot is free."""
         self._waiting.add(in_flight)
         if in_flight.handler is not None and in_flight.handler.is_async:
-            # Fill the slots from here, so that a blocked loop counts as stalled.
+            # Assign slots in this thread, so that a blocked event loop is detected as a stall.
             self._fill_slots()
         elif not self._is_notified:
             self._notify()
@@ -82,7 +82,7 @@ class HandlerPool:
             self._queue.put(in_flight)
 
     def _next_sync_lease(self) -> InFlight | None:
-        """Give slots to waiting leases, starting async ones, until one needs a thread."""
+        """Start waiting async handlers in free slots, and return the next sync lease, if any."""
         while (in_flight := self._waiting.start_next()) is not None:
             if self._is_stopping() or in_flight.is_lost or time.monotonic() >= in_flight.expires_at:
                 in_flight.settlement = Settlement.release(in_flight.lease)

@@ -34,7 +34,7 @@ class PrefetchQueue:
         self._watcher: threading.Thread | None = None
         self._lock = threading.Lock()
         self._started_at: dict[InFlight, float] = {}
-        """The leases that have a slot, and the monotonic time at which they got it."""
+        """Maps each running lease to the monotonic time at which it acquired its slot."""
         self._last_started_at = 0.0
         """The monotonic time at which a handler last started."""
         self._average_seconds = float("inf")
@@ -42,7 +42,7 @@ class PrefetchQueue:
 
     @property
     def spare(self) -> int:
-        """The number of leases that may be claimed in addition to one per slot."""
+        """The number of leases that may be prefetched beyond the concurrency limit."""
         if self._average_seconds > PREFETCH_WINDOW_SECONDS or self._is_stalled:
             return 0
         per_slot = int(PREFETCH_WINDOW_SECONDS / max(self._average_seconds, 1e-6))
@@ -84,7 +84,10 @@ class PrefetchQueue:
             return None
 
     def start_next(self) -> InFlight | None:
-        """Give a slot to the oldest lease and return it, or None if either is unavailable."""
+        """Assign a free slot to the oldest waiting lease and return the lease.
+
+        Return None if no slot is free or no lease is waiting.
+        """
         with self._lock:
             if not self._waiting or len(self._started_at) == self.slots:
                 return None

@@ -48,7 +48,10 @@ class Demand(NamedTuple):
 
     groups: int
     free_threads: int
-    """The number of groups that can start immediately. Any more are shared with idle workers."""
+    """The number of groups that can start immediately.
+
+    Due groups beyond this number are shared with idle workers.
+    """
     messages_left: int | None
     """The maximum total number of messages to claim, or None if unlimited."""
     is_stopping: Callable[[], bool]
@@ -262,14 +265,14 @@ class ShardClient:
             self._renewer.untrack(in_flight)
 
     def coalesce_or_park(self, items: Sequence[InFlight], *, use_windows: bool) -> None:
-        """Apply `window` and `coalesce`. Leases that must not start get a settlement."""
+        """Apply `window` and `coalesce`, and set a settlement on leases that must not run."""
         try:
             if use_windows:
                 open_windows(items, self._perform_once, self._prefix, self._batch)
             coalesce(items, self._perform_once, self._prefix, settle=self.finished.append)
         except GroupQueueError as error:
             log.warning(
-                "Could not coalesce or gather messages; releasing their groups: %s",
+                "Could not apply coalescing or batching windows; releasing the groups: %s",
                 error,
                 extra={"action": "coalesce_failed", "queue": self.config.name},
             )

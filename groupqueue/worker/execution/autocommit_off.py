@@ -37,7 +37,7 @@ class TransactionTracker:
         self._connection = connection
         self.has_written = False
         self.awaits_commit = False
-        """Whether the handler has left work for a middleware to commit."""
+        """Whether the handler left uncommitted changes for a middleware to commit."""
         self._has_lost_writes = False
         self._had_written_at: dict[str, bool] = {}
         self._last_committed_hook: object = None

@@ -21,7 +21,7 @@ closed_in_transaction = Signal()
 
 
 def set_conn_max_age(seconds: float) -> None:
-    """Override CONN_MAX_AGE in this process, except where Django forbids it because of a pool."""
+    """Override CONN_MAX_AGE in this process, except for databases with a connection pool."""
     for settings in connections.settings.values():
         if not settings["OPTIONS"].get("pool"):
             settings["CONN_MAX_AGE"] = seconds
@@ -31,7 +31,10 @@ def set_conn_max_age(seconds: float) -> None:
 
 
 class ReconnectDetector:
-    """Reports each cause of reconnecting once per database, for as long as it is referenced."""
+    """Reports why handlers reconnect, once per cause and database.
+
+    The caller must keep a reference to the detector.
+    """
 
     def __init__(self, report: Callable[[str, str], None]) -> None:
         """`report` is called in a handler's thread with the database alias and the fix."""
@@ -60,7 +63,8 @@ class ReconnectDetector:
         if is_cheap or not threading.current_thread().name.startswith(_HANDLER_THREADS):
             return
         key = connection.alias, fix
-        # No lock, which a forked handler could inherit. The supervisor ignores duplicates.
+        # Avoid a lock, because a forked process could inherit it while it is held. The supervisor
+        # ignores duplicate reports.
         count = self._counts[key] = self._counts[key] + 1
         if count == REPORT_AFTER_CONNECTIONS:
             self._report(*key)

@@ -13,14 +13,14 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue.core.transient_errors import is_read_only
 
-# Incremented by each read-only error. Connections and pools from before it are replaced.
+# Incremented on each read-only error. Connections and pools opened earlier are replaced.
 _generation = 0
 _pool_generations: dict[str, int] = {}
 _thread = threading.local()
 
 
 def record_error(error: BaseException) -> None:
-    """Make every thread reconnect before its next message if a read-only database was involved."""
+    """After a read-only database error, make every thread reconnect before its next message."""
     global _generation  # noqa: PLW0603 - shared by all threads
     pending: list[BaseException | None] = [error]
     seen = set()
@@ -57,7 +57,7 @@ def should_reconnect() -> bool:
 
 def discard(connection: BaseDatabaseWrapper) -> None:
     """Close a connection, and make sure that its pool does not hand it out again."""
-    # The `pool` property would create one.
+    # Avoid the `pool` property, which creates a pool if there is none.
     pool: Any = getattr(connection, "_connection_pools", {}).get(connection.alias)
     if hasattr(pool, "drain"):
         if _pool_generations.get(connection.alias) != _generation:

@@ -93,7 +93,7 @@ def check_transactions() -> None:
 
 
 def with_commit_check(middleware: Sequence[Any]) -> Sequence[Any]:
-    """Let a project's middleware commit for the handler if a database has AUTOCOMMIT = False."""
+    """Allow middleware to commit the handler's transaction when AUTOCOMMIT is False."""
     if _Usage.has_manual_commits:
         for index, instance in enumerate(middleware):
             # Integrations never commit, and should see the failure.
@@ -107,7 +107,7 @@ acheck_transactions = sync_to_async(check_transactions)
 
 
 class _CommitCheck:
-    """A middleware that fails the attempt unless an inner one commits the handler's work."""
+    """Fails the attempt unless an inner middleware commits the handler's transaction."""
 
     required = True
     uses_database = True
@@ -145,7 +145,7 @@ connection_created.connect(_record_connection)
 def _install_wrappers(connection: BaseDatabaseWrapper, **_: object) -> None:
     wrappers = connection.execute_wrappers
     if database_failover.watch_query not in wrappers:
-        # At the front, because an enclosing execute_wrapper() block pops the last one.
+        # Insert it first, because an enclosing execute_wrapper() block pops the last wrapper.
         wrappers.insert(0, database_failover.watch_query)
         if not connection.settings_dict["AUTOCOMMIT"]:
             wrappers.insert(0, TransactionTracker(connection))

@@ -18,21 +18,24 @@ log = logging.getLogger("groupqueue.worker")
 
 
 class EventLoop:
-    """Runs each handler call in its own task and context. The first lease starts the thread."""
+    """Runs each async handler call in its own task and context.
+
+    The loop's thread is started on first use.
+    """
 
     _loop: asyncio.AbstractEventLoop
     _context: Context
     """The initial context for handlers."""
 
     def __init__(self, on_done: Callable[[InFlight], None], on_ended: Callable[[], None]) -> None:
-        """`on_done` is called on the loop with each handled lease, and `on_ended` if it stops."""
+        """`on_done` receives each handled lease. `on_ended` is called if the loop stops."""
         self._on_done = on_done
         self._on_ended = on_ended
         self._thread_id: int | None = None
         self._start_lock = threading.Lock()
         self._is_started = False
         self._pending: deque[InFlight] = deque()
-        """Leases from other threads. One wake-up starts all of them."""
+        """Leases submitted by other threads, to be started when the loop next wakes up."""
         self._is_notified = False
         self._running: dict[asyncio.Task[None], tuple[InFlight, CallExecutor]] = {}
         self._sync_threads = SyncThreads()
@@ -103,7 +106,7 @@ class EventLoop:
             self._on_done(in_flight)
 
     def _serve(self) -> None:
-        """Run the loop, and report it if a handler stops the loop."""
+        """Run the event loop, and report an error if a handler stops it."""
         self._context = copy_context()
         self._thread_id = threading.get_ident()
         cause: BaseException | None = None

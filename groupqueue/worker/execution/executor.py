@@ -61,7 +61,8 @@ def prepare(in_flight: InFlight) -> bool:
         in_flight.settlement = Settlement.unhandled(lease, delay_seconds, content.topic)
         return False
     policy = in_flight.handler.policy_for(config.policy)
-    # Resolving may import code. Beyond the crash limit, that import may be what crashes.
+    # Don't resolve the handler after the crash limit is reached: resolving may import the code that
+    # causes the crashes.
     if in_flight.handler.resolve and not policy.is_poison(lease.crashes - 1):
         in_flight.handler = in_flight.handler.resolve(in_flight.deliveries[0])
         policy = in_flight.handler.policy_for(config.policy)
@@ -95,7 +96,7 @@ def prepare(in_flight: InFlight) -> bool:
 
 
 def prepare_again(in_flight: InFlight) -> bool:
-    """Replace the deliveries of a lease that has no finished messages. See `prepare`."""
+    """Decode a lease's messages again. None of them may have finished. See `prepare`."""
     in_flight.deliveries, in_flight.inbox_state = [], None
     return prepare(in_flight)
 
@@ -130,7 +131,8 @@ def advance(in_flight: InFlight) -> bool:
     if next_handler.coalesce or (
         next_handler.window_ms and is_within_window(next_handler, next_delivery.lease)
     ):
-        return False  # The dispatcher does both, once the message is the head.
+        # The dispatcher applies `coalesce` and `window` when the message becomes the head.
+        return False
     if next_handler.resolve:
         next_handler = next_handler.resolve(next_delivery)
     in_flight.started_at = None  # Reset first, so the new handler's timeout doesn't use it.
@@ -147,7 +149,7 @@ def advance(in_flight: InFlight) -> bool:
 
 
 def is_within_window(handler: Handler[Any], lease: Lease) -> bool:
-    """Return whether a message was younger than its handler's window when it was claimed."""
+    """Return whether a message was claimed before its batching window had elapsed."""
     # A token is the server time of the claim in microseconds.
     return handler.window_ms > max(0, lease.token // 1000 - lease.published_ms)
 
@@ -215,7 +217,7 @@ def _call_next(in_flight: InFlight, middleware_error: BaseException | None) -> N
 
 
 async def handle_async(in_flight: InFlight, check: Callable[[], Awaitable[None]]) -> None:
-    """Make one call of an async handler. The caller cleans up and then calls `advance`."""
+    """Call an async handler once. The caller must clean up and then call `advance`."""
     async with get_middleware_stack(in_flight) or _NO_MIDDLEWARE as middleware_error:
         try:
             await call_async(in_flight, middleware_error, check=check)

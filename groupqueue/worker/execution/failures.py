@@ -32,7 +32,7 @@ MAX_UNKNOWN_TOPICS = 1000
 def exhausted_settlement(
     lease: Lease, policy: RetryPolicy, reason: str, error_text: str, *, done: int = 0
 ) -> Settlement:
-    """Return the settlement that the policy specifies for an exhausted message."""
+    """Return the settlement for a message that has exhausted its attempts."""
     if policy.on_exhausted == "dead_letter":
         return Settlement.dead(lease, reason, error_text, done=done)
     if policy.on_exhausted == "dead_letter_group":
@@ -117,7 +117,7 @@ def _record_split(batch: MixedBatch, handler: Handler[Any], error: BaseException
 def _decide_retry(
     in_flight: InFlight, lease: Lease, error: BaseException, policy: RetryPolicy, now: float
 ) -> tuple[str, float | None]:
-    """Return `("", delay_seconds)` to retry, or `(reason, None)` if the message is exhausted."""
+    """Return `("", delay_seconds)` to retry the message, or `(reason, None)` to stop retrying."""
     if isinstance(error, Reject):
         return error.reason, None
     is_outage = policy.is_outage(error)

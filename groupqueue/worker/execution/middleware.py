@@ -29,7 +29,7 @@ _CALL_OUTCOMES: Mapping[Outcome, CallOutcome] = {
 
 
 def get_middleware_stack(in_flight: InFlight) -> MiddlewareStack | None:
-    """Return the middleware to enter around the next handler call, or None if there is none."""
+    """Return the middleware to run around the next handler call, or None if there is none."""
     middleware = installed(in_flight.queue)
     if not middleware or in_flight.handler is None:
         return None

@@ -1,4 +1,4 @@
-"""Lend a thread, with its database connections, to each async handler that makes a sync call."""
+"""Give each async handler its own thread and database connections for sync calls."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ class SyncThreads:
         self.lock = threading.Lock()
         self.idle: list[Executor] = []
         self.background = ThreadPoolExecutor(1, "groupqueue-background")
-        """For tasks that outlive their handler. They must not join a later one's transaction."""
+        """The executor for asyncio tasks that outlive their handler.
+
+        It keeps their queries out of a later handler's transaction.
+        """
 
     def acquire(self) -> Executor:
         """Return the most recently used idle thread, or a new one. The caller holds `lock`."""
@@ -37,11 +40,11 @@ class SyncThreads:
 class CallExecutor(Executor):
     """Runs the `sync_to_async()` calls of one handler call, including those of its middleware.
 
-    The first one acquires a thread, which no other handler uses until `release`.
+    The first sync call acquires a thread, which is reserved until `release` is called.
     """
 
     def __init__(self, threads: SyncThreads, context: Context) -> None:
-        """Become the executor of the thread-sensitive calls that are made in `context`."""
+        """Register this executor for the thread-sensitive calls made in `context`."""
         self._threads = threads
         self._thread: Executor | None = None
         self._is_released = False
@@ -66,7 +69,10 @@ class CallExecutor(Executor):
             await acheck_transactions()
 
     def release(self) -> Future[None] | None:
-        """Clean up and return the thread after its pending calls. None if no thread was used."""
+        """Clean up and release the thread once its pending calls finish.
+
+        Return None if no thread was used.
+        """
         with self._threads.lock:
             self._is_released = True
         return self._thread.submit(self._return_thread, self._thread) if self._thread else None

@@ -21,7 +21,8 @@ RETRY_SECONDS = 5.0
 class BulkJobService:
     """Runs each bulk job in its own thread, alongside the handlers.
 
-    The threads die with the process. Once it has left the registry, other workers resume the jobs.
+    The threads end when the process exits. Other workers resume the jobs once this worker is no
+    longer registered in Redis.
     """
 
     def __init__(self, worker_id: str) -> None:

@@ -48,7 +48,7 @@ MAX_TRIMS_PER_BEAT = 10
 
 
 class HeartbeatSender:
-    """Keeps this worker in each queue's registry and acts on the heartbeat replies.
+    """Keeps this worker registered with each queue, and processes the heartbeat replies.
 
     Runs in the lease renewer's thread and shares its connections.
     """
@@ -116,7 +116,7 @@ class HeartbeatSender:
         self._threads.join()
 
     def deregister(self) -> None:
-        """Remove this worker from all registries."""
+        """Unregister this worker from all queues."""
         self._threads.join()
         threads = ShardThreads("deregistration")
         for name, rotation in self._dispatcher.rotations.items():
@@ -125,7 +125,7 @@ class HeartbeatSender:
         threads.join()
 
     def _beat(self) -> None:
-        """Add or refresh this worker's registry entries."""
+        """Register this worker in Redis, or refresh its registration."""
         self._next_beat_at = time.monotonic() + HEARTBEAT_SECONDS
         leased = self._renewer.by_shard()
         for name, rotation in self._dispatcher.rotations.items():

@@ -46,7 +46,7 @@ RETRY_SECONDS = 5.0
 # The monotonic clock may stop while the machine is suspended.
 CLOCK_SYNC_SECONDS = 60.0
 HALT_CHECK_SECONDS = 60.0
-# Per schedule, so that catching up doesn't delay lease renewals.
+# The limit applies per schedule, and keeps overdue ticks from delaying lease renewals.
 MAX_TICKS_PER_PASS = 10
 # A schedule's key expires 30 days after the last submission, but it may tick only once a year.
 MAX_IDLE_MS = 24 * 3600 * 1000
@@ -130,7 +130,7 @@ class Scheduler:
             else:
                 outage.record_success()
         if threading.current_thread() is not caller:
-            connections.close_all()  # Middleware may have opened some, and this thread ends.
+            connections.close_all()  # Close any connections that middleware opened in this thread.
 
     def _catch_up(self, shard: int, cursor: _Cursor) -> None:
         clock = self._clocks[shard]
@@ -207,9 +207,9 @@ class _Cursor:
         return now_ms >= self.due_ms or now_ms < last_ms - ON_TIME_SECONDS * 1000
 
     def next_tick(self, now: datetime.datetime) -> datetime.datetime | None:
-        """Return the oldest tick not yet submitted, unless it counts as missed.
+        """Return the oldest tick that has not been submitted.
 
-        In that case, return the most recent tick instead.
+        If that tick is considered missed, return the most recent tick instead.
         """
         times = self.schedule.times
         if self.last_tick is None:

@@ -45,7 +45,7 @@ class Reaper:
 
 
 def _reap_shard(queue: str, shard: int, worker_id: str) -> None:
-    """Expire a dead process's leases on one shard and remove it from the registry.
+    """Expire a dead worker's leases on one shard, and unregister the worker.
 
     Requests still in transit have no effect: their settlements refer to expired leases, and their
     claims are rejected.

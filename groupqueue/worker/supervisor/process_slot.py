@@ -33,8 +33,8 @@ class ProcessSlot:
     """The script that the process runs, or None if it only calls `django.setup()`."""
     is_done: bool = field(default=False)
     is_retiring: bool = False
-    """Whether the process is finishing its handlers in order to be replaced."""
+    """Whether the process is draining before it is replaced."""
     is_replaced: bool = False
-    """Whether the replacement has a slot."""
+    """Whether a slot has been created for the replacement process."""
     is_replacement: bool = False
-    """Whether the process took over from a retiring one."""
+    """Whether the process was started to replace a recycled process."""

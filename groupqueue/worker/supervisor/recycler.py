@@ -11,7 +11,7 @@ log = logging.getLogger("groupqueue.worker")
 
 
 class Recycler:
-    """Answers the requests of `RecyclingLimits`. A replacement gets a new slot in `slots`."""
+    """Handles recycling requests, adding a slot to `slots` for each replacement process."""
 
     def __init__(
         self,
@@ -26,7 +26,10 @@ class Recycler:
         self._has_warned = False
 
     def step(self) -> None:
-        """Replace the oldest process that has asked, if possible, and defer the others."""
+        """Recycle the oldest process that has reached a limit, if possible.
+
+        Other recycling requests are deferred.
+        """
         self._slots[:] = [slot for slot in self._slots if not (slot.is_retiring and slot.is_done)]
         for slot in list(self._slots):
             if slot.process is None or slot.is_retiring or "recycle" not in slot.status:
@@ -49,7 +52,7 @@ class Recycler:
                 )
 
     def replace(self, slot: ProcessSlot) -> None:
-        """Start the replacement for a retiring process, unless that has been done."""
+        """Start the replacement for a draining process, unless it has already been started."""
         if not slot.is_replaced:
             slot.is_replaced = True
             self._slots.append(ProcessSlot(slot.number, slot.options, is_replacement=True))
@@ -75,7 +78,7 @@ class Recycler:
         )
         slot.is_retiring = True
         self._send(slot, "recycle")
-        # What is left of a burst or of --max-messages is only known once the process has exited.
+        # With --burst or --max-messages, the remaining work is only known after the process exits.
         if not slot.options.burst and slot.options.max_messages is None:
             self.replace(slot)
 
