@@ -1,4 +1,4 @@
-"""Tests for the markup behind auto-refresh, accessibility and Content Security Policy support."""
+"""Tests for the markup required by auto-refresh, accessibility and Content Security Policy."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_static_files_exist_and_use_theme_colours(
     assert not re.search(r"#[0-9a-f]{3,8}\s*[;,)]|rgba?\(|hsla?\(", css)
 
 
-def test_every_table_has_a_caption_and_scopes(
+def test_every_table_has_a_caption_and_header_scopes(
     manager: Client, busy_shard: RedisTransport, page_url: str
 ) -> None:
     page = get_page(manager, page_url)

@@ -53,7 +53,7 @@ def test_only_idempotent_calls_are_repeatable():
         (calls.settle("p", Settlement.ack(LEASE)), True),
         (calls.renew("p", [LEASE], visibility_ms=1), True),
         (calls.recover("p", "w", after_token=0), True),
-        # Retrying a claim would lease a second group and strand the first.
+        # Retrying a claim would lease a second group and leave the first lease unused.
         (calls.claim("p", "w", visibility_ms=1), False),
         (calls.turn("p", "w", [], 1, visibility_ms=1), False),
     ]:

@@ -21,7 +21,7 @@ from tests.docs.project import Project
 from tests.markdown import DOCS, README, ROOT, blocks, coded, rows, run_examples, section
 from tests.servers import Server, start_server
 
-# Generous enough for a busy machine.
+# The timeout allows for a heavily loaded machine.
 pytestmark = pytest.mark.timeout(600)
 
 TUTORIAL = DOCS / "tutorial.md"
@@ -89,7 +89,7 @@ def test_tutorial(project: Project):
 
 @pytest.fixture
 def snapshot_server(default_server: Server, tmp_path: Path) -> Iterator[Server]:
-    """A server that restarts from its last SAVE."""
+    """A server that restores its last snapshot when it restarts."""
     server = start_server(
         default_server.kind, tmp_path / "server", extra_args=["--appendonly", "no"]
     )
@@ -140,7 +140,7 @@ def test_transport_examples_run_without_django(default_client: redis.Redis, defa
     assert not default_client.keys("gq:{accounts:0}:q:*")
 
 
-def test_transport_signatures():
+def test_documented_transport_signatures_match_code():
     example, _ = blocks(TRANSPORTS.read_text(), "python")
     for call, _ in rows(TRANSPORTS, "Methods"):
         name, documented = _parse_signature(coded(call)[0])

@@ -56,7 +56,7 @@ LEASED: dict[str, Any] = {
 PAUSED: dict[str, Any] = {"due": b"inf", "paused": b"paused 1796007990000 data fix"}
 
 
-def test_state_and_reason():
+def test_explanation_includes_state_and_reason():
     paused_without_reason = {"paused": b"paused 1796007990000 "}
     own_rate = {"due": b"1796008021297.123", "free_us": b"1796008021297123", "rate": b"6000000 1"}
     for overrides, state, pattern in [
@@ -138,7 +138,7 @@ def test_corrupt_message_has_empty_topic():
     assert (message.published_at, message.size_bytes) == (from_epoch_ms(1796007990000), 2)
 
 
-def test_filter_entry_id_ranges():
+def test_filter_is_converted_to_entry_id_ranges():
     for selection, oldest_first, newest_first in [
         (LetterFilter(), [("-", "+")], [("+", "-")]),
         (LetterFilter(since=from_epoch_ms(5), group="g"), [("5-0", "+")], [("+", "5-0")]),
