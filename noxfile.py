@@ -70,7 +70,7 @@ SMOKE = (
     "tests/transport/test_lost_replies.py",
     "tests/transport/scripts/test_publish.py",
     "tests/transport/scripts/test_settlements.py",
-    "tests/worker/execution/test_databases.py::test_failure_34_dead_connection_is_replaced",
+    "tests/worker/execution/test_databases.py::test_dead_connection_is_replaced",
     "tests/worker/execution/test_databases.py::test_conn_max_age_is_respected",
     "tests/worker/test_ordering.py",
 )

@@ -38,7 +38,7 @@ def compute(delivery: Delivery) -> None:  # noqa: ARG001
 def wake(delivery: Delivery) -> None:
     """Record the latency from the publish call to the handler.
 
-    Linux and macOS have one monotonic clock for all processes of a machine.
+    The monotonic clock is system-wide on Linux and macOS.
     """
     _samples.append(time.monotonic_ns() - delivery.payload["sent_ns"])
 

@@ -134,7 +134,7 @@ def with_headers(middleware: Sequence[Any], message: Outgoing, queue: str) -> Ou
 
 
 class _Layer:
-    """The `handling` context of a single middleware for a single call."""
+    """Wraps a middleware's `handling()` context manager for one handler call."""
 
     def __init__(self, middleware: Any, call: Call) -> None:
         self._middleware = middleware

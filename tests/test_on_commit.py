@@ -831,7 +831,8 @@ def test_transaction_uses_one_script_call(default_client: redis.Redis) -> None:
     assert script_calls(default_client) == before + 1
 
 
-def test_failure_33_rollback_writes_nothing_to_redis(default_client: redis.Redis) -> None:
+@pytest.mark.failure_mode(33)
+def test_rollback_writes_nothing_to_redis(default_client: redis.Redis) -> None:
     with rolled_back():
         send(1)
 
@@ -866,7 +867,8 @@ def private_server(own_server: Server, settings: Settings) -> Server:
     return own_server
 
 
-def test_failure_33_outage_at_commit_raises_and_skips_later_hooks(
+@pytest.mark.failure_mode(33)
+def test_outage_at_commit_raises_and_skips_later_hooks(
     private_server: Server,
 ) -> None:
     send("before")

@@ -469,7 +469,8 @@ async def test_apublish_stores_messages_in_order(
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_failure_31_oversized_message_stores_nothing(
+@pytest.mark.failure_mode(31)
+async def test_oversized_message_stores_nothing(
     default_client: redis.Redis,
 ) -> None:
     overhead = len('["a",""]')

@@ -290,7 +290,7 @@ def _iso_duration(value: datetime.timedelta) -> str:
 def _convert_key(key: Any, path: tuple[object, ...]) -> Any:
     name = to_json_types(key, *path, key)
     if isinstance(name, _CONTAINERS):
-        raise InvalidMessage(f"{_format_path(path)} has the unsupported key {reprlib.repr(key)}")
+        raise InvalidMessage(f"{_format_path(path)} has an unsupported key {reprlib.repr(key)}")
     return name
 
 

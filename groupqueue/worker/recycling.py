@@ -15,7 +15,8 @@ MEMORY_CHECK_SECONDS = 0.01
 class RecyclingLimits:
     """Enforces --max-messages-per-child and --max-memory-per-child.
 
-    A process that reaches a limit stops claiming until the supervisor answers "recycle" or "defer".
+    A process that reaches a limit stops claiming messages and requests a replacement.
+    The supervisor replies with "recycle" or "defer".
     After "defer", the process keeps handling messages until the supervisor can replace it.
     """
 

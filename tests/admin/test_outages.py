@@ -21,7 +21,8 @@ from tests.servers import Server, free_port
 pytestmark = pytest.mark.django_db
 
 
-def test_failure_37_outage_notice_hides_password(
+@pytest.mark.failure_mode(37)
+def test_outage_notice_hides_password(
     viewer: Client, configure: Configure, page_url: str, live_url: str
 ) -> None:
     port = free_port()
@@ -40,7 +41,8 @@ def test_failure_37_outage_notice_hides_password(
     assert f"redis://127.0.0.1:{port}/3" in live.content.decode()
 
 
-def test_failure_37_unresponsive_server_times_out(
+@pytest.mark.failure_mode(37)
+def test_unresponsive_server_times_out(
     viewer: Client, configure: Configure, own_server: Server, page_url: str
 ) -> None:
     configure({"default": {"CONNECTION": own_server.url}})
@@ -79,7 +81,8 @@ class BlackHole:
 
 
 @pytest.mark.parametrize("connects", [True, False])
-def test_failure_37_total_timeout_is_under_two_seconds(
+@pytest.mark.failure_mode(37)
+def test_total_timeout_is_under_two_seconds(
     viewer: Client,
     configure: Configure,
     page_url: str,

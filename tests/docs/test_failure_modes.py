@@ -1,4 +1,4 @@
-"""Check that every documented failure mode has a numbered test."""
+"""Check that every documented failure mode has a test."""
 
 from __future__ import annotations
 
@@ -21,15 +21,14 @@ def find_tests() -> list[tuple[str, str]]:
 
 def test_every_failure_mode_is_tested():
     listed = [int(number) for number, *_ in rows(PAGE, "Failures")]
-    numbers = {
-        name: re.match(r"test_failure_(\d\d)_", name)
-        for _, name in find_tests()
-        if re.match(r"test_failure_\d", name)
+    tested = {
+        int(number)
+        for path in (ROOT / "tests").rglob("test_*.py")
+        for number in re.findall(r"@pytest.mark.failure_mode\((\d+)\)", path.read_text())
     }
 
     assert listed == list(range(1, len(listed) + 1))
-    assert all(numbers.values()), "failure tests must be named test_failure_NN_*"
-    assert {int(number[1]) for number in numbers.values() if number} == set(listed)
+    assert tested == set(listed)
 
 
 def test_names_are_unique_per_module():

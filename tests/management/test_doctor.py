@@ -70,7 +70,8 @@ def test_faults_are_reported_without_modifying_data(helper: QueueHelper) -> None
     assert dump_keys(helper) == before
 
 
-def test_failure_32_repair_restores_delivery(helper: QueueHelper) -> None:
+@pytest.mark.failure_mode(32)
+def test_repair_restores_delivery(helper: QueueHelper) -> None:
     create_orphaned_groups(helper, "group")
 
     result = run_cli("doctor", "--repair", "--yes")

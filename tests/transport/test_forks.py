@@ -83,7 +83,8 @@ os._exit(0)
 """
 
 
-def test_failure_19_fork_while_threads_are_publishing(server: Server, redis_client: redis.Redis):
+@pytest.mark.failure_mode(19)
+def test_fork_while_threads_are_publishing(server: Server, redis_client: redis.Redis):
     children = 10
 
     result = subprocess.run(
@@ -100,7 +101,8 @@ def test_failure_19_fork_while_threads_are_publishing(server: Server, redis_clie
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 @pytest.mark.parametrize("mode", ["sync", "async"])
-async def test_failure_19_child_does_not_share_parent_connections(
+@pytest.mark.failure_mode(19)
+async def test_child_does_not_share_parent_connections(
     server: Server, redis_client: redis.Redis, queue_prefix: str, mode: str
 ):
     transport: Any = (

@@ -22,7 +22,8 @@ TRIES = len(RETRY_DELAYS_SECONDS) + 1
 # Publishing ------------------------------------------------------------------------------
 
 
-async def test_failure_16_retried_publish_is_stored_once(proxied_shard: Shard, proxy: Proxy):
+@pytest.mark.failure_mode(16)
+async def test_retried_publish_is_stored_once(proxied_shard: Shard, proxy: Proxy):
     proxy.lose_reply()
     proxy.lose_request()
     proxy.lose_reply()
@@ -78,7 +79,8 @@ async def test_publish_after_lost_request_is_not_treated_as_retry(
 # Claiming and settling -------------------------------------------------------------------
 
 
-async def test_failure_09_retried_ack_removes_one_message(proxied_shard: Shard, proxy: Proxy):
+@pytest.mark.failure_mode(9)
+async def test_retried_ack_removes_one_message(proxied_shard: Shard, proxy: Proxy):
     await proxied_shard.publish("group", b"1", b"2", b"3")
     lease = await proxied_shard.claim()
     proxy.lose_request()
@@ -95,7 +97,8 @@ async def test_failure_09_retried_ack_removes_one_message(proxied_shard: Shard, 
     assert proxied_shard.depth("group") == 1
 
 
-async def test_failure_16_retried_settlement_is_applied_once(proxied_shard: Shard, proxy: Proxy):
+@pytest.mark.failure_mode(16)
+async def test_retried_settlement_is_applied_once(proxied_shard: Shard, proxy: Proxy):
     for name, make_settlement in {
         "acked": Settlement.ack,
         "retried": lambda lease: Settlement.retry(lease, 0, "boom"),
@@ -115,9 +118,8 @@ async def test_failure_16_retried_settlement_is_applied_once(proxied_shard: Shar
             assert proxied_shard.depth("group") == (2 if name in ("acked", "dead") else 3)
 
 
-async def test_failure_10_lost_fetch_is_recovered_instead_of_retried(
-    proxied_shard: Shard, proxy: Proxy
-):
+@pytest.mark.failure_mode(10)
+async def test_lost_fetch_is_recovered_instead_of_retried(proxied_shard: Shard, proxy: Proxy):
     await proxied_shard.publish_many(
         [("a", b"1", 0), ("a", b"2", 0), ("b", b"1", 0), ("c", b"1", 0)]
     )

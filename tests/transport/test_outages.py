@@ -68,7 +68,8 @@ async def test_fail_fast_call_is_not_retried(
 
 @both_modes
 @pytest.mark.usefixtures("long_waits")
-async def test_failure_22_transport_reconnects_after_server_restart(
+@pytest.mark.failure_mode(22)
+async def test_transport_reconnects_after_server_restart(
     mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
     async with open_transport(mode, spare_server.url, queue_prefix) as transport:
@@ -104,7 +105,8 @@ async def test_failure_22_transport_reconnects_after_server_restart(
 
 @both_modes
 @pytest.mark.usefixtures("long_waits")
-async def test_failure_29_connections_to_demoted_primary_are_closed(
+@pytest.mark.failure_mode(29)
+async def test_connections_to_demoted_primary_are_closed(
     mode: str, spare_server: Server, raw_client: redis.Redis, server: Server, queue_prefix: str
 ):
     for name, attempt in {

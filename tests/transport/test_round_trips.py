@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from groupqueue.transport import scripts
 from tests.transport.operations import OPERATIONS
 from tests.transport.proxy import Proxy
@@ -35,7 +37,8 @@ async def test_unknown_script_is_sent_once(proxied_shard: Shard, proxy: Proxy):
     assert proxy.commands == ["EVALSHA", "EVAL", "EVALSHA"]
 
 
-async def test_failure_22_operations_survive_script_flush(real_shard: Shard):
+@pytest.mark.failure_mode(22)
+async def test_operations_survive_script_flush(real_shard: Shard):
     with collect_failures() as row:
         for name, prepare in OPERATIONS.items():
             with row(name):

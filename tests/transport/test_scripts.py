@@ -627,7 +627,8 @@ def test_only_bounded_commands_are_sent():
     assert senders["HGETALL"] <= {"report", "inspect", "explain", "trend", "@read_hash"}
 
 
-def test_failure_03_only_expected_sections_modify_locks():
+@pytest.mark.failure_mode(3)
+def test_only_expected_sections_modify_locks():
     touched = {
         (command, part)
         for part in PARTS

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from groupqueue import get_queue
 from tests.servers import Server
 from tests.transport.proxy import Proxy
@@ -32,7 +34,8 @@ def test_leases_are_renewed_past_visibility_timeout(harness: WorkerHarness) -> N
     assert harness.snapshot().counters["delivered"] == 4
 
 
-def test_failure_06_lease_survives_handler_holding_gil(
+@pytest.mark.failure_mode(6)
+def test_lease_survives_handler_holding_gil(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=5)
@@ -50,7 +53,8 @@ def test_failure_06_lease_survives_handler_holding_gil(
     assert (counters["delivered"], counters["acked"]) == (2, 2)
 
 
-def test_failure_18_renewal_survives_exhausted_connection_pool(
+@pytest.mark.failure_mode(18)
+def test_renewal_survives_exhausted_connection_pool(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(CONNECTION="tests.worker.project.connections.one_connection")
@@ -65,9 +69,8 @@ def test_failure_18_renewal_survives_exhausted_connection_pool(
     assert not ended.lease_lost
 
 
-def test_failure_05_renewal_survives_short_outage(
-    valkey_harness: WorkerHarness, valkey: Server
-) -> None:
+@pytest.mark.failure_mode(5)
+def test_renewal_survives_short_outage(valkey_harness: WorkerHarness, valkey: Server) -> None:
     valkey_harness.configure(VISIBILITY_TIMEOUT=9)
     valkey_harness.publish("gate")
     worker = valkey_harness.start_worker()
@@ -85,7 +88,8 @@ def test_failure_05_renewal_survives_short_outage(
     assert valkey_harness.traces.all("lease_lost") == []
 
 
-def test_failure_05_handler_sees_lease_lost_during_outage(
+@pytest.mark.failure_mode(5)
+def test_handler_sees_lease_lost_during_outage(
     valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
     valkey_harness.configure(VISIBILITY_TIMEOUT=2)
@@ -105,7 +109,8 @@ def test_failure_05_handler_sees_lease_lost_during_outage(
     worker.wait_for_logged("Lease lost")
 
 
-def test_failure_05_renewal_survives_unexpected_error(
+@pytest.mark.failure_mode(5)
+def test_renewal_survives_unexpected_error(
     harness: WorkerHarness,
 ) -> None:
     harness.add_app("breaking", FAILING_RENEWAL)
@@ -199,7 +204,8 @@ RedisTransport.begin = begin_late
 # Settlement during outages ----------------------------------------------------------------
 
 
-def test_failure_09_ack_is_retried_until_server_returns(
+@pytest.mark.failure_mode(9)
+def test_ack_is_retried_until_server_returns(
     own_harness: WorkerHarness, own_server: Server
 ) -> None:
     own_harness.configure(VISIBILITY_TIMEOUT=60)
@@ -220,7 +226,8 @@ def test_failure_09_ack_is_retried_until_server_returns(
     assert len(own_harness.traces.all("started")) == 2
 
 
-def test_failure_09_lost_settlement_reply_is_logged_as_unknown(
+@pytest.mark.failure_mode(9)
+def test_lost_settlement_reply_is_logged_as_unknown(
     valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
     harness = valkey_harness
@@ -245,7 +252,8 @@ def test_failure_09_lost_settlement_reply_is_logged_as_unknown(
     assert harness.snapshot().counters["acked"] == 2
 
 
-def test_failure_09_lease_expiring_before_settlement_is_redelivered(
+@pytest.mark.failure_mode(9)
+def test_lease_expiring_before_settlement_is_redelivered(
     own_harness: WorkerHarness, own_server: Server
 ) -> None:
     own_harness.configure(VISIBILITY_TIMEOUT=2)

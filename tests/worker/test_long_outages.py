@@ -33,7 +33,8 @@ class UnavailableTransport:
         raise ServerUnavailable
 
 
-def test_failure_28_reconnect_backoff_is_capped() -> None:
+@pytest.mark.failure_mode(28)
+def test_reconnect_backoff_is_capped() -> None:
     config = conf.get_config()
     client = ShardClient(
         config,

@@ -18,7 +18,8 @@ def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
     return shared_harness
 
 
-def test_failure_12_group_messages_never_overlap_across_workers(
+@pytest.mark.failure_mode(12)
+def test_group_messages_never_overlap_across_workers(
     harness: WorkerHarness,
 ) -> None:
     groups, count = ("g1", "g2", "g3"), 20

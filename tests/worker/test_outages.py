@@ -65,7 +65,8 @@ def test_worker_survives_server_restarts(own_harness: WorkerHarness, own_server:
     assert own_harness.snapshot().counters["published"] == 600
 
 
-def test_failure_17_idle_worker_reconnects_and_logs_outage_once(
+@pytest.mark.failure_mode(17)
+def test_idle_worker_reconnects_and_logs_outage_once(
     valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
     valkey_harness.config.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 1
@@ -112,7 +113,8 @@ def test_ongoing_outage_is_logged_periodically(
     assert all("'orders'" in message for message in caplog.messages)
 
 
-def test_failure_22_flushed_scripts_are_reloaded(harness: WorkerHarness) -> None:
+@pytest.mark.failure_mode(22)
+def test_flushed_scripts_are_reloaded(harness: WorkerHarness) -> None:
     worker = harness.start_worker()
     for n in range(3):
         harness.client.script_flush()
@@ -124,7 +126,8 @@ def test_failure_22_flushed_scripts_are_reloaded(harness: WorkerHarness) -> None
 
 @pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 3])
-def test_failure_10_killed_connections_cause_no_duplicates(
+@pytest.mark.failure_mode(10)
+def test_killed_connections_cause_no_duplicates(
     own_harness: WorkerHarness, concurrency: int
 ) -> None:
     own_harness.configure(VISIBILITY_TIMEOUT=60)
@@ -172,7 +175,8 @@ def test_worker_survives_data_loss(valkey_harness: WorkerHarness, valkey: Server
     valkey_harness.wait_until_drained()
 
 
-def test_failure_28_worker_waits_for_read_only_or_busy_server(
+@pytest.mark.failure_mode(28)
+def test_worker_waits_for_read_only_or_busy_server(
     valkey_harness: WorkerHarness,
 ) -> None:
     valkey_harness.configure(VISIBILITY_TIMEOUT=60)
@@ -212,7 +216,8 @@ def endless_script(client: redis.Redis) -> Iterator[None]:
 
 
 @pytest.mark.long
-def test_failure_22_worker_survives_failover_without_scripts(
+@pytest.mark.failure_mode(22)
+def test_worker_survives_failover_without_scripts(
     own_harness: WorkerHarness, own_server: Server, tmp_path: Path
 ) -> None:
     own_harness.configure(VISIBILITY_TIMEOUT=60)
@@ -253,7 +258,8 @@ def test_failure_22_worker_survives_failover_without_scripts(
     assert len(own_harness.traces.all("started")) == 11
 
 
-def test_failure_25_settlement_succeeds_when_out_of_memory(
+@pytest.mark.failure_mode(25)
+def test_settlement_succeeds_when_out_of_memory(
     valkey_harness: WorkerHarness,
 ) -> None:
     valkey_harness.publish("gate", n=0)
@@ -333,9 +339,8 @@ def start_on_two_servers(harness: WorkerHarness, valkey: Server) -> Worker:
     return worker
 
 
-def test_failure_10_delayed_fetch_claims_nothing(
-    valkey_harness: WorkerHarness, valkey: Server
-) -> None:
+@pytest.mark.failure_mode(10)
+def test_delayed_fetch_claims_nothing(valkey_harness: WorkerHarness, valkey: Server) -> None:
     harness = valkey_harness
     # Without heartbeats, an idle worker only sends fetches.
     harness.config.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
@@ -359,9 +364,8 @@ def test_failure_10_delayed_fetch_claims_nothing(
         assert len(harness.traces.all("started")) == 2
 
 
-def test_failure_10_claim_with_lost_reply_is_released(
-    valkey_harness: WorkerHarness, valkey: Server
-) -> None:
+@pytest.mark.failure_mode(10)
+def test_claim_with_lost_reply_is_released(valkey_harness: WorkerHarness, valkey: Server) -> None:
     harness = valkey_harness
     harness.configure(VISIBILITY_TIMEOUT=3600)
     harness.config.constants |= NO_POLLING

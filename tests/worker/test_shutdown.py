@@ -54,7 +54,8 @@ def assert_drains_then_exits(
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_failure_35_first_signal_drains_and_second_releases(
+@pytest.mark.failure_mode(35)
+def test_first_signal_drains_and_second_releases(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
     worker = harness.start_worker("--concurrency", 2)
@@ -71,9 +72,8 @@ def test_failure_35_first_signal_drains_and_second_releases(
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_failure_35_process_group_signal_counts_once(
-    harness: WorkerHarness, number: signal.Signals
-) -> None:
+@pytest.mark.failure_mode(35)
+def test_process_group_signal_counts_once(harness: WorkerHarness, number: signal.Signals) -> None:
     worker = harness.start_worker("--processes", 2)
 
     assert_drains_then_exits(harness, worker, lambda: worker.signal_all(number), processes=2)
@@ -86,7 +86,8 @@ def test_failure_35_process_group_signal_counts_once(
 
 
 @pytest.mark.long
-def test_failure_35_shutdown_under_shell(
+@pytest.mark.failure_mode(35)
+def test_shutdown_under_shell(
     harness: WorkerHarness,
 ) -> None:
     # Signal the whole group, as service managers do. The first signal kills the shell.
@@ -110,7 +111,8 @@ def get_pid_1_launcher() -> tuple[str, ...] | None:
 
 if (pid_1_launcher := get_pid_1_launcher()) is not None:
 
-    def test_failure_35_shutdown_as_pid_1(
+    @pytest.mark.failure_mode(35)
+    def test_shutdown_as_pid_1(
         harness: WorkerHarness,
     ) -> None:
         worker = harness.start_worker("--concurrency", 2, launcher=pid_1_launcher)
@@ -155,7 +157,8 @@ def test_sigterm_to_child_restarts_only_that_process(
 
 
 @pytest.mark.parametrize("target", ["supervisor", "process"])
-def test_failure_35_signal_just_before_wait_is_handled(harness: WorkerHarness, target: str) -> None:
+@pytest.mark.failure_mode(35)
+def test_signal_just_before_wait_is_handled(harness: WorkerHarness, target: str) -> None:
     worker = harness.start_worker()
     [process] = harness.wait_for_processes()
     pid = worker.pid if target == "supervisor" else process
@@ -172,7 +175,8 @@ def test_failure_35_signal_just_before_wait_is_handled(harness: WorkerHarness, t
 # Interrupted work -------------------------------------------------------------------------
 
 
-def test_failure_04_shutdown_timeout_releases_unfinished_messages(
+@pytest.mark.failure_mode(4)
+def test_shutdown_timeout_releases_unfinished_messages(
     harness: WorkerHarness,
 ) -> None:
     for topic in ("gate", "gate.async"):

@@ -210,8 +210,8 @@ class PrimarySearch:
     def _build_error(self) -> GroupQueueError:
         if self._cluster.has_unknown_endpoint(self._prefix):
             return NotReached(
-                f"Redis is not available: the primary of {self._prefix} has the unknown endpoint"
-                " '?'. Set cluster-announce-hostname on every node, or change"
+                f"Redis is not available: the cluster reports no endpoint for {self._prefix}."
+                " Set cluster-announce-hostname on every node, or change"
                 " cluster-preferred-endpoint-type"
             )
         if self._error is None:

@@ -29,7 +29,8 @@ def run_checks(url: str) -> list[Finding]:
         transport.close()
 
 
-def test_failure_26_eviction_policy_is_reported(spare_server: Server, raw_client: redis.Redis):
+@pytest.mark.failure_mode(26)
+def test_eviction_policy_is_reported(spare_server: Server, raw_client: redis.Redis):
     assert run_checks(spare_server.url) == []
 
     for policy in ("allkeys-lru", "volatile-ttl", "allkeys-random"):
@@ -42,7 +43,8 @@ def test_failure_26_eviction_policy_is_reported(spare_server: Server, raw_client
         assert "parameter group" in finding.hint
 
 
-def test_failure_27_missing_persistence_is_reported(spare_server: Server, raw_client: redis.Redis):
+@pytest.mark.failure_mode(27)
+def test_missing_persistence_is_reported(spare_server: Server, raw_client: redis.Redis):
     raw_client.config_set("appendonly", "no")
 
     [finding] = run_checks(spare_server.url)
@@ -161,7 +163,8 @@ def suggested_rules(finding: Finding) -> str:
     return rules[1]
 
 
-def test_failure_24_missing_permission_is_reported_with_working_fix(
+@pytest.mark.failure_mode(24)
+def test_missing_permission_is_reported_with_working_fix(
     spare_server: Server, raw_client: redis.Redis
 ):
     raw_client.execute_command("ACL", "LOG", "RESET")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+import pytest
 import redis
 import redis.asyncio
 
@@ -20,7 +21,8 @@ def unknown_leases(count: int) -> list[Lease]:
     return [Lease(f"nobody-{n}", n, "0" * 32, b"", 0, 1, 0, 0, 0) for n in range(count)]
 
 
-async def test_failure_20_cancelled_call_leaves_no_stale_reply(
+@pytest.mark.failure_mode(20)
+async def test_cancelled_call_leaves_no_stale_reply(
     server: Server, redis_client: redis.Redis, queue_prefix: str
 ):
     transport = AsyncRedisTransport(redis.asyncio.Redis.from_url(server.url), queue_prefix)
@@ -41,7 +43,8 @@ async def test_failure_20_cancelled_call_leaves_no_stale_reply(
     await transport.close()
 
 
-async def test_failure_20_cancelled_wait_leaves_no_stale_reply(
+@pytest.mark.failure_mode(20)
+async def test_cancelled_wait_leaves_no_stale_reply(
     server: Server, redis_client: redis.Redis, queue_prefix: str
 ):
     transport = AsyncRedisTransport(redis.asyncio.Redis.from_url(server.url), queue_prefix)

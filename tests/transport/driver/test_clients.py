@@ -33,7 +33,8 @@ CLIENT_OPTIONS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("mode", MODES)
-async def test_failure_21_unusual_client_options_are_supported(
+@pytest.mark.failure_mode(21)
+async def test_unusual_client_options_are_supported(
     server: Server, redis_client: redis.Redis, queue_prefix: str, mode: str
 ):
     for name, options in CLIENT_OPTIONS.items():

@@ -5,6 +5,8 @@ The tests simulate a jump by moving the stored timestamps forward.
 
 from __future__ import annotations
 
+import pytest
+
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.rates import Rate, Rates
@@ -43,7 +45,8 @@ async def claim_groups(shard: Shard) -> list[str]:
     return [lease.group for lease in (await shard.turn(visibility=30)).leases]
 
 
-async def test_failure_40_due_groups_keep_their_order(shard: Shard):
+@pytest.mark.failure_mode(40)
+async def test_due_groups_keep_their_order(shard: Shard):
     await shard.publish_many([("leased", b"1", 0), ("b", b"1", 0), ("c", b"1", 4), ("a", b"1", 0)])
     assert (await shard.claim()).group == "leased"
     # Make the claim appear simultaneous with the publish.
@@ -57,7 +60,8 @@ async def test_failure_40_due_groups_keep_their_order(shard: Shard):
     audit(shard)
 
 
-async def test_failure_40_lease_keeps_its_duration(shard: Shard):
+@pytest.mark.failure_mode(40)
+async def test_lease_keeps_its_duration(shard: Shard):
     await lease_one(shard, "leased", visibility=10)
     rewind_clock(shard)
 

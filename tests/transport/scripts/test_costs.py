@@ -147,7 +147,8 @@ def is_bounded(command: str, key: str = "", *arguments: str) -> bool:
     return command in BOUNDED_COMMANDS
 
 
-async def test_failure_14_cost_is_independent_of_group_depth(
+@pytest.mark.failure_mode(14)
+async def test_cost_is_independent_of_group_depth(
     recorder: CommandRecorder,
 ):
     shard, runs = recorder.shard, []
@@ -162,7 +163,8 @@ async def test_failure_14_cost_is_independent_of_group_depth(
     assert recorder.unbounded == []
 
 
-async def test_failure_30_cost_is_independent_of_group_count(
+@pytest.mark.failure_mode(30)
+async def test_cost_is_independent_of_group_count(
     recorder: CommandRecorder,
 ):
     shard, runs = recorder.shard, []

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from groupqueue.core import calls
 from tests.transport.envelopes import stat
 from tests.transport.scripts.test_dead_letters import add_dead_letter, publish_dead_letters
@@ -76,7 +78,8 @@ async def test_trim_without_dead_letters_is_noop(shard: Shard):
     assert shard.names() == set()
 
 
-async def test_failure_39_trim_is_bounded_per_call(sync_shard: Shard):
+@pytest.mark.failure_mode(39)
+async def test_trim_is_bounded_per_call(sync_shard: Shard):
     shard = sync_shard
     dead_letter = {"group": "group", "tier": "0", "element": b"x" * 100, "reason": "why"}
     for limits, remaining in (({"count": 100}, 100), ({"age": 1}, 0)):

@@ -106,7 +106,8 @@ async def drain(shard: Shard) -> str:
 
 
 @parametrize_corruptions
-async def test_failure_32_corruption_is_detected_and_repaired(
+@pytest.mark.failure_mode(32)
+async def test_corruption_is_detected_and_repaired(
     sync_shard: Shard, corruptions: list[Corruption]
 ):
     shard = sync_shard
@@ -130,7 +131,8 @@ async def test_failure_32_corruption_is_detected_and_repaired(
 
 
 @parametrize_corruptions
-async def test_failure_32_corruption_does_not_cause_busy_loop(
+@pytest.mark.failure_mode(32)
+async def test_corruption_does_not_cause_busy_loop(
     sync_shard: Shard, corruptions: list[Corruption]
 ):
     with collect_failures() as row:
@@ -175,7 +177,8 @@ async def test_all_group_states_pass_audit(sync_shard: Shard):
                 assert await audit(shard) == Audit((), 0, 1, is_complete=True)
 
 
-async def test_failure_03_all_operations_pass_audit(sync_shard: Shard):
+@pytest.mark.failure_mode(3)
+async def test_all_operations_pass_audit(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for name, prepare in OPERATIONS.items():

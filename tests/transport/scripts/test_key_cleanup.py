@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from tests.transport import lua_files
@@ -19,7 +21,8 @@ async def drain(shard: Shard) -> int:
     return acked
 
 
-async def test_failure_38_drained_groups_leave_no_keys(shard: Shard):
+@pytest.mark.failure_mode(38)
+async def test_drained_groups_leave_no_keys(shard: Shard):
     await shard.publish_many([(f"group-{n % 1000}", b"1", n % 5) for n in range(2000)])
 
     assert await drain(shard) == 2000
@@ -30,7 +33,8 @@ async def test_failure_38_drained_groups_leave_no_keys(shard: Shard):
     assert {int(remaining) for remaining in shard.redis.hvals(shard.named("backlog"))} == {0}
 
 
-async def test_failure_38_operations_leak_no_keys(shard: Shard):
+@pytest.mark.failure_mode(38)
+async def test_operations_leak_no_keys(shard: Shard):
     for prepare in OPERATIONS.values():
         operation = await prepare(shard)
         await operation(shard)
@@ -110,7 +114,8 @@ async def test_resuming_and_deregistering_leave_no_keys(shard: Shard):
     assert leftover_keys(shard) == {"meta"}
 
 
-async def test_failure_39_stats_have_fixed_fields_and_expire(shard: Shard):
+@pytest.mark.failure_mode(39)
+async def test_stats_have_fixed_fields_and_expire(shard: Shard):
     for prepare in OPERATIONS.values():
         operation = await prepare(shard)
         await operation(shard)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from groupqueue.core import calls
 from groupqueue.core.calls import ALL_FETCHES, Settlement
 from tests.transport.shards import ONE_HOUR, Shard
@@ -23,7 +25,8 @@ async def test_renew_extends_lock_and_score_together(shard: Shard):
     assert await shard.transport.ack(lease) == 0
 
 
-async def test_failure_02_renew_reports_lost_lease(shard: Shard):
+@pytest.mark.failure_mode(2)
+async def test_renew_reports_lost_lease(shard: Shard):
     await shard.publish_many([(group, b"1", 0) for group in "abcd"])
     leases = await shard.claim_all()
     shard.expire_lease("b")

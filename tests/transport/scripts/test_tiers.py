@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
+import pytest
+
 from groupqueue.core.calls import Preference, Settlement
 from tests.transport.shards import Shard, envelope
 
@@ -35,7 +37,8 @@ async def test_first_message_sets_tier_until_group_drains(shard: Shard):
             assert shard.place("group")[0] == 1
 
 
-async def test_failure_13_concurrent_publishes_use_one_tier(shard: Shard):
+@pytest.mark.failure_mode(13)
+async def test_concurrent_publishes_use_one_tier(shard: Shard):
     groups = [f"group-{number}" for number in range(5)]
 
     await asyncio.gather(
@@ -92,7 +95,8 @@ async def test_fetch_applies_priority_preference(shard: Shard):
             assert " ".join(lease.group for lease in result.leases) == claimed
 
 
-async def test_failure_15_tiers_get_expected_shares(shard: Shard):
+@pytest.mark.failure_mode(15)
+async def test_tiers_get_expected_shares(shard: Shard):
     strict = await measure_shares(shard, Preference(preferred=FETCH_SIZE))
     equal = await measure_shares(shard, Preference())
     by_share = await measure_shares(shard, Preference(preferred=FETCH_SIZE * 8 // 10))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from groupqueue.core.calls import Preference, Settlement
 from groupqueue.transport.driver import clients
 from tests.transport.shards import Shard, until
@@ -46,7 +48,8 @@ async def test_wait_consumes_pending_signal_or_times_out(shard: Shard):
         assert await shard.transport.wait_for_hint(timeout_seconds) is False
 
 
-async def test_failure_17_wait_is_shorter_than_socket_timeout(shard: Shard):
+@pytest.mark.failure_mode(17)
+async def test_wait_is_shorter_than_socket_timeout(shard: Shard):
     command, key, seconds = shard.unwrapped._wait_command(10**6)
 
     assert (command, key) == ("BLPOP", shard.named("wake"))
@@ -68,7 +71,8 @@ async def test_stale_signal_causes_empty_fetch(shard: Shard):
 # Sending signals --------------------------------------------------------------------------
 
 
-async def test_failure_39_signal_list_is_capped(shard: Shard):
+@pytest.mark.failure_mode(39)
+async def test_signal_list_is_capped(shard: Shard):
     # Publishing to a group that is already due sends no further signal.
     await shard.publish("group", b"1", b"2", b"3")
     assert count_wakeups(shard) == 1

@@ -567,7 +567,8 @@ def test_all_scripts_are_covered():
     assert {case.script for case in CASES.values()} | resharding == set(scripts.names())
 
 
-async def test_failure_23_wrong_type_names_key_and_writes_nothing(sync_shard: Shard):
+@pytest.mark.failure_mode(23)
+async def test_wrong_type_names_key_and_writes_nothing(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for title, case in CASES.items():
@@ -584,7 +585,8 @@ async def test_failure_23_wrong_type_names_key_and_writes_nothing(sync_shard: Sh
                     assert digest(shard) == before
 
 
-async def test_failure_23_wrong_counter_and_signal_types_are_tolerated(sync_shard: Shard):
+@pytest.mark.failure_mode(23)
+async def test_wrong_counter_and_signal_types_are_tolerated(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for title, case in CASES.items():

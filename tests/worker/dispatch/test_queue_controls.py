@@ -48,7 +48,8 @@ def test_running_handler_finishes_after_queue_is_stopped(harness: WorkerHarness)
     assert harness.backlog() == 1
 
 
-def test_failure_39_old_dead_letters_are_trimmed_and_logged(
+@pytest.mark.failure_mode(39)
+def test_old_dead_letters_are_trimmed_and_logged(
     harness: WorkerHarness,
 ) -> None:
     harness.config.constants |= FAST_HEARTBEATS

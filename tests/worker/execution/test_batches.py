@@ -339,9 +339,8 @@ def test_shutdown_acks_finished_messages_and_releases_rest(
 
 
 @pytest.mark.parametrize("topic", ["note", "batch"])
-def test_failure_08_crash_splits_batch_to_find_poison_message(
-    batching: WorkerHarness, topic: str
-) -> None:
+@pytest.mark.failure_mode(8)
+def test_crash_splits_batch_to_find_poison_message(batching: WorkerHarness, topic: str) -> None:
     batching.configure(MAX_CRASHES=2, ON_EXHAUSTED="dead_letter")
     batching.publish(topic, n=0)
     poison = batching.publish("crash" if topic == "note" else topic, n=1, kill=True)

@@ -42,7 +42,8 @@ def database_harness(database: Database, harness: WorkerHarness) -> WorkerHarnes
     return harness
 
 
-def test_failure_34_open_transaction_is_rolled_back(
+@pytest.mark.failure_mode(34)
+def test_open_transaction_is_rolled_back(
     database_harness: WorkerHarness, database: Database
 ) -> None:
     database_harness.configure(MAX_ATTEMPTS=1, ON_EXHAUSTED="dead_letter")
@@ -99,7 +100,8 @@ def postgresql_harness(postgresql: PostgreSQL, harness: WorkerHarness) -> Worker
 
 @requires_postgresql
 @sync_and_async
-def test_failure_34_dead_connection_is_replaced(
+@pytest.mark.failure_mode(34)
+def test_dead_connection_is_replaced(
     postgresql_harness: WorkerHarness, postgresql: PostgreSQL, suffix: str
 ) -> None:
     postgresql_harness.publish(f"database.identify{suffix}", "before")

@@ -47,7 +47,8 @@ def reasons(harness: WorkerHarness, group: str) -> list[tuple[str, str]]:
 
 
 @sync_and_async
-def test_failure_11_failed_message_is_retried_in_order(
+@pytest.mark.failure_mode(11)
+def test_failed_message_is_retried_in_order(
     live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
     live_harness.publish(f"fail{suffix}", group, n=0, times=1)
@@ -62,9 +63,8 @@ def test_failure_11_failed_message_is_retried_in_order(
 
 
 @pytest.mark.parametrize("error", ["plain", "retry"])
-def test_failure_11_failure_parks_only_its_group(
-    live_harness: WorkerHarness, group: str, error: str
-) -> None:
+@pytest.mark.failure_mode(11)
+def test_failure_parks_only_its_group(live_harness: WorkerHarness, group: str, error: str) -> None:
     live_harness.publish("steer.slowly", group, error=error)
     live_harness.publish("note", group)
     [failed] = live_harness.traces.wait_for("message_failed", group=group)
@@ -294,7 +294,8 @@ def test_codec_error_does_not_crash_worker(
     assert worker.wait() == 0
 
 
-def test_failure_36_unknown_topic_waits_for_worker_with_handler(
+@pytest.mark.failure_mode(36)
+def test_unknown_topic_waits_for_worker_with_handler(
     harness: WorkerHarness,
 ) -> None:
     # Long enough that only the new worker's startup can unpark the group.

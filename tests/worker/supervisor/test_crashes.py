@@ -16,7 +16,8 @@ from tests.worker.traces import Trace, by_group
 # Killed processes -------------------------------------------------------------------------
 
 
-def test_failure_01_groups_are_reclaimed_after_lease_expiry(
+@pytest.mark.failure_mode(1)
+def test_groups_are_reclaimed_after_lease_expiry(
     harness: WorkerHarness,
 ) -> None:
     # With polling disabled, the other worker relies on the wait time that the server returns.
@@ -48,7 +49,8 @@ def test_failure_01_groups_are_reclaimed_after_lease_expiry(
     harness.wait_until_drained()
 
 
-def test_failure_01_supervisor_frees_crashed_leases_immediately(
+@pytest.mark.failure_mode(1)
+def test_supervisor_frees_crashed_leases_immediately(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=3600)
@@ -79,9 +81,8 @@ def test_failure_01_supervisor_frees_crashed_leases_immediately(
 
 
 @pytest.mark.parametrize("kills", [2, pytest.param(8, marks=pytest.mark.long)])
-def test_failure_01_crashes_do_not_lose_or_reorder_messages(
-    harness: WorkerHarness, kills: int
-) -> None:
+@pytest.mark.failure_mode(1)
+def test_crashes_do_not_lose_or_reorder_messages(harness: WorkerHarness, kills: int) -> None:
     harness.configure(VISIBILITY_TIMEOUT=60, MAX_CRASHES=1000)
     groups, count = ("g1", "g2", "g3", "g4", "g5"), 20 * kills
     harness.publish_numbered("note", groups, count)
@@ -195,7 +196,8 @@ def test_forked_child_exits_after_handler(harness: WorkerHarness) -> None:
     assert harness.snapshot().counters["acked"] == 12
 
 
-def test_failure_07_timeout_restarts_process_and_counts_crash(
+@pytest.mark.failure_mode(7)
+def test_timeout_restarts_process_and_counts_crash(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate", "neighbour")
@@ -236,7 +238,8 @@ def suspend_and_take_over(harness: WorkerHarness, running: Iterable[Trace]) -> i
     return pid
 
 
-def test_failure_02_stale_result_does_not_affect_new_holder(
+@pytest.mark.failure_mode(2)
+def test_stale_result_does_not_affect_new_holder(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("late", "returns", fails=False)
@@ -262,7 +265,8 @@ def test_failure_02_stale_result_does_not_affect_new_holder(
     assert (counters["acked"], counters.get("retried", 0)) == (2, 0)
 
 
-def test_failure_02_stale_result_does_not_ack_next_message(
+@pytest.mark.failure_mode(2)
+def test_stale_result_does_not_ack_next_message(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate", n=0)
@@ -285,9 +289,8 @@ def test_failure_02_stale_result_does_not_ack_next_message(
 
 
 @pytest.mark.parametrize("on_exhausted", ["halt", "dead_letter"])
-def test_failure_08_only_crashing_message_is_marked_poison(
-    harness: WorkerHarness, on_exhausted: str
-) -> None:
+@pytest.mark.failure_mode(8)
+def test_only_crashing_message_is_marked_poison(harness: WorkerHarness, on_exhausted: str) -> None:
     harness.configure(MAX_CRASHES=2, ON_EXHAUSTED=on_exhausted, VISIBILITY_TIMEOUT=3600)
     poison = harness.publish("crash", "poisoned", neighbours=2)
     harness.publish("note", "poisoned")

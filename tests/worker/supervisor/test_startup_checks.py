@@ -18,7 +18,8 @@ from tests.worker.traces import wait_until
 # Server checks ----------------------------------------------------------------------------
 
 
-def test_failure_26_eviction_policy_requires_unsafe_server(
+@pytest.mark.failure_mode(26)
+def test_eviction_policy_requires_unsafe_server(
     valkey_harness: WorkerHarness,
 ) -> None:
     valkey_harness.client.config_set("maxmemory-policy", "allkeys-lru")
@@ -37,7 +38,8 @@ def test_failure_26_eviction_policy_requires_unsafe_server(
     assert len(valkey_harness.traces.all("ended")) == 1
 
 
-def test_failure_24_missing_acl_permission_is_reported(
+@pytest.mark.failure_mode(24)
+def test_missing_acl_permission_is_reported(
     harness: WorkerHarness,
 ) -> None:
     user = f"user-{uuid.uuid4().hex}"
@@ -58,9 +60,8 @@ def test_failure_24_missing_acl_permission_is_reported(
 
 
 @pytest.mark.parametrize(("schema", "expected"), [(1000, "schema 1000"), ("abc", "schema 'abc'")])
-def test_failure_36_unknown_schema_stops_worker(
-    harness: WorkerHarness, schema: object, expected: str
-) -> None:
+@pytest.mark.failure_mode(36)
+def test_unknown_schema_stops_worker(harness: WorkerHarness, schema: object, expected: str) -> None:
     harness.client.hset(harness.keys.named("meta"), "schema", schema)
     harness.publish("note")
     worker = harness.start_worker()
@@ -72,9 +73,8 @@ def test_failure_36_unknown_schema_stops_worker(
     assert harness.traces.all("started") == []
 
 
-def test_failure_28_worker_waits_for_server_at_startup(
-    valkey_harness: WorkerHarness, valkey: Server
-) -> None:
+@pytest.mark.failure_mode(28)
+def test_worker_waits_for_server_at_startup(valkey_harness: WorkerHarness, valkey: Server) -> None:
     valkey_harness.publish_numbered("note", ["g"], 3)
     valkey.stop()
     worker = valkey_harness.start_worker()

@@ -432,13 +432,13 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--delimiter",
         type=_delimiter,
-        help="CSV delimiter, such as ';' or 'tab' (default: detected).",
+        help="CSV delimiter, such as ';' or 'tab'. Detected automatically by default.",
     )
     parser.add_argument(
         "--header-line",
         type=int,
         metavar="NUMBER",
-        help="Line number of the CSV header (default: detected).",
+        help="Line number of the CSV header. Detected automatically by default.",
     )
     parser.add_argument(
         "--as-json",
