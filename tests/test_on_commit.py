@@ -831,7 +831,7 @@ def test_transaction_uses_one_script_call(default_client: redis.Redis) -> None:
     assert script_calls(default_client) == before + 1
 
 
-@pytest.mark.failure_mode(33)
+@pytest.mark.failure_mode(row=33)
 def test_rollback_writes_nothing_to_redis(default_client: redis.Redis) -> None:
     with rolled_back():
         send(1)
@@ -867,7 +867,7 @@ def private_server(own_server: Server, settings: Settings) -> Server:
     return own_server
 
 
-@pytest.mark.failure_mode(33)
+@pytest.mark.failure_mode(row=33)
 def test_outage_at_commit_raises_and_skips_later_hooks(
     private_server: Server,
 ) -> None:

@@ -469,7 +469,7 @@ async def test_apublish_stores_messages_in_order(
 
 
 @pytest.mark.usefixtures("async_connections")
-@pytest.mark.failure_mode(31)
+@pytest.mark.failure_mode(row=31)
 async def test_oversized_message_stores_nothing(
     default_client: redis.Redis,
 ) -> None:

@@ -340,7 +340,7 @@ def test_approximate_lease_count_is_flagged(shard: RedisTransport) -> None:
     assert "too many leases" in tiers_table(partial).note
 
 
-@pytest.mark.failure_mode(30)
+@pytest.mark.failure_mode(row=30)
 def test_call_count_is_independent_of_group_count(
     viewer: Client, shard: RedisTransport, page_url: str, calls_made: list[str]
 ) -> None:

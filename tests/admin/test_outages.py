@@ -21,7 +21,7 @@ from tests.servers import Server, free_port
 pytestmark = pytest.mark.django_db
 
 
-@pytest.mark.failure_mode(37)
+@pytest.mark.failure_mode(row=37)
 def test_outage_notice_hides_password(
     viewer: Client, configure: Configure, page_url: str, live_url: str
 ) -> None:
@@ -41,7 +41,7 @@ def test_outage_notice_hides_password(
     assert f"redis://127.0.0.1:{port}/3" in live.content.decode()
 
 
-@pytest.mark.failure_mode(37)
+@pytest.mark.failure_mode(row=37)
 def test_unresponsive_server_times_out(
     viewer: Client, configure: Configure, own_server: Server, page_url: str
 ) -> None:
@@ -81,7 +81,7 @@ class BlackHole:
 
 
 @pytest.mark.parametrize("connects", [True, False])
-@pytest.mark.failure_mode(37)
+@pytest.mark.failure_mode(row=37)
 def test_total_timeout_is_under_two_seconds(
     viewer: Client,
     configure: Configure,

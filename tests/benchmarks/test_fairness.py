@@ -58,7 +58,7 @@ def test_equal_groups_wait_at_most_one_round(run_scenario: Simulate):
         assert max(wait.rounds for wait in run_scenario(scenario)) == 1
 
 
-@pytest.mark.failure_mode(15)
+@pytest.mark.failure_mode(row=15)
 def test_new_groups_do_not_starve_backlogged_group(run_scenario: Simulate):
     waits = [wait for wait in run_scenario(fresh("fair")) if wait.kind == "backlogged"]
 

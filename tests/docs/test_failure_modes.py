@@ -24,7 +24,7 @@ def test_every_failure_mode_is_tested():
     tested = {
         int(number)
         for path in (ROOT / "tests").rglob("test_*.py")
-        for number in re.findall(r"@pytest.mark.failure_mode\((\d+)\)", path.read_text())
+        for number in re.findall(r"@pytest.mark.failure_mode\(row=(\d+)\)", path.read_text())
     }
 
     assert listed == list(range(1, len(listed) + 1))

@@ -70,7 +70,7 @@ def test_faults_are_reported_without_modifying_data(helper: QueueHelper) -> None
     assert dump_keys(helper) == before
 
 
-@pytest.mark.failure_mode(32)
+@pytest.mark.failure_mode(row=32)
 def test_repair_restores_delivery(helper: QueueHelper) -> None:
     create_orphaned_groups(helper, "group")
 

@@ -131,7 +131,7 @@ def test_interrupted_send_does_not_leak_connection(
     wait_until(lambda: len(transport.client.client_list()) <= connections, "no other connections")
 
 
-@pytest.mark.failure_mode(10)
+@pytest.mark.failure_mode(row=10)
 def test_lost_reply_is_not_retried(proxy: Proxy, queue_prefix: str):
     transport = RedisTransport(redis.Redis.from_url(proxy.url), queue_prefix)
     begin(transport)()  # Loads the script.

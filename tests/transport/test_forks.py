@@ -83,7 +83,7 @@ os._exit(0)
 """
 
 
-@pytest.mark.failure_mode(19)
+@pytest.mark.failure_mode(row=19)
 def test_fork_while_threads_are_publishing(server: Server, redis_client: redis.Redis):
     children = 10
 
@@ -101,7 +101,7 @@ def test_fork_while_threads_are_publishing(server: Server, redis_client: redis.R
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 @pytest.mark.parametrize("mode", ["sync", "async"])
-@pytest.mark.failure_mode(19)
+@pytest.mark.failure_mode(row=19)
 async def test_child_does_not_share_parent_connections(
     server: Server, redis_client: redis.Redis, queue_prefix: str, mode: str
 ):

@@ -22,7 +22,7 @@ TRIES = len(RETRY_DELAYS_SECONDS) + 1
 # Publishing ------------------------------------------------------------------------------
 
 
-@pytest.mark.failure_mode(16)
+@pytest.mark.failure_mode(row=16)
 async def test_retried_publish_is_stored_once(proxied_shard: Shard, proxy: Proxy):
     proxy.lose_reply()
     proxy.lose_request()
@@ -79,7 +79,7 @@ async def test_publish_after_lost_request_is_not_treated_as_retry(
 # Claiming and settling -------------------------------------------------------------------
 
 
-@pytest.mark.failure_mode(9)
+@pytest.mark.failure_mode(row=9)
 async def test_retried_ack_removes_one_message(proxied_shard: Shard, proxy: Proxy):
     await proxied_shard.publish("group", b"1", b"2", b"3")
     lease = await proxied_shard.claim()
@@ -97,7 +97,7 @@ async def test_retried_ack_removes_one_message(proxied_shard: Shard, proxy: Prox
     assert proxied_shard.depth("group") == 1
 
 
-@pytest.mark.failure_mode(16)
+@pytest.mark.failure_mode(row=16)
 async def test_retried_settlement_is_applied_once(proxied_shard: Shard, proxy: Proxy):
     for name, make_settlement in {
         "acked": Settlement.ack,
@@ -118,7 +118,7 @@ async def test_retried_settlement_is_applied_once(proxied_shard: Shard, proxy: P
             assert proxied_shard.depth("group") == (2 if name in ("acked", "dead") else 3)
 
 
-@pytest.mark.failure_mode(10)
+@pytest.mark.failure_mode(row=10)
 async def test_lost_fetch_is_recovered_instead_of_retried(proxied_shard: Shard, proxy: Proxy):
     await proxied_shard.publish_many(
         [("a", b"1", 0), ("a", b"2", 0), ("b", b"1", 0), ("c", b"1", 0)]

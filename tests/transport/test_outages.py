@@ -68,7 +68,7 @@ async def test_fail_fast_call_is_not_retried(
 
 @both_modes
 @pytest.mark.usefixtures("long_waits")
-@pytest.mark.failure_mode(22)
+@pytest.mark.failure_mode(row=22)
 async def test_transport_reconnects_after_server_restart(
     mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
@@ -105,7 +105,7 @@ async def test_transport_reconnects_after_server_restart(
 
 @both_modes
 @pytest.mark.usefixtures("long_waits")
-@pytest.mark.failure_mode(29)
+@pytest.mark.failure_mode(row=29)
 async def test_connections_to_demoted_primary_are_closed(
     mode: str, spare_server: Server, raw_client: redis.Redis, server: Server, queue_prefix: str
 ):

@@ -37,7 +37,7 @@ async def test_unknown_script_is_sent_once(proxied_shard: Shard, proxy: Proxy):
     assert proxy.commands == ["EVALSHA", "EVAL", "EVALSHA"]
 
 
-@pytest.mark.failure_mode(22)
+@pytest.mark.failure_mode(row=22)
 async def test_operations_survive_script_flush(real_shard: Shard):
     with collect_failures() as row:
         for name, prepare in OPERATIONS.items():

@@ -627,7 +627,7 @@ def test_only_bounded_commands_are_sent():
     assert senders["HGETALL"] <= {"report", "inspect", "explain", "trend", "@read_hash"}
 
 
-@pytest.mark.failure_mode(3)
+@pytest.mark.failure_mode(row=3)
 def test_only_expected_sections_modify_locks():
     touched = {
         (command, part)

@@ -34,7 +34,7 @@ def test_leases_are_renewed_past_visibility_timeout(harness: WorkerHarness) -> N
     assert harness.snapshot().counters["delivered"] == 4
 
 
-@pytest.mark.failure_mode(6)
+@pytest.mark.failure_mode(row=6)
 def test_lease_survives_handler_holding_gil(
     harness: WorkerHarness,
 ) -> None:
@@ -53,7 +53,7 @@ def test_lease_survives_handler_holding_gil(
     assert (counters["delivered"], counters["acked"]) == (2, 2)
 
 
-@pytest.mark.failure_mode(18)
+@pytest.mark.failure_mode(row=18)
 def test_renewal_survives_exhausted_connection_pool(
     harness: WorkerHarness,
 ) -> None:
@@ -69,7 +69,7 @@ def test_renewal_survives_exhausted_connection_pool(
     assert not ended.lease_lost
 
 
-@pytest.mark.failure_mode(5)
+@pytest.mark.failure_mode(row=5)
 def test_renewal_survives_short_outage(valkey_harness: WorkerHarness, valkey: Server) -> None:
     valkey_harness.configure(VISIBILITY_TIMEOUT=9)
     valkey_harness.publish("gate")
@@ -88,7 +88,7 @@ def test_renewal_survives_short_outage(valkey_harness: WorkerHarness, valkey: Se
     assert valkey_harness.traces.all("lease_lost") == []
 
 
-@pytest.mark.failure_mode(5)
+@pytest.mark.failure_mode(row=5)
 def test_handler_sees_lease_lost_during_outage(
     valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
@@ -109,7 +109,7 @@ def test_handler_sees_lease_lost_during_outage(
     worker.wait_for_logged("Lease lost")
 
 
-@pytest.mark.failure_mode(5)
+@pytest.mark.failure_mode(row=5)
 def test_renewal_survives_unexpected_error(
     harness: WorkerHarness,
 ) -> None:
@@ -204,7 +204,7 @@ RedisTransport.begin = begin_late
 # Settlement during outages ----------------------------------------------------------------
 
 
-@pytest.mark.failure_mode(9)
+@pytest.mark.failure_mode(row=9)
 def test_ack_is_retried_until_server_returns(
     own_harness: WorkerHarness, own_server: Server
 ) -> None:
@@ -226,7 +226,7 @@ def test_ack_is_retried_until_server_returns(
     assert len(own_harness.traces.all("started")) == 2
 
 
-@pytest.mark.failure_mode(9)
+@pytest.mark.failure_mode(row=9)
 def test_lost_settlement_reply_is_logged_as_unknown(
     valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
@@ -252,7 +252,7 @@ def test_lost_settlement_reply_is_logged_as_unknown(
     assert harness.snapshot().counters["acked"] == 2
 
 
-@pytest.mark.failure_mode(9)
+@pytest.mark.failure_mode(row=9)
 def test_lease_expiring_before_settlement_is_redelivered(
     own_harness: WorkerHarness, own_server: Server
 ) -> None:

@@ -33,7 +33,7 @@ class UnavailableTransport:
         raise ServerUnavailable
 
 
-@pytest.mark.failure_mode(28)
+@pytest.mark.failure_mode(row=28)
 def test_reconnect_backoff_is_capped() -> None:
     config = conf.get_config()
     client = ShardClient(

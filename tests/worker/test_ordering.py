@@ -18,7 +18,7 @@ def live_harness(shared_harness: WorkerHarness) -> WorkerHarness:
     return shared_harness
 
 
-@pytest.mark.failure_mode(12)
+@pytest.mark.failure_mode(row=12)
 def test_group_messages_never_overlap_across_workers(
     harness: WorkerHarness,
 ) -> None:

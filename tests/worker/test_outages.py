@@ -65,7 +65,7 @@ def test_worker_survives_server_restarts(own_harness: WorkerHarness, own_server:
     assert own_harness.snapshot().counters["published"] == 600
 
 
-@pytest.mark.failure_mode(17)
+@pytest.mark.failure_mode(row=17)
 def test_idle_worker_reconnects_and_logs_outage_once(
     valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
@@ -113,7 +113,7 @@ def test_ongoing_outage_is_logged_periodically(
     assert all("'orders'" in message for message in caplog.messages)
 
 
-@pytest.mark.failure_mode(22)
+@pytest.mark.failure_mode(row=22)
 def test_flushed_scripts_are_reloaded(harness: WorkerHarness) -> None:
     worker = harness.start_worker()
     for n in range(3):
@@ -126,7 +126,7 @@ def test_flushed_scripts_are_reloaded(harness: WorkerHarness) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 3])
-@pytest.mark.failure_mode(10)
+@pytest.mark.failure_mode(row=10)
 def test_killed_connections_cause_no_duplicates(
     own_harness: WorkerHarness, concurrency: int
 ) -> None:
@@ -175,7 +175,7 @@ def test_worker_survives_data_loss(valkey_harness: WorkerHarness, valkey: Server
     valkey_harness.wait_until_drained()
 
 
-@pytest.mark.failure_mode(28)
+@pytest.mark.failure_mode(row=28)
 def test_worker_waits_for_read_only_or_busy_server(
     valkey_harness: WorkerHarness,
 ) -> None:
@@ -216,7 +216,7 @@ def endless_script(client: redis.Redis) -> Iterator[None]:
 
 
 @pytest.mark.long
-@pytest.mark.failure_mode(22)
+@pytest.mark.failure_mode(row=22)
 def test_worker_survives_failover_without_scripts(
     own_harness: WorkerHarness, own_server: Server, tmp_path: Path
 ) -> None:
@@ -258,7 +258,7 @@ def test_worker_survives_failover_without_scripts(
     assert len(own_harness.traces.all("started")) == 11
 
 
-@pytest.mark.failure_mode(25)
+@pytest.mark.failure_mode(row=25)
 def test_settlement_succeeds_when_out_of_memory(
     valkey_harness: WorkerHarness,
 ) -> None:
@@ -339,7 +339,7 @@ def start_on_two_servers(harness: WorkerHarness, valkey: Server) -> Worker:
     return worker
 
 
-@pytest.mark.failure_mode(10)
+@pytest.mark.failure_mode(row=10)
 def test_delayed_fetch_claims_nothing(valkey_harness: WorkerHarness, valkey: Server) -> None:
     harness = valkey_harness
     # Without heartbeats, an idle worker only sends fetches.
@@ -364,7 +364,7 @@ def test_delayed_fetch_claims_nothing(valkey_harness: WorkerHarness, valkey: Ser
         assert len(harness.traces.all("started")) == 2
 
 
-@pytest.mark.failure_mode(10)
+@pytest.mark.failure_mode(row=10)
 def test_claim_with_lost_reply_is_released(valkey_harness: WorkerHarness, valkey: Server) -> None:
     harness = valkey_harness
     harness.configure(VISIBILITY_TIMEOUT=3600)

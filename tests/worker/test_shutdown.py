@@ -54,7 +54,7 @@ def assert_drains_then_exits(
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-@pytest.mark.failure_mode(35)
+@pytest.mark.failure_mode(row=35)
 def test_first_signal_drains_and_second_releases(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
@@ -72,7 +72,7 @@ def test_first_signal_drains_and_second_releases(
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-@pytest.mark.failure_mode(35)
+@pytest.mark.failure_mode(row=35)
 def test_process_group_signal_counts_once(harness: WorkerHarness, number: signal.Signals) -> None:
     worker = harness.start_worker("--processes", 2)
 
@@ -86,7 +86,7 @@ def test_process_group_signal_counts_once(harness: WorkerHarness, number: signal
 
 
 @pytest.mark.long
-@pytest.mark.failure_mode(35)
+@pytest.mark.failure_mode(row=35)
 def test_shutdown_under_shell(
     harness: WorkerHarness,
 ) -> None:
@@ -111,7 +111,7 @@ def get_pid_1_launcher() -> tuple[str, ...] | None:
 
 if (pid_1_launcher := get_pid_1_launcher()) is not None:
 
-    @pytest.mark.failure_mode(35)
+    @pytest.mark.failure_mode(row=35)
     def test_shutdown_as_pid_1(
         harness: WorkerHarness,
     ) -> None:
@@ -157,7 +157,7 @@ def test_sigterm_to_child_restarts_only_that_process(
 
 
 @pytest.mark.parametrize("target", ["supervisor", "process"])
-@pytest.mark.failure_mode(35)
+@pytest.mark.failure_mode(row=35)
 def test_signal_just_before_wait_is_handled(harness: WorkerHarness, target: str) -> None:
     worker = harness.start_worker()
     [process] = harness.wait_for_processes()
@@ -175,7 +175,7 @@ def test_signal_just_before_wait_is_handled(harness: WorkerHarness, target: str)
 # Interrupted work -------------------------------------------------------------------------
 
 
-@pytest.mark.failure_mode(4)
+@pytest.mark.failure_mode(row=4)
 def test_shutdown_timeout_releases_unfinished_messages(
     harness: WorkerHarness,
 ) -> None:

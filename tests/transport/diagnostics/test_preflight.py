@@ -29,7 +29,7 @@ def run_checks(url: str) -> list[Finding]:
         transport.close()
 
 
-@pytest.mark.failure_mode(26)
+@pytest.mark.failure_mode(row=26)
 def test_eviction_policy_is_reported(spare_server: Server, raw_client: redis.Redis):
     assert run_checks(spare_server.url) == []
 
@@ -43,7 +43,7 @@ def test_eviction_policy_is_reported(spare_server: Server, raw_client: redis.Red
         assert "parameter group" in finding.hint
 
 
-@pytest.mark.failure_mode(27)
+@pytest.mark.failure_mode(row=27)
 def test_missing_persistence_is_reported(spare_server: Server, raw_client: redis.Redis):
     raw_client.config_set("appendonly", "no")
 
@@ -163,7 +163,7 @@ def suggested_rules(finding: Finding) -> str:
     return rules[1]
 
 
-@pytest.mark.failure_mode(24)
+@pytest.mark.failure_mode(row=24)
 def test_missing_permission_is_reported_with_working_fix(
     spare_server: Server, raw_client: redis.Redis
 ):

@@ -21,7 +21,7 @@ def unknown_leases(count: int) -> list[Lease]:
     return [Lease(f"nobody-{n}", n, "0" * 32, b"", 0, 1, 0, 0, 0) for n in range(count)]
 
 
-@pytest.mark.failure_mode(20)
+@pytest.mark.failure_mode(row=20)
 async def test_cancelled_call_leaves_no_stale_reply(
     server: Server, redis_client: redis.Redis, queue_prefix: str
 ):
@@ -43,7 +43,7 @@ async def test_cancelled_call_leaves_no_stale_reply(
     await transport.close()
 
 
-@pytest.mark.failure_mode(20)
+@pytest.mark.failure_mode(row=20)
 async def test_cancelled_wait_leaves_no_stale_reply(
     server: Server, redis_client: redis.Redis, queue_prefix: str
 ):

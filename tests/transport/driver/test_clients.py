@@ -33,7 +33,7 @@ CLIENT_OPTIONS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.failure_mode(21)
+@pytest.mark.failure_mode(row=21)
 async def test_unusual_client_options_are_supported(
     server: Server, redis_client: redis.Redis, queue_prefix: str, mode: str
 ):

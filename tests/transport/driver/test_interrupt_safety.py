@@ -62,7 +62,7 @@ print(json.dumps({"interrupted": interrupted, "wrong": wrong}))
 
 
 @pytest.mark.parametrize("hiredis", ["with hiredis", "without hiredis"])
-@pytest.mark.failure_mode(20)
+@pytest.mark.failure_mode(row=20)
 def test_interrupted_call_leaves_no_stale_reply(
     spare_server: Server, raw_client: redis.Redis, queue_prefix: str, hiredis: str
 ):

@@ -36,7 +36,7 @@ async def test_ready_score_matches_lock_expiry(shard: Shard):
     assert shard.depth("group") == 1
 
 
-@pytest.mark.failure_mode(12)
+@pytest.mark.failure_mode(row=12)
 async def test_concurrent_claims_preserve_group_order(shard: Shard):
     groups = [f"group-{number}" for number in range(5)]
     await shard.publish_many([(g, b"%d" % step, 0) for step in range(10) for g in groups])
@@ -86,7 +86,7 @@ async def test_expired_lease_is_reclaimed(shard: Shard):
         await shard.transport.ack(first)
 
 
-@pytest.mark.failure_mode(1)
+@pytest.mark.failure_mode(row=1)
 async def test_all_groups_of_dead_worker_are_reclaimed(shard: Shard):
     await shard.publish_many([(f"group-{number}", b"1", number % 5) for number in range(10)])
     original = await shard.turn(worker="dead")

@@ -45,7 +45,7 @@ async def claim_groups(shard: Shard) -> list[str]:
     return [lease.group for lease in (await shard.turn(visibility=30)).leases]
 
 
-@pytest.mark.failure_mode(40)
+@pytest.mark.failure_mode(row=40)
 async def test_due_groups_keep_their_order(shard: Shard):
     await shard.publish_many([("leased", b"1", 0), ("b", b"1", 0), ("c", b"1", 4), ("a", b"1", 0)])
     assert (await shard.claim()).group == "leased"
@@ -60,7 +60,7 @@ async def test_due_groups_keep_their_order(shard: Shard):
     audit(shard)
 
 
-@pytest.mark.failure_mode(40)
+@pytest.mark.failure_mode(row=40)
 async def test_lease_keeps_its_duration(shard: Shard):
     await lease_one(shard, "leased", visibility=10)
     rewind_clock(shard)

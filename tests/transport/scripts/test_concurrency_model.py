@@ -469,7 +469,7 @@ def ack_all(lease: Lease) -> Settlement:
     ("seed", "steps"),
     [(0, 200), *(pytest.param(seed, 400, marks=pytest.mark.long) for seed in (1, 2))],
 )
-@pytest.mark.failure_mode(13)
+@pytest.mark.failure_mode(row=13)
 async def test_random_operations_match_model(real_shard: Shard, seed: int, steps: int):
     simulation = Simulation(real_shard, seed)
 

@@ -147,7 +147,7 @@ def is_bounded(command: str, key: str = "", *arguments: str) -> bool:
     return command in BOUNDED_COMMANDS
 
 
-@pytest.mark.failure_mode(14)
+@pytest.mark.failure_mode(row=14)
 async def test_cost_is_independent_of_group_depth(
     recorder: CommandRecorder,
 ):
@@ -163,7 +163,7 @@ async def test_cost_is_independent_of_group_depth(
     assert recorder.unbounded == []
 
 
-@pytest.mark.failure_mode(30)
+@pytest.mark.failure_mode(row=30)
 async def test_cost_is_independent_of_group_count(
     recorder: CommandRecorder,
 ):

@@ -78,7 +78,7 @@ async def test_trim_without_dead_letters_is_noop(shard: Shard):
     assert shard.names() == set()
 
 
-@pytest.mark.failure_mode(39)
+@pytest.mark.failure_mode(row=39)
 async def test_trim_is_bounded_per_call(sync_shard: Shard):
     shard = sync_shard
     dead_letter = {"group": "group", "tier": "0", "element": b"x" * 100, "reason": "why"}

@@ -106,7 +106,7 @@ async def drain(shard: Shard) -> str:
 
 
 @parametrize_corruptions
-@pytest.mark.failure_mode(32)
+@pytest.mark.failure_mode(row=32)
 async def test_corruption_is_detected_and_repaired(
     sync_shard: Shard, corruptions: list[Corruption]
 ):
@@ -131,7 +131,7 @@ async def test_corruption_is_detected_and_repaired(
 
 
 @parametrize_corruptions
-@pytest.mark.failure_mode(32)
+@pytest.mark.failure_mode(row=32)
 async def test_corruption_does_not_cause_busy_loop(
     sync_shard: Shard, corruptions: list[Corruption]
 ):
@@ -177,7 +177,7 @@ async def test_all_group_states_pass_audit(sync_shard: Shard):
                 assert await audit(shard) == Audit((), 0, 1, is_complete=True)
 
 
-@pytest.mark.failure_mode(3)
+@pytest.mark.failure_mode(row=3)
 async def test_all_operations_pass_audit(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:

@@ -21,7 +21,7 @@ async def drain(shard: Shard) -> int:
     return acked
 
 
-@pytest.mark.failure_mode(38)
+@pytest.mark.failure_mode(row=38)
 async def test_drained_groups_leave_no_keys(shard: Shard):
     await shard.publish_many([(f"group-{n % 1000}", b"1", n % 5) for n in range(2000)])
 
@@ -33,7 +33,7 @@ async def test_drained_groups_leave_no_keys(shard: Shard):
     assert {int(remaining) for remaining in shard.redis.hvals(shard.named("backlog"))} == {0}
 
 
-@pytest.mark.failure_mode(38)
+@pytest.mark.failure_mode(row=38)
 async def test_operations_leak_no_keys(shard: Shard):
     for prepare in OPERATIONS.values():
         operation = await prepare(shard)
@@ -114,7 +114,7 @@ async def test_resuming_and_deregistering_leave_no_keys(shard: Shard):
     assert leftover_keys(shard) == {"meta"}
 
 
-@pytest.mark.failure_mode(39)
+@pytest.mark.failure_mode(row=39)
 async def test_stats_have_fixed_fields_and_expire(shard: Shard):
     for prepare in OPERATIONS.values():
         operation = await prepare(shard)

@@ -25,7 +25,7 @@ async def test_renew_extends_lock_and_score_together(shard: Shard):
     assert await shard.transport.ack(lease) == 0
 
 
-@pytest.mark.failure_mode(2)
+@pytest.mark.failure_mode(row=2)
 async def test_renew_reports_lost_lease(shard: Shard):
     await shard.publish_many([(group, b"1", 0) for group in "abcd"])
     leases = await shard.claim_all()

@@ -342,7 +342,7 @@ async def test_purge_counts_duplicate_group_once(shard: Shard):
     check(shard)
 
 
-@pytest.mark.failure_mode(30)
+@pytest.mark.failure_mode(row=30)
 async def test_purge_frees_memory_in_background(real_shard: Shard):
     shard = real_shard
     await shard.publish_many([("group", b"x" * 1000, 0)] * 10_000)

@@ -30,7 +30,7 @@ def exhaust_memory(shard: Shard) -> None:
     shard.redis.config_set("maxmemory", 1)
 
 
-@pytest.mark.failure_mode(25)
+@pytest.mark.failure_mode(row=25)
 async def test_publish_and_redrive_are_rejected(spare_shard: Shard):
     shard = spare_shard
     await shard.publish("group", b"1", b"2")
@@ -72,7 +72,7 @@ async def test_rejected_publish_retry_reports_unknown_outcome(
             assert shard.depth("group") == 2
 
 
-@pytest.mark.failure_mode(25)
+@pytest.mark.failure_mode(row=25)
 async def test_workers_and_operators_can_continue(spare_shard: Shard):
     shard = spare_shard
     await shard.publish_many([(group, b"%d" % n, 0) for n in range(2) for group in "abcdefg"])

@@ -47,7 +47,7 @@ LOSSES: dict[str, tuple[str, Callable[[Shard], object]]] = {
 }
 
 
-@pytest.mark.failure_mode(2)
+@pytest.mark.failure_mode(row=2)
 async def test_stale_token_cannot_settle(shard: Shard):
     for name, end_lease in SETTLE_METHODS.items():
         with shard.row(name):
@@ -98,7 +98,7 @@ async def test_repeated_settlement_has_no_effect(shard: Shard):
             assert shard.dump(without="wake") == before
 
 
-@pytest.mark.failure_mode(3)
+@pytest.mark.failure_mode(row=3)
 async def test_ending_lease_deletes_lock_and_holder(shard: Shard):
     for name, end_lease in (SETTLE_METHODS | REVOKE_METHODS).items():
         for batch in (1, 2):
@@ -128,7 +128,7 @@ async def test_ack_removes_head_and_returns_depth(shard: Shard):
     assert await shard.transport.ack(second) == 1
 
 
-@pytest.mark.failure_mode(11)
+@pytest.mark.failure_mode(row=11)
 async def test_nack_delay_uses_server_clock(shard: Shard):
     await shard.publish("group", b"1", b"2")
     lease = await shard.claim()
@@ -143,7 +143,7 @@ async def test_nack_delay_uses_server_clock(shard: Shard):
     assert (await shard.claim()).payload == b"1"
 
 
-@pytest.mark.failure_mode(11)
+@pytest.mark.failure_mode(row=11)
 async def test_retried_message_remains_head(shard: Shard):
     await shard.publish("group", b"1", b"2")
     for attempt in range(1, 6):

@@ -37,7 +37,7 @@ async def test_first_message_sets_tier_until_group_drains(shard: Shard):
             assert shard.place("group")[0] == 1
 
 
-@pytest.mark.failure_mode(13)
+@pytest.mark.failure_mode(row=13)
 async def test_concurrent_publishes_use_one_tier(shard: Shard):
     groups = [f"group-{number}" for number in range(5)]
 
@@ -95,7 +95,7 @@ async def test_fetch_applies_priority_preference(shard: Shard):
             assert " ".join(lease.group for lease in result.leases) == claimed
 
 
-@pytest.mark.failure_mode(15)
+@pytest.mark.failure_mode(row=15)
 async def test_tiers_get_expected_shares(shard: Shard):
     strict = await measure_shares(shard, Preference(preferred=FETCH_SIZE))
     equal = await measure_shares(shard, Preference())

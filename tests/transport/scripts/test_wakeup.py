@@ -48,7 +48,7 @@ async def test_wait_consumes_pending_signal_or_times_out(shard: Shard):
         assert await shard.transport.wait_for_hint(timeout_seconds) is False
 
 
-@pytest.mark.failure_mode(17)
+@pytest.mark.failure_mode(row=17)
 async def test_wait_is_shorter_than_socket_timeout(shard: Shard):
     command, key, seconds = shard.unwrapped._wait_command(10**6)
 
@@ -71,7 +71,7 @@ async def test_stale_signal_causes_empty_fetch(shard: Shard):
 # Sending signals --------------------------------------------------------------------------
 
 
-@pytest.mark.failure_mode(39)
+@pytest.mark.failure_mode(row=39)
 async def test_signal_list_is_capped(shard: Shard):
     # Publishing to a group that is already due sends no further signal.
     await shard.publish("group", b"1", b"2", b"3")

@@ -567,7 +567,7 @@ def test_all_scripts_are_covered():
     assert {case.script for case in CASES.values()} | resharding == set(scripts.names())
 
 
-@pytest.mark.failure_mode(23)
+@pytest.mark.failure_mode(row=23)
 async def test_wrong_type_names_key_and_writes_nothing(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
@@ -585,7 +585,7 @@ async def test_wrong_type_names_key_and_writes_nothing(sync_shard: Shard):
                     assert digest(shard) == before
 
 
-@pytest.mark.failure_mode(23)
+@pytest.mark.failure_mode(row=23)
 async def test_wrong_counter_and_signal_types_are_tolerated(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:

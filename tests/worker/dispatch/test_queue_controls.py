@@ -48,7 +48,7 @@ def test_running_handler_finishes_after_queue_is_stopped(harness: WorkerHarness)
     assert harness.backlog() == 1
 
 
-@pytest.mark.failure_mode(39)
+@pytest.mark.failure_mode(row=39)
 def test_old_dead_letters_are_trimmed_and_logged(
     harness: WorkerHarness,
 ) -> None:

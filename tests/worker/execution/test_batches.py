@@ -339,7 +339,7 @@ def test_shutdown_acks_finished_messages_and_releases_rest(
 
 
 @pytest.mark.parametrize("topic", ["note", "batch"])
-@pytest.mark.failure_mode(8)
+@pytest.mark.failure_mode(row=8)
 def test_crash_splits_batch_to_find_poison_message(batching: WorkerHarness, topic: str) -> None:
     batching.configure(MAX_CRASHES=2, ON_EXHAUSTED="dead_letter")
     batching.publish(topic, n=0)

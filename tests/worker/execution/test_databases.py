@@ -42,7 +42,7 @@ def database_harness(database: Database, harness: WorkerHarness) -> WorkerHarnes
     return harness
 
 
-@pytest.mark.failure_mode(34)
+@pytest.mark.failure_mode(row=34)
 def test_open_transaction_is_rolled_back(
     database_harness: WorkerHarness, database: Database
 ) -> None:
@@ -100,7 +100,7 @@ def postgresql_harness(postgresql: PostgreSQL, harness: WorkerHarness) -> Worker
 
 @requires_postgresql
 @sync_and_async
-@pytest.mark.failure_mode(34)
+@pytest.mark.failure_mode(row=34)
 def test_dead_connection_is_replaced(
     postgresql_harness: WorkerHarness, postgresql: PostgreSQL, suffix: str
 ) -> None:

@@ -47,7 +47,7 @@ def reasons(harness: WorkerHarness, group: str) -> list[tuple[str, str]]:
 
 
 @sync_and_async
-@pytest.mark.failure_mode(11)
+@pytest.mark.failure_mode(row=11)
 def test_failed_message_is_retried_in_order(
     live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
@@ -63,7 +63,7 @@ def test_failed_message_is_retried_in_order(
 
 
 @pytest.mark.parametrize("error", ["plain", "retry"])
-@pytest.mark.failure_mode(11)
+@pytest.mark.failure_mode(row=11)
 def test_failure_parks_only_its_group(live_harness: WorkerHarness, group: str, error: str) -> None:
     live_harness.publish("steer.slowly", group, error=error)
     live_harness.publish("note", group)
@@ -294,7 +294,7 @@ def test_codec_error_does_not_crash_worker(
     assert worker.wait() == 0
 
 
-@pytest.mark.failure_mode(36)
+@pytest.mark.failure_mode(row=36)
 def test_unknown_topic_waits_for_worker_with_handler(
     harness: WorkerHarness,
 ) -> None:

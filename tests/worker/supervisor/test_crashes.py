@@ -16,7 +16,7 @@ from tests.worker.traces import Trace, by_group
 # Killed processes -------------------------------------------------------------------------
 
 
-@pytest.mark.failure_mode(1)
+@pytest.mark.failure_mode(row=1)
 def test_groups_are_reclaimed_after_lease_expiry(
     harness: WorkerHarness,
 ) -> None:
@@ -49,7 +49,7 @@ def test_groups_are_reclaimed_after_lease_expiry(
     harness.wait_until_drained()
 
 
-@pytest.mark.failure_mode(1)
+@pytest.mark.failure_mode(row=1)
 def test_supervisor_frees_crashed_leases_immediately(
     harness: WorkerHarness,
 ) -> None:
@@ -81,7 +81,7 @@ def test_supervisor_frees_crashed_leases_immediately(
 
 
 @pytest.mark.parametrize("kills", [2, pytest.param(8, marks=pytest.mark.long)])
-@pytest.mark.failure_mode(1)
+@pytest.mark.failure_mode(row=1)
 def test_crashes_do_not_lose_or_reorder_messages(harness: WorkerHarness, kills: int) -> None:
     harness.configure(VISIBILITY_TIMEOUT=60, MAX_CRASHES=1000)
     groups, count = ("g1", "g2", "g3", "g4", "g5"), 20 * kills
@@ -196,7 +196,7 @@ def test_forked_child_exits_after_handler(harness: WorkerHarness) -> None:
     assert harness.snapshot().counters["acked"] == 12
 
 
-@pytest.mark.failure_mode(7)
+@pytest.mark.failure_mode(row=7)
 def test_timeout_restarts_process_and_counts_crash(
     harness: WorkerHarness,
 ) -> None:
@@ -238,7 +238,7 @@ def suspend_and_take_over(harness: WorkerHarness, running: Iterable[Trace]) -> i
     return pid
 
 
-@pytest.mark.failure_mode(2)
+@pytest.mark.failure_mode(row=2)
 def test_stale_result_does_not_affect_new_holder(
     harness: WorkerHarness,
 ) -> None:
@@ -265,7 +265,7 @@ def test_stale_result_does_not_affect_new_holder(
     assert (counters["acked"], counters.get("retried", 0)) == (2, 0)
 
 
-@pytest.mark.failure_mode(2)
+@pytest.mark.failure_mode(row=2)
 def test_stale_result_does_not_ack_next_message(
     harness: WorkerHarness,
 ) -> None:
@@ -289,7 +289,7 @@ def test_stale_result_does_not_ack_next_message(
 
 
 @pytest.mark.parametrize("on_exhausted", ["halt", "dead_letter"])
-@pytest.mark.failure_mode(8)
+@pytest.mark.failure_mode(row=8)
 def test_only_crashing_message_is_marked_poison(harness: WorkerHarness, on_exhausted: str) -> None:
     harness.configure(MAX_CRASHES=2, ON_EXHAUSTED=on_exhausted, VISIBILITY_TIMEOUT=3600)
     poison = harness.publish("crash", "poisoned", neighbours=2)

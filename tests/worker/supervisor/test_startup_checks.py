@@ -18,7 +18,7 @@ from tests.worker.traces import wait_until
 # Server checks ----------------------------------------------------------------------------
 
 
-@pytest.mark.failure_mode(26)
+@pytest.mark.failure_mode(row=26)
 def test_eviction_policy_requires_unsafe_server(
     valkey_harness: WorkerHarness,
 ) -> None:
@@ -38,7 +38,7 @@ def test_eviction_policy_requires_unsafe_server(
     assert len(valkey_harness.traces.all("ended")) == 1
 
 
-@pytest.mark.failure_mode(24)
+@pytest.mark.failure_mode(row=24)
 def test_missing_acl_permission_is_reported(
     harness: WorkerHarness,
 ) -> None:
@@ -60,7 +60,7 @@ def test_missing_acl_permission_is_reported(
 
 
 @pytest.mark.parametrize(("schema", "expected"), [(1000, "schema 1000"), ("abc", "schema 'abc'")])
-@pytest.mark.failure_mode(36)
+@pytest.mark.failure_mode(row=36)
 def test_unknown_schema_stops_worker(harness: WorkerHarness, schema: object, expected: str) -> None:
     harness.client.hset(harness.keys.named("meta"), "schema", schema)
     harness.publish("note")
@@ -73,7 +73,7 @@ def test_unknown_schema_stops_worker(harness: WorkerHarness, schema: object, exp
     assert harness.traces.all("started") == []
 
 
-@pytest.mark.failure_mode(28)
+@pytest.mark.failure_mode(row=28)
 def test_worker_waits_for_server_at_startup(valkey_harness: WorkerHarness, valkey: Server) -> None:
     valkey_harness.publish_numbered("note", ["g"], 3)
     valkey.stop()
