@@ -41,6 +41,7 @@ from groupqueue.core.inspection.message_status import (
 )
 from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.core.text import printable
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.inactive_messages import RelatedMessages, find_related
 
 MESSAGES_PER_PAGE = 20
@@ -92,8 +93,10 @@ def get_blocks(context: PageContext) -> list[Block]:
     if not related.history and explanation.state == "empty":
         text = _("There is no record of finished messages, because the HISTORY setting is off.")
         blocks.append(Notice(text=text, style="quiet"))
-    if 0 not in queue.skipped:  # The audit log is stored in shard 0.
+    try:
         blocks.append(actions_table(queue.actions(group=name, limit=10), context))
+    except ServerUnavailable:  # The audit log is in shard 0, which may be on another node.
+        blocks.append(Notice(text=_("The audit log is unavailable."), style="warning"))
     return blocks
 
 
