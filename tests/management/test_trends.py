@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from groupqueue import publish
 from groupqueue.core import calls
 from groupqueue.core.histogram import TopicStats, bin_durations
-from groupqueue.core.inspection.trends import RETENTION_MINUTES, Trend
+from groupqueue.core.inspection.trends import RETENTION_MINUTES, Trend, read_day
 from groupqueue.exceptions import InvalidArgument
 from tests.management.conftest import QueueHelper
 
@@ -82,6 +83,31 @@ def test_excess_topics_are_aggregated(helper: QueueHelper) -> None:
     assert 101 <= len(topics) <= 200, "a new minute may have begun"
     assert sum(topic.handled for topic in topics) == 200
     assert not any(topic.topic == "" for topic in topics[:-1]), "the overflow row must be last"
+
+
+def test_time_to_drain_excludes_halted_groups(helper: QueueHelper) -> None:
+    helper.halt("halted")
+    helper.publish("halted", 2, 3)
+    assert helper.queue.trend().drained_in_seconds == 0
+
+    helper.publish("waiting")
+    assert helper.queue.trend().drained_in_seconds is None
+
+
+def test_backlog_is_derived_from_counters(helper: QueueHelper) -> None:
+    helper.publish("waiting", 1, 2, 3)
+    publish("note", 1, group="later", delay=3600)
+    start = now_minute(helper) // 15 * 15 - 30
+    for offset, counter, count in ((0, "published", 4), (14, "published", 5), (15, "acked", 9)):
+        helper.client.hset(f"{helper.queue.prefix}:stats:{start + offset}", counter, count)
+
+    hour, day = helper.queue.trend().minutes, helper.queue.run(read_day(helper.queue.shards))
+
+    minutes = {item.at.timestamp() // 60 - start: item for item in hour}
+    assert [minutes[offset].backlog for offset in (-1, 0, 14, 15)] == [0, 4, 9, 0]
+    (interval,) = [item for item in day if item.at == minutes[0].at]
+    assert (interval.published, interval.finished, interval.backlog) == (9, 0, 9)
+    assert hour[-1].backlog == day[-1].backlog == 4
 
 
 def test_time_to_drain_is_estimated(helper: QueueHelper) -> None:

@@ -255,7 +255,9 @@ class InspectionRules(BaseRules):
         assert names == failed
 
     def _check_trend(self, _: str, page_size: int) -> None:
-        _, messages, _ = self.transport.perform(calls.trend(self.prefix, page_size, 0, _raw_reply))
+        _, messages, *_rest = self.transport.perform(
+            calls.trend(self.prefix, page_size, 0, _raw_reply)
+        )
         assert messages == sum(len(group.messages) for group in self.model.groups.values())
 
     def _check_find(self, name: str, _: int) -> None:

@@ -460,7 +460,11 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"count": 2},
         [{"topic": "a", "metrics": "handled=2 31=1"}, {"topic": "b", "metrics": "failed=1"}],
     ),
-    "trend": (calls.trend("prefix", 60, 0, len), {"minutes": 60, "last": 0}, []),
+    "trend": (
+        calls.trend("prefix", 60, 0, len),
+        {"minutes": 60, "last": 0, "step": 1, "halted": 0},
+        [],
+    ),
     "errors": (calls.errors("prefix", "42", 20, len), {"cursor": "42", "limit": 20}, []),
     "find": (
         calls.find("prefix", "prio", "42", 50, pattern=b"[xX]*", text="x", limit=20),
@@ -620,7 +624,7 @@ def test_only_bounded_commands_are_sent():
     assert not any(re.search(r'"LRANGE".*, -1', lua_files.read_code(part)) for part in ranges)
     assert senders["HSCAN"] <= {
         *("adopt", "errors", "find", "held", "inspect", "jobs", "locate", "purge", "rank"),
-        *("leavers", "lookup", "move_status", "recover", "survey"),
+        *("leavers", "lookup", "move_status", "recover", "survey", "trend"),
         *("@count_messages", "@get_unhandled_topics"),
     }
     # read_hash is only used for the small counter hashes.

@@ -219,12 +219,21 @@ def inspect(
     return ScriptCall("inspect", prefix, arguments, decode, repeatable=True)
 
 
-def trend(prefix: str, minutes: int, last: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+def trend(
+    prefix: str,
+    minutes: int,
+    last: int,
+    decode: Callable[[Reply], T],
+    *,
+    step: int = 1,
+    count_halted: bool = False,
+) -> ScriptCall[T]:
     """Read per-minute statistics.
 
     `last` is the final minute to read, counted from the epoch, or 0 for the current minute.
+    `minutes` is the number of rows, each of which covers `step` minutes.
     """
-    arguments = (validate_limit(minutes, MAX_MINUTES_PER_CALL), last)
+    arguments = (validate_limit(minutes, MAX_MINUTES_PER_CALL), last, step, int(count_halted))
     return ScriptCall("trend", prefix, arguments, decode, repeatable=True)
 
 

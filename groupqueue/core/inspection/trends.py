@@ -22,6 +22,7 @@ RETENTION_MINUTES = 48 * 60
 MINUTE_SECONDS = 60
 # Use the current and previous minute only. A longer window would lag behind changes in the backlog.
 DRAIN_MINUTES = 2
+DAY_STEP_MINUTES = 15
 INFLOW_COUNTERS = ("published", "redriven")
 OUTFLOW_COUNTERS = ("acked", "dead", "expired", "purged", "cancelled")
 
@@ -35,12 +36,15 @@ class Minute:
         published: Number of messages published.
         finished: Number of messages handled successfully.
         failed: Number of retries, halts and dead letters.
+        backlog: Estimated number of messages left at the end of the minute, including scheduled
+            messages and those in halted groups.
     """
 
     at: datetime.datetime
     published: int
     finished: int
     failed: int
+    backlog: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +76,7 @@ class Trend:
         minutes: Counts per minute, oldest first. The last minute is still in progress.
         topics: Statistics per topic, busiest first. Workers report these every few seconds.
         drained_in_seconds: Estimated time to drain the queue at the rate of the last two minutes,
-            or None if the backlog isn't shrinking.
+            or None if the backlog isn't shrinking. Messages in halted groups are excluded.
         names: Statistics per task, busiest first. They are also included in `topics`.
     """
 
@@ -89,6 +93,8 @@ class _TrendPage(NamedTuple):
     messages: int
     minutes: Sequence[tuple[int, Mapping[str, int], Mapping[str, TopicStats]]]
     """Rows of (minutes since the epoch, counters, statistics by topic)."""
+    scheduled: int
+    halted_messages: int
 
 
 def read_trend(shards: Shards, minutes: int, skipped: SkippedShards | None = None) -> Flow[Trend]:
@@ -106,9 +112,30 @@ def read_trend(shards: Shards, minutes: int, skipped: SkippedShards | None = Non
     return _build_trend(list(pages.values()))
 
 
+def read_day(shards: Shards, skipped: SkippedShards | None = None) -> Flow[tuple[Minute, ...]]:
+    """Read 24 hours of counts, plus the current interval, using one call per shard.
+
+    Each item covers `DAY_STEP_MINUTES` minutes.
+    """
+    rows, last = 24 * 60 // DAY_STEP_MINUTES + 1, 0
+
+    def read(prefix: str) -> Flow[_TrendPage]:
+        nonlocal last
+        page: _TrendPage = yield calls.trend(
+            prefix, rows, last, _decode_page, step=DAY_STEP_MINUTES
+        )
+        last = page.minutes[-1][0]
+        return page
+
+    pages = yield from read_shards(shards, read, skipped)
+    return _build_trend(list(pages.values())).minutes
+
+
 def _read_minutes(prefix: str, minutes: int, last: int) -> Flow[_TrendPage]:
     page_size = calls.MAX_MINUTES_PER_CALL
-    first: _TrendPage = yield calls.trend(prefix, min(minutes, page_size), last, _decode_page)
+    first: _TrendPage = yield calls.trend(
+        prefix, min(minutes, page_size), last, _decode_page, count_halted=True
+    )
     rows = list(first.minutes)
     while (remaining := minutes - len(rows)) > 0:
         page: _TrendPage = yield calls.trend(
@@ -127,9 +154,11 @@ def _build_trend(pages: Sequence[_TrendPage]) -> Trend:
             for key in {label, split_label(label)[0]}:
                 stats[key].update(minute_stats)
     summaries = sorted(map(_summarize_topic, stats, stats.values()), key=_topic_sort_key)
-    messages = sum(page.messages for page in pages)
+    messages = sum(page.messages - page.halted_messages for page in pages)
+    # Scheduled messages are counted as published before they join their groups.
+    backlog = sum(page.messages + page.scheduled for page in pages)
     return Trend(
-        minutes=tuple(map(_build_minute, counters_by_minute, counters_by_minute.values())),
+        minutes=_build_minutes(counters_by_minute, backlog),
         topics=tuple(summary for summary in summaries if summary.name == summary.topic),
         names=tuple(summary for summary in summaries if summary.name != summary.topic),
         drained_in_seconds=_estimate_drain_seconds(messages, counters_by_minute, pages[0].now_ms),
@@ -137,7 +166,7 @@ def _build_trend(pages: Sequence[_TrendPage]) -> Trend:
 
 
 def _decode_page(reply: Any) -> _TrendPage:
-    now_ms, messages, rows = reply
+    now_ms, messages, rows, scheduled, halted_messages = reply
     minutes = []
     for minute, counters, topics in rows:
         numbers = {name: decode_int(number) for name, number in pairs_to_dict(counters).items()}
@@ -146,15 +175,33 @@ def _decode_page(reply: Any) -> _TrendPage:
             for topic, encoded in pairs_to_dict(topics).items()
         }
         minutes.append((minute, numbers, stats))
-    return _TrendPage(now_ms, messages, minutes)
+    return _TrendPage(now_ms, messages, minutes, scheduled, halted_messages)
 
 
-def _build_minute(number: int, counters: Mapping[str, int]) -> Minute:
+def _build_minutes(
+    counters_by_minute: Mapping[int, Mapping[str, int]], backlog: int
+) -> tuple[Minute, ...]:
+    """Derive each minute's backlog by working backwards from the current one."""
+    minutes = []
+    for number in sorted(counters_by_minute, reverse=True):
+        counters = counters_by_minute[number]
+        minutes.append(_build_minute(number, counters, max(backlog, 0)))
+        backlog += _net_outflow(counters)
+    return tuple(reversed(minutes))
+
+
+def _net_outflow(counters: Mapping[str, int]) -> int:
+    outflow = sum(counters.get(name, 0) for name in OUTFLOW_COUNTERS)
+    return outflow - sum(counters.get(name, 0) for name in INFLOW_COUNTERS)
+
+
+def _build_minute(number: int, counters: Mapping[str, int], backlog: int) -> Minute:
     return Minute(
         at=from_epoch_ms(number * MINUTE_SECONDS * 1000),
         published=counters.get("published", 0),
         finished=counters.get("acked", 0),
         failed=sum(counters.get(name, 0) for name in ("retried", "halted", "dead")),
+        backlog=backlog,
     )
 
 
@@ -181,9 +228,5 @@ def _estimate_drain_seconds(
         return 0.0
     recent = list(counters_by_minute.items())[-DRAIN_MINUTES:]
     seconds = now_ms / 1000 - recent[0][0] * MINUTE_SECONDS
-    net_outflow = sum(
-        sum(counters.get(name, 0) for name in OUTFLOW_COUNTERS)
-        - sum(counters.get(name, 0) for name in INFLOW_COUNTERS)
-        for _, counters in recent
-    )
+    net_outflow = sum(_net_outflow(counters) for _, counters in recent)
     return messages * seconds / net_outflow if net_outflow > 0 else None
