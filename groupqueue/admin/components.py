@@ -88,6 +88,22 @@ class Table:
         """Whether the table has a column for buttons."""
         return any(row.buttons for row in self.rows)
 
+    @property
+    def labelled_rows(self) -> list[tuple[Row, list[tuple[str, Cell]]]]:
+        """Each row with its (heading, cell) pairs. Narrow screens show a heading in every cell."""
+        return [(row, self._label_cells(row)) for row in self.rows]
+
+    @property
+    def labelled_total(self) -> list[tuple[str, Cell]]:
+        """The (heading, cell) pairs of the total."""
+        return self._label_cells(self.total) if self.total else []
+
+    def _label_cells(self, row: Row) -> list[tuple[str, Cell]]:
+        headings = [column.text for column in self.columns[1:]]
+        if len(headings) != len(row.cells):  # The row shows an error instead of its values.
+            headings = [""] * len(row.cells)
+        return list(zip(headings, row.cells, strict=True))
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DefinitionList:

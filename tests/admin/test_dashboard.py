@@ -380,7 +380,8 @@ def test_only_selected_queue_is_read(
         (f"{page_url}?queue=default", None),
         (f"{page_url}?queue=invoices", "page"),
     ]
-    assert {href.partition("queue=")[2].partition("&")[0] for href, _ in tabs[3:]} == {"invoices"}
+    links = set(tabs) - set(tabs[:3])  # The phone menu repeats the queue tabs.
+    assert {href.partition("queue=")[2].partition("&")[0] for href, _ in links} == {"invoices"}
 
 
 def test_concurrent_group_lists_in_progress_messages_separately(

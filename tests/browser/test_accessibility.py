@@ -1,4 +1,4 @@
-"""Accessibility tests for the light and dark themes and for small screens."""
+"""Accessibility tests for the light and dark themes."""
 
 from __future__ import annotations
 
@@ -37,16 +37,3 @@ def test_no_serious_axe_violations(sign_in: SignIn) -> None:
         violations += get_violations(page)
 
     assert violations == []
-
-
-def test_pages_fit_phone_screen(sign_in: SignIn) -> None:
-    page = sign_in("root")
-    base = page.url.partition("?")[0]
-    page.set_viewport_size({"width": 390, "height": 844})
-
-    for path in ("now/?queue=default", "errors/?queue=default", "group/?group=order-17"):
-        page.goto(base + path)
-        assert page.evaluate("document.documentElement.scrollWidth") <= 390, path
-        box = page.locator("#groupqueue-live").bounding_box()
-        assert box is not None
-        assert box["y"] < 844, path

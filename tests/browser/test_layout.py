@@ -1,0 +1,65 @@
+"""Tests that every page fits on a phone, and on a laptop with the sidebar open."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.sync_api import expect
+
+from groupqueue.admin.pages import PAGES
+from tests.browser.conftest import SignIn
+
+pytestmark = pytest.mark.browser
+
+QUERIES = {
+    "dead": "queue=mail",
+    "find": "text=order-1",
+    "group": "group=order-17",
+    "edit": "group=order-17",
+}
+FIND_CLIPPED = """() => [document.documentElement, ...document.querySelectorAll(
+    "#content-main :is(.scroll, section, a, button, summary, input, select, textarea)"
+)].filter(element => {
+    const box = element.getBoundingClientRect();
+    const overflows = !element.matches("input") && element.scrollWidth > element.clientWidth + 1;
+    return element.checkVisibility() && (overflows || box.left < 0 || box.right > innerWidth);
+}).slice(0, 3).map(element => `${element.tagName}#${element.id}: ${element.scrollWidth} px`)"""
+SET_OPEN = "(elements, open) => elements.forEach(element => element.open = open)"
+
+
+def test_no_page_is_clipped(sign_in: SignIn) -> None:
+    page, clipped = sign_in("root"), {}
+    base = page.url.partition("?")[0]
+    urls = {name: f"{base}{name}/?{QUERIES.get(name, '')}" for name in PAGES}
+    page.goto(urls["dead"])
+    urls["letter"] = page.locator("a[href*='/letter/']").first.evaluate("link => link.href")
+    urls["long name"] = f"{base}group/?group={'W' * 100}"
+    expect(page.locator("#nav-sidebar")).to_be_in_viewport()
+
+    for name, url in urls.items():
+        response = page.goto(url)
+        assert response is not None
+        assert response.ok, url
+        for width in (390, 1280):
+            page.set_viewport_size({"width": width, "height": 844})
+            for is_open in (False, True):
+                page.locator("#content-main details").evaluate_all(SET_OPEN, is_open)
+                if elements := page.evaluate(FIND_CLIPPED):
+                    clipped[name, width, is_open] = elements
+
+    assert clipped == {}
+
+
+def test_phone_navigation_is_collapsed(sign_in: SignIn) -> None:
+    page = sign_in("root")
+    page.set_viewport_size({"width": 390, "height": 844})
+    page.goto(page.url.partition("?")[0] + "now/")
+    menu = page.locator(".page-menu")
+    content = page.locator("#groupqueue-live").bounding_box()
+    assert content is not None
+    assert content["y"] < 844 * 0.4
+
+    menu.locator("summary").click()
+    menu.get_by_role("link", name="Errors").click()
+
+    expect(menu.locator("summary")).to_contain_text("Errors")
+    expect(page.get_by_role("navigation", name="Pages")).to_have_count(0)
