@@ -175,6 +175,14 @@ class Line(NamedTuple):
     points: str
 
 
+class Plot(NamedTuple):
+    """Data series that share a vertical axis, whose ticks are listed from the top."""
+
+    title: str
+    ticks: Sequence[str]
+    lines: Sequence[Line]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Graph:
     """A time series graph with a table of its data."""
@@ -182,15 +190,18 @@ class Graph:
     template: ClassVar = "groupqueue/admin/graph.html"
     id: str
     caption: str
-    lines: Sequence[Line]
-    range_label: str
-    """A description of the range of both axes."""
+    ranges: Sequence[Cell]
+    """Links to the available time ranges."""
+    plots: Sequence[Plot]
+    intervals: Sequence[tuple[str, str]]
+    """The axis label (usually empty) and tooltip of each interval, oldest first."""
+    time_label: str
     table: Table
 
     @property
     def view_box(self) -> str:
-        """The SVG viewBox, padded so that strokes at the edges aren't clipped."""
-        return f"0 -2 {GRAPH_WIDTH} {GRAPH_HEIGHT + 4}"
+        """The SVG viewBox of each plot."""
+        return f"0 0 {GRAPH_WIDTH} {GRAPH_HEIGHT}"
 
 
 Block = Table | DefinitionList | Notice | Text | Controls | Editor | Filter | Graph

@@ -1,7 +1,8 @@
-"""Draw the last hour's throughput as an SVG graph with a data table."""
+"""Draw a queue's throughput and backlog as SVG graphs with a data table."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 
 from django.utils import timezone
@@ -14,68 +15,101 @@ from groupqueue.admin.components import (
     Column,
     Graph,
     Line,
+    Plot,
     Row,
     Table,
     numeric,
 )
+from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
-from groupqueue.core.inspection.trends import Minute, Trend
+from groupqueue.core.inspection.trends import DAY_STEP_MINUTES, Minute, Trend, read_day
 from groupqueue.time_formats import format_exact_time
 
 
-def trend_graph(trend: Trend, queue: str, *, index: int = 0) -> Graph:
-    """Return a graph of messages published, handled and failed per minute."""
-    minutes = trend.minutes[:-1]  # The current minute is incomplete.
-    series = {
-        "published": (_("published"), [minute.published for minute in minutes]),
-        "finished": (_("handled"), [minute.finished for minute in minutes]),
-        "failed": (_("failed"), [minute.failed for minute in minutes]),
-    }
-    peak = max((max(values, default=0) for _label, values in series.values()), default=0)
-    name = f"trend-{index}"
+def trend_graph(trend: Trend, context: PageContext, page: str, *, index: int = 0) -> Graph:
+    """Return a graph of `trend`, or read the last 24 hours if the request selects that range."""
+    name, queue = f"trend-{index}", context.queue
+    hours = "24" if context.params.get("hours") == "24" else "1"
+    if hours == "24":
+        minutes, tick_minutes = queue.run(read_day(queue.shards, queue.skipped)), 6 * 60
+        caption = _("%(queue)s: the last 24 hours")
+        unit = _("Messages per %(minutes)s minutes") % {"minutes": DAY_STEP_MINUTES}
+    else:
+        minutes, tick_minutes = trend.minutes, 15
+        caption, unit = _("%(queue)s: the last hour"), _("Messages per minute")
+    minutes = minutes[:-1]  # The current interval is incomplete.
+    throughput = {"published": _("Published"), "finished": _("Handled"), "failed": _("Failed")}
+    backlog = {"backlog": _("Backlog")}
+    table = _table(name, minutes, throughput | backlog)
     return Graph(
         id=name,
-        caption=_("%(queue)s: messages per minute in the last hour") % {"queue": queue},
-        lines=[
-            Line(label, style, _points(values, peak)) for style, (label, values) in series.items()
+        caption=caption % {"queue": context.queue_name},
+        ranges=[
+            Cell(
+                label,
+                style="current" if value == hours else "",
+                link=f"{context.url(page, hours=value)}#{name}",
+            )
+            for value, label in (("1", _("1 hour")), ("24", _("24 hours")))
         ],
-        range_label=_("%(from)s to %(to)s, peak %(peak)s per minute")
-        % {
-            "from": _time_cell(minutes[0]).text,
-            "to": _time_cell(minutes[-1]).text,
-            "peak": formatting.format_number(peak),
-        },
-        table=_table(name, minutes),
+        plots=[
+            _plot(unit, minutes, throughput),
+            _plot(_("Messages left, including scheduled (estimate)"), minutes, backlog),
+        ],
+        intervals=[
+            (_time_tick(minute, tick_minutes), _tooltip(row, table.columns))
+            for minute, row in zip(minutes, reversed(table.rows), strict=True)
+        ],
+        time_label=_("Time (%(zone)s)") % {"zone": timezone.get_current_timezone_name()},
+        table=table,
     )
 
 
-def _points(values: Sequence[int], peak: int) -> str:
-    step = GRAPH_WIDTH / max(len(values) - 1, 1)
+def _plot(title: str, minutes: Sequence[Minute], labels: dict[str, str]) -> Plot:
+    series = {field: [getattr(minute, field) for minute in minutes] for field in labels}
+    top = _axis_maximum(max(max(values) for values in series.values()))
+    return Plot(
+        title,
+        [formatting.format_number(value) for value in (top, top // 2, 0)],
+        [Line(labels[field], field, _points(values, top)) for field, values in series.items()],
+    )
+
+
+def _axis_maximum(peak: int) -> int:
+    """Round up to an even, round number, so that the middle tick is an integer."""
+    steps = (int(digit * 10**power) for power in itertools.count() for digit in (2, 4, 6, 8, 10))
+    return next(step for step in steps if step >= peak)
+
+
+def _points(values: Sequence[int], top: int) -> str:
+    step = GRAPH_WIDTH / len(values)
     return " ".join(
-        f"{index * step:.0f},{GRAPH_HEIGHT - GRAPH_HEIGHT * value / max(peak, 1):.0f}"
+        f"{(index + 0.5) * step:.1f},{GRAPH_HEIGHT * (1 - value / top):.1f}"
         for index, value in enumerate(values)
     )
 
 
-def _table(name: str, minutes: Sequence[Minute]) -> Table:
+def _time_tick(minute: Minute, tick_minutes: int) -> str:
+    local = timezone.localtime(minute.at)
+    return "" if (local.hour * 60 + local.minute) % tick_minutes else f"{local:%H:%M}"
+
+
+def _tooltip(row: Row, columns: Sequence[Column]) -> str:
+    cells = zip(columns[1:], row.cells, strict=True)
+    return "\n".join([row.header.text, *(f"{column.text}: {cell.text}" for column, cell in cells)])
+
+
+def _table(name: str, minutes: Sequence[Minute], labels: dict[str, str]) -> Table:
     return Table(
         id=f"{name}-table",
         caption=_("Data table, newest first"),
-        columns=(
-            Column(_("Minute")),
-            numeric(_("Published")),
-            numeric(_("Handled")),
-            numeric(_("Failed")),
-        ),
+        columns=(Column(_("Time")), *map(numeric, labels.values())),
         rows=[
-            Row(
-                _time_cell(minute),
-                tuple(map(formatting.count, (minute.published, minute.finished, minute.failed))),
-            )
+            Row(_time_cell(minute), [formatting.count(getattr(minute, field)) for field in labels])
             for minute in reversed(minutes)
         ],
     )
 
 
 def _time_cell(minute: Minute) -> Cell:
-    return Cell(timezone.localtime(minute.at).strftime("%H:%M"), format_exact_time(minute.at))
+    return Cell(f"{timezone.localtime(minute.at):%H:%M %Z}", format_exact_time(minute.at))

@@ -57,7 +57,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         tiers_table(snapshot),
         *([_shards_table(snapshot)] if snapshot.shards else []),
         topics_table(snapshot, recent, context),
-        trend_graph(last_hour, context.queue_name),
+        trend_graph(last_hour, context, "now"),
     ]
     for listing, groups, state in (
         (HELD, snapshot.held, "held"),

@@ -43,6 +43,8 @@ def get_blocks(context: PageContext) -> list[Block]:
             continue
         try:
             snapshot, trend = queue_context.queue.snapshot(limit=1), queue_context.queue.trend()
+            if len(graphs) < MAX_GRAPHS:
+                graphs.append(trend_graph(trend, queue_context, "overview", index=len(graphs)))
         except WrongShards as error:  # Other queues on this server may still be readable.
             rows.append(Row(header, [formatting.long_text(str(error))]))
             continue
@@ -59,8 +61,6 @@ def get_blocks(context: PageContext) -> list[Block]:
         metrics = summary_rows(snapshot, trend, queue_context)
         columns = columns or [Column(label, "number") for label, _cell in metrics]
         rows.append(Row(header, [cell for _label, cell in metrics]))
-        if len(graphs) < MAX_GRAPHS:
-            graphs.append(trend_graph(trend, name, index=len(graphs)))
     table = Table(
         id="queues", caption=_("Queues"), columns=(Column(_("Queue")), *columns), rows=rows
     )
