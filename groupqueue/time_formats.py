@@ -44,8 +44,8 @@ def format_duration(seconds: float, *, localize: bool = False, milliseconds: boo
 
 
 def format_time(value: datetime.datetime | None) -> str:
-    """Format a timestamp to the second in the current time zone. Return "" for None."""
-    return "" if value is None else f"{timezone.localtime(value):%Y-%m-%d %H:%M:%S}"
+    """Format a timestamp to the second, with the current time zone. Return "" for None."""
+    return "" if value is None else f"{timezone.localtime(value):%Y-%m-%d %H:%M:%S %Z}"
 
 
 def format_exact_time(value: datetime.datetime) -> str:

@@ -42,7 +42,7 @@ def test_timestamp_uses_current_time_zone() -> None:
     with override_settings(TIME_ZONE="Europe/Vienna"):
         cell = formatting.timestamp(value)
 
-    assert cell.text == "2026-11-30 03:03:04"
+    assert cell.text == "2026-11-30 03:03:04 CET"
     assert cell.title == "2026-11-30 03:03:04.567+01:00"
 
 

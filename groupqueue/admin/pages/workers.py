@@ -5,15 +5,13 @@ from __future__ import annotations
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
-from groupqueue.admin.components import Block, Column, Row, Table, numeric
+from groupqueue.admin.components import Block, Column, Notice, Row, Table, numeric
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
-from groupqueue.core.inspection.snapshot import WorkerView
+from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
+from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.core.text import printable
 from groupqueue.time_formats import format_exact_time
-
-# Three heartbeat intervals.
-STALE_AFTER_SECONDS = 15.0
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -44,23 +42,33 @@ def get_blocks(context: PageContext) -> list[Block]:
             Column(_("Host")),
             Column(_("Process")),
         ),
-        rows=[_worker_row(worker, context) for worker in snapshot.workers],
+        rows=[_worker_row(worker, snapshot, context) for worker in snapshot.workers],
         note=note,
         empty=empty,
     )
-    return [table]
+    if not snapshot.has_worker_registry or not any(map(is_unresponsive, snapshot.workers)):
+        return [table]
+    notice = Notice(
+        text=_("An unresponsive worker was killed, is frozen or can't reach Redis."),
+        details=[
+            _(
+                "Its messages are delivered again when its leases expire. Other workers remove it"
+                " from this list a minute after its last heartbeat."
+            )
+        ],
+    )
+    return [notice, table]
 
 
-def _worker_row(worker: WorkerView, context: PageContext) -> Row:
+def _worker_row(worker: WorkerView, snapshot: Snapshot, context: PageContext) -> Row:
     fields = worker.fields
-    is_stale = worker.silent_seconds > STALE_AFTER_SECONDS
+    is_stale = is_unresponsive(worker)
     template = _("no heartbeat for %(time)s") if is_stale else _("%(time)s ago")
     cells = (
-        formatting.plain(fields.get("state", "")),
+        _state_cell(worker, snapshot),
         Cell(
             template % {"time": formatting.format_duration(worker.silent_seconds)},
             format_exact_time(worker.seen_at),
-            badge="badge warning" if is_stale else "",
         ),
         _longest_running_cell(worker, context),
         *(_number_cell(fields.get(name, "")) for name in ("processed", "failed", "concurrency")),
@@ -69,9 +77,17 @@ def _worker_row(worker: WorkerView, context: PageContext) -> Row:
     return Row(formatting.identifier(worker.id), cells)
 
 
+def _state_cell(worker: WorkerView, snapshot: Snapshot) -> Cell:
+    if not is_unresponsive(worker):
+        return formatting.plain(worker.fields.get("state", ""))
+    if not snapshot.has_worker_registry:  # Other shards don't receive every heartbeat.
+        return Cell(_("unknown"), style="quiet")
+    return Cell(_("unresponsive"), badge="badge halted")
+
+
 def _longest_running_cell(worker: WorkerView, context: PageContext) -> Cell:
     """Return a cell for the worker's longest running delivery as of its last heartbeat."""
-    if not worker.running:
+    if not worker.running or is_unresponsive(worker):
         return Cell(formatting.EMPTY_VALUE, style="quiet")
     running = worker.running[0]
     seconds = (worker.seen_at - running.since).total_seconds()

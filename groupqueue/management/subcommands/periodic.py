@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import datetime
-
 from django.core.management.base import CommandParser
-from django.utils import timezone
 
 from groupqueue.actions import scheduling
 from groupqueue.core import serializers
@@ -54,17 +51,12 @@ def _row(status: Upcoming) -> tuple[str, ...]:
         identifier(status.topic),
         identifier(status.group),
         status.times,
-        _format_with_zone(status.next_at),
-        _format_with_zone(status.last_at),
+        format_time(status.next_at) or EMPTY_VALUE,
+        format_time(status.last_at) or EMPTY_VALUE,
         status.became or EMPTY_VALUE,
         status.state,
         EMPTY_VALUE if status.backlog is None else f"{status.backlog:,}",
     )
-
-
-def _format_with_zone(then: datetime.datetime | None) -> str:
-    """Format a time with its time zone, which may differ from the schedule's time zone."""
-    return f"{format_time(then)} {timezone.localtime(then):%Z}" if then else EMPTY_VALUE
 
 
 def _add_arguments(parser: CommandParser) -> None:

@@ -10,6 +10,7 @@ from django.core.management.base import CommandParser
 from groupqueue.conf import get_config
 from groupqueue.core import serializers
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
+from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_EXCEEDED, Options, Output, Subcommand, allow_partial
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
@@ -144,7 +145,7 @@ def _format_stats(
             + (counters or ("" if snapshot.unavailable_shards else "nothing published yet")),
             output.table(
                 ("worker", *_WORKER_FIELDS, "last seen", "longest running"),
-                [_worker_row(worker) for worker in snapshot.workers],
+                [_worker_row(worker, snapshot) for worker in snapshot.workers],
                 empty="no workers" if snapshot.has_worker_registry else "workers unknown",
             )
             + _workers_footer(snapshot),
@@ -186,10 +187,13 @@ def _format_wait(longest_seconds: float, due: int) -> str:
     return format_duration(longest_seconds) if due or longest_seconds else EMPTY_VALUE
 
 
-def _worker_row(worker: WorkerView) -> tuple[str, ...]:
-    fields = (excerpt(worker.fields.get(name, ""), 30) or EMPTY_VALUE for name in _WORKER_FIELDS)
+def _worker_row(worker: WorkerView, snapshot: Snapshot) -> tuple[str, ...]:
+    values = dict(worker.fields)
+    if is_unresponsive(worker):
+        values["state"] = "unresponsive" if snapshot.has_worker_registry else "unknown"
+    fields = (excerpt(values.get(name, ""), 30) or EMPTY_VALUE for name in _WORKER_FIELDS)
     longest = EMPTY_VALUE
-    if worker.running:
+    if worker.running and not is_unresponsive(worker):
         first = worker.running[0]
         seconds = (worker.seen_at - first.since).total_seconds()
         longest = (

@@ -1,0 +1,13 @@
+"""Derive a worker's state from its last heartbeat."""
+
+from __future__ import annotations
+
+from groupqueue.core.inspection.snapshot import WorkerView
+
+HEARTBEAT_TIMEOUT_SECONDS = 15.0
+"""Three heartbeat intervals, as in inspect.lua."""
+
+
+def is_unresponsive(worker: WorkerView) -> bool:
+    """Return whether the worker has stopped sending heartbeats, so its details are outdated."""
+    return worker.silent_seconds >= HEARTBEAT_TIMEOUT_SECONDS
