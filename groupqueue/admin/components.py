@@ -204,7 +204,35 @@ class Graph:
         return f"0 0 {GRAPH_WIDTH} {GRAPH_HEIGHT}"
 
 
-Block = Table | DefinitionList | Notice | Text | Controls | Editor | Filter | Graph
+class Segment(NamedTuple):
+    """A part of a bar. Its offset and width are SVG percentages."""
+
+    text: str
+    style: str
+    offset: str
+    width: str
+
+
+class Bar(NamedTuple):
+    """A horizontal stacked bar."""
+
+    label: str
+    summary: str
+    segments: Sequence[Segment]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BarChart:
+    """Bars that share a scale."""
+
+    template: ClassVar = "groupqueue/admin/bar_chart.html"
+    id: str
+    caption: str
+    bars: Sequence[Bar]
+    empty: str
+
+
+Block = BarChart | Table | DefinitionList | Notice | Text | Controls | Editor | Filter | Graph
 
 
 def numeric(text: str) -> Column:

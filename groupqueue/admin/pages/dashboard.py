@@ -9,14 +9,14 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext
 
 from groupqueue import conf
-from groupqueue.admin import formatting
+from groupqueue.admin import attention, formatting
+from groupqueue.admin.backlog_bars import backlog_bars
 from groupqueue.admin.components import (
     Block,
     Button,
     Column,
     Controls,
     DefinitionList,
-    Notice,
     Row,
     Table,
     numeric,
@@ -28,13 +28,11 @@ from groupqueue.admin.group_tables import HELD, LEASED, PARKED, WAITING, groups_
 from groupqueue.core.inspection.aggregation import sum_tiers
 from groupqueue.core.inspection.snapshot import RunningDelivery, Snapshot, TierView
 from groupqueue.core.inspection.trends import TopicSummary, Trend
+from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.core.text import printable
 from groupqueue.outbox.backlog import Backlog, get_backlog
 
 ROWS_PER_LIST = 20
-OUTBOX_WARNING_SECONDS = 60
-"""Warn about outbox rows older than this. Workers normally relay them within seconds."""
-
 TOPIC_WINDOW_MINUTES = 10
 
 
@@ -45,10 +43,17 @@ def get_blocks(context: PageContext) -> list[Block]:
     last_hour, recent = queue.trend(), queue.trend(minutes=TOPIC_WINDOW_MINUTES)
     tiers = snapshot.tiers
     backlog = get_backlog(context.queue_name)
-    blocks: list[Block] = [*_notices(snapshot, context), *outbox_notices(backlog, context)]
+    notices = (
+        *attention.stopped_notice(snapshot, context.queue_name),
+        *attention.resharding_notice(context),
+        *attention.queue_notices(snapshot, context),
+        *attention.outbox_notices(backlog, context),
+    )
+    blocks: list[Block] = [*attention.sort_by_severity(notices)]
     if context.permissions.act_in_bulk:
         blocks.append(Controls(buttons=list(_buttons(context.queue_name, snapshot))))
     blocks += [
+        backlog_bars(snapshot, context.queue_name),
         DefinitionList(
             id="summary",
             caption=_("Summary (partial)") if queue.skipped else _("Summary"),
@@ -83,7 +88,7 @@ def summary_rows(snapshot: Snapshot, trend: Trend, context: PageContext) -> list
     configured = conf.get_config(context.queue_name).rates.queue
     rate = snapshot.rate or (configured.text if configured else "")
     stopped = formatting.timestamp(snapshot.stopped_since) if snapshot.stopped_since else None
-    workers = formatting.count(snapshot.worker_count, link=context.url("workers"))
+    workers = formatting.count(snapshot.workers_alive, link=context.url("workers"))
     return [
         (pgettext("in a queue", "Messages"), formatting.count(_sum(tiers, "messages"))),
         (
@@ -107,80 +112,8 @@ def summary_rows(snapshot: Snapshot, trend: Trend, context: PageContext) -> list
     ]
 
 
-def stopped_notice(snapshot: Snapshot, queue: str) -> Iterator[Notice]:
-    """Yield a notice if the queue is fully or partly stopped."""
-    if snapshot.stopped_only_in:
-        text = _("Queue “%(queue)s” is stopped only in shards %(shards)s. Stop or start it again.")
-        yield Notice(
-            text=text % {"queue": queue, "shards": ", ".join(map(str, snapshot.stopped_only_in))},
-            details=[*filter(None, [formatting.long_text(snapshot.stopped_reason).title])],
-            style="error",
-        )
-    elif snapshot.stopped_since:
-        since = formatting.timestamp(snapshot.stopped_since)
-        yield Notice(
-            text=_("Queue “%(queue)s” has been stopped since %(time)s.")
-            % {"queue": queue, "time": since.text},
-            title=since.title,
-            details=[
-                *filter(None, [formatting.long_text(snapshot.stopped_reason).title]),
-                _(
-                    "No messages are delivered until it is started again. Running handlers can"
-                    " finish, and publishing still works."
-                ),
-            ],
-        )
-
-
-def resharding_notice(context: PageContext) -> Iterator[Notice]:
-    """Yield a notice if the queue was being resharded when it was last read."""
-    shards = context.queue.shards
-    if shards.layout.is_changing:
-        text = _("Queue “%(queue)s” is being resharded from %(former)s to %(shards)s shards.")
-        yield Notice(
-            text=text % {"queue": context.queue_name, **shards.layout._asdict()},
-            details=[_("To finish resharding, run: %s") % shards.reshard_command],
-        )
-
-
-def _notices(snapshot: Snapshot, context: PageContext) -> Iterator[Notice]:
-    yield from stopped_notice(snapshot, context.queue_name)
-    yield from resharding_notice(context)
-    if snapshot.rate:
-        rate = {"rate": printable(snapshot.rate)}
-        yield Notice(text=_("Queue rate limit: %(rate)s") % rate)
-    for topic in snapshot.unhandled:
-        text = _("No worker has a handler for topic “%(topic)s”. Groups waiting: %(groups)s.")
-        groups = formatting.format_number(topic.groups)
-        yield Notice(text=text % {"topic": printable(topic.topic), "groups": groups})
-    if snapshot.clock_back_seconds:
-        duration = formatting.format_duration(snapshot.clock_back_seconds)
-        yield Notice(text=_("The Redis clock went back by %(time)s.") % {"time": duration})
-    if snapshot.has_worker_registry and not snapshot.workers and _sum(snapshot.tiers, "due"):
-        yield Notice(text=_("No workers are running for this queue."), style="error")
-
-
 def _outbox_row(backlog: Backlog | None) -> list[tuple[str, Cell]]:
     return [] if backlog is None else [(_("In the outbox"), formatting.count(backlog.waiting))]
-
-
-def outbox_notices(backlog: Backlog | None, context: PageContext) -> Iterator[Notice]:
-    """Yield notices about rejected and overdue outbox rows."""
-    if backlog is None:
-        return
-    link = context.url("outbox")
-    if backlog.trouble:
-        yield Notice(text=printable(backlog.trouble), style="error")
-    if backlog.longest_wait_seconds > OUTBOX_WARNING_SECONDS:
-        text = _("Messages waiting in the outbox: %(count)s (longest wait: %(time)s)")
-        duration = formatting.format_duration(backlog.longest_wait_seconds)
-        yield Notice(
-            text=text % {"count": formatting.format_number(backlog.waiting), "time": duration},
-            link=link,
-        )
-    if backlog.refused:
-        text = _("Outbox messages rejected because of their dedup keys: %(count)s")
-        yield Notice(text=text % {"count": formatting.format_number(backlog.refused)}, link=link)
 
 
 def _buttons(queue: str, snapshot: Snapshot) -> Iterator[Button]:
@@ -307,6 +240,8 @@ def topics_table(snapshot: Snapshot, trend: Trend, context: PageContext) -> Tabl
     """Return a table of recent throughput, latency and the longest running handler per topic."""
     longest: dict[str, RunningDelivery] = {}
     for worker in snapshot.workers:
+        if is_unresponsive(worker):
+            continue
         for running in worker.running:
             previous = longest.get(running.name)
             if previous is None or running.since < previous.since:

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.admin import formatting
-from groupqueue.admin.components import Block, Column, Row, Table
+from groupqueue.admin import attention, formatting
+from groupqueue.admin.backlog_bars import backlog_bars
+from groupqueue.admin.components import Block, Column, Notice, Row, Table
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import trend_graph
-from groupqueue.admin.pages.dashboard import (
-    outbox_notices,
-    resharding_notice,
-    stopped_notice,
-    summary_rows,
-)
+from groupqueue.admin.pages.dashboard import summary_rows
 from groupqueue.core.text import printable
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.outbox.backlog import get_backlog
@@ -27,17 +24,18 @@ MAX_GRAPHS = 4
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return a summary of all queues, with throughput graphs for the first few queues."""
+    """Return what needs attention, the backlogs, a summary and graphs for the first few queues."""
     rows: list[Row] = []
-    notices: list[Block] = []
+    notices: list[Notice] = []
+    bars: list[Block] = []
+    is_partial = False
     graphs: list[Block] = []
     columns: list[Column] = []
     unreachable: dict[object, Cell] = {}
     for name in conf.configured_queues():
         queue_context, connection = context.for_queue(name), conf.get_config(name).connection
         header = Cell(name, link=queue_context.url("now"))
-        for notice in outbox_notices(get_backlog(name), queue_context):
-            notices.append(replace(notice, text=f"{name}: {notice.text}"))
+        notices += _prefix(name, attention.outbox_notices(get_backlog(name), queue_context))
         if connection in unreachable:  # Don't wait for the same server to time out twice.
             rows.append(Row(header, [unreachable[connection]]))
             continue
@@ -55,13 +53,25 @@ def get_blocks(context: PageContext) -> list[Block]:
                 unreachable[connection] = reason
             continue
         if queue_context.queue.skipped:
+            is_partial = True
             header = Cell(_("%(queue)s (partial)") % {"queue": name}, link=header.link)
-        notices += stopped_notice(snapshot, name)
-        notices += resharding_notice(queue_context)
+        notices += attention.stopped_notice(snapshot, name)
+        notices += attention.resharding_notice(queue_context)
+        notices += _prefix(name, attention.queue_notices(snapshot, queue_context))
+        bars.append(backlog_bars(snapshot, name, index=len(bars)))
         metrics = summary_rows(snapshot, trend, queue_context)
         columns = columns or [Column(label, "number") for label, _cell in metrics]
         rows.append(Row(header, [cell for _label, cell in metrics]))
     table = Table(
         id="queues", caption=_("Queues"), columns=(Column(_("Queue")), *columns), rows=rows
     )
-    return [*notices, table, *graphs]
+    if unreadable := len(rows) - len(bars):
+        text = _("Unavailable queues: %(count)s") % {"count": unreadable}
+        notices.insert(0, Notice(text=text, link=f"#{table.id}", style="error"))
+    if not notices and not is_partial:
+        notices.append(Notice(text=_("Nothing needs attention."), style="success"))
+    return [*attention.sort_by_severity(notices), *bars, table, *graphs]
+
+
+def _prefix(queue: str, notices: Iterable[Notice]) -> list[Notice]:
+    return [replace(notice, text=f"{queue}: {notice.text}") for notice in notices]
