@@ -1,4 +1,4 @@
-"""The queues to compare. See benchmarks/work/programs/ for their configuration."""
+"""The queues to compare. Each is configured in the `programs` subpackage."""
 
 from __future__ import annotations
 
