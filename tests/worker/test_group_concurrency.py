@@ -66,6 +66,10 @@ def test_halt_is_reported_with_group_name_and_other_messages_continue(
     worker.wait_for_logged(f"{group!r} is halted")
     assert "\\xff" not in worker.log
     assert "\\udcff" not in worker.log
+    # A handler records that it has ended before the worker acknowledges its message.
+    live_harness.wait_until(
+        lambda snapshot: all(view.group != group for view in snapshot.leased), "the last ack"
+    )
     explanation = get_queue(live_harness.queue).explain(group)
     assert (explanation.state, explanation.group.halted, explanation.group.depth) == (
         "halted",
