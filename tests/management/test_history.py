@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from asgiref.sync import async_to_sync
 
 from groupqueue import Outgoing, Reject, conf, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core import calls
@@ -14,6 +15,7 @@ from groupqueue.core.codec import JSONCodec
 from groupqueue.core.history import RawEntry, encode_entry, encode_page, split_pages
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.testing import fake_redis, reset_fake_redis, run_until_empty
+from groupqueue.transport.connections import get_async_transport
 from groupqueue.worker.history import encode_history
 from groupqueue.worker.in_flight import InFlight
 from tests.management.conftest import QueueHelper, run_cli
@@ -190,6 +192,24 @@ def test_fetch_records_only_accepted_settlements(helper: QueueHelper) -> None:
 
     recorded = sorted(entry.key[1].decode() for entry in split_pages(stored_pages(helper)))
     assert recorded == sorted(lease.id for lease in leases if lease.group != "g7")
+
+
+def test_async_api_returns_history_and_backlog(helper: QueueHelper) -> None:
+    handler("note")(handle)
+    helper.publish("a", 1)
+    run_until_empty()
+    helper.publish("a", 2, 3)
+
+    async def read() -> tuple[Any, Any]:
+        try:
+            return await helper.queue.ahistory("a"), await helper.queue.abacklog_by_topic()
+        finally:
+            await get_async_transport().close()
+
+    history, backlog = async_to_sync(read)()
+
+    assert [entry.outcome for entry in history.entries] == ["handled"]
+    assert [topic.messages for topic in backlog] == [2]
 
 
 def test_history_works_with_fake_redis(
