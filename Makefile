@@ -26,7 +26,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits cluster matrix matrix-corners lint format docs bench scale bench-peers bench-work guard fleet fairness build clean
+.PHONY: help demo demo-admin test test-all test-long test-browser model mutants fuzz soak commits cluster matrix matrix-corners lint format docs bench bench-workloads scale bench-peers bench-work guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -104,6 +104,9 @@ docs: $(DEV) ## Build the documentation in build/docs
 
 bench: $(DEV) ## Measure throughput and latency (writes benchmarks/latest.json)
 	@$(RUN) -m benchmarks.run
+
+bench-workloads: $(DEV) ## Compare async handlers, tasks and other workloads with their goals (ONLY='task*')
+	@$(RUN) -m benchmarks.workloads --rounds $(ROUNDS) $(if $(ONLY),--only '$(ONLY)')
 
 scale: $(DEV) ## Benchmark a million groups and messages (writes benchmarks/scale.json)
 	@$(RUN) -m benchmarks.scale

@@ -10,10 +10,14 @@ from benchmarks.report import Report
 
 
 class Goal(NamedTuple):
-    """An upper limit for the median of a measurement or comparison."""
+    """A limit for the median of a measurement or comparison."""
 
     name: str
     limit: float
+    is_minimum: bool = False
+
+    def is_met(self, value: float) -> bool:
+        return value >= self.limit if self.is_minimum else value <= self.limit
 
 
 def evaluate(result: Report, goals: Iterable[Goal]) -> Report:
@@ -24,8 +28,12 @@ def evaluate(result: Report, goals: Iterable[Goal]) -> Report:
     }
     return result | {
         "goals": {
-            name: {"limit": limit, "found": medians[name], "met": medians[name] <= limit}
-            for name, limit in goals
+            goal.name: {
+                "limit": goal.limit,
+                "found": medians[goal.name],
+                "met": goal.is_met(medians[goal.name]),
+            }
+            for goal in goals
         }
     }
 

@@ -143,6 +143,12 @@ def format_rows(rows: Sequence[Sequence[str]], *, left: Sequence[int]) -> str:
     return "\n".join(lines)
 
 
+def format_markdown(rows: Sequence[Sequence[str]]) -> str:
+    """Format rows as a Markdown table with a header row, for use in the documentation."""
+    header, *body = (f"| {' | '.join(row)} |" for row in rows)
+    return "\n".join([header, "|" + "---|" * len(rows[0]), *body])
+
+
 LEGEND = """\
 bare/s: redis-py round trips to an empty script with the same arguments, measured before and after.
 vs bare: the rate divided by bare/s, or the duration expressed in bare round trips.

@@ -1,0 +1,1 @@
+"""Measure common variations of a worker, each as a ratio to a baseline in the same run."""

@@ -1,0 +1,103 @@
+"""The workloads to measure, with their baselines and goals."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+WAIT_SECONDS = 0.1
+BATCH_SIZE = 500
+BUSY_BATCH_SIZE = 20
+
+
+class Workload(NamedTuple):
+    """A backlog and the configuration of the worker process that handles it."""
+
+    name: str
+    title: str
+    """The label in the table of results."""
+    topic: str = "sync"
+    groups: int = 1000
+    depth: int = 50
+    """Messages per group."""
+    concurrency: int = 1
+    seconds: float = 1.0
+    """The maximum duration of the measurement."""
+    baseline: str | None = "sync"
+    """The name of the workload to compare with."""
+    min_ratio: float | None = None
+    """The goal for the rate, relative to the baseline."""
+    min_rate: float | None = None
+    max_threads: int | None = None
+    has_batch_handlers: bool = False
+    """Whether the project declares batch handlers for other topics."""
+    is_batch_handler_busy: bool = False
+    stores_results: bool = True
+    has_history: bool = False
+    tracing: str | None = None
+    latency_seconds: float = 0.0
+    """The delay to add to each round trip to Redis."""
+    has_persistent_connections: bool = True
+    """If false, CONN_MAX_AGE is 0."""
+    conn_max_age: float | None = None
+    """The worker's --conn-max-age option."""
+
+    @property
+    def uses_database(self) -> bool:
+        return self.topic.startswith("insert")
+
+
+def _deep(name: str, title: str) -> Workload:
+    return Workload(name, title, groups=30, depth=1500, baseline="deep")
+
+
+def _insert(name: str, title: str, topic: str = "insert", groups: int = 6000) -> Workload:
+    return Workload(name, title, topic, groups, depth=1, baseline="insert")
+
+
+WORKLOADS = (
+    Workload("sync", "Sync handler", baseline=None),
+    Workload("async", "Async handler, concurrency 16", "async", concurrency=16, min_ratio=0.6),
+    Workload(
+        "async_waiting",
+        "Async handler that waits 100 ms, concurrency 1,000",
+        "async.waiting",
+        groups=5000,
+        depth=6,
+        concurrency=1000,
+        seconds=2.0,
+        min_rate=0.7 * 1000 / WAIT_SECONDS,
+        max_threads=49,
+    ),
+    Workload("task", "Task", "task", depth=8, min_ratio=0.15),
+    Workload(
+        "task_no_results",
+        "Task, `RESULT_RETENTION = 0`",
+        "task",
+        depth=12,
+        min_ratio=0.3,
+        stores_results=False,
+    ),
+    Workload("history", "`HISTORY` enabled", min_ratio=0.85, has_history=True),
+    Workload("sentry", "Sentry, errors only", depth=12, tracing="sentry"),
+    Workload("sentry_traces", "Sentry, every message traced", depth=8, tracing="sentry_traces"),
+    Workload("opentelemetry", "OpenTelemetry", depth=12, tracing="opentelemetry"),
+    Workload("latency", "1 ms of added latency to Redis", depth=30, latency_seconds=0.001),
+    Workload("one_group", "One busy group", groups=1, depth=12_000),
+    _deep("deep", "30 deep groups")._replace(baseline="sync"),
+    _deep("deep_unused_batch", "30 deep groups, unused batch handler")._replace(
+        has_batch_handlers=True, min_ratio=0.9
+    ),
+    _deep("deep_busy_batch", "30 deep groups, busy batch handler")._replace(
+        has_batch_handlers=True, is_batch_handler_busy=True
+    ),
+    _insert("insert", "One insert per message")._replace(baseline=None),
+    _insert("insert_across", "`across_groups=True`", "insert.across", 30_000)._replace(min_ratio=6),
+    _insert("insert_once", "`once=True`", "insert.once")._replace(min_ratio=0.45),
+    _insert(
+        "insert_once_across", "`once=True`, `across_groups=True`", "insert.once.across", 30_000
+    )._replace(min_ratio=4),
+    _insert("insert_reconnecting", "`CONN_MAX_AGE = 0`")._replace(has_persistent_connections=False),
+    _insert("insert_conn_max_age", "`CONN_MAX_AGE = 0`, `--conn-max-age 600`")._replace(
+        has_persistent_connections=False, conn_max_age=600, min_ratio=0.9
+    ),
+)

@@ -1,0 +1,65 @@
+"""Register the handlers that the current workload needs."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+from benchmarks.peers import base_program
+from benchmarks.workloads.catalogue import BATCH_SIZE, BUSY_BATCH_SIZE, WAIT_SECONDS
+from benchmarks.workloads.project import get_workload
+from groupqueue import Delivery, handler
+
+_window = base_program.Window(base_program.job())
+
+
+def count(messages: int = 1) -> None:
+    """Count handled messages, and send the result when the measurement ends."""
+    if result := _window.add(messages):
+        base_program.send_result(**result, threads=threading.active_count())
+
+
+@handler("sync")
+def handle(delivery: Delivery) -> None:  # noqa: ARG001
+    count()
+
+
+if get_workload().topic.startswith("async"):
+
+    @handler("async")
+    async def handle_async(delivery: Delivery) -> None:  # noqa: ARG001
+        count()
+
+    @handler("async.waiting")
+    async def wait(delivery: Delivery) -> None:  # noqa: ARG001
+        await asyncio.sleep(WAIT_SECONDS)
+        count()
+
+
+if get_workload().has_batch_handlers:
+
+    @handler("batch.unused", batch=BATCH_SIZE)
+    def handle_unused_batch(deliveries: list[Delivery]) -> None:
+        """Do nothing. No messages are published to this topic."""
+
+    @handler("batch.busy", batch=BUSY_BATCH_SIZE)
+    def handle_busy_batch(deliveries: list[Delivery]) -> None:
+        """Do nothing. Only the messages of the other handler are counted."""
+
+
+if get_workload().uses_database:
+    from benchmarks.commits.models import Note
+
+    def insert(delivery: Delivery) -> None:
+        Note.objects.create(number=delivery.payload["flight"])
+        count()
+
+    def insert_batch(deliveries: list[Delivery]) -> None:
+        Note.objects.bulk_create(Note(number=delivery.payload["flight"]) for delivery in deliveries)
+        count(len(deliveries))
+
+    _topic = get_workload().topic
+    if "across" in _topic:
+        handler(_topic, once="once" in _topic, batch=BATCH_SIZE, across_groups=True)(insert_batch)
+    else:
+        handler(_topic, once="once" in _topic)(insert)

@@ -1,0 +1,81 @@
+"""Publish a workload's backlog and measure one worker process while it handles the backlog."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.metrics import MESSAGES_PER_SECOND, Bench, Reading
+from benchmarks.peers.base_program import Job
+from benchmarks.peers.environments import Environment
+from benchmarks.peers.processes import running
+from benchmarks.workloads import latency
+from benchmarks.workloads.catalogue import BATCH_SIZE, Workload
+from benchmarks.workloads.project import get_environment
+from proof.commits.database import PostgreSQL
+
+TIMEOUT_SECONDS = 120.0
+# Measure between these fractions of the backlog, to exclude worker startup and idle time.
+WARM, NEARLY_DRAINED = 0.1, 0.9
+
+
+@contextlib.contextmanager
+def temporary_database() -> Iterator[dict[str, Any]]:
+    """Run PostgreSQL without fsync delays, and yield its settings."""
+    with tempfile.TemporaryDirectory(prefix="groupqueue-workloads-") as name:
+        folder = Path(name)
+        folder.chmod(0o711)  # The database may run as another user.
+        database = PostgreSQL(folder / "postgresql", "-c", "fsync=off")
+        try:
+            yield database.settings()
+        finally:
+            database.kill()
+
+
+def measure(
+    workload: Workload, database: Mapping[str, Any] | None, bench: Bench
+) -> Sequence[Reading]:
+    """Return the worker's rate, its CPU time per message and its number of threads."""
+    workload = _scale(workload, bench)
+    backlog, seconds = workload.groups * workload.depth, bench.scaled_seconds(workload.seconds)
+    environment = get_environment(workload, database)
+    job = Job(
+        "publish",
+        bench.server.url(),
+        "small",
+        count=int(backlog * NEARLY_DRAINED),
+        seconds=seconds,
+        warm_up_count=int(backlog * WARM),
+        warm_up_seconds=seconds / 2,
+    )
+    run_program(environment, job)
+    with contextlib.ExitStack() as stack:
+        url = job.url
+        if workload.latency_seconds:
+            url = stack.enter_context(latency.delayed(url, workload.latency_seconds))
+        result = run_program(environment, job._replace(role="work", url=url))
+    name, messages = workload.name, result["messages"]
+    return [
+        Reading(name, messages / result["seconds"], MESSAGES_PER_SECOND),
+        Reading(f"{name}_cpu", result["cpu_seconds"] / messages * 1e6, "µs"),
+        Reading(f"{name}_threads", result["threads"], "threads"),
+    ]
+
+
+def run_program(environment: Environment, job: Job) -> dict[str, Any]:
+    """Run a program until it sends its result."""
+    with running(environment, job) as program:
+        program.read_result(TIMEOUT_SECONDS)  # The first line only describes the settings.
+        return program.read_result(TIMEOUT_SECONDS)
+
+
+def _scale(workload: Workload, bench: Bench) -> Workload:
+    """Apply the load factor to the number of groups or their depth, whichever is greater."""
+    if workload.depth > workload.groups:
+        return workload._replace(depth=bench.scaled(workload.depth))
+    # The warm-up must not use up the backlog, even if it ends with a full batch.
+    min_groups = 3 * BATCH_SIZE if "across" in workload.topic else 1
+    return workload._replace(groups=max(bench.scaled(workload.groups), min_groups))
