@@ -25,6 +25,7 @@ class MixedBatch(InFlight):
             first.expires_at,
             first.renewed_at,
             metrics=first.metrics,
+            is_split=first.is_split,
             handler=first.handler,
             deliveries=[delivery for member in members for delivery in member.deliveries],
         )

@@ -52,6 +52,8 @@ class InFlight:
     """Whether Redis may have to extend, coalesce or park the lease before it starts."""
     is_mixable: bool = False
     """Whether the lease may share a handler call with those of other groups."""
+    is_split: bool = False
+    """Whether the lease is run again to find the group that made a mixed batch fail."""
     pid: int = field(default_factory=os.getpid)
     """The process that holds the lease. Used to detect a fork in a handler."""
     handler: Handler[Any] | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import NoReturn
 
@@ -22,6 +23,18 @@ TIMEOUT_SECONDS = 60.0
 
 def drain_queue(queue: str = "default", *, batch: int | None = None) -> Dispatcher:
     """Handle all due messages like `run_group_workers --burst` and return the dispatcher."""
+    dispatcher = run_dispatcher(queue, batch=batch)
+    assert dispatcher.stop_reason == "burst"
+    return dispatcher
+
+
+def run_dispatcher(
+    queue: str = "default",
+    *,
+    batch: int | None = None,
+    before_run: Callable[[Dispatcher], object] = id,
+) -> Dispatcher:
+    """Run a dispatcher until it is stopped or no message is due, and return it."""
     config = get_config(queue)
     options = WorkerOptions(queues=(queue,), batch=batch, burst=True, max_seconds=TIMEOUT_SECONDS)
     transport = new_transport(queue)
@@ -53,6 +66,7 @@ def drain_queue(queue: str = "default", *, batch: int | None = None) -> Dispatch
         on_claimed=lambda _: None,
         on_loop_ended=_unexpected_call,
     )
+    before_run(dispatcher)
     try:
         # Use separate threads so that the dispatcher doesn't close the test's database connections.
         with ThreadPoolExecutor(2) as threads:
@@ -61,7 +75,6 @@ def drain_queue(queue: str = "default", *, batch: int | None = None) -> Dispatch
             handling.result()
     finally:
         transport.close()
-    assert dispatcher.stop_reason == "burst"
     assert renewer.is_idle
     return dispatcher
 

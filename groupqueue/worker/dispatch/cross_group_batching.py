@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 
 from groupqueue.core.calls import MAX_LEASED_BYTES
@@ -119,10 +119,17 @@ class Mixer:
         return MixedBatch(leases)
 
     def take_overdue(self, now: float) -> list[InFlight]:
-        """Remove and return the leases that have waited too long (all if `now` is infinite)."""
-        leases = [item for call in self.waiting if call.release_at <= now for item in call.leases]
+        """Remove and return the leases that have waited too long."""
+        return self._take_leases(lambda call: call.release_at <= now)
+
+    def take_all(self, *, keep_splits: bool) -> list[InFlight]:
+        """Remove and return the waiting leases, optionally keeping the parts of failed batches."""
+        return self._take_leases(lambda call: not (keep_splits and call.leases[0].is_split))
+
+    def _take_leases(self, is_taken: Callable[[_Call], bool]) -> list[InFlight]:
+        leases = [item for call in self.waiting if is_taken(call) for item in call.leases]
         if leases:
-            self.waiting = deque(call for call in self.waiting if call.release_at > now)
+            self.waiting = deque(call for call in self.waiting if not is_taken(call))
             self.slotless -= len(leases)
         return leases
 
@@ -135,6 +142,7 @@ class Mixer:
         for member in batch.members:
             # Decode again, because the failed call may have modified or acknowledged deliveries.
             if batch.should_split and member.settlement is None and prepare_again(member):
+                member.is_split = True
                 failed.append(member)
             else:
                 finished.append(member)

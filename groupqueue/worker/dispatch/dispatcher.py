@@ -22,12 +22,16 @@ from groupqueue.worker.dispatch.shard_client import Demand, ShardClient
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.dispatch.wakeup import ERROR_DELAY_SECONDS, WakeupListener
 from groupqueue.worker.execution.executor import prepare
+from groupqueue.worker.exit_codes import RECYCLING
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.leases import LeaseRenewer
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.recycling import RecyclingLimits
 
 FAILURE_OUTCOMES = ("retry", "dead", "dead_group", "halt")
+# These stops recur. If they interrupted the splitting of a failed batch, every new process could
+# build the same batch and fail again.
+ROUTINE_STOP_REASONS = (RECYCLING, "max_seconds")
 
 
 class Wake(enum.Enum):
@@ -92,6 +96,7 @@ class Dispatcher:
         self._listeners: dict[ShardClient, WakeupListener] = {}
         self._on_stopping = on_stopping
         self._has_reported_stop = False
+        self._finishes_splits = True
         self._in_flight = 0
         """The number of claimed leases that handlers haven't finished."""
         self.stop_reason = ""
@@ -109,6 +114,8 @@ class Dispatcher:
 
         Safe to call from any thread or from a signal handler.
         """
+        if reason not in ROUTINE_STOP_REASONS:
+            self._finishes_splits = False
         self.stop_reason = self.stop_reason or reason
         self.wake()
 
@@ -313,8 +320,11 @@ class Dispatcher:
 
     def _start_waiting(self) -> None:
         """Start the waiting handler calls, or release their leases if they have timed out."""
-        mixer, now = self._mixer, time.monotonic()
-        self._release(mixer.take_overdue(math.inf if self.stop_reason else now), to_front=True)
+        mixer = self._mixer
+        if self.stop_reason:
+            self._release(mixer.take_all(keep_splits=self._finishes_splits), to_front=True)
+        else:
+            self._release(mixer.take_overdue(time.monotonic()), to_front=True)
         # A waiting quarantined message occupies a slot but not a thread.
         threads = self._threads + self._quarantine.is_waiting
         spare = self._prefetched.spare if self._prefetched else 0

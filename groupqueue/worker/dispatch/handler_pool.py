@@ -84,7 +84,11 @@ class HandlerPool:
     def _next_sync_lease(self) -> InFlight | None:
         """Start waiting async handlers in free slots, and return the next sync lease, if any."""
         while (in_flight := self._waiting.start_next()) is not None:
-            if self._is_stopping() or in_flight.is_lost or time.monotonic() >= in_flight.expires_at:
+            if (
+                (self._is_stopping() and not in_flight.is_split)
+                or in_flight.is_lost
+                or time.monotonic() >= in_flight.expires_at
+            ):
                 in_flight.settlement = Settlement.release(in_flight.lease)
                 self._finish(in_flight)
             elif in_flight.handler is not None and in_flight.handler.is_async:

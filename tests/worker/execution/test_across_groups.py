@@ -13,7 +13,7 @@ from groupqueue.exceptions import HandlerError, Reject, Retry, Snooze
 from groupqueue.testing import NotEmpty, run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch import cross_group_batching
-from tests.fuzz.inline_worker import drain_queue
+from tests.fuzz.inline_worker import drain_queue, run_dispatcher
 
 pytestmark = pytest.mark.usefixtures("default_client")
 
@@ -271,6 +271,32 @@ def test_message_with_max_crashes_of_one_is_not_leased_during_batch():
 
     assert states[0] == {"b": ("due", 0)}
     assert calls == ["a c d", "b", "e f"]  # Group b has kept its position.
+
+
+@pytest.mark.parametrize(
+    ("reasons", "expected"),
+    [
+        (["recycling"], {"a": ("parked", 1), "e": ("due", 0)}),
+        (["max_seconds"], {"a": ("parked", 1), "e": ("due", 0)}),
+        (["SIGTERM"], dict.fromkeys("abcde", ("due", 0))),
+        (["recycling", "SIGTERM"], dict.fromkeys("abcde", ("due", 0))),
+    ],
+)
+def test_only_routine_stops_wait_for_failed_batch_to_be_split(reasons, expected):
+    dispatchers = []
+
+    def stop_and_fail(delivery):
+        for reason in reasons:
+            dispatchers[0].stop(reason)
+        if delivery.payload == "a":
+            raise ValueError
+
+    declare(stop_and_fail, batch=4)
+    send("abcde")
+
+    run_dispatcher(before_run=dispatchers.append)
+
+    assert remaining("abcde") == expected
 
 
 def test_run_until_empty_releases_leases_when_it_raises():
