@@ -46,6 +46,11 @@ class InboxPruner:
         self._next_pass_at = 0.0
         self._suspended: tuple[Flow[None], ScriptCall[Any] | float] | None = None
 
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the last call ran out of time before the end of its pass."""
+        return self._suspended is not None
+
     def prune(self, transport: RedisTransport, deadline: float) -> None:
         """Continue the current pass, or start one if it is due. `deadline` is a monotonic time."""
         now = time.monotonic()

@@ -56,18 +56,18 @@ class Relay(threading.Thread):
             self._stopping.wait(RETRY_INTERVAL_SECONDS if is_failing else POLL_INTERVAL_SECONDS)
             with self._lock:
                 self._poll(leader_only=True)
-                if self._stopping.is_set():
+                is_pruning = any(table.is_pruning for table in self._tables.values())
+                if self._stopping.is_set() and not is_pruning:
                     for table in self._tables.values():
                         table.resign()
                     return
 
     def stop(self) -> None:
-        """Poll one last time and release the relay role.
+        """Ask the thread to poll again, finish pruning the inbox and release the relay role.
 
-        Without this poll, a process that is recycled quickly might never send any rows.
+        Otherwise, processes that are recycled quickly might never send or prune any rows.
         """
         self._stopping.set()
-        self.join(MAX_POLL_SECONDS)
 
     def catch_up(self) -> bool:
         """Send pending rows now, and return whether any were sent since the last call.
@@ -115,10 +115,13 @@ class TableRelay:
         self._has_database_failed = False
         self.is_failing = False
         """Whether the last poll failed."""
+        self.is_pruning = False
+        """Whether the last poll pruned the inbox and ran out of time."""
 
     def poll(self, *, leader_only: bool = True) -> int:
         """Send pending rows and return how many were sent. Errors are logged once per outage."""
         sender = None
+        self.is_pruning = False
         try:
             if self._transport is None:
                 self._transport = new_transport(self._queue)
@@ -220,6 +223,7 @@ class TableRelay:
     def _prune(self, transport: RedisTransport, deadline: float) -> None:
         try:
             self._pruner.prune(transport, deadline)
+            self.is_pruning = self._pruner.is_suspended
         except Exception as error:  # Sending must not depend on pruning.
             discard_if_broken(self._using, error)
             fields = {"action": "prune_failed", "queue": self._queue, "database": self._using}

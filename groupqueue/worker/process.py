@@ -6,16 +6,17 @@ import contextlib
 import gc
 import json
 import logging
+import math
 import os
 import secrets
 import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from io import FileIO
 from queue import SimpleQueue
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from django.apps import apps
 
@@ -47,6 +48,9 @@ from groupqueue.worker.services.django_signal_sender import SignalThread
 from groupqueue.worker.services.heartbeats import HeartbeatSender
 from groupqueue.worker.services.liveness import LivenessReporter
 
+if TYPE_CHECKING:
+    from groupqueue.outbox.relay import Relay
+
 log = logging.getLogger("groupqueue.worker")
 
 # How long other handlers get to finish after one has timed out.
@@ -55,6 +59,8 @@ SETTLED_CHECK_SECONDS = 0.05
 # How long shutdown waits for a pending fetch and for signal receivers.
 FINAL_FETCH_SECONDS = 1.0
 SIGNAL_FLUSH_SECONDS = 1.0
+# How long a recycled process waits for bulk jobs and inbox pruning.
+MAX_HANDOVER_SECONDS = 300.0
 
 
 def run(options_json: str, commands: FileIO, *, report_to: int) -> int:
@@ -118,6 +124,7 @@ class WorkerProcess:
             on_claimed=lambda remaining: self._report({"claims_left": remaining}),
             on_loop_ended=self._on_loop_ended,
         )
+        self._bulk_jobs = BulkJobService(self.worker_id)
         self._heartbeats = HeartbeatSender(
             self.worker_id,
             transports,
@@ -128,12 +135,12 @@ class WorkerProcess:
             metrics=metrics,
             on_unknown_schema=self._on_unknown_schema,
             on_wrong_shards=self._on_wrong_shards,
-            start_job=BulkJobService(self.worker_id).start,
+            start_job=self._bulk_jobs.start,
             send_signal=self._signal_thread.send_signal,
             report=self._report,
         )
         self._reconnects = ReconnectDetector(lambda *details: self._report({"reconnects": details}))
-        self._stop_relay: Callable[[], None] = lambda: None
+        self._relay: Relay | None = None
         self._exit_code = 0
         self._is_draining = self._has_exit_deadline = self._has_stopped = False
         self._drain_lock = threading.Lock()
@@ -183,22 +190,38 @@ class WorkerProcess:
             self._dispatcher.handle()
         dispatcher_thread.join()
         if self._dispatcher.stop_reason == RECYCLING:
-            self._stop_relay()
+            self._hand_over_background_work()
+        self._bulk_jobs.stop()
         with self._exit_lock:
             self._renewer.stop()
             self._heartbeats.deregister()
             self._report_stopped()
+        if self._dispatcher.stop_reason == RECYCLING:
+            # Python waits for any non-daemon threads that handlers have started, possibly for ever.
+            self._force_exit_after(self._options.shutdown_timeout)
         return self._exit_code
+
+    def _hand_over_background_work(self) -> None:
+        """Wait for work that the next process would have to start again, unless told to stop."""
+        self._bulk_jobs.hand_over()
+        if self._relay:
+            self._relay.stop()
+        deadline = min(
+            time.monotonic() + MAX_HANDOVER_SECONDS, self._dispatcher.deadline or math.inf
+        )
+        while not self._has_exit_deadline and time.monotonic() < deadline:
+            if self._bulk_jobs.is_idle and not (self._relay and self._relay.is_alive()):
+                return
+            time.sleep(SETTLED_CHECK_SECONDS)
 
     def _start_relay(self) -> None:
         """Start the outbox relay if the outbox app is installed."""
         if apps.is_installed("groupqueue.outbox"):
             from groupqueue.outbox.relay import Relay  # noqa: PLC0415 - optional app with models
 
-            relay = Relay(self.worker_id)
-            relay.start()
-            self._dispatcher.refill = relay.catch_up
-            self._stop_relay = relay.stop
+            self._relay = Relay(self.worker_id)
+            self._relay.start()
+            self._dispatcher.refill = self._relay.catch_up
 
     def _run_dispatcher(self) -> None:
         with self._abort_on_error():

@@ -14,6 +14,12 @@ class ThreadGroup:
         self._threads: dict[Hashable, threading.Thread] = {}
         self._lock = threading.Lock()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no thread is running."""
+        with self._lock:
+            return not any(thread.is_alive() for thread in self._threads.values())
+
     def is_running(self, key: Hashable) -> bool:
         """Return whether a thread is running for the key."""
         thread = self._threads.get(key)

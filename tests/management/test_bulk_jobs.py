@@ -5,6 +5,7 @@ Each test runs the job as a worker would, and simulates concurrent activity whil
 
 from __future__ import annotations
 
+import datetime
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -39,10 +40,11 @@ def execute_job(
     *,
     pause: Callable[[float], None] = lambda _: None,
     perform: Callable[[calls.ScriptCall[Any]], Any] | None = None,
+    **options: Any,
 ) -> JobView:
     """Run a job as a worker would and return its final state."""
     send_heartbeat(helper, worker)
-    flow = run_job(helper.queue.shards, JSONCodec(), job_id, worker)
+    flow = run_job(helper.queue.shards, JSONCodec(), job_id, worker, **options)
     calls.run_flow(flow, perform or helper.transport.perform, pause)
     return get_job(helper, job_id)
 
@@ -121,6 +123,20 @@ def test_drop_job_keeps_messages_that_failed_again(helper: QueueHelper) -> None:
         0,
         0,
     )
+
+
+def test_job_that_is_handed_over_repeatedly_progresses_and_ends(helper: QueueHelper) -> None:
+    for group in "ab":
+        helper.dead_letter(group)
+    job_id = helper.queue.submit(REDRIVE)
+
+    def run(hours: int) -> tuple[str, int, int]:
+        now = get_job(helper, job_id).since + datetime.timedelta(hours=hours)
+        job = execute_job(helper, job_id, should_hand_over=lambda: True, now=now)
+        return job.state, job.done, job.waiting
+
+    assert [run(0), run(0), run(0)] == [("running", 1, 0), ("running", 2, 0), ("running", 2, 2)]
+    assert run(2) == ("done", 2, 2)
 
 
 def test_job_is_taken_over_after_worker_dies(helper: QueueHelper) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 from django.db import connection
 
-from groupqueue.outbox import queries
-from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.outbox import inbox_queries, queries
+from groupqueue.outbox.models import InboxRecord, OutgoingMessage
 from groupqueue.publishing import publish
 from tests.worker.harness import WorkerHarness
+from tests.worker.traces import wait_until
 
 HANDLERS = """
 from groupqueue import handler
@@ -58,3 +59,19 @@ def test_outbox_is_relayed_if_process_is_recycled_before_first_poll(harness: Wor
     harness.start_worker("--max-messages-per-child=1")
 
     assert [trace.n for trace in harness.traces.wait_for("kept", 2)] == [0, 1]
+
+
+@pytest.mark.long
+def test_recycled_process_finishes_pruning_the_inbox(harness: WorkerHarness) -> None:
+    harness.add_app(
+        "slow",
+        "from groupqueue.outbox import inbox_pruning, relay\n"
+        "relay.POLL_INTERVAL_SECONDS, inbox_pruning.MAX_SLICE_SECONDS = 3600, 0",
+    )
+    queue_key = inbox_queries.queue_key(harness.queue)
+    InboxRecord.objects.create(message_id="0" * 32, queue_key=queue_key, group_name=b"g", seen_ms=0)
+    harness.publish("kept")
+
+    harness.start_worker("--max-messages-per-child=1")
+
+    wait_until(lambda: not InboxRecord.objects.exists(), "the inbox to be pruned")

@@ -7,8 +7,9 @@ no longer match its filter.
 from __future__ import annotations
 
 import contextlib
+import datetime
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import zip_longest
 
@@ -45,19 +46,37 @@ MAX_TRACKING_SECONDS = 3600.0
 
 
 class _JobLost(Exception):
-    """The job has ended or was claimed by another worker."""
+    """The job has ended, was claimed by another worker or is being left for one."""
 
 
 class _LayoutChanged(GroupQueueError):
     """Resharding has changed the entry ids of the dead letters. Submit the job again."""
 
 
-def run_job(shards: Shards, codec: Codec, job_id: str, worker_id: str) -> Flow[None]:
-    """Run a job unless another live worker has claimed it. Raises only TRANSIENT_ERRORS."""
-    runner = _JobRunner(shards, codec, job_id, worker_id)
+def run_job(
+    shards: Shards,
+    codec: Codec,
+    job_id: str,
+    worker_id: str,
+    *,
+    should_hand_over: Callable[[], bool] = lambda: False,
+    now: datetime.datetime | None = None,
+) -> Flow[None]:
+    """Run a job unless another live worker has claimed it. Raises only TRANSIENT_ERRORS.
+
+    Args:
+        shards: The queue's shards.
+        codec: The queue's codec.
+        job_id: Id of the job.
+        worker_id: Id of the worker that runs it.
+        should_hand_over: Called after each step and before each wait. If it returns True, the job
+            is left for another worker.
+        now: The current time, to estimate how long other workers have tracked the job's messages.
+    """
+    runner = _JobRunner(shards, codec, job_id, worker_id, should_hand_over)
     with contextlib.suppress(_JobLost):
         try:
-            yield from runner.run()
+            yield from runner.run(now)
         except TRANSIENT_ERRORS:
             yield from runner.log_changes()
             raise
@@ -70,12 +89,20 @@ def run_job(shards: Shards, codec: Codec, job_id: str, worker_id: str) -> Flow[N
 class _JobRunner:
     """One worker's execution of a job."""
 
-    def __init__(self, shards: Shards, codec: Codec, job_id: str, worker_id: str) -> None:
+    def __init__(
+        self,
+        shards: Shards,
+        codec: Codec,
+        job_id: str,
+        worker_id: str,
+        should_hand_over: Callable[[], bool],
+    ) -> None:
         self.error = ""
         self._shards = shards
         self._codec = codec
         self._job_id = job_id
         self._worker_id = worker_id
+        self._should_hand_over = should_hand_over
         self._progress = Progress()
         self._tracked: dict[str, str] = {}
         """Maps the ids of messages whose outcome is still unknown to their groups."""
@@ -122,7 +149,7 @@ class _JobRunner:
             if (yield from self._shards.at(0, advance)) != "ok":
                 raise _JobLost
 
-    def run(self) -> Flow[None]:
+    def run(self, now: datetime.datetime | None) -> Flow[None]:
         """Run all steps, then track the outcome of the affected messages."""
         yield from self.report_progress()
         job = yield from self._wait_for_earlier_jobs()
@@ -151,9 +178,15 @@ class _JobRunner:
             yield from self._run_step(step, flow)
             if job.asked.per_second:
                 yield from self._throttle(step.size / job.asked.per_second)
+            yield from self._hand_over_if_asked()
         yield from self.log_changes()
-        yield from self._wait_for_outcomes()
+        yield from self._wait_for_outcomes(_estimate_tracked_seconds(job, now))
         yield from self.report_progress("done")
+
+    def _hand_over_if_asked(self) -> Flow[None]:
+        if self._should_hand_over():
+            yield from self.report_progress()
+            raise _JobLost
 
     def _wait_for_earlier_jobs(self) -> Flow[JobView]:
         """Run dead letter jobs in order, so that "redrive these, then drop the rest" is safe."""
@@ -167,6 +200,7 @@ class _JobRunner:
                 job.is_through for job in earlier if _affects_dead_letters(job)
             ):
                 return current
+            yield from self._hand_over_if_asked()
             yield POLL_INTERVAL_SECONDS
             yield from self.report_progress()
 
@@ -253,11 +287,12 @@ class _JobRunner:
                 self._seconds_since_poll = 0.0
                 yield from self._poll_outcomes()
 
-    def _wait_for_outcomes(self) -> Flow[None]:
-        """Poll until every message has been attempted."""
-        delay, waited = 0.5, 0.0
+    def _wait_for_outcomes(self, waited: float) -> Flow[None]:
+        """Poll until every message has been attempted. `waited` seconds have already passed."""
+        delay = 0.5
         yield from self._poll_outcomes()
         while self._progress.waiting and waited < MAX_TRACKING_SECONDS:
+            yield from self._hand_over_if_asked()
             yield delay
             waited += delay
             delay = min(2 * delay, MAX_POLL_INTERVAL_SECONDS)
@@ -299,6 +334,14 @@ class _JobRunner:
             prefix, self._tracked, after=after
         )
         return statuses
+
+
+def _estimate_tracked_seconds(job: JobView, now: datetime.datetime | None) -> float:
+    """Return roughly how long ago a previous worker ran the job's last step, or 0."""
+    if now is None or job.asked is None or not job.is_through:
+        return 0.0
+    throttled_seconds = job.total / job.asked.per_second if job.asked.per_second else 0.0
+    return max(0.0, (now - job.since).total_seconds() - throttled_seconds)
 
 
 def _affects_dead_letters(job: JobView) -> bool:

@@ -156,6 +156,7 @@ class Dispatcher:
         try:
             self._run()
         finally:
+            self.last_active_at = math.inf  # A recycled process may keep running for a while.
             self._pool.close()
 
     def _run(self) -> None:

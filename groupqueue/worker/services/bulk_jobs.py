@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import logging
+import threading
 import time
+from collections.abc import Callable
 from functools import partial
 
 from groupqueue import conf
@@ -16,18 +19,39 @@ from groupqueue.worker.thread_group import ThreadGroup
 log = logging.getLogger("groupqueue.worker")
 
 RETRY_SECONDS = 5.0
+STOP_TIMEOUT_SECONDS = 1.0
 
 
 class BulkJobService:
     """Runs each bulk job in its own thread, alongside the handlers.
 
-    The threads end when the process exits. Other workers resume the jobs once this worker is no
-    longer registered in Redis.
+    Other workers resume the jobs once this worker is no longer registered in Redis.
     """
 
     def __init__(self, worker_id: str) -> None:
         self._worker_id = worker_id
         self._threads = ThreadGroup()
+        self._is_handing_over = False
+        self._stopped = threading.Event()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no job is running."""
+        return self._threads.is_idle
+
+    def hand_over(self) -> None:
+        """Ask each job to pause once it has run for as long as it took to plan.
+
+        The next worker has to plan the job again. If processes were replaced faster than that, the
+        job would otherwise never progress.
+        """
+        self._is_handing_over = True
+
+    def stop(self) -> None:
+        """Pause each job after its current step, and wait briefly for its audit log entry."""
+        self._is_handing_over = True
+        self._stopped.set()
+        self._threads.join(STOP_TIMEOUT_SECONDS)
 
     def start(self, queue: str, job_id: str) -> None:
         """Start an unowned job, unless another worker claims it first."""
@@ -40,9 +64,16 @@ class BulkJobService:
         transport, config = new_transport(queue), conf.get_config(queue)
         try:
             while True:
-                flow = run_job(config.shards, config.codec, job_id, self._worker_id)
+                flow = run_job(
+                    config.shards,
+                    config.codec,
+                    job_id,
+                    self._worker_id,
+                    should_hand_over=self._new_handover_check(),
+                    now=datetime.datetime.now(datetime.UTC),
+                )
                 try:
-                    calls.run_flow(flow, transport.perform, time.sleep)
+                    calls.run_flow(flow, transport.perform, self._stopped.wait)
                     return
                 except TRANSIENT_ERRORS as error:
                     log.warning(
@@ -53,6 +84,20 @@ class BulkJobService:
                     )
                 except Exception:
                     log.exception("Bulk job %s failed; restarting it", job_id, extra=fields)
-                time.sleep(RETRY_SECONDS)
+                if self._is_handing_over or self._stopped.wait(RETRY_SECONDS):
+                    return
         finally:
             transport.close()
+
+    def _new_handover_check(self) -> Callable[[], bool]:
+        started_at = time.monotonic()
+        earliest_at: float | None = None
+
+        def should_hand_over() -> bool:
+            nonlocal earliest_at
+            now = time.monotonic()
+            if earliest_at is None:  # The first call follows the planning.
+                earliest_at = now + (now - started_at)
+            return self._stopped.is_set() or (self._is_handing_over and now >= earliest_at)
+
+        return should_hand_over

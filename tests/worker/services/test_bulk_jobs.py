@@ -2,11 +2,66 @@
 
 from __future__ import annotations
 
+import pytest
+
+from groupqueue.core.calls import Settlement
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.queues import get_queue
+from groupqueue.transport.connections import get_transport
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
+
+# Planning causes the process to be recycled, and lasts until its replacement has started.
+SLOW_PLANNING = """
+from groupqueue import publish
+from groupqueue.core.operations import bulk_runner
+from tests.worker.project.handlers import CONFIG, traces
+
+find_halted = bulk_runner.find_halted
+
+def find_slowly(*arguments):
+    publish("note", {}, group="g", queue=next(iter(CONFIG.queues)))
+    traces.wait_for("worker_started", 2)
+    traces.record("planned")
+    return find_halted(*arguments)
+
+bulk_runner.find_halted = find_slowly
+"""
+
+
+def submit_resume_job(harness: WorkerHarness, groups: str, per_second: float | None = None) -> None:
+    transport = get_transport(harness.queue)
+    for group in groups:
+        harness.publish("note", group)
+        transport.settle(Settlement.halt(transport.claim("worker", 60), "why", "error"))
+    job = BulkJob(kind="resume", wanted=HaltFilter(), per_second=per_second)
+    get_queue(harness.queue).submit(job)
+
+
+@pytest.mark.long
+def test_recycled_process_finishes_planning_and_makes_progress(harness: WorkerHarness) -> None:
+    harness.add_app("slow", SLOW_PLANNING)
+    submit_resume_job(harness, "a")
+
+    harness.start_worker("--max-messages-per-child=1")
+
+    harness.wait_for_ended(group="a")
+    assert harness.traces.wait_for("planned")[0].pid == harness.wait_for_processes()[0]
+
+
+def test_changes_are_logged_when_worker_stops_during_job(harness: WorkerHarness) -> None:
+    harness.config.constants["groupqueue.worker.services.bulk_jobs.STOP_TIMEOUT_SECONDS"] = 60
+    submit_resume_job(harness, "ab", per_second=0.01)
+    worker = harness.start_worker()
+    harness.wait_for_ended()
+
+    worker.signal()
+
+    assert worker.wait() == 0
+    queue = get_queue(harness.queue)
+    assert [action.count for action in queue.actions() if action.via == "bulk job"] == [1]
+    assert [(job.state, job.done) for job in queue.jobs()] == [("running", 1)]
 
 
 def test_job_is_resumed_after_worker_is_killed(

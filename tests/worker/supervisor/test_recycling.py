@@ -32,6 +32,15 @@ def leak(delivery):
     leaked.append(b"x" * delivery.payload["megabytes"] * 2**20)
 """
 
+THREADED = """
+import threading
+from groupqueue import handler
+
+@handler("thread")
+def start_thread(delivery):
+    threading.Thread(target=threading.Event().wait, daemon=False).start()
+"""
+
 
 def test_processes_are_replaced_one_at_a_time() -> None:
     options, start, send = WorkerOptions(queues=()), mock.Mock(), mock.Mock()
@@ -117,3 +126,14 @@ def test_project_metrics_survive_recycling_of_leaking_process(
     worker.wait_for("/metrics", 200, "shop_calls_total 2.0")
     worker.wait_for("/metrics", 200, "shop_live 1.0")
     worker.wait_for("/metrics", 200, "groupqueue_worker_ready 1.0")
+
+
+@pytest.mark.long
+def test_non_daemon_thread_does_not_keep_recycled_process_alive(harness: WorkerHarness) -> None:
+    harness.add_app("threaded", THREADED)
+    harness.publish("thread")
+
+    harness.start_worker("--max-messages-per-child=1", "--shutdown-timeout=0.001s")
+
+    old, _ = harness.wait_for_processes(2)
+    harness.wait_until_reaped(old)
