@@ -30,6 +30,10 @@ _INSERT_FENCES = (
     " (token, recorded_token, message_ids, handled_ms, queue, group_key, place)"
 )
 _INSERT_RECORDS = f"INSERT INTO {_RECORDS} (message_id, group_name, queue_key, seen_ms)"
+_SELECT_FENCES = (
+    f"SELECT group_key, token, message_ids, recorded_token FROM {_FENCES} WHERE queue = %s"
+)
+_SELECT_RECORDS = f"SELECT NULL, NULL, message_id, NULL FROM {_RECORDS} WHERE queue_key = %s"
 
 
 class Fence(NamedTuple):
@@ -71,15 +75,8 @@ def read(using: str, deliveries: Sequence[Delivery]) -> State:
         for batch in _by_place(deliveries).values()
         for place in _possible_places(batch[0])
     }
-    in_keys, keys = _one_of(using, list(places))
-    in_ids, ids = _one_of(using, message_ids)
-    sql = (
-        f"SELECT group_key, token, message_ids, recorded_token FROM {_FENCES}"
-        f" WHERE queue = %s AND group_key {in_keys}"
-        f" UNION ALL SELECT NULL, NULL, message_id, NULL FROM {_RECORDS}"
-        f" WHERE queue_key = %s AND message_id {in_ids}"
-    )
-    rows = queries.select(using, sql, [queue, *keys, queue_key(queue), *ids])
+    build = _read_postgresql if connections[using].vendor == "postgresql" else _read_portable
+    rows = queries.select(using, *build(queue, list(places), message_ids))
     fences = {places[row[0]]: Fence(*row[1:]) for row in rows if row[0]}
     stored_ids = {message_id for row in rows for message_id in row[2].split()}
     return State(fences, stored_ids.intersection(message_ids))
@@ -133,6 +130,29 @@ def queue_key(queue: str) -> str:
 def now_ms() -> int:
     """Return the current time as the inbox stores it."""
     return time.time_ns() // 1_000_000
+
+
+def _read_portable(queue: str, keys: list[str], message_ids: list[str]) -> tuple[str, list[str]]:
+    """Return a query for the fence rows with these keys and the records of these messages."""
+    sql = (
+        f"{_SELECT_FENCES} AND group_key IN ({', '.join(['%s'] * len(keys))}) UNION ALL"
+        f" {_SELECT_RECORDS} AND message_id IN ({', '.join(['%s'] * len(message_ids))})"
+    )
+    return sql, [queue, *keys, queue_key(queue), *message_ids]
+
+
+def _read_postgresql(queue: str, keys: list[str], message_ids: list[str]) -> tuple[str, list[str]]:
+    """Like `_read_portable`, but with a query plan that doesn't depend on table statistics.
+
+    Until a queue's rows have been analysed, PostgreSQL evaluates a list of keys by scanning all
+    of the queue's fence rows. A subquery with a LIMIT forces one index lookup per key.
+    """
+    sql = (
+        "SELECT fence.* FROM unnest(%s::text[]) AS input (key),"
+        f" LATERAL ({_SELECT_FENCES} AND group_key = key LIMIT 1) AS fence"
+        f" UNION ALL {_SELECT_RECORDS} AND message_id = ANY(%s::text[])"
+    )
+    return sql, [_array(keys), queue, queue_key(queue), _array(message_ids)]
 
 
 def _write_portable(
@@ -205,13 +225,6 @@ def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, l
         )
         values.append(_array(expected))
     return sql, values
-
-
-def _one_of(using: str, values: list[str]) -> tuple[str, list[str]]:
-    """Return a membership test and its parameters."""
-    if len(values) > 2 and connections[using].vendor == "postgresql":
-        return "= ANY(%s::text[])", [_array(values)]
-    return f"IN ({', '.join(['%s'] * len(values))})", values
 
 
 def _array(values: Iterable[str | int]) -> str:

@@ -67,6 +67,8 @@ class InFlight:
     """A live view of the leases that are waiting for a handler slot."""
     inbox_state: State | None = None
     """The prefetched inbox state of the first message, if any."""
+    is_inbox_requested: bool = False
+    """Whether another lease's handler thread has started to read `inbox_state`."""
     is_suspect: bool = False
     """Whether the message is one crash away from the crash limit.
 

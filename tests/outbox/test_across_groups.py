@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, connection, transaction
+from django.test.utils import CaptureQueriesContext
 
 from groupqueue import Delivery, get_queue, handler, publish, signals
 from groupqueue.conf import get_config
@@ -143,6 +145,49 @@ def test_prefetched_state_avoids_queries_and_is_safe_when_stale(monkeypatch) -> 
 
     assert calls == [[0], [2], [1], [2]]
     assert effects() == [0, 1, 2]
+
+
+def test_prefetch_query_is_not_repeated_by_handler_that_starts_during_it(monkeypatch) -> None:
+    declare()
+    publish_round(0)
+    first, second, third = claim_all()
+    first.prefetched_with, second.prefetched_with = [second, third], [third]
+    read, requested = inbox_queries.read, []
+
+    def read_while_second_starts(using: str, deliveries: list[Delivery]) -> inbox_queries.State:
+        requested.append([delivery.payload for delivery in deliveries])
+        if len(requested) == 1:
+            handle(second)
+        return read(using, deliveries)
+
+    monkeypatch.setattr(inbox_queries, "read", read_while_second_starts)
+    handle(first)
+    handle(third)
+
+    assert requested == [[0, 1, 2], [1]]
+    assert effects() == [0, 1, 2]
+
+
+def test_reading_the_inbox_does_not_scan_a_table_without_statistics() -> None:
+    declare()
+    publish_round(0)
+    deliveries = [member.delivery for member in claim_all()]
+    HandledMessages.objects.bulk_create(
+        HandledMessages(queue="default", place=b"", group_key=number, token=1, handled_ms=0)
+        for number in range(2000)
+    )
+
+    with CaptureQueriesContext(connection) as captured:
+        inbox_queries.read("default", deliveries)
+
+    explain = "EXPLAIN QUERY PLAN" if connection.vendor == "sqlite" else "EXPLAIN"
+    plan = str(queries.select("default", f"{explain} {captured[-1]['sql']}", None))
+    index_lookup = {
+        "postgresql": r"Index Cond: [^\"]*group_key",
+        "sqlite": r"\(queue=\? AND group_key=\?\)",
+        "mysql": r"'range', '[^']*', 'gq_handled_group'",
+    }
+    assert re.search(index_lookup[connection.vendor], plan), plan
 
 
 def test_state_is_not_prefetched_if_a_receiver_could_switch_databases(request) -> None:

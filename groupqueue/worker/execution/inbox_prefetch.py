@@ -31,8 +31,11 @@ def read_inbox(
         other
         for other in list(in_flight.prefetched_with)
         if other.handler and other.handler.once == using and other.queue is in_flight.queue
-        if len(other.deliveries) == 1 and other.inbox_state is None
+        if len(other.deliveries) == 1 and not other.is_inbox_requested
     ]
+    # Without this flag, every thread that starts during the query would repeat all of it.
+    for other in others:
+        other.is_inbox_requested = True
     state = inbox_queries.read(using, [*deliveries, *(other.deliveries[0] for other in others)])
     for other in others:
         other.inbox_state = state.of(other.deliveries[0])
