@@ -10,6 +10,7 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Notice
 from groupqueue.admin.context import PageContext
 from groupqueue.core.inspection.snapshot import Snapshot
+from groupqueue.core.inspection.worker_status import MAX_LOST_WORKERS
 from groupqueue.core.text import printable
 from groupqueue.outbox.backlog import Backlog
 
@@ -114,3 +115,7 @@ def _worker_notices(snapshot: Snapshot, context: PageContext) -> Iterator[Notice
     if count := registry.worker_count - registry.workers_alive:
         text = _("Unresponsive workers: %(count)s")
         yield Notice(text=text % {"count": formatting.format_number(count)}, link=link)
+    if count := len(snapshot.lost_workers):
+        text = _("Workers lost in the last hour: %(count)s")
+        number = _("%s or more") % count if count >= MAX_LOST_WORKERS else count
+        yield Notice(text=text % {"count": number}, link=link)

@@ -47,6 +47,8 @@ def snapshot_to_dict(snapshot: Snapshot) -> dict[str, Any]:
         "leases_counted_fully": snapshot.leases_counted_fully,
         "workers": [to_dict(worker) for worker in snapshot.workers],
     }
+    if snapshot.lost_workers:
+        data["lost_workers"] = [to_dict(worker) for worker in snapshot.lost_workers]
     if snapshot.snoozed:
         data["snoozed"] = to_dict(snapshot.snoozed)
     if snapshot.shards or snapshot.worker_count > len(snapshot.workers):

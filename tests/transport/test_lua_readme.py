@@ -90,6 +90,7 @@ async def test_key_types_match_server(sync_shard: Shard):
     await shard.transport.settle(Settlement.halt(lease, "why"))
     call = calls.heartbeat(shard.prefix, "w", {"pid": 1}, kept_ms=60_000)
     await shard.transport.perform(call)
+    await shard.transport.perform(calls.depart(shard.prefix, "w", is_lost=True))
     shard.redis.incrby(shard.named("fence"), 3_600_000_000)  # the clock goes back by an hour
     await shard.turn(visibility=30)
     record_key_types()

@@ -452,7 +452,11 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"sender": 3, "number": 7},
         [{"value": word} for word in (2, "token", 9)],
     ),
-    "depart": (calls.depart("prefix", "worker-1"), {"worker": "worker-1"}, []),
+    "depart": (
+        calls.depart("prefix", "worker-1", is_lost=True),
+        {"worker": "worker-1", "is_lost": 1},
+        [],
+    ),
     "report": (
         calls.report(
             "prefix", [("a", TopicStats({"handled": 2, 31: 1})), ("b", TopicStats(failed=1))]

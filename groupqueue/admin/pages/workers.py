@@ -15,7 +15,7 @@ from groupqueue.time_formats import format_exact_time
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return the table of workers."""
+    """Return the tables of registered and lost workers."""
     snapshot = context.queue.snapshot(limit=1)
     note = ""
     if snapshot.worker_count > len(snapshot.workers):
@@ -26,38 +26,47 @@ def get_blocks(context: PageContext) -> list[Block]:
     empty = _("No workers are running for this queue. Start one with: manage.py run_group_workers")
     if not snapshot.has_worker_registry:
         empty = _("Workers can't be listed while shard 0 is unavailable.")
-    table = Table(
-        id="workers",
-        caption=_("Workers"),
-        columns=(
-            Column(_("Worker")),
-            Column(_("State")),
-            Column(_("Last heartbeat")),
-            Column(_("Longest running")),
-            numeric(_("Processed")),
-            numeric(_("Failed")),
-            numeric(_("Concurrency")),
-            Column(_("Queues")),
-            Column(_("Name")),
-            Column(_("Host")),
-            Column(_("Process")),
-        ),
-        rows=[_worker_row(worker, snapshot, context) for worker in snapshot.workers],
-        note=note,
-        empty=empty,
-    )
-    if not snapshot.has_worker_registry or not any(map(is_unresponsive, snapshot.workers)):
-        return [table]
-    notice = Notice(
-        text=_("An unresponsive worker was killed, is frozen or can't reach Redis."),
-        details=[
-            _(
-                "Its messages are delivered again when its leases expire. Other workers remove it"
-                " from this list a minute after its last heartbeat."
+    blocks: list[Block] = [
+        Table(
+            id="workers",
+            caption=_("Workers"),
+            columns=_columns(),
+            rows=[_worker_row(worker, snapshot, context) for worker in snapshot.workers],
+            note=note,
+            empty=empty,
+        )
+    ]
+    if snapshot.has_worker_registry and any(map(is_unresponsive, snapshot.workers)):
+        text = _("An unresponsive worker was killed, is frozen or can't reach Redis.")
+        details = [_("Its messages are delivered again when its leases expire.")]
+        blocks.insert(0, Notice(text=text, details=details))
+    if snapshot.lost_workers:
+        blocks.append(
+            Table(
+                id="lost-workers",
+                caption=_("Workers lost in the last hour"),
+                columns=_columns(),
+                rows=[_worker_row(worker, snapshot, context) for worker in snapshot.lost_workers],
+                note=_("These workers died or stopped sending heartbeats without shutting down."),
             )
-        ],
+        )
+    return blocks
+
+
+def _columns() -> tuple[Column, ...]:
+    return (
+        Column(_("Worker")),
+        Column(_("State")),
+        Column(_("Last heartbeat")),
+        Column(_("Longest running")),
+        numeric(_("Processed")),
+        numeric(_("Failed")),
+        numeric(_("Concurrency")),
+        Column(_("Queues")),
+        Column(_("Name")),
+        Column(_("Host")),
+        Column(_("Process")),
     )
-    return [notice, table]
 
 
 def _worker_row(worker: WorkerView, snapshot: Snapshot, context: PageContext) -> Row:
@@ -78,6 +87,8 @@ def _worker_row(worker: WorkerView, snapshot: Snapshot, context: PageContext) ->
 
 
 def _state_cell(worker: WorkerView, snapshot: Snapshot) -> Cell:
+    if worker in snapshot.lost_workers:
+        return Cell(_("lost"), badge="badge halted")
     if not is_unresponsive(worker):
         return formatting.plain(worker.fields.get("state", ""))
     if not snapshot.has_worker_registry:  # Other shards don't receive every heartbeat.

@@ -394,9 +394,9 @@ def report(prefix: str, topic_stats: Sequence[tuple[str, TopicStats]]) -> Script
     return ScriptCall("report", prefix, arguments, lambda _: None, repeatable=False)
 
 
-def depart(prefix: str, worker_id: str) -> ScriptCall[None]:
-    """Unregister a worker."""
-    return ScriptCall("depart", prefix, (worker_id,), lambda _: None, repeatable=True)
+def depart(prefix: str, worker_id: str, *, is_lost: bool = False) -> ScriptCall[None]:
+    """Unregister a worker. A lost worker, which died without unregistering, is kept on record."""
+    return ScriptCall("depart", prefix, (worker_id, int(is_lost)), lambda _: None, repeatable=True)
 
 
 def validate_min_priority(min_priority: object) -> int:

@@ -48,6 +48,7 @@ def merge_snapshots(
         workers=tuple(by_heartbeat[:MAX_WORKERS_LISTED_PER_CALL]),
         worker_count=max(len(workers), snapshots[0].worker_count),
         workers_alive=snapshots[0].workers_alive,
+        lost_workers=snapshots[0].lost_workers,
         counters=dict(counters),
         leases_counted_fully=all(snapshot.leases_counted_fully for snapshot in snapshots),
         halted=sum(snapshot.halted for snapshot in snapshots),

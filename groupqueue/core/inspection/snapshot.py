@@ -196,6 +196,8 @@ class Snapshot:
         unavailable_shards: Shards missing from the totals and from `shards`. See `Queue.partial()`.
         snoozed: A summary of the snoozed groups, if any, with the attributes `groups`,
             `is_complete`, `longest_group` and `longest_seconds`.
+        lost_workers: Up to 100 workers that died or timed out in the last hour, newest first. They
+            are no longer registered, so the other attributes exclude them.
     """
 
     taken_at: datetime.datetime
@@ -221,6 +223,7 @@ class Snapshot:
     shard: int = 0
     unavailable_shards: tuple[int, ...] = ()
     snoozed: SnoozeSummary | None = None
+    lost_workers: tuple[WorkerView, ...] = ()
 
     @property
     def has_worker_registry(self) -> bool:
@@ -285,6 +288,9 @@ def snapshot_decoder(limit: int) -> Any:
             ),
             held=tuple(groups("held"))[:limit],
             workers=tuple(decode_worker(row, now_ms) for row in fields["workers"]),
+            lost_workers=tuple(
+                _decode_lost_worker(row, now_ms) for row in fields.get("lost_workers", ())
+            ),
             worker_count=fields["worker_count"],
             workers_alive=fields["workers_alive"],
             counters={
@@ -445,6 +451,11 @@ def decode_worker(row: list[Any], now_ms: int) -> WorkerView:
         fields={name: decode_text(value) for name, value in fields.items()},
         running=_decode_running(running, seen_ms),
     )
+
+
+def _decode_lost_worker(row: list[Any], now_ms: int) -> WorkerView:
+    worker = decode_worker(row, now_ms)
+    return replace(worker, fields={**worker.fields, "state": "lost"}, running=())
 
 
 def _heartbeat_ms(score: bytes) -> int:

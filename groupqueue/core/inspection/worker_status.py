@@ -6,6 +6,8 @@ from groupqueue.core.inspection.snapshot import WorkerView
 
 HEARTBEAT_TIMEOUT_SECONDS = 15.0
 """Three heartbeat intervals, as in inspect.lua."""
+MAX_LOST_WORKERS = 100
+"""The number of lost workers kept on record, as in worker/_registry.lua."""
 
 
 def is_unresponsive(worker: WorkerView) -> bool:

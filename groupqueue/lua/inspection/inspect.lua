@@ -9,6 +9,7 @@
 --   waiting, leased  lists of groups; see describe_group in inspection/_rows.lua
 --   parked, held     lists of groups; held means paused or halted
 --   workers          for each: id, seen_ms, fields
+--   lost_workers     the same for workers that were removed without exiting cleanly, newest first
 --   worker_count     the number of registered workers
 --   workers_alive    the number seen within three heartbeat intervals
 --   counters         the `stats` hash
@@ -140,7 +141,17 @@ for index = 1, #registered, 2 do
   table.insert(workers, flatten({ id = registered[index], seen_ms = registered[index + 1],
     fields = read("HGETALL", prefix .. ":worker:" .. registered[index]) }))
 end
+local lost_workers = {}
+local lost = try_read("ZRANGE", prefix .. ":workers:lost", "+inf", "-inf", "BYSCORE", "REV", "LIMIT", "0", max_workers,
+  "WITHSCORES") or {}
+for index = 1, #lost, 2 do
+  local fields = try_read("HGETALL", prefix .. ":worker:" .. lost[index]) or {}
+  if #fields > 0 and not redis.call("ZSCORE", prefix .. ":workers", lost[index]) then
+    table.insert(lost_workers, flatten({ id = lost[index], seen_ms = lost[index + 1], fields = fields }))
+  end
+end
 return flatten({
+  lost_workers = lost_workers,
   now_ms = shard.now_ms, tiers = tiers, waiting = waiting, leased = leased_rows, parked = parked, held = held,
   workers = workers, counters = redis.call("HGETALL", prefix .. ":stats"), leases_seen = scanned,
   halted = #halted, held_cursor = cursor, dead_letters = shard.size.dead, snoozed = summarize_snoozes(shard),

@@ -14,7 +14,7 @@ local KEY_TYPES = {
   ["scheduled:dedup"] = "hash", dead = "stream", log = "stream", fence = "string", clock = "string",
   deep = "zset", wake = "list", ["wake:high"] = "list", workers = "zset", jobs = "zset",
   layout = "string", leaving = "zset", moving = "hash", move = "hash", parcel = "list", snoozed = "zset",
-  history = "zset", ["history:state"] = "string", watched = "string",
+  history = "zset", ["history:state"] = "string", watched = "string", ["workers:lost"] = "zset",
 }
 local KEY_FAMILIES = { -- {type, must expire}
   q = { "list", false }, places = { "zset", false }, lock = { "string", false }, batch = { "string", true },
@@ -28,7 +28,7 @@ local KEY_FAMILIES = { -- {type, must expire}
 
 local function classify_key(name)
   if name == "clock" or name == "watched" or name == "history:state" then return "string", true, name end
-  if name == "deep" or name == "history" then return "zset", true, name end
+  if name == "deep" or name == "history" or name == "workers:lost" then return "zset", true, name end
   if name == "snoozed:logged" then return "string", true, name end
   if KEY_TYPES[name] then return KEY_TYPES[name], false end
   local family, suffix = string.match(name, "^(%a+):(.*)$")

@@ -1,4 +1,33 @@
--- Look up live workers and the bulk jobs they are running.
+-- Look up live workers and the bulk jobs they are running, and keep a record of lost workers.
+
+--@define record_lost_workers
+-- Add workers to `workers:lost` and keep their status until an hour after their last heartbeat. `entries` is
+-- {worker, heartbeat time, …}. Only shard 0 keeps this record, because it alone receives every heartbeat.
+-- An entry is ignored while its worker is registered or once its status is gone, so a worker that recovers
+-- doesn't have to remove it. The record is only for display, so a wrong type is left for the audit to report.
+--@include format_int
+--@include try_read
+local function record_lost_workers(shard, entries)
+  local RETENTION_MS, MAX_RECORDED = 3600000, 100
+  local key, members = shard.prefix .. ":workers:lost", {}
+  if #entries == 0 or string.sub(shard.prefix, -3) ~= ":0}" or not try_read("ZCARD", key) then return end
+  for index = 1, #entries, 2 do
+    local seen_ms = tonumber(entries[index + 1])
+    if seen_ms > shard.now_ms - RETENTION_MS and seen_ms <= shard.now_ms then
+      members[#members + 1] = format_int(seen_ms)
+      members[#members + 1] = entries[index]
+    end
+  end
+  if #members == 0 or redis.call("ZADD", key, "CH", unpack(members)) == 0 then return end
+  for index = 1, #members, 2 do
+    local status_key = shard.prefix .. ":worker:" .. members[index + 1]
+    if try_read("HLEN", status_key) == 0 then redis.call("HSET", status_key, "state", "lost") end
+    redis.call("PEXPIRE", status_key, format_int(tonumber(members[index]) + RETENTION_MS - shard.now_ms))
+  end
+  local excess = redis.call("ZRANGE", key, "0", format_int(-MAX_RECORDED - 1))
+  if #excess > 0 then redis.call("ZREM", key, unpack(excess)) end
+  redis.call("PEXPIRE", key, format_int(RETENTION_MS))
+end
 
 --@define sample_peers
 -- Return what a worker needs to choose its shards: the estimated number of live workers with the same `peer`

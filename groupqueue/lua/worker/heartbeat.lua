@@ -19,9 +19,11 @@
 --@include try_read
 --@include is_timestamp
 --@include get_unclaimed_jobs
+--@lazy record_lost_workers
 --@lazy sample_peers
 --@lazy review_snoozes
 local MAX_CLOCK_JUMP_MS = 3660 * 86400000 -- Anything further ahead is a manual edit.
+local MAX_SILENT = "100"
 local ALL_FETCHES = "9007199254740992" -- Stored by `recover` when a worker has exited.
 
 local worker, ttl_ms = ARGV[1], ARGV[2]
@@ -30,6 +32,11 @@ local shard = open_shard(KEYS[1], { "workers", "meta", "fence" })
 local prefix, worker_key = shard.prefix, shard.prefix .. ":worker:" .. worker
 read("HLEN", worker_key)
 redis.call("HSETNX", prefix .. ":meta", "schema", schema)
+-- Record silent workers well before they expire, because older versions remove them without a record.
+local silent_since = format_int(shard.now_ms - math.floor(tonumber(ttl_ms) / 4))
+local silent = redis.call("ZRANGE", prefix .. ":workers", silent_since, "-inf",
+  "BYSCORE", "REV", "LIMIT", "0", MAX_SILENT, "WITHSCORES")
+if #silent > 0 then record_lost_workers(shard, silent) end
 redis.call("ZREMRANGEBYSCORE", prefix .. ":workers", "-inf", format_int(shard.now_ms - tonumber(ttl_ms)))
 local latest = redis.call("ZRANGE", prefix .. ":workers", 0, 0, "REV", "WITHSCORES")[2]
 if latest and tonumber(latest) > shard.now_ms then

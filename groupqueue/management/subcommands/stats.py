@@ -145,7 +145,10 @@ def _format_stats(
             + (counters or ("" if snapshot.unavailable_shards else "nothing published yet")),
             output.table(
                 ("worker", *_WORKER_FIELDS, "last seen", "longest running"),
-                [_worker_row(worker, snapshot) for worker in snapshot.workers],
+                [
+                    _worker_row(worker, snapshot)
+                    for worker in (*snapshot.workers, *snapshot.lost_workers)
+                ],
                 empty="no workers" if snapshot.has_worker_registry else "workers unknown",
             )
             + _workers_footer(snapshot),
@@ -189,7 +192,7 @@ def _format_wait(longest_seconds: float, due: int) -> str:
 
 def _worker_row(worker: WorkerView, snapshot: Snapshot) -> tuple[str, ...]:
     values = dict(worker.fields)
-    if is_unresponsive(worker):
+    if is_unresponsive(worker) and worker not in snapshot.lost_workers:
         values["state"] = "unresponsive" if snapshot.has_worker_registry else "unknown"
     fields = (excerpt(values.get(name, ""), 30) or EMPTY_VALUE for name in _WORKER_FIELDS)
     longest = EMPTY_VALUE

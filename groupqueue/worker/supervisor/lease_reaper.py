@@ -57,7 +57,7 @@ def _reap_shard(queue: str, shard: int, worker_id: str) -> None:
             expired = transport.recover(
                 worker_id, 0, calls.ALL_FETCHES, is_dead=True, prefix=prefix
             )
-            transport.perform(calls.depart(prefix, worker_id))
+            transport.perform(calls.depart(prefix, worker_id, is_lost=True))
         finally:
             transport.close()
     except (GroupQueueError, OSError) as error:

@@ -125,6 +125,5 @@ def test_killed_worker_expires_from_registry(
         lambda: entry.id not in {view.id for view in harness.snapshot().workers},
         "the registry entry to expire",
     )
-    wait_until(
-        lambda: not harness.client.exists(harness.keys.worker(entry.id)), "the worker key to expire"
-    )
+    assert entry.id in {view.id for view in harness.snapshot().lost_workers}
+    assert harness.client.pttl(harness.keys.worker(entry.id)) > 0
