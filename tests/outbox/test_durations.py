@@ -15,11 +15,21 @@ from django.db import connection, transaction
 from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
-from groupqueue import Outgoing, get_queue, publish, publish_many, publishing
+from groupqueue import (
+    Delivery,
+    Outgoing,
+    get_queue,
+    handler,
+    handlers,
+    publish,
+    publish_many,
+    publishing,
+)
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.outbox import commit_times, queries, sender
 from groupqueue.outbox.clock_offsets import ClockReading
 from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.outbox.conftest import Configure
 from tests.outbox.test_sender import payloads, relay
@@ -71,6 +81,19 @@ def scheduled(client: redis.Redis) -> list[str]:
 def _page_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "MAX_BATCH_ROWS", request.param)
     monkeypatch.setattr(sender, "MAX_LISTED_ROWS", request.param * 2)
+
+
+@pytest.fixture
+def coalesced(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Register a coalescing handler, and return the payloads that it receives."""
+    monkeypatch.setattr(handlers, "_handlers", {})
+    received: list[object] = []
+
+    @handler("t", coalesce=True)
+    def handle(delivery: Delivery) -> None:
+        received.append(delivery.payload)
+
+    return received
 
 
 @pytest.mark.parametrize("sender", ["publisher", "relay later", "relay during an earlier hook"])
@@ -156,6 +179,36 @@ def test_overdue_rows_are_enqueued_in_due_order(sender: str) -> None:
     relay()
 
     assert payloads() == list(range(10))
+
+
+@pytest.mark.usefixtures("_page_sizes")
+@pytest.mark.parametrize("delay_hours", [3, 5], ids=["overdue", "not yet due"])
+def test_delayed_row_does_not_supersede_newer_messages(
+    coalesced: list[object], default_client: redis.Redis, delay_hours: int
+) -> None:
+    with unsent():
+        publish("t", "old", group="group", delay=delay_hours * HOUR)
+        age_rows(2)
+        publish_many(Outgoing("t", payload, group="group") for payload in ("newer", "newest"))
+    age_rows(2)
+    relay()
+    for message_id in scheduled(default_client):
+        assert get_queue().reschedule(message_id, delay=0)
+    run_until_empty()
+
+    assert coalesced == ["newest", "old"]
+
+
+def test_rows_with_equal_delays_are_coalesced_despite_clock_skew(coalesced: list[object]) -> None:
+    with unsent():
+        publish("t", 1, group="group", delay=HOUR)
+        age_rows(-0.5)  # The next publisher's clock is behind.
+        publish("t", 2, group="group", delay=HOUR)
+    age_rows(2)
+    relay()
+    run_until_empty()
+
+    assert coalesced == [2]
 
 
 @pytest.mark.usefixtures("_page_sizes")

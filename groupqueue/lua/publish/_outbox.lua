@@ -51,6 +51,8 @@ end
 -- delay, even if the publishers' clocks disagree. To ensure this, `relayed` keeps the last commit time per
 -- delay and group for a minute. The half millisecond marks a valid score, because resharding copies members
 -- with new integer scores.
+-- A scheduled message's publish time is its commit time. It can join its group behind newer messages, and
+-- `supersede` must see that it is older.
 local COMMIT_TTL_MS = 60000.5
 
 local function keep_delay_order(shard, relayed, scores, message)
@@ -65,6 +67,7 @@ local function keep_delay_order(shard, relayed, scores, message)
   scores[member] = from_ms + COMMIT_TTL_MS
   message.due_ms = from_ms + message.delay_ms
   message.due = message.due_ms > shard.now_ms and message.due_ms or nil
+  return from_ms
 end
 
 local function order_rows(shard, database, new_messages)
@@ -72,8 +75,12 @@ local function order_rows(shard, database, new_messages)
   local scores, floors, has_overdue = {}, {}, false
   for _, message in ipairs(new_messages) do
     local is_scheduled = message.due_ms and message.due_ms > message.committed_ms and not message.hold
-    if is_scheduled and message.delay_ms and message.group ~= message.id then
-      keep_delay_order(shard, relayed, scores, message)
+    if is_scheduled then
+      local published_ms = message.committed_ms
+      if message.delay_ms and message.group ~= message.id then
+        published_ms = keep_delay_order(shard, relayed, scores, message)
+      end
+      message.element = message.id .. string.format("%013d", published_ms) .. string.sub(message.element, 46)
     end
     message.joins_ms = math.max(floors[message.group] or 0, message.committed_ms)
     message.tie_ms = message.joins_ms
