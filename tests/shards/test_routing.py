@@ -145,6 +145,28 @@ def test_schedule_migrates_with_group() -> None:
     assert len(payloads(GROUPS[3])) == 1
 
 
+@pytest.mark.parametrize("is_moved", [False, True], ids=["stays", "moves"])
+def test_schedule_keeps_its_latest_tick_after_its_group_is_renamed(
+    configure: Configure, default_client: redis.Redis, *, is_moved: bool
+) -> None:
+    def start_worker(group: str) -> None:
+        handlers._handlers.clear()
+        handler("report", every="300d", group=group)(lambda delivery: None)
+        Scheduler("default", get_transport(), send_signal=print).publish_due()
+
+    old_group, new_group = GROUPS[not is_moved], GROUPS[is_moved]
+    configure(2)
+    start_worker(old_group)
+    [old_key] = default_client.keys("*:schedule:report")
+    default_client.hset(old_key, "tick", 1)  # The group was renamed several ticks ago.
+    start_worker(new_group)
+
+    reshard(1)
+    start_worker(new_group)
+
+    assert payloads(new_group) == []
+
+
 def test_file_publish_is_deduplicated_after_resharding(configure: Configure, tmp_path) -> None:
     configure(1)
     for shards in (4, 1):

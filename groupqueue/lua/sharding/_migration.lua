@@ -255,10 +255,21 @@ function unpackers.dead(shard, _, ...)
   redis.call("XADD", shard.prefix .. ":dead", "*", ...)
 end
 
+-- Changing a schedule's group can leave an outdated record on another shard. If it replaced the current
+-- record, the latest tick would be published again.
+local function has_later_tick(key, fields)
+  local tick_ms = 0
+  for offset = 1, #fields, 2 do
+    if fields[offset] == "tick" then tick_ms = tonumber(fields[offset + 1]) or 0 end
+  end
+  return (tonumber(redis.pcall("HGET", key, "tick")) or 0) > tick_ms
+end
+
 function unpackers.key(shard, name, ttl_ms, kind, ...)
   local key = shard.prefix .. ":" .. name
   -- The publisher's task record must not replace the worker's.
   if kind == "list" and redis.call("EXISTS", key) == 1 then return end
+  if string.find(name, "^schedule:") and has_later_tick(key, { ... }) then return end
   redis.call("DEL", key)
   redis.call(({ string = "SET", list = "RPUSH", hash = "HSET" })[kind], key, ...)
   if ttl_ms ~= "-1" then redis.call("PEXPIRE", key, ttl_ms) end
