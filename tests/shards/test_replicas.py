@@ -81,10 +81,10 @@ def test_resharding_can_resume_after_replica_timeout(
 
     with monkeypatch.context() as patch:
         patch.setattr(ReplicaWaiter, "perform", lose_replica)
-        result = reshard()
+        result = reshard("--leftovers", "keep")
 
     assert result.code == 3
-    for text in (MIGRATING, "--to 2 --allow-former", "--ignore-replicas"):
+    for text in (MIGRATING, "--to 2 --allow-former", "--leftovers keep", "--ignore-replicas"):
         assert text in result.error
     result = reshard("--replica-timeout", 0, "--json")
     assert (result.code, result.document["paused_groups"]) == (3, [MIGRATING])

@@ -84,6 +84,8 @@ def _report_failure(
         numbers = ", ".join(map(str, unavailable))
         lines.append(f"Shards that could not be checked for paused groups: {numbers}")
     command = queue.shards.command_for(options["to"], allow_former=options["allow_former"])
+    if options["leftovers"]:
+        command += f" --leftovers {options['leftovers']}"
     if options["ignore_replicas"]:
         command += " --ignore-replicas"
     lines.append(f"Resume with `{command}`.")
