@@ -11,6 +11,9 @@ TaskState = Literal["READY", "RUNNING", "FAILED", "SUCCESSFUL"]
 Unrecorded = Literal["", "start", "crash"]
 """A placeholder for an unrecorded attempt: the current attempt, or a first attempt that crashed."""
 
+MAX_ENTRIES = 100
+"""The number of events that the `record` script keeps."""
+
 
 class TaskEvent(NamedTuple):
     """A change in a task's state."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from typing import Any, ClassVar
@@ -11,8 +12,9 @@ from django.dispatch import Signal, receiver
 from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.task_results import TaskEvent, TaskRecord, TaskState, Unrecorded
-from groupqueue.exceptions import GroupQueueError, StaleLease
+from groupqueue.core.task_results import MAX_ENTRIES, TaskEvent, TaskRecord, TaskState, Unrecorded
+from groupqueue.exceptions import GroupQueueError, ServerUnavailable, StaleLease
+from groupqueue.handlers import registered
 from groupqueue.queues import get_queue
 from groupqueue.tasks.backport import is_logged, is_observed
 from groupqueue.tasks.compat import (
@@ -29,6 +31,7 @@ from groupqueue.tasks.results import (
     encode_return_value,
     serialize_error,
 )
+from groupqueue.transport.retry import backoff_until
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -44,6 +47,7 @@ class Attempt:
         self._options = conf.task_options(delivery.payload["using"]["backend"])
         self._entries: tuple[TaskEvent, ...] = ()
         self._result: TaskResult[..., Any] | None = None
+        self._started_at = time.monotonic()
         self.has_finish_receivers = False
         """Whether `task_finished` had receivers when the task started."""
         self.stores_result = self._options.result_retention > 0
@@ -64,7 +68,10 @@ class Attempt:
         self.has_finish_receivers = is_observed(task_finished)
         if self.must_record_start(needs_history=needs_history):
             has_crashed = self._delivery.crashes > 0 and not needs_history
-            self._record("RUNNING", b"", "crash" if has_crashed else "")
+            try:
+                self._record("RUNNING", b"", "crash" if has_crashed else "")
+            except ServerUnavailable:  # Failing would use up an attempt without running the task.
+                self._start_locally()
         else:
             self._start_locally()
         # Building a result costs more than a fast task, so only do it if something will read it.
@@ -85,8 +92,9 @@ class Attempt:
         `returned` is None if the `once` option skipped a redelivered task.
         """
         if self.stores_result or self.has_finish_receivers:
+            detail = self._encode(returned)
             try:
-                self._record("SUCCESSFUL", self._encode(returned), "start")
+                self._record_success(detail)
             except GroupQueueError as error:  # This must not cause the task to run again.
                 log.error(
                     "Could not record the result of task %s: %s",
@@ -94,7 +102,9 @@ class Attempt:
                     error,
                     extra={"action": "result_not_recorded", "message_id": self._delivery.id},
                 )
-                return
+                if isinstance(error, StaleLease):
+                    return  # Another worker has taken over.
+                self._record_locally("SUCCESSFUL", detail)
         if self._result is None:
             return
         if self.has_finish_receivers:
@@ -111,15 +121,17 @@ class Attempt:
             self._record(state, detail, unrecorded)
         except StaleLease:
             return False
+        except ServerUnavailable:  # The status can still be derived from the message's location.
+            self._record_locally(state, detail)
         return True
 
-    def send_failed(self, task: Task[..., Any], error: BaseException) -> None:
+    def send_failed(self, task: Task[..., Any], sender: type, error: BaseException) -> None:
         """Send `task_finished` for a failure that `fail()` has recorded."""
         task, traceback = deserialize_task(self._delivery.payload, task), error.__traceback__
         try:
             raise error  # Django's receiver logs the exception from sys.exc_info().
         except BaseException:
-            self._send(task_finished, type(task.get_backend()), task)
+            self._send(task_finished, sender, task)
         finally:
             error.__traceback__ = traceback
 
@@ -136,9 +148,38 @@ class Attempt:
         if earlier := self._delivery.deliveries - 1:
             self._entries = (TaskEvent(0, "RUNNING", now_ms, b"unknown"),) * earlier + self._entries
 
+    def _record_success(self, detail: bytes) -> None:
+        """Record the success, waiting for Redis if necessary.
+
+        A task whose message is acknowledged without this record would be reported as FAILED.
+        """
+        try:
+            self._record("SUCCESSFUL", detail, "start")
+        except ServerUnavailable:
+            for delay_seconds in backoff_until(self._get_record_deadline()):
+                if self._delivery.lease_lost:
+                    break
+                time.sleep(delay_seconds)
+                with contextlib.suppress(ServerUnavailable):
+                    self._record("SUCCESSFUL", detail, "start")
+                    return
+            raise
+
+    def _get_record_deadline(self) -> float:
+        """Return when to stop waiting for Redis. Reaching its timeout would rerun the task."""
+        now, seconds = time.monotonic(), self._config.visibility_timeout
+        base = registered()[self._delivery.topic]
+        variant = base.resolve(self._delivery) if base.resolve else base
+        if timeout := variant.timeout_for(self._config):
+            seconds = min(seconds, (self._started_at + timeout - now) / 2)
+        return now + seconds
+
+    def _record_locally(self, state: TaskState, detail: bytes) -> None:
+        self._entries += (TaskEvent(0, state, time.time_ns() // 1_000_000, detail),)
+
     def _record(self, state: TaskState, detail: bytes, unrecorded: Unrecorded) -> None:
         if not self.stores_result:
-            self._entries += (TaskEvent(0, state, time.time_ns() // 1_000_000, detail),)
+            self._record_locally(state, detail)
             return
         lease = self._delivery.lease
         kept_ms = self._options.get_retention_ms(is_finished=state in ("FAILED", "SUCCESSFUL"))
@@ -154,6 +195,9 @@ class Attempt:
         delivery = self._delivery
         record = TaskRecord(self._entries[-1].state, delivery.group, b"", self._entries)
         result = build_result(task, delivery.payload, delivery.id, record, self._config.codec)
+        # A record keeps only the latest attempts, but `context.attempt` must keep counting.
+        if len(self._entries) >= MAX_ENTRIES:
+            result.worker_ids[:0] = ["unknown"] * (delivery.deliveries - result.attempts)
         signals.send(signal, sender, task_result=result)
         return result
 

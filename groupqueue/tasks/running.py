@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import traceback
 from collections.abc import Callable
 from functools import partial
 from operator import itemgetter
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NoReturn
 
 from asgiref.sync import sync_to_async
@@ -17,7 +19,7 @@ from groupqueue import signals
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import get_name
 from groupqueue.core.task_results import Unrecorded
-from groupqueue.exceptions import GroupQueueError, UnknownTask
+from groupqueue.exceptions import GroupQueueError, HandlerError, UnknownTask
 from groupqueue.handlers import Handler, handler, once_database_finders
 from groupqueue.tasks import checks, options  # noqa: F401 - registers a system check
 from groupqueue.tasks.attempts import Attempt
@@ -33,6 +35,8 @@ from groupqueue.tasks.results import ASYNC_TOPIC, TOPIC
 # During a deploy, an old worker may receive a task or an argument that only the new code defines.
 # Retry for about an hour.
 ON_ERROR: Any = {UnknownTask: {"max_attempts": 20}}
+
+_LAZY_TYPES = (CoroutineType, GeneratorType, AsyncGeneratorType)
 
 _variants: dict[tuple[str, str, str], tuple[Task[..., Any], Handler[Any]]] = {}
 
@@ -60,13 +64,19 @@ def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
         task, key = load_task(path), (base.topic, path, alias)
         cached = _variants.get(key)
         if cached is None or cached[0] is not task:
-            function = partial(_arun if base.is_async else _run, task, type(task_backends[alias]))
+            function = partial(_arun if base.is_async else _run, task, _get_backend_class(alias))
             name, task_options = get_name(base.topic, payload), options.get_options(task, alias)
             cached = task, options.build_variant(base, name, function, alias, task_options)
             _variants[key] = cached
     except Exception as error:
         return _build_failing_variant(base, payload, error)
     return cached[1]
+
+
+def _get_backend_class(alias: str) -> type:
+    if alias not in task_backends:
+        raise UnknownTask(f"the task's backend {alias!r} is not defined in this worker's TASKS")
+    return type(task_backends[alias])
 
 
 def _build_failing_variant(base: Handler[Any], payload: Any, error: Exception) -> Handler[Any]:
@@ -93,10 +103,13 @@ def _run(
     def call(_: Delivery) -> tuple[Any]:
         args, kwargs = attempt.get_arguments()
         try:
-            return (task.call(*args, **kwargs),)
-        except TypeError:
-            _check_signature(task, args, kwargs)
+            value = task.call(*args, **kwargs)
+        except TypeError as error:
+            _check_type_error(task, args, kwargs, error)
             raise
+        if issubclass(type(value), _LAZY_TYPES):
+            _check_has_run(task, value)
+        return (value,)
 
     attempt.succeed(sender, once(call, delivery) if once else call(delivery))
 
@@ -115,10 +128,13 @@ async def _arun(
     async def call(_: Delivery) -> tuple[Any]:
         args, kwargs = attempt.get_arguments()
         try:
-            return (await task.acall(*args, **kwargs),)
-        except TypeError:
-            _check_signature(task, args, kwargs)
+            value = await task.acall(*args, **kwargs)
+        except TypeError as error:
+            _check_type_error(task, args, kwargs, error)
             raise
+        if issubclass(type(value), _LAZY_TYPES):
+            _check_has_run(task, value)
+        return (value,)
 
     returned = await (once(call, delivery) if once else call(delivery))
     await _call_sync(
@@ -138,6 +154,35 @@ async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_recei
     return function()
 
 
+def _check_has_run(task: Task[..., Any], value: Any) -> None:
+    """Raise HandlerError if calling a task only created a coroutine or generator."""
+    function = inspect.unwrap(task.func)
+    if inspect.iscoroutine(value):
+        value.close()
+        raise HandlerError(
+            f"the task {task.module_path!r} returned a coroutine that was never awaited: it and"
+            " all of its decorators must use async def and await"
+        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise HandlerError(
+            f"the task {task.module_path!r} must not be a generator: its body would never run"
+        )
+
+
+def _check_type_error(
+    task: Task[..., Any], args: list[Any], kwargs: dict[str, Any], error: TypeError
+) -> None:
+    """Raise UnknownTask if a TypeError means that the function rejected its arguments."""
+    function = inspect.unwrap(task.func)
+    code = getattr(function, "__code__", None)
+    if any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
+        return  # The function has run, so its own retry limits apply.
+    # A signature can't show whether a decorator supplies a missing argument, but the message can.
+    if str(error).startswith(f"{task.func.__qualname__}() "):
+        raise _describe_mismatch(task, error) from None
+    _check_signature(task, args, kwargs)
+
+
 def _check_arguments(payload: Any) -> str:
     try:
         task = load_task(payload["task"])
@@ -155,9 +200,13 @@ def _check_signature(task: Task[..., Any], args: list[Any], kwargs: dict[str, An
         # A decorator may supply further arguments to the function that it wraps.
         inspect.signature(task.func).bind_partial(*args, **kwargs)
     except TypeError as error:
-        raise UnknownTask(
-            f"this worker's version of {task.module_path!r} takes different arguments: {error}"
-        ) from None
+        raise _describe_mismatch(task, error) from None
+
+
+def _describe_mismatch(task: Task[..., Any], error: TypeError) -> UnknownTask:
+    return UnknownTask(
+        f"this worker's version of {task.module_path!r} takes different arguments: {error}"
+    )
 
 
 @receiver(signals.message_failed, sender=run)
@@ -172,7 +221,8 @@ def _record_failure(
     attempt, is_final = Attempt(delivery), retry_seconds is None
     if attempt.fail(error, "FAILED" if is_final else "READY", unrecorded) and is_final:
         with contextlib.suppress(UnknownTask):
-            attempt.send_failed(load_task(delivery.payload["task"]), error)
+            sender = _get_backend_class(delivery.payload["using"]["backend"])
+            attempt.send_failed(load_task(delivery.payload["task"]), sender, error)
 
 
 @receiver([signals.group_halted, signals.message_dead], sender=run)

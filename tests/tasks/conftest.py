@@ -4,17 +4,34 @@ from __future__ import annotations
 
 import sys
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
 import pytest
+from django.db import connection
 
 from tests import settings
 
 collect_ignore_glob = [] if hasattr(settings, "TASKS") else ["test_*"]
 
 Define = Callable[..., Any]
+
+
+@pytest.fixture
+def finished() -> Iterator[list[Any]]:
+    """The task results received from `task_finished` signals sent outside a transaction."""
+    from groupqueue.tasks import compat
+
+    results = []
+
+    def receive(task_result: Any, **_: object) -> None:
+        if not connection.in_atomic_block:
+            results.append(task_result)
+
+    compat.task_finished.connect(receive)
+    yield results
+    compat.task_finished.disconnect(receive)
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from groupqueue.checks import check_tasks
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
 from groupqueue.core.histogram import TopicStats
-from groupqueue.exceptions import UnknownTask
+from groupqueue.exceptions import HandlerError, UnknownTask
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.tasks import compat, task
 from groupqueue.tasks.attempts import Attempt
@@ -44,20 +44,6 @@ def client(default_client: redis.Redis, settings: Settings) -> Iterator[redis.Re
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"BACKOFF": (60, 300)}}
     yield default_client
     shop.calls.clear()
-
-
-@pytest.fixture
-def finished() -> Iterator[list[Any]]:
-    """The task results received from `task_finished` signals sent outside a transaction."""
-    results = []
-
-    def receive(task_result: Any, **_: object) -> None:
-        if not connection.in_atomic_block:
-            results.append(task_result)
-
-    compat.task_finished.connect(receive)
-    yield results
-    compat.task_finished.disconnect(receive)
 
 
 def configure(settings: Settings, **options: object) -> None:
@@ -318,6 +304,71 @@ def test_task_with_unknown_argument_waits_for_an_updated_worker(
     assert run_failures(advance_parked=True) == ["halt"]
 
 
+DECORATORS = """
+import functools
+
+def forward(function):
+    return functools.wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
+
+def consume_option(function):
+    return functools.wraps(function)(lambda *args, option: function(*args))
+"""
+
+
+def test_decorators_do_not_hide_the_cause_of_a_type_error(define: Define) -> None:
+    header = f"{DECORATORS}@task(max_attempts=1)\n"
+    # The new version has dropped an argument that the old worker still requires.
+    define(f"{header}@forward\ndef job(a, b): pass").job.enqueue(1)
+    assert run_failures() == ["retry"]
+
+    define(f"{header}@consume_option\ndef job(a): len(a)").job.enqueue(1, option=2)
+    assert run_failures() == ["halt"]
+
+
+def test_task_with_unknown_backend_waits_for_an_updated_worker(
+    define: Define, settings: Settings
+) -> None:
+    old = settings.TASKS
+    settings.TASKS = new = old | {"new": old["default"]}
+    jobs = define("@task(max_attempts=1)\ndef job(): pass")
+    jobs.job.using(backend="new").enqueue()
+
+    settings.TASKS = old
+    [failure] = run_until_empty(raise_errors=False).failures
+    settings.TASKS = new
+
+    assert (failure.outcome, type(failure.error)) == ("retry", UnknownTask)
+    assert run_until_empty(advance_parked=True).processed == 1
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "@forward\nasync def job(): pass",
+        "async def job(): return job.func()",
+        "def job(): yield",
+        "@forward\nasync def job(): yield",
+    ],
+)
+def test_task_whose_body_never_ran_does_not_succeed(define: Define, source: str) -> None:
+    result = define(f"{DECORATORS}@task(max_attempts=1)\n{source}").job.enqueue()
+
+    [failure] = run_until_empty(raise_errors=False).failures
+
+    result.refresh()
+    assert (result.status, type(failure.error)) == ("FAILED", HandlerError)
+
+
+def test_attempt_number_keeps_counting_when_old_attempts_are_dropped(settings: Settings) -> None:
+    configure(settings, TASK_OPTIONS={"*": {"max_attempts": 60}})
+    result = shop.come_back.enqueue(54)
+
+    run_failures(advance_parked=True)
+
+    result.refresh()
+    assert result.return_value == 55
+
+
 def test_unimportable_tasks_are_reported(define: Define, caplog: pytest.LogCaptureFixture) -> None:
     for source in (
         "__name__ = '__main__'\n@task\ndef job(): pass",
@@ -344,6 +395,7 @@ def test_unserializable_return_value_does_not_fail_the_task(define: Define) -> N
     for value, stored in [
         ({"a": Decimal("1.50"), "b": datetime.date(2030, 1, 2)}, {"a": "1.50", "b": "2030-01-02"}),
         *((value, None) for value in ({1}, float("nan"), b"\xff", circular, "x" * 2_000_000)),
+        ((letter for letter in "ab"), None),
     ]:
         result = define("@task\ndef job(): return value", value=value).job.enqueue()
         assert run_until_empty().processed == 1

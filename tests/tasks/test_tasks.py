@@ -239,6 +239,22 @@ def test_deferred_task_stays_ready_until_cancelled(client: redis.Redis) -> None:
         assert enqueued.task.get_result(enqueued.id).status == "FAILED"
 
 
+def test_cancelled_task_has_failed_status_while_its_group_has_older_tasks() -> None:
+    run_after = datetime.datetime(2100, 1, 1, tzinfo=datetime.UTC)
+    results = [shop.charge.enqueue(17) for _ in range(2)]
+    results.append(shop.charge.using(run_after=run_after).enqueue(17))
+
+    get_queue().cancel(results[-1].id)
+
+    statuses = [shop.charge.get_result(result.id).status for result in results]
+    assert statuses == ["READY", "READY", "FAILED"]
+
+
+def test_empty_id_has_no_result() -> None:
+    with pytest.raises(TaskResultDoesNotExist):
+        shop.charge.get_result("")
+
+
 @pytest.mark.django_db(transaction=True)
 def test_enqueue_waits_for_commit_unless_disabled(
     settings: Settings, task_signals: list[tuple[str, str]]

@@ -13,6 +13,8 @@
 --@include find_position
 --@include read_task_record
 --@include format_start_entry
+local MAX_SHORT_DEPTH = 16
+
 local id = ARGV[1]
 local shard = open_shard(KEYS[1], { "paused", "errors", "scheduled:data" })
 local prefix = shard.prefix
@@ -23,7 +25,7 @@ if #record == 0 then
   -- An ungrouped task has no record until it runs. Its group is named after its id.
   local element = try_read("LINDEX", prefix .. ":q:" .. id, 0)
     or string.sub(redis.call("HGET", prefix .. ":scheduled:data", id) or "", 43)
-  if string.sub(element, 1, 32) ~= id then return { "unknown", "", "" } end
+  if id == "" or string.sub(element, 1, 32) ~= id then return { "unknown", "", "" } end
   record = { id, string.sub(element, 59) }
 end
 
@@ -35,11 +37,12 @@ local function get_location(group)
     local pause_record = redis.call("HGET", prefix .. ":paused", group) or ""
     return string.sub(pause_record, 1, 6) == "halted" and "halted" or "head"
   end
-  -- A task newer than the head is still waiting unless it has failed. Otherwise, search the group.
+  -- To keep polling cheap in a long group, assume that a task newer than the head is still waiting unless it has
+  -- failed. Otherwise, search the group.
   local has_failed = string.find(record[#record], "^%d+ FAILED ")
-  if head ~= "" and ((id > head and not has_failed) or find_position(shard, group, id)) then
-    return "behind"
-  end
+  local is_long = (try_read("LLEN", prefix .. ":q:" .. group) or 0) > MAX_SHORT_DEPTH
+  if is_long and id > head and not has_failed then return "behind" end
+  if head ~= "" and find_position(shard, group, id) then return "behind" end
   return redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 and "behind" or "gone"
 end
 local group = get_lease_name(shard, record[1], id)
