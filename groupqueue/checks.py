@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import datetime
 import importlib.util
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from django.core import checks
@@ -84,11 +84,13 @@ def check_handlers(**_kwargs: Any) -> Messages:
 @checks.register(TAG)
 def check_tasks(**_kwargs: Any) -> Messages:
     """Check task backends for invalid options and unknown queues (E008)."""
-    if conf.get_errors():
-        return []
-    return [
-        checks.Error(text, hint=hint, id=f"{TAG}.E008") for text, hint in conf.get_task_errors()
-    ]
+    return get_backend_errors(conf.task_backends())
+
+
+def get_backend_errors(aliases: Iterable[str]) -> Messages:
+    """Return E008 for each problem with the given task backends."""
+    problems = () if conf.get_errors() else conf.get_task_errors(aliases)
+    return [checks.Error(text, hint=hint, id=f"{TAG}.E008") for text, hint in problems]
 
 
 @checks.register(TAG)
@@ -161,7 +163,7 @@ def check_retry_limits(**_kwargs: Any) -> Messages:
             messages += get_retry_warnings(f"queue {config.name!r}", [config.policy])
         for handler in handlers.registered().values():
             if handler.queue == config.name:
-                policies = handlers.get_time_limited_policies(handler, config.policy)
+                policies = handlers.get_time_limited_policies(vars(handler), config.policy)
                 messages += get_retry_warnings(repr(handler), policies)
     return messages
 

@@ -528,11 +528,17 @@ def parse_variant_options(name: str, options: Mapping[str, Any]) -> dict[str, An
     }
 
 
-def get_time_limited_policies(instance: Handler[Any], policy: RetryPolicy) -> list[RetryPolicy]:
-    """Return the retry policies for which the handler or its `on_error` sets a time limit."""
+def get_time_limited_policies(
+    attributes: Mapping[str, Any], policy: RetryPolicy
+) -> list[RetryPolicy]:
+    """Return the retry policies for which a handler or its `on_error` sets a time limit.
+
+    `attributes` are a handler's own, or the result of `parse_variant_options`.
+    """
+    general = attributes["_policy_changes"]
     return [
-        replace(instance.policy_for(policy), **changes)
-        for changes in (instance._policy_changes, *instance._error_policies.values())
+        replace(policy, **general | changes)
+        for changes in (general, *attributes["_error_policies"].values())
         if "max_block_seconds" in changes
     ]
 

@@ -208,18 +208,19 @@ def task_options(alias: str) -> TaskOptions:
     return TaskOptions(**cleaned)
 
 
-def get_task_errors() -> Iterator[SettingProblem]:
-    """Yield all validation errors for the groupqueue backends in TASKS."""
+def get_task_errors(aliases: Iterable[str]) -> Iterator[SettingProblem]:
+    """Yield all validation errors for the given backends in TASKS."""
     descriptions = "; ".join(f"{name}: {key.description}" for name, key in TASK_KEYS.items())
     queues = configured_queues()
-    for alias, options in task_backends().items():
-        database = None
+    for alias in aliases:
+        options, database = _get_tasks_setting()[alias], None
         try:
             cleaned = task_options(alias)
             database = cleaned.database if cleaned.on_commit else None
-            validators.reject_unknown_keys(
-                f"TASKS[{alias!r}]['OPTIONS']", options.get("OPTIONS", ()), TASK_KEYS
-            )
+            if alias in task_backends():  # A subclass may have options of its own.
+                validators.reject_unknown_keys(
+                    f"TASKS[{alias!r}]['OPTIONS']", options.get("OPTIONS", ()), TASK_KEYS
+                )
         except ConfigurationError as error:
             yield SettingProblem(str(error), f"{descriptions}.")
         for queue in options.get("QUEUES", ["default"]) or queues:

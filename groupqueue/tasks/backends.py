@@ -10,10 +10,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
+from django.core.checks import CheckMessage
 from django.db import connections
 from django.utils import timezone
 
 from groupqueue import conf, publishing, signals
+from groupqueue.checks import get_backend_errors
 from groupqueue.core import calls
 from groupqueue.core.inspection.message_existence import find_stored
 from groupqueue.core.messages import Outgoing
@@ -89,6 +91,18 @@ class _BaseGroupBackend(BaseTaskBackend):
         with contextlib.suppress(ConfigurationError):  # Reported by `check` and by `enqueue`.
             validate_templates(get_options(task, self.alias), task)
             record_declaration(task)
+
+    def check(self, **kwargs: Any) -> list[CheckMessage]:
+        """Check the settings of a subclass, which groupqueue's other checks can't recognise.
+
+        Args:
+            **kwargs: The arguments of a system check.
+
+        Returns:
+            An error for each invalid option or unknown queue.
+        """
+        aliases = [] if self.alias in conf.task_backends() else [self.alias]
+        return [*super().check(**kwargs), *get_backend_errors(aliases)]
 
 
 class GroupQueueBackend(_BaseGroupBackend):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 from django.core import checks
@@ -12,8 +11,8 @@ from django.core import checks
 from groupqueue import conf
 from groupqueue.checks import TAG, get_retry_warnings
 from groupqueue.core.validators import reject_unknown_keys
-from groupqueue.exceptions import ConfigurationError, UnknownTask
-from groupqueue.handlers import parse_variant_options
+from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownTask
+from groupqueue.handlers import get_time_limited_policies, parse_variant_options
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.tasks.decorators import validate_templates
 from groupqueue.tasks.loading import load_task
@@ -22,6 +21,9 @@ from groupqueue.tasks.options import (
     apply_settings,
     find_time_limited_tasks,
     get_options,
+    has_time_limit,
+    import_error_classes,
+    select_handler_options,
     validate_options,
 )
 
@@ -34,7 +36,7 @@ def check_task_options(**_kwargs: Any) -> list[checks.CheckMessage]:
         try:
             entries = conf.task_options(alias).task_options
         except ConfigurationError:
-            continue  # Reported by check_tasks.
+            continue  # Reported by check_tasks or by the backend.
         for pattern, options in entries.items():
             where = f"TASKS[{alias!r}]['OPTIONS']['TASK_OPTIONS'][{pattern!r}]"
             try:
@@ -52,24 +54,26 @@ def check_task_retry_limits(**_kwargs: Any) -> list[checks.CheckMessage]:
     """Check for a `max_block` that is never reached because the attempts run out first (W013)."""
     messages: list[checks.CheckMessage] = []
     for alias, backend in conf.task_backends(include_subclasses=True).items():
-        with contextlib.suppress(ConfigurationError):  # Reported by the other checks.
+        # The other checks report invalid options.
+        with contextlib.suppress(ConfigurationError, HandlerError, InvalidTask):
             queue = next(iter(backend.get("QUEUES") or ["default"]))
             for pattern, options in conf.task_options(alias).task_options.items():
-                if options.get("max_block"):
-                    messages += _check_limits(pattern, queue, apply_settings(pattern, alias, {}))
+                if has_time_limit(options):
+                    merged = apply_settings(pattern, alias, {})
+                    messages += _check_limits(pattern, queue, merged)
             for task in find_time_limited_tasks():
                 if task.backend == alias:
-                    path = task.module_path
-                    messages += _check_limits(path, task.queue_name, get_options(task, alias))
+                    merged = get_options(task, alias)
+                    messages += _check_limits(task.module_path, task.queue_name, merged)
     return messages
 
 
 def _check_limits(name: str, queue: str, options: Mapping[str, Any]) -> list[checks.CheckMessage]:
-    limits = {
-        key: options.get(key) for key in ("max_attempts", "backoff", "max_block", "retry_for")
-    }
-    changes = parse_variant_options(name, limits)["_policy_changes"]
-    return get_retry_warnings(f"task {name!r}", [replace(conf.get_config(queue).policy, **changes)])
+    attributes = parse_variant_options(
+        name, import_error_classes(name, select_handler_options(options))
+    )
+    policies = get_time_limited_policies(attributes, conf.get_config(queue).policy)
+    return get_retry_warnings(f"task {name!r}", policies)
 
 
 def _validate_entry(where: str, pattern: str, options: Mapping[str, Any]) -> None:

@@ -243,6 +243,7 @@ def task(
     def decorator(function: Callable[..., Any]) -> Any:
         task_class: Any = compat.task_backends[backend].task_class
         if issubclass(task_class, GroupTask):
+            _reject_unknown_options(task_class, options)
             return task_class(func=function, run_after=None, **options, **extras)
         if unsupported := sorted(extras.keys() - _get_field_names(task_class)):
             raise InvalidTask(
@@ -323,6 +324,13 @@ def as_group_name(group: Group, rule: Group | None = None) -> Group:
 @functools.cache
 def _get_field_names(task_class: Any) -> tuple[str, ...]:
     return tuple(item.name for item in fields(task_class))
+
+
+def _reject_unknown_options(task_class: Any, options: Mapping[str, Any]) -> None:
+    known = [name for name in _get_field_names(task_class) if name not in ("func", "run_after")]
+    for name in options:
+        if name not in known:
+            raise TypeError(f"@task has no option {name!r}; valid options are {', '.join(known)}")
 
 
 def _validate_template(option: str, template: str, task: Task[..., Any] | None) -> None:

@@ -56,7 +56,7 @@ def record_declaration(task: Task[..., Any]) -> None:
     declared = vars(task.func).setdefault(_DECLARED, {})
     if task.module_path not in declared:
         vars(task.func)[_DECLARED] = {task.module_path: options}
-    if "max_block" in options:
+    if has_time_limit(options):
         _time_limited_tasks.setdefault(task.module_path, task)
     if once := options.get("once"):
         _once_databases.add(_get_once_database(once, task.backend))
@@ -98,7 +98,7 @@ def validate_options(where: str, options: Mapping[str, Any]) -> None:
             message = Outgoing("", None, group=None, dedup_key=key, expires_in=expires_in)
             build_envelope_options(message, b"", default_dedup_window=1, aware_only=False)
         if selected := select_handler_options(options):
-            parse_variant_options("", _import_error_classes(where, selected))
+            parse_variant_options("", import_error_classes(where, selected))
     except (HandlerError, InvalidMessage) as error:
         text = str(error).replace("@handler('', ", "@task(")
         raise InvalidTask(f"{where}: {text}") from None
@@ -109,6 +109,22 @@ def select_handler_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: options[name] for name in HANDLER_OPTIONS if options.get(name) is not None}
 
 
+def import_error_classes(where: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Resolve dotted paths in `on_error`, since settings cannot import models."""
+    if not isinstance(options.get("on_error"), Mapping):
+        return options
+    policies = {}
+    for key, policy in options["on_error"].items():
+        try:
+            policies[pkgutil.resolve_name(key) if isinstance(key, str) else key] = policy
+        except (AttributeError, ImportError, ValueError) as error:
+            raise InvalidTask(
+                f"{where}: on_error takes exception classes or their dotted paths, but {key!r}"
+                f" cannot be imported: {error}"
+            ) from error
+    return options | {"on_error": policies}
+
+
 def build_variant(
     handler: Handler[Any],
     name: str,
@@ -117,7 +133,7 @@ def build_variant(
     options: Mapping[str, Any],
 ) -> Handler[Any]:
     """Create the handler for one task."""
-    selected = _import_error_classes(name, select_handler_options(options))
+    selected = import_error_classes(name, select_handler_options(options))
     if once := selected.get("once"):
         selected["once"] = _get_once_database(once, alias)
     return handler.variant(name, function, **selected)
@@ -135,6 +151,16 @@ def find_once_databases() -> list[str]:
         if options.get("once")
     ]
     return [alias for alias in connections if alias in _once_databases or alias in configured]
+
+
+def has_time_limit(options: Mapping[str, Any]) -> bool:
+    """Return whether the options set `max_block`, either directly or in `on_error`."""
+    if options.get("max_block"):
+        return True
+    on_error = options.get("on_error")
+    return isinstance(on_error, Mapping) and any(
+        isinstance(policy, Mapping) and policy.get("max_block") for policy in on_error.values()
+    )
 
 
 def find_time_limited_tasks() -> list[Task[..., Any]]:
@@ -167,19 +193,3 @@ def _import_task_modules() -> None:
                 import_module(f"{app.name}.tasks")
             except Exception:  # It may be meant for a task queue that isn't installed.
                 log.debug("Could not import %s.tasks", app.name, exc_info=True)
-
-
-def _import_error_classes(where: str, options: dict[str, Any]) -> dict[str, Any]:
-    """Resolve dotted paths in `on_error`, since settings cannot import models."""
-    if not isinstance(options.get("on_error"), Mapping):
-        return options
-    policies = {}
-    for key, policy in options["on_error"].items():
-        try:
-            policies[pkgutil.resolve_name(key) if isinstance(key, str) else key] = policy
-        except (AttributeError, ImportError, ValueError) as error:
-            raise InvalidTask(
-                f"{where}: on_error takes exception classes or their dotted paths, but {key!r}"
-                f" cannot be imported: {error}"
-            ) from error
-    return options | {"on_error": policies}

@@ -40,6 +40,7 @@ def define(monkeypatch: pytest.MonkeyPatch) -> Define:
     from groupqueue.tasks import compat, options, task
 
     monkeypatch.setattr(options, "_once_databases", set())
+    monkeypatch.setattr(options, "_time_limited_tasks", {})
 
     def define(source: str, name: str = "tests.jobs", **names: object) -> ModuleType:
         module = ModuleType(name)

@@ -23,9 +23,12 @@ from groupqueue.core.display_names import to_label
 from groupqueue.core.histogram import TopicStats
 from groupqueue.exceptions import HandlerError, UnknownTask
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.tasks import compat, task
+from groupqueue.tasks import GroupQueueBackend, compat, task
 from groupqueue.tasks.attempts import Attempt
-from groupqueue.tasks.checks import check_task_options
+from groupqueue.tasks.checks import (
+    check_task_options,
+    check_task_retry_limits,
+)
 from groupqueue.tasks.compat import InvalidTask, TaskResultDoesNotExist
 from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.transport.connections import get_transport
@@ -178,6 +181,43 @@ def test_invalid_options_are_rejected(settings: Settings) -> None:
         configure(settings, **options)
         [error] = [*check_tasks(), *check_task_options()]
         assert text in error.msg
+
+
+def test_unknown_option_error_lists_the_valid_options() -> None:
+    with pytest.raises(TypeError, match=r"'max_retries'.*max_attempts"):
+        task(max_retries=3)(shop.note.func)
+
+
+def test_options_of_a_backend_subclass_are_checked(define: Define, settings: Settings) -> None:
+    define("class Backend(Base): pass", Base=GroupQueueBackend)
+    for options, error_count in [
+        ({"OWN_OPTION": 1}, 0),
+        ({"DATABASE": "nowhere"}, 1),
+        ({"TASK_OPTIONS": []}, 1),
+    ]:
+        settings.TASKS = {"default": {"BACKEND": "tests.jobs.Backend", "OPTIONS": options}}
+        assert len(compat.task_backends["default"].check()) == error_count
+
+
+def test_unreachable_max_block_in_on_error_causes_a_warning(
+    define: Define, settings: Settings
+) -> None:
+    on_error = {"builtins.OSError": {"max_block": "3d"}}
+    define("@task(on_error=on_error)\ndef job(): pass", on_error=on_error)
+    configure(settings, TASK_OPTIONS={"shop.*": {"on_error": on_error}})
+
+    for_pattern, for_task = check_task_retry_limits()
+
+    assert "'shop.*'" in for_pattern.msg
+    assert "'tests.jobs.job'" in for_task.msg
+
+
+def test_invalid_max_block_does_not_crash_the_checks(settings: Settings) -> None:
+    configure(settings, TASK_OPTIONS={"shop.*": {"max_block": "long"}})
+
+    [error] = [*check_task_options(), *check_task_retry_limits()]
+
+    assert error.id == "groupqueue.E008"
 
 
 def test_rebuilt_task_keeps_its_options(define: Define) -> None:
