@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 from bisect import bisect_right
-from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
@@ -20,6 +19,7 @@ from groupqueue.core import calls
 from groupqueue.core.inspection.message_existence import find_stored
 from groupqueue.core.messages import Outgoing
 from groupqueue.core.task_results import TaskRecord
+from groupqueue.durations import to_seconds
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, UnknownTask
 from groupqueue.handlers import once_database
 from groupqueue.outbox import backlog
@@ -63,6 +63,8 @@ R = TypeVar("R")
 # The lowest task priority in tiers 1, 2, 3 and 4.
 TIER_THRESHOLDS = (-50, 0, 1, 51)
 MAX_SEARCHES = 3
+# A task that starts just before it expires needs its record while it runs.
+MIN_RETENTION_AFTER_EXPIRY_SECONDS = 3600
 
 
 class _RemovedTask(TaskResultDoesNotExist, UnknownTask):
@@ -186,14 +188,18 @@ class GroupQueueBackend(_BaseGroupBackend):
             return  # A duplicate.
         # An ungrouped task can be found by its id, unless it is cancelled or expires.
         if self.supports_get_result and (message.group or message.eta or message.expires_in):
-            self._record(result, message.group or result.id, message.payload)
+            self._record(result, message)
         signals.send(task_enqueued, type(self), task_result=result)
 
-    def _record(self, result: TaskResult[..., Any], group: str, payload: Mapping[str, Any]) -> None:
+    def _record(self, result: TaskResult[..., Any], message: Outgoing) -> None:
         task, config = result.task, conf.get_config(result.task.queue_name)
+        group, settings = message.group or result.id, conf.task_options(self.alias)
         delay_seconds = (task.run_after - timezone.now()).total_seconds() if task.run_after else 0.0
-        body = config.codec.encode(get_topic(task), payload, None)
-        kept_ms = conf.task_options(self.alias).get_retention_ms(delay_seconds, is_finished=False)
+        body = config.codec.encode(message.topic, message.payload, None)
+        kept_ms = settings.get_retention_ms(delay_seconds, is_finished=False)
+        if message.expires_in:  # No worker shortens the retention of a task that expires.
+            extra_seconds = max(settings.result_retention, MIN_RETENTION_AFTER_EXPIRY_SECONDS)
+            kept_ms = round((to_seconds(message.expires_in) + extra_seconds) * 1000)
 
         def record(prefix: str) -> calls.ScriptCall[TaskRecord]:
             call = calls.record_published(prefix, result.id, group, body, kept_ms=kept_ms)

@@ -256,6 +256,14 @@ def test_expiry_is_passed_to_the_message() -> None:
     assert published[0].expires_in == 90
 
 
+def test_result_of_an_expiring_task_is_not_kept_for_a_month(client: redis.Redis) -> None:
+    result = shop.note.using(expires_in="2h").enqueue("x")
+
+    ttl_seconds = client.ttl(f"{get_transport('default').prefix}:result:{result.id}")
+
+    assert round(ttl_seconds / 3600) == 2 + 24
+
+
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("is_recorded", [False, True])
 @pytest.mark.parametrize(
