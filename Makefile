@@ -117,7 +117,7 @@ bench-peers: $(DEV) ## Compare throughput with other queues (writes benchmarks/p
 bench-work: $(DEV) ## Compare queues on a PostgreSQL workload (ROUNDS=5)
 	@$(RUN) -m benchmarks.work --rounds $(ROUNDS)
 
-guard: $(DEV) ## Check command and byte counts against benchmarks/guard.json
+guard: $(DEV) ## Check the counts of calls, bytes, queries and threads against benchmarks/guard.json
 	@$(RUN) -m benchmarks.guard
 
 fleet: $(DEV) ## Measure sharding overhead and simulate 1,000 workers

@@ -1,4 +1,4 @@
-"""Fail if an operation needs more script calls, commands or bytes than in the baseline.
+"""Fail if an operation needs more Redis calls, bytes, queries or threads than in the baseline.
 
 Unlike timings, these counts don't depend on the machine. The baseline, `guard.json`, is committed
 with the code, so any increase is visible in review. Use `--update` to rewrite it.
@@ -7,6 +7,7 @@ with the code, so any increase is visible in review. Use `--update` to rewrite i
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import sys
 import tempfile
@@ -16,6 +17,8 @@ from typing import Any
 
 from benchmarks.metrics import BODY, VISIBILITY_SECONDS, drain
 from benchmarks.server import Meter, Server
+from benchmarks.workloads.costs import COUNTED_WORKLOADS, count_costs
+from benchmarks.workloads.measurement import temporary_database
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.transport.redis import RedisTransport
 
@@ -38,12 +41,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.guard", description=__doc__)
     parser.add_argument("--update", action="store_true", help="rewrite the baseline")
     options = parser.parse_args(arguments)
-    current = count_all()
+    baseline, current = json.loads(BASELINE.read_text()), count_all()
+    skipped = {
+        name: baseline.pop(name)
+        for name in COUNTED_WORKLOADS
+        if name in baseline and name not in current
+    }
+    if skipped:
+        print(f"skipped because PostgreSQL is not installed: {', '.join(skipped)}")
     if options.update:
-        BASELINE.write_text(json.dumps(current, indent=2) + "\n")
+        BASELINE.write_text(json.dumps(current | skipped, indent=2) + "\n")
         print(f"{len(current)} operations written to {BASELINE.name}")
         return 0
-    regressions, improvements = compare(json.loads(BASELINE.read_text()), current)
+    regressions, improvements = compare(baseline, current)
     for line in improvements:
         print(f"improved: {line}; run with --update to record it")
     for line in regressions:
@@ -73,12 +83,27 @@ def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[li
 
 
 def count_all() -> Costs:
-    """Measure each operation's cost per message on a temporary server."""
+    """Count the costs of each operation and workload on temporary servers."""
     with (
         tempfile.TemporaryDirectory(prefix="groupqueue-guard-") as folder,
         Server("valkey", "tcp", Path(folder)) as server,
     ):
-        return {name: _count(server, setup, work) for name, (setup, work) in OPERATIONS.items()}
+        costs = {name: _count(server, setup, work) for name, (setup, work) in OPERATIONS.items()}
+        return costs | _count_workloads(server)
+
+
+def _count_workloads(server: Server) -> Costs:
+    """Count each workload's costs, omitting the database workloads if PostgreSQL is missing."""
+    with contextlib.ExitStack() as stack:
+        database = None
+        if any(counted.workload.uses_database for counted in COUNTED_WORKLOADS.values()):
+            with contextlib.suppress(FileNotFoundError):
+                database = stack.enter_context(temporary_database())
+        return {
+            name: count_costs(counted, server, database)
+            for name, counted in COUNTED_WORKLOADS.items()
+            if database or not counted.workload.uses_database
+        }
 
 
 def _count(server: Server, setup: Work, work: Work) -> dict[str, float]:

@@ -40,6 +40,8 @@ class Workload(NamedTuple):
     """If false, CONN_MAX_AGE is 0."""
     conn_max_age: float | None = None
     """The worker's --conn-max-age option."""
+    is_counted: bool = False
+    """Whether to count the worker's costs instead of timing it."""
 
     @property
     def uses_database(self) -> bool:

@@ -11,11 +11,19 @@ from benchmarks.workloads.project import get_workload
 from groupqueue import Delivery, handler
 
 _window = base_program.Window(base_program.job())
+_is_counted = get_workload().is_counted
+
+if _is_counted:
+    from benchmarks.workloads import counters
+
+    counters.install()
 
 
 def count(messages: int = 1) -> None:
     """Count handled messages, and send the result when the measurement ends."""
-    if result := _window.add(messages):
+    if _is_counted:
+        counters.record_call(messages)
+    elif result := _window.add(messages):
         base_program.send_result(**result, threads=threading.active_count())
 
 

@@ -38,6 +38,9 @@ if _workload.topic == "task":
 if _workload.has_history:
     _queue["HISTORY"] = {"count": 100_000, "age": 86_400}
 
+if _workload.is_counted:
+    _queue["VISIBILITY_TIMEOUT"] = 3600  # No lease may expire, however slow the machine is.
+
 if _workload.tracing:
     from benchmarks.workloads import tracing
 

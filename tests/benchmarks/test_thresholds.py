@@ -13,13 +13,15 @@ from benchmarks.memory import find_leaked_keys
 from benchmarks.peers import results
 from benchmarks.peers.catalogue import OURS, Peer
 from benchmarks.peers.measurement import Reading, Results
+from benchmarks.workloads.__main__ import select_workloads
+from benchmarks.workloads.costs import COUNTED_WORKLOADS
 
 
 def compare_with_baseline() -> tuple[list[str], list[str]]:
     """Return the regressions and improvements relative to the baseline."""
     baseline = json.loads(guard.BASELINE.read_text())
-    known = {name: costs for name, costs in baseline.items() if name in guard.OPERATIONS}
-    return guard.compare(known, guard.count_all())
+    current = guard.count_all()
+    return guard.compare({name: baseline[name] for name in current}, current)
 
 
 def test_publish_and_fetch_costs_match_baseline(
@@ -27,6 +29,7 @@ def test_publish_and_fetch_costs_match_baseline(
 ) -> None:
     subset = {name: guard.OPERATIONS[name] for name in ("publish_by_100", "turn_of_16")}
     monkeypatch.setattr(guard, "OPERATIONS", subset)
+    monkeypatch.setattr(guard, "COUNTED_WORKLOADS", {})
 
     assert compare_with_baseline() == ([], [])
 
@@ -34,7 +37,9 @@ def test_publish_and_fetch_costs_match_baseline(
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_all_costs_match_baseline() -> None:
-    assert guard.OPERATIONS.keys() == json.loads(guard.BASELINE.read_text()).keys()
+    names = {*guard.OPERATIONS, *COUNTED_WORKLOADS}
+
+    assert names == json.loads(guard.BASELINE.read_text()).keys()
     assert compare_with_baseline() == ([], [])
 
 
@@ -64,6 +69,20 @@ def test_missed_goal_fails_only_at_full_scale() -> None:
 
         assert result["goals"] == {"memory": {"limit": 90, "found": median, "met": median <= 90}}
         assert goals.exit_code(result) == code, (scale, median)
+
+
+def test_minimum_goal_is_met_from_its_limit_upwards() -> None:
+    goal = Goal("ratio", 0.6, is_minimum=True)
+
+    assert [goal.is_met(value) for value in (0.59, 0.6, 0.61)] == [False, True, True]
+
+
+def test_selected_workloads_include_their_baselines() -> None:
+    names = [workload.name for workload in select_workloads(["deep_unused*", "insert_once"])]
+
+    assert names == ["sync", "deep", "deep_unused_batch", "insert", "insert_once"]
+    with pytest.raises(SystemExit, match="matches no workload"):
+        select_workloads(["sync", "misspelt"])
 
 
 def test_leaked_keys_exclude_permanent_and_expiring_keys(
