@@ -15,6 +15,7 @@ from pathlib import Path
 
 from benchmarks.peers.catalogue import OURS, Peer
 from benchmarks.peers.environments import ROOT, Environment, Unavailable, prepare
+from benchmarks.report import format_markdown
 from benchmarks.work.catalogue import CONTENDERS
 from benchmarks.work.measurement import Figures, measure
 from benchmarks.work.workload import Job
@@ -23,20 +24,20 @@ from tests.servers import available_kinds, start_server
 
 # The heading and number format of each column.
 COLUMNS = {
-    "per_second": ("messages/s", ",.0f"),
-    "ours": ("ratio", ".2f"),
-    "handler_microseconds": ("handler µs", ",.0f"),
-    "worker_microseconds": ("worker µs", ",.0f"),
-    "redis_microseconds": ("Redis µs", ",.0f"),
-    "postgresql_microseconds": ("PostgreSQL µs", ",.0f"),
-    "total_microseconds": ("total µs", ",.0f"),
-    "queue_percent": ("worker+Redis %", ".1f"),
-    "busy_cores": ("cores", ".2f"),
-    "handled": ("handled", ",.0f"),
-    "overlapping": ("overlapping", ",.0f"),
-    "out_of_order": ("out of order", ",.0f"),
+    "per_second": ("Messages per second", ",.0f"),
+    "ours": ("Ratio", ".2f"),
+    "handler_microseconds": ("Handler", ",.0f"),
+    "worker_microseconds": ("Worker", ",.0f"),
+    "redis_microseconds": ("Redis", ",.0f"),
+    "postgresql_microseconds": ("PostgreSQL", ",.0f"),
+    "total_microseconds": ("Total", ",.0f"),
+    "handled": ("Handled", ",.0f"),
+    "overlapping": ("Overlapping", ",.0f"),
+    "out_of_order": ("Out of order", ",.0f"),
 }
+REPORTED = (*COLUMNS, "queue_percent", "busy_cores")
 SUMMED = ("handled", "overlapping", "out_of_order")
+LEGEND = "The columns from Handler to Total show CPU time in µs per message."
 
 
 def main() -> None:
@@ -55,7 +56,7 @@ def main() -> None:
     versions = {contender.name: environment.versions for contender, environment in prepared}
     report = {"figures": summaries, "rounds": rounds, "versions": versions}
     options.output.write_text(json.dumps(report, indent=1) + "\n")
-    _print_table(summaries)
+    print(format_table(summaries), LEGEND, sep="\n\n")
 
 
 def _parse_options() -> argparse.Namespace:
@@ -86,7 +87,7 @@ def _servers(accounts: int, depth: int) -> Iterator[tuple[Job, Mapping[str, int]
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="groupqueue-work-")))
         folder.chmod(0o711)  # The database may run as another user.
-        database = PostgreSQL(folder / "postgresql", "-c", "fsync=off")
+        database = PostgreSQL(folder / "postgresql", "-c", "fsync=off", "-c", "max_connections=200")
         stack.callback(database.kill)
         server = start_server(available_kinds()[0], folder / "redis")
         stack.callback(server.kill)
@@ -102,15 +103,16 @@ def _summarize(rounds: Sequence[Figures], ours: Sequence[Figures]) -> Figures:
     ]
     return {
         key: round((sum if key in SUMMED else statistics.median)(row[key] for row in compared), 2)
-        for key in COLUMNS
+        for key in REPORTED
     }
 
 
-def _print_table(summaries: Mapping[str, Figures]) -> None:
-    print(" " * 20, *(heading for heading, _ in COLUMNS.values()), sep="  ")
+def format_table(summaries: Mapping[str, Figures]) -> str:
+    """Format the results as they appear in docs/reference/benchmarks.md."""
+    rows = [["Queue", *(heading for heading, _ in COLUMNS.values())]]
     for name, figures in summaries.items():
-        cells = (f"{figures[key]:{len(heading)}{spec}}" for key, (heading, spec) in COLUMNS.items())
-        print(f"{name:20}", *cells, sep="  ")
+        rows.append([name, *(f"{figures[key]:{spec}}" for key, (_, spec) in COLUMNS.items())])
+    return format_markdown(rows)
 
 
 if __name__ == "__main__":

@@ -30,9 +30,14 @@ CONTENDERS = (
     _contender("no queue", "baseline"),
     _contender(OURS, "groupqueue"),
     _contender("groupqueue, once", "groupqueue", once=True),
-    _contender("groupqueue, batches", "groupqueue", batch=25),
+    # Batch handlers get more accounts, because they would drain the usual backlog too quickly.
+    _contender("groupqueue, batches", "groupqueue", batch=25, accounts_factor=5),
+    _contender(
+        "groupqueue, across groups", "groupqueue", batch=500, across_groups=True, accounts_factor=20
+    ),
     _contender("Dramatiq", "dramatiq", "dramatiq[redis]==2.2.1", *REDIS, prefetch=64),
     _contender("Celery", "celery", "celery[redis]==5.7.0", *REDIS, prefetch=16),
     _contender("procrastinate", "procrastinate", "procrastinate[django]==3.10.0"),
+    _contender("DBOS", "dbos", "dbos==3.9.0", concurrency=64, poll_ms=50),
     _contender("django-tasks-db", "django_tasks_db", "django-tasks-db[compat]==0.13.0"),
 )

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from benchmarks.work.models import deposit
+from benchmarks.work.models import deposit, deposit_many
 from benchmarks.work.workload import job
 from groupqueue import Delivery, handler
 
 OPTIONS = dict(job().options)
 
-if "batch" in OPTIONS:
+if "across_groups" in OPTIONS:
+
+    @handler("deposit", batch=OPTIONS["batch"], across_groups=True)
+    def deposit_across_groups(deliveries: list[Delivery]) -> None:
+        """Apply the messages of many accounts with one read and one write."""
+        deposit_many(delivery.payload for delivery in deliveries)
+
+elif "batch" in OPTIONS:
 
     @handler("deposit", batch=OPTIONS["batch"])
     def deposit_batch(deliveries: list[Delivery]) -> None:

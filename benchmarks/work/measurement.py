@@ -31,7 +31,8 @@ def measure(
     contender: Peer, environment: Environment, job: Job, servers: Mapping[str, int]
 ) -> Figures:
     """Publish a backlog and measure the workers. `servers` maps server names to pids."""
-    job = job._replace(program=contender.program, options=contender.options)
+    accounts = job.accounts * dict(contender.options).get("accounts_factor", 1)
+    job = job._replace(program=contender.program, options=contender.options, accounts=accounts)
     _fill(environment, job)
     backlog = job.accounts * job.depth
     with Path(job.journal).open("w+b", buffering=0) as file, contextlib.ExitStack() as stack:
@@ -65,6 +66,7 @@ def _fill(environment: Environment, job: Job) -> None:
     address = {name.lower(): job.database[name] for name in ("HOST", "PORT", "USER")}
     with psycopg.connect(**address, autocommit=True) as database, redis.from_url(job.url) as client:
         database.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        database.execute("DROP SCHEMA IF EXISTS dbos CASCADE")
         client.flushall()
         with running(environment, job) as publisher:
             publisher.read_result(TIMEOUT_SECONDS)
