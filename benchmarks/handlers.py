@@ -54,6 +54,12 @@ def handle_peer_message(delivery: Delivery) -> None:
     base_program.handle(delivery.payload)
 
 
+@handler(f"{PEERS}.async")
+async def handle_peer_message_async(delivery: Delivery) -> None:
+    """Run the shared handler on the event loop."""
+    base_program.handle(delivery.payload)
+
+
 @receiver(signals.worker_stopped)
 def store_samples(**_: Any) -> None:
     """Store the samples in Redis when the worker stops."""

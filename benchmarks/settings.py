@@ -6,6 +6,7 @@ Each run starts its own server, whose URL is in the environment.
 from __future__ import annotations
 
 import os
+from importlib.util import find_spec
 
 SECRET_KEY = "insecure-benchmark-key"  # noqa: S105
 DEBUG = False
@@ -18,3 +19,7 @@ GROUPQUEUE = {
         "SHARDS": int(os.environ.get("GROUPQUEUE_BENCHMARK_SHARDS", "1")),
     },
 }
+
+if os.environ.get("GROUPQUEUE_BENCHMARK_TASKS"):
+    INSTALLED_APPS += [] if find_spec("django.tasks") else ["django_tasks"]
+    TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend"}}

@@ -12,7 +12,7 @@ from benchmarks.peers.results import TITLES
 from benchmarks.report import Report
 
 PANEL_WIDTH, GAP = 470, 40
-NAME_WIDTH, VALUE_WIDTH = 160, 96
+NAME_WIDTH, VALUE_WIDTH = 180, 96
 BAR, ROW = 8, 24
 TOP, PANEL_HEAD, MARGIN = 74, 28, 16
 COLUMNS = 2

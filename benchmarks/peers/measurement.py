@@ -165,7 +165,7 @@ class _PeerRun(NamedTuple):
             warm_up_seconds=seconds / 2,
             batch_size=batch_size,
             concurrency=concurrency,
-            options=self.peer.options if role == "work" else (),
+            options=self.peer.options,
         )
 
     def _try_run(self, figure: str, job: Job) -> Mapping[str, Any] | None:

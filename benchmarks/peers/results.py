@@ -19,6 +19,12 @@ TITLES = {
     "published_1": "published one by one",
     "published_100": "published in batches of 100",
 }
+HEADINGS = {
+    "handled_1": "Handled, concurrency 1",
+    "handled_16": "Concurrency 16",
+    "published_1": "Published singly",
+    "published_100": "100 per call",
+}
 DESCRIPTIONS = {
     "flights": "27,000 rows of the demo's flights, each a dictionary of ten strings",
     "small": "27,000 strings of 13 bytes",
@@ -137,34 +143,34 @@ def ratio(readings: Sequence[Reading], others: Sequence[float]) -> float | None:
 
 
 def format_table(result: Report) -> str:
-    """Format the results as one text table per payload."""
+    """Format the results as one Markdown table per payload."""
     return "\n\n".join(
-        f"{payload}: {DESCRIPTIONS[payload]}\n{_table(result, payload)}" for payload in PAYLOADS
+        f"{payload}: {DESCRIPTIONS[payload]}\n\n{format_payload_table(result, payload)}"
+        for payload in PAYLOADS
     )
 
 
-def _table(result: Report, payload: str) -> str:
-    header = ["peer", "acknowledges"]
+def format_payload_table(result: Report, payload: str) -> str:
+    """Format one payload's results as they appear in docs/reference/benchmarks.md."""
+    header = ["Queue", "Acknowledges"]
     for figure in FIGURES:
-        header += [figure.replace("_", " "), "µs", "ratio"]
+        header += [HEADINGS[figure], "Ratio"]
     rows = [header]
     for name, peer in result["peers"].items():
-        row = [name, peer["acknowledges"]]
+        row = [name.replace("--batch 32", "`--batch 32`"), peer["acknowledges"]]
         for figure in FIGURES:
-            row += _cells(result["figures"][payload][figure].get(name))
+            row += _cells(result["figures"][payload][figure].get(name), is_reference=name == OURS)
         rows.append(row)
-    return report.format_rows(rows, left=(0, 1))
+    return report.format_markdown(rows)
 
 
-def _cells(figure: Mapping[str, Any] | None) -> list[str]:
+def _cells(figure: Mapping[str, Any] | None, *, is_reference: bool) -> list[str]:
     if figure is None:
-        return ["-", "", ""]
+        return ["", ""]
     speedup = figure["groupqueue_to_it"]
-    return [
-        f"{figure['median']:,.0f}",
-        f"{figure['cpu_microseconds_per_message']:.0f}",
-        "" if speedup is None else f"{speedup:.2f}",
-    ]
+    if is_reference or speedup is None:
+        return [f"{figure['median']:,.0f}", ""]
+    return [f"{figure['median']:,.0f}", f"{speedup:.{2 if speedup < 2 else 1}f}"]
 
 
 def format_groupqueue_table(result: Report) -> str:
@@ -186,6 +192,6 @@ def describe_failures(result: Report) -> list[str]:
 
 
 LEGEND = """\
-Rates are median messages per second. µs: CPU time per message in the publisher or worker.
-ratio: groupqueue's rate divided by the peer's, as a median over the rounds.
--: unsupported, or failed as listed below. The JSON report describes each peer's configuration."""
+Rates are median messages per second. A cell is empty if the case is unsupported or failed.
+Ratio: groupqueue's rate divided by the peer's, as a median over the rounds.
+The JSON report also has each peer's configuration and CPU time per message."""

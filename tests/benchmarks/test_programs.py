@@ -70,12 +70,27 @@ def test_scale_benchmark_checks_goals(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
+def test_workload_benchmark_reports_ratios_and_goals(tmp_path: Path) -> None:
+    options = ("--scale=0.02", "--rounds=1", "--only", "async", "latency", "sentry", "opentel*")
+    report = run_benchmark("workloads", tmp_path / "workloads.json", *options)
+
+    assert report["goals"].keys() == {"async_ratio"}
+    for name in ("async", "latency", "sentry", "opentelemetry"):
+        assert report["comparisons"][f"{name}_ratio"]["rounds"]
+        assert report["figures"][f"{name}_threads"]["median"] > 1
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
 def test_peer_benchmark_measures_groupqueue(tmp_path: Path) -> None:
     # The other queues are skipped because installing them requires network access.
     output = tmp_path / "peers.json"
-    report = run_benchmark("peers", output, "--only=groupqueue", "--rounds=1", "--scale=0.01")
+    options = (f"--only={OURS}", f"--only={OURS}, *", "--rounds=1", "--scale=0.01")
+    report = run_benchmark("peers", output, *options)
 
-    assert report["figures"]["flights"]["handled_1"][OURS]["median"] > 0
+    handled = report["figures"]["flights"]["handled_1"]
+    assert handled.keys() == {OURS, f"{OURS}, async", f"{OURS}, django.tasks"}
+    assert all(figure["median"] > 0 for figure in handled.values())
     assert output.with_suffix(".svg").read_text().startswith("<svg")
 
 

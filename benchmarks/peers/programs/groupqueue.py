@@ -10,13 +10,20 @@ from django.core.management import call_command
 import groupqueue
 from benchmarks.peers import base_program
 
-TOPIC = "benchmark.peers"
+OPTIONS = dict(base_program.job().options)
+TOPIC = "benchmark.peers.async" if "async" in OPTIONS else "benchmark.peers"
+
+if "tasks" in OPTIONS:
+    os.environ["GROUPQUEUE_BENCHMARK_TASKS"] = "1"
+    HANDLER = "a sync task whose result is stored"
+else:
+    HANDLER = "an async handler" if "async" in OPTIONS else "a sync handler"
 
 SETTINGS = (
-    "run_group_workers with one process; a plain handler, sync, in threads at concurrency 16",
+    f"run_group_workers with one process and {HANDLER}",
     "hiredis as the parser",
     "logging at WARNING",
-    "bulk publishing: publish_many",
+    f"bulk publishing: {'not supported' if 'tasks' in OPTIONS else 'publish_many'}",
 )
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "benchmarks.settings"
@@ -25,6 +32,12 @@ django.setup()
 
 
 def publish() -> None:
+    if "tasks" in OPTIONS:
+        from benchmarks.tasks import handle_peer_task  # noqa: PLC0415 - requires TASKS
+
+        for group, payload in base_program.iter_messages():
+            handle_peer_task.enqueue(group, payload)
+        return
     if base_program.job().batch_size == 1:
         for group, payload in base_program.iter_messages():
             groupqueue.publish(TOPIC, payload, group=group)
@@ -41,7 +54,7 @@ def work() -> None:
         verbosity=0,
         processes=1,
         concurrency=base_program.job().concurrency,
-        **dict(base_program.job().options),
+        batch=OPTIONS.get("batch"),
     )
 
 
