@@ -75,7 +75,7 @@ def time_or_age(text: str) -> datetime.datetime:
     """
     if (age := parse_duration(text)) is not None:
         try:
-            return timezone.now() - datetime.timedelta(seconds=age)
+            return datetime.datetime.now(datetime.UTC) - datetime.timedelta(seconds=age)
         except OverflowError:
             raise argparse.ArgumentTypeError(f"{text!r} is too far in the past") from None
     if value := _parse_iso_time(text):

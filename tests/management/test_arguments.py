@@ -150,3 +150,13 @@ def test_message_id_with_invalid_utf8(helper: QueueHelper) -> None:
 
         assert result.code == 1
         assert "Traceback" not in result.error
+
+
+def test_commands_work_without_time_zone_support(helper, settings):
+    settings.USE_TZ = False
+    helper.halt("order-17")
+    helper.dead_letter("order-18")
+
+    assert "halted" in run_cli("find", "order").stdout
+    assert "order-18" in run_cli("dead", "--since", "2h").stdout
+    assert run_cli("resume", "--since", "2h", "--yes", "--json").document["groups"] == 1

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import datetime
+
 from django.core.management.base import CommandParser
-from django.utils import timezone
 
 from groupqueue.core import serializers
 from groupqueue.core.inspection.group_and_id_search import MessageLocation
@@ -31,7 +32,7 @@ def find(queue: Queue, options: Options) -> Output:
     related = find_related(queue, query)
     result = queue.find(options["text"], limit=options["limit"])
     parts = [
-        group_table(result.groups, timezone.now(), empty=""),
+        group_table(result.groups, datetime.datetime.now(datetime.UTC), empty=""),
         output.table(_MESSAGE_COLUMNS, list(map(_message_row, result.messages))),
         ""
         if result.is_complete
