@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from django.utils.translation import gettext as _
@@ -19,6 +19,7 @@ from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.halted_groups import HaltFilter
 from groupqueue.core.text import printable
+from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
 
 MAX_ENTRIES_SHOWN = 3
@@ -37,11 +38,14 @@ def resume_halted(
     exclude groups that have halted since.
     """
     groups = context.queue.halted(selection) if confirmed is None else confirmed
-    queue = _CountingQueue(context.queue, "resume")
-    try:
-        count = queue.resume_halted(groups, per_second=per_second)
-    except KeyboardInterrupt:
-        return _interrupted(context, selection, queue.count)
+    count = _run_counted(
+        context,
+        selection,
+        "resume",
+        lambda queue: queue.resume_halted(groups, per_second=per_second),
+    )
+    if isinstance(count, ActionResult):
+        return count
     skipped = len(groups) - count
     data = {"groups": count, "left_alone": skipped}
     if not count:
@@ -68,11 +72,14 @@ def redrive(
     that are dead-lettered again.
     """
     until, upto = context.queue.dead_letters(limit=1).until, get_shard_cutoff(context.queue)
-    queue = _CountingQueue(context.queue, "redrive")
-    try:
-        count = queue.redrive(selection, to_tail=to_tail, per_second=per_second)
-    except KeyboardInterrupt:
-        return _interrupted(context, selection, queue.count)
+    count = _run_counted(
+        context,
+        selection,
+        "redrive",
+        lambda queue: queue.redrive(selection, to_tail=to_tail, per_second=per_second),
+    )
+    if isinstance(count, ActionResult):
+        return count
     cutoff = {}
     if until:
         cutoff["until"] = until.isoformat(timespec="milliseconds")
@@ -88,7 +95,9 @@ def redrive(
 
 def drop(context: ActionContext, selection: LetterFilter) -> ActionResult:
     """Delete dead letters."""
-    count = context.queue.drop(selection)
+    count = _run_counted(context, selection, "drop", lambda queue: queue.drop(selection))
+    if isinstance(count, ActionResult):
+        return count
     text = ngettext(
         "Deleted %(count)d dead letter (%(filter)s).",
         "Deleted %(count)d dead letters (%(filter)s).",
@@ -117,9 +126,10 @@ def submit_job(
     )
     job_id = context.queue.submit(job)
     text = _("Submitted job %(id)s: %(job)s.") % {"id": job_id, "job": describe_job(job)}
-    return context.record(
-        ActionResult("ok", text, {"job": job_id}), _get_target(selection), count=count
-    )
+    if count is not None:
+        text += " " + _("Items confirmed: %d.") % count
+    # The worker logs the changes. A count in this entry would include them twice.
+    return context.record(ActionResult("ok", text, {"job": job_id}), _get_target(selection))
 
 
 def stop_job(context: ActionContext, job_id: str) -> ActionResult:
@@ -218,11 +228,23 @@ class _CountingQueue(Queue):
         return run_flow(flow, perform, time.sleep)
 
 
-def _interrupted(
-    context: ActionContext, selection: HaltFilter | LetterFilter, count: int
-) -> ActionResult:
+def _run_counted(
+    context: ActionContext,
+    selection: HaltFilter | LetterFilter,
+    script: str,
+    operation: Callable[[Queue], int],
+) -> int | ActionResult:
+    """Run a bulk operation. If it is interrupted or fails, log the changes that it has made."""
+    queue, target = _CountingQueue(context.queue, script), _get_target(selection)
     text = _("Interrupted (%s). Run the same command again to finish.") % describe_filter(selection)
-    return context.record(ActionResult("interrupted", text), _get_target(selection), count=count)
+    try:
+        return operation(queue)
+    except KeyboardInterrupt:
+        return context.record(ActionResult("interrupted", text), target, count=queue.count)
+    except GroupQueueError:
+        if queue.count:
+            context.record(ActionResult("interrupted", text), target, count=queue.count)
+        raise
 
 
 def _get_target(selection: HaltFilter | LetterFilter) -> str:

@@ -16,14 +16,18 @@ def pause(context: ActionContext, group: str, note: str) -> ActionResult:
     """Pause a group. `note` is displayed with the group until it is resumed."""
     if not context.queue.pause(group, note):
         return make_result("held", _("Group %(group)s is already paused or halted."), group=group)
-    return context.record(make_result("ok", _("Paused group %(group)s."), group=group), group)
+    return context.record(
+        make_result("ok", _("Paused group %(group)s."), group=group), group, count=1
+    )
 
 
 def resume(context: ActionContext, group: str) -> ActionResult:
     """Resume a paused or halted group, resetting the attempt count of a halted message."""
     if not context.queue.resume(group):
         return make_result("not held", _("Group %(group)s is not paused or halted."), group=group)
-    return context.record(make_result("ok", _("Resumed group %(group)s."), group=group), group)
+    return context.record(
+        make_result("ok", _("Resumed group %(group)s."), group=group), group, count=1
+    )
 
 
 def retry(context: ActionContext, group: str) -> ActionResult:
@@ -36,7 +40,7 @@ def retry(context: ActionContext, group: str) -> ActionResult:
         text = _("Group %(group)s is paused or has no message to retry.")
         return make_result("not retryable", text, group=group)
     result = make_result("ok", _("Queued group %(group)s for a retry."), group=group, id=head_id)
-    return context.record(result, group)
+    return context.record(result, group, count=1)
 
 
 def skip(context: ActionContext, group: str, message_id: str) -> ActionResult:
@@ -57,7 +61,7 @@ def set_tier(context: ActionContext, group: str, tier: int) -> ActionResult:
     if not context.queue.set_tier(group, tier):
         return make_result("empty", _("Group %(group)s has no messages."), group=group, tier=tier)
     text = _("Moved group %(group)s to tier %(tier)d.")
-    return context.record(make_result("ok", text, group=group, tier=tier), group)
+    return context.record(make_result("ok", text, group=group, tier=tier), group, count=1)
 
 
 def release(
@@ -74,7 +78,7 @@ def release(
     result = make_result("ok", _("Released group %(group)s."), group=group, holder=holder)
     if holder:
         result = result.with_warning(_("Worker %s may still be running the handler.") % holder)
-    return context.record(result, group)
+    return context.record(result, group, count=1)
 
 
 def purge(context: ActionContext, group: str, upto: str | None = None) -> ActionResult:

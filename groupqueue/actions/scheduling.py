@@ -25,14 +25,14 @@ def reschedule(
     if not context.queue.reschedule(message_id, delay=delay, eta=eta):
         return _not_scheduled(message_id)
     result = make_result("ok", _("Rescheduled message %(id)s."), id=message_id)
-    return context.record(result, message_id)
+    return context.record(result, message_id, count=1)
 
 
 def run_periodic(context: ActionContext, topic: str) -> ActionResult:
     """Publish a periodic message now, without changing its schedule."""
     message_id = run_now(context.queue, topic).id
     text = _("Published message %(id)s with topic %(topic)s.")
-    return context.record(make_result("ok", text, topic=topic, id=message_id))
+    return context.record(make_result("ok", text, topic=topic, id=message_id), count=1)
 
 
 def _not_scheduled(message_id: str) -> ActionResult:

@@ -107,7 +107,8 @@ def audited(handle: Handler) -> Handler:
             summary += f"; topic {topic}"
         context = get_action_context(queue, options["verb"], options["why"])
         result = ActionResult(output.document["outcome"], summary, warnings=output.warnings)
-        return replace(output, warnings=context.record(result, options.get("group") or "").warnings)
+        target, count = options.get("group") or "", output.document.get("published")
+        return replace(output, warnings=context.record(result, target, count=count).warnings)
 
     return wrapper
 

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import getpass
+from typing import Any
+
+import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.operations.audit_log import Action
-from tests.management.conftest import QueueHelper, run_cli
+from groupqueue.exceptions import ServerUnavailable
+from groupqueue.transport.redis import RedisTransport
+from tests.management.conftest import QueueHelper, run_cli, type_input
+from tests.management.test_bulk_jobs import execute_job
 from tests.management.test_doctor import create_orphaned_groups
+from tests.management.test_search import wait_for_next_ms
 
 
 def test_only_commands_that_make_changes_are_logged(helper: QueueHelper) -> None:
@@ -92,3 +99,67 @@ def test_publish_repair_and_reshard_are_recorded(helper: QueueHelper) -> None:
 
     entries = [(entry.verb, entry.target) for entry in helper.queue.actions()]
     assert entries == [("reshard", ""), ("doctor", ""), ("publish", "a")]
+
+
+def test_publish_and_group_actions_are_counted(helper: QueueHelper) -> None:
+    helper.halt("a")
+    helper.halt("b")
+
+    for argv in (("resume", "a"), ("retry", "b"), ("publish", "orders", "1", "--group", "a")):
+        run_cli(*argv)
+
+    assert [entry.count for entry in helper.queue.actions()] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("failure", [None, KeyboardInterrupt, ServerUnavailable])
+def test_job_counts_each_change_once(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, failure: type[BaseException] | None
+) -> None:
+    for group in "abcde":
+        helper.halt(group)
+    wait_for_next_ms(helper.client)
+    type_input(monkeypatch, "y\n")
+    job_id = run_cli("resume", "--all", "--background", "--per-second", 1, "--json").document["job"]
+
+    def acknowledge(_: float) -> None:
+        while lease := helper.transport.claim("worker", 60):
+            helper.transport.ack(lease)
+
+    def fail_halfway(_: float) -> None:
+        if failure and len(helper.queue.halted()) == 3:
+            raise failure
+
+    if failure:
+        with pytest.raises(failure):
+            execute_job(helper, job_id, "anna", pause=fail_halfway)
+        helper.transport.perform(calls.depart(helper.queue.prefix, "anna"))
+    assert execute_job(helper, job_id, "bert", pause=acknowledge).state == "done"
+
+    assert sum(entry.count or 0 for entry in helper.queue.actions()) == 5
+
+
+@pytest.mark.parametrize(("failure", "code"), [(KeyboardInterrupt, 1), (ServerUnavailable, 3)])
+@pytest.mark.parametrize("verb", ["redrive", "drop"])
+def test_unfinished_bulk_action_logs_its_changes(
+    helper: QueueHelper,
+    monkeypatch: pytest.MonkeyPatch,
+    verb: str,
+    failure: type[BaseException],
+    code: int,
+) -> None:
+    helper.dead_letter("a")
+    helper.dead_letter("b")
+    perform, scripts = RedisTransport.perform, []
+
+    def fail_second_step(self: RedisTransport, call: calls.ScriptCall[Any]) -> Any:
+        scripts.append(call.script)
+        if call.script == verb and scripts.count(verb) == 2:
+            raise failure
+        return perform(self, call)
+
+    monkeypatch.setattr(RedisTransport, "perform", fail_second_step)
+    monkeypatch.setattr(calls, "MAX_DROPPED_PER_CALL", 1)
+    monkeypatch.setattr(calls, "MAX_REDRIVEN_PER_CALL", 1)
+
+    assert run_cli(verb, "--all", *(["--yes"] if verb == "drop" else [])).code == code
+    assert [(entry.verb, entry.count) for entry in helper.queue.actions()] == [(verb, 1)]

@@ -140,6 +140,8 @@ class JobPage(NamedTuple):
     """The jobs, in order of submission."""
     messages: dict[str, str]
     """Maps message ids to groups."""
+    unlogged: dict[str, int]
+    """Maps job ids to the number of changes that are not in the audit log yet."""
 
 
 def read_jobs(prefix: str, job_id: str = "", cursor: str = "0") -> calls.ScriptCall[JobPage]:
@@ -186,9 +188,8 @@ def _decode_filter_field(name: str, value: Any) -> Any:
 
 def _decode_page(reply: Any) -> JobPage:
     cursor, rows, tracked = reply
-    jobs = [
-        _decode_view(decode_text(job_id), calls.pairs_to_dict(fields)) for job_id, fields in rows
-    ]
+    stored = {decode_text(job_id): calls.pairs_to_dict(fields) for job_id, fields in rows}
+    jobs = [_decode_view(job_id, fields) for job_id, fields in stored.items()]
     return JobPage(
         decode_text(cursor),
         tuple(sorted(jobs, key=lambda job: (job.since, job.id))),
@@ -196,7 +197,14 @@ def _decode_page(reply: Any) -> JobPage:
             message_id.decode(errors="surrogateescape"): group.decode(errors="surrogateescape")
             for message_id, group in zip(tracked[::2], tracked[1::2], strict=True)
         },
+        {job_id: _decode_unlogged(fields) for job_id, fields in stored.items()},
     )
+
+
+def _decode_unlogged(fields: dict[str, bytes]) -> int:
+    """Read the number after the counters of `Progress`. Earlier releases omit and ignore it."""
+    extra = fields.get("progress", b"").split()[len(Progress._fields) :]
+    return decode_int(extra[0]) if extra else 0
 
 
 def _decode_view(job_id: str, fields: dict[str, bytes]) -> JobView:

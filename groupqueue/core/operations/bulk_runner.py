@@ -113,13 +113,21 @@ class _JobRunner:
         self._seconds_since_poll = 0.0
         self._definition: BulkJob | None = None
         self._unlogged = 0
+        """The number of changes to log. It is stored with the progress, to survive a takeover."""
 
     def log_changes(self) -> Flow[None]:
         """Write an audit log entry with the number of changes made since the previous entry."""
-        count, self._unlogged = self._unlogged, 0
-        if not (count and self._definition):
+        count, job = self._unlogged, self._definition
+        if not (count and job):
             return
-        job = self._definition
+        # Reset the stored number first, so that no other worker logs the same changes.
+        self._unlogged = 0
+        try:
+            if (yield from self._advance()) == "taken":
+                return
+        except GroupQueueError:
+            self._unlogged = count
+            return
         action = Action(
             verb=job.kind,
             target=self._job_id,
@@ -135,18 +143,8 @@ class _JobRunner:
         self, state: JobState | None = None, messages: Sequence[tuple[str, str]] = ()
     ) -> Flow[None]:
         """Store the progress and the next messages to track. Raise _JobLost if that is rejected."""
-        progress = " ".join(map(str, self._progress)) if self._progress.total or self.error else ""
         for chunk in calls.chunked(messages, calls.MAX_TRACKED_PER_CALL) if messages else [()]:
-            advance = partial(
-                calls.advance,
-                job_id=self._job_id,
-                worker_id=self._worker_id,
-                state=state or "",
-                progress=progress,
-                error=self.error,
-                messages=chunk,
-            )
-            if (yield from self._shards.at(0, advance)) != "ok":
+            if (yield from self._advance(state, chunk)) != "ok":
                 raise _JobLost
 
     def run(self, now: datetime.datetime | None) -> Flow[None]:
@@ -177,6 +175,7 @@ class _JobRunner:
             yield from self.report_progress("running", step.messages)
             yield from self._run_step(step, flow)
             if job.asked.per_second:
+                yield from self.report_progress()  # The worker may exit during the pause.
                 yield from self._throttle(step.size / job.asked.per_second)
             yield from self._hand_over_if_asked()
         yield from self.log_changes()
@@ -187,6 +186,21 @@ class _JobRunner:
         if self._should_hand_over():
             yield from self.report_progress()
             raise _JobLost
+
+    def _advance(
+        self, state: JobState | None = None, messages: Sequence[tuple[str, str]] = ()
+    ) -> Flow[str]:
+        counters = " ".join(map(str, (*self._progress, self._unlogged)))
+        advance = partial(
+            calls.advance,
+            job_id=self._job_id,
+            worker_id=self._worker_id,
+            state=state or "",
+            progress=counters if self._progress.total or self.error else "",
+            error=self.error,
+            messages=messages,
+        )
+        return self._shards.at(0, advance)
 
     def _wait_for_earlier_jobs(self) -> Flow[JobView]:
         """Run dead letter jobs in order, so that "redrive these, then drop the rest" is safe."""
@@ -199,6 +213,7 @@ class _JobRunner:
             if not _affects_dead_letters(current) or all(
                 job.is_through for job in earlier if _affects_dead_letters(job)
             ):
+                self._unlogged = page.unlogged[self._job_id]
                 return current
             yield from self._hand_over_if_asked()
             yield POLL_INTERVAL_SECONDS
