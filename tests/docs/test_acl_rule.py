@@ -127,6 +127,7 @@ def _run_operator_scripts(transport: RedisTransport) -> None:
     transport.perform(calls.move_history(prefix, b"9 60000 1", [(1, b"0")]))
     transport.perform(calls.lookup(prefix, calls.FIRST_CURSORS))
     transport.perform(calls.sample(prefix, 20, list))
+    transport.perform(calls.watch(prefix, [("d", "0" * 32)]))
     transport.perform(calls.follow(prefix, [("d", "0" * 32)], list))
     assert transport.perform(calls.release(prefix, "d"))
     assert transport.perform(calls.purge(prefix, ["d"])).messages == 1

@@ -148,3 +148,53 @@ def test_large_groups_are_searched_regardless_of_id_order(helper: QueueHelper) -
 
     assert helper.queue.follow("deep", letter.message.id).state == "waiting"
     assert helper.queue.follow("deep", "f" * 32).state == "gone"
+
+
+def test_polling_reports_outcome_without_an_operator_action(helper: QueueHelper) -> None:
+    queue = helper.queue
+    messages = [
+        ("plain", *helper.publish("plain")),
+        ("wide", publish("note", 1, group="wide", width=2, on_commit=False)),
+        ("later", publish("note", 1, group="later", delay=60, on_commit=False)),
+        ("purged", *helper.publish("purged")),
+    ]
+    messages += [("other", message_id) for _, message_id in messages]
+    queue.follow_many(messages)
+    queue.reschedule(messages[2][1], delay=0)
+    queue.purge("purged")
+    for _ in range(3):
+        helper.transport.ack(helper.claim())
+
+    states = [status.state for status in queue.follow_many(messages)]
+
+    assert states == ["handled"] * 3 + ["gone"] * 5
+
+
+def test_polling_renews_receipts_and_ignores_unknown_messages(helper: QueueHelper) -> None:
+    [message_id] = helper.publish("a")
+    receipt = f"{helper.queue.prefix}:receipt:{message_id}"
+    helper.queue.follow("a", message_id)
+    helper.client.expire(receipt, 600)
+
+    helper.queue.follow_many([("a", message_id), ("a", "0" * 32), ("a", "nonsense")])
+
+    assert helper.client.keys("*:receipt:*") == [receipt.encode()]
+    assert helper.client.ttl(receipt) > 600
+
+
+def test_polling_deep_in_a_group_keeps_recorded_outcomes(helper: QueueHelper) -> None:
+    ids = publish_many([Outgoing("note", 1, group="deep")] * 1100, on_commit=False)
+    messages = [("deep", ids[0]), ("deep", ids[-1])]
+    helper.queue.follow_many(messages)
+    helper.transport.ack(helper.claim())
+
+    assert [status.state for status in helper.queue.follow_many(messages)] == ["handled", "waiting"]
+    assert helper.client.exists(f"{helper.queue.prefix}:receipt:{ids[-1]}")
+
+
+def test_status_is_reported_after_skipping_the_previous_message(helper: QueueHelper) -> None:
+    first, second = helper.publish("a", 1, 2)
+    helper.queue.skip("a", first)
+    helper.transport.ack(helper.claim())
+
+    assert helper.queue.follow("a", second).state == "handled"

@@ -116,6 +116,7 @@ class InspectionRules(BaseRules):
         ]
         expected.append(("0" * 32, "gone"))
         messages = [(name, message_id) for message_id, _ in expected]
+        assert self.transport.perform(calls.watch(self.prefix, messages)) == len(messages)
         rows = self.transport.perform(calls.follow(self.prefix, messages, _raw_reply))
         for (status, _), (message_id, expected_status) in zip(rows, expected, strict=True):
             # If a dead letter has a receipt, the receipt must report the same outcome.

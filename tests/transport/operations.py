@@ -255,6 +255,7 @@ OPERATIONS: dict[str, Prepare] = {
     "move_history": _script_call(
         lambda prefix: calls.move_history(prefix, b"9 60000 1", [(1, b"0")])
     ),
+    "watch": _script_call(lambda prefix: calls.watch(prefix, [("group", "0" * 32)])),
     "follow": _script_call(lambda prefix: calls.follow(prefix, [("group", "0" * 32)], len)),
     "submit": _script_call(lambda prefix: calls.submit(prefix, "id", "to do")),
     "jobs": _script_call(lambda prefix: calls.jobs(prefix, "", "0", len)),

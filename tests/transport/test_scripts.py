@@ -351,6 +351,11 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"limits": b"9 9 1"},
         [{"score": "", "page": b"old"}, {"score": 7, "page": b"new"}],
     ),
+    "watch": (
+        calls.watch("prefix", [("group-1", "an id"), ("group-2", "another")]),
+        {"count": 2},
+        [{"group": "group-1", "id": "an id"}, {"group": "group-2", "id": "another"}],
+    ),
     "follow": (
         calls.follow("prefix", [("group-1", "an id"), ("group-2", "another")], len),
         {"count": 2},

@@ -201,11 +201,20 @@ def follow(
     prefix: str, messages: Sequence[tuple[str, str]], decode: Callable[[Reply], T]
 ) -> ScriptCall[T]:
     """Read the status of up to 200 messages, given as (group, id) pairs."""
+    return ScriptCall("follow", prefix, _encode_followed(messages), decode, repeatable=True)
+
+
+def watch(prefix: str, messages: Sequence[tuple[str, str]]) -> ScriptCall[int]:
+    """Have the outcomes of up to 200 messages recorded. The result is the number checked."""
+    return ScriptCall("watch", prefix, _encode_followed(messages), decode_count, repeatable=True)
+
+
+def _encode_followed(messages: Sequence[tuple[str, str]]) -> list[Argument]:
     validate_batch_size(messages, MAX_FOLLOWED_PER_CALL, "messages")
     arguments: list[Argument] = [len(messages)]
     for group, message_id in messages:
         arguments += (encode_name(group), encode_name(message_id))
-    return ScriptCall("follow", prefix, arguments, decode, repeatable=True)
+    return arguments
 
 
 def inspect(

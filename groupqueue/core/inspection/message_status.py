@@ -64,9 +64,13 @@ def read_statuses(
     """Read the status of messages given as (group, id) pairs, regardless of group size.
 
     Messages that have left their group are looked up in their receipts, the newest 500 dead
-    letters and the history.
+    letters and the history. The others get a receipt, so that a later call finds their outcome.
     """
     messages = [(group, message_id) for group, message_id in messages]  # Lists aren't hashable.
+    watched = 0
+    while watched < len(messages):
+        batch = messages[watched : watched + calls.MAX_FOLLOWED_PER_CALL]
+        watched += yield calls.watch(prefix, batch)
     statuses = dict(zip(messages, (yield from read_queued_statuses(prefix, messages)), strict=True))
     if deep := [message for message, status in statuses.items() if status.state == "unknown"]:
         stored = yield from find_stored(prefix, deep, include_dead=False)

@@ -22,6 +22,7 @@
 --@include is_repeated
 --@include record_call
 --@include record_removed
+--@include watch_group
 local group, id, operation = ARGV[1], ARGV[2], ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "dead", "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
@@ -47,6 +48,7 @@ local remaining = redis.call("LLEN", prefix .. ":q:" .. group)
 place_groups(shard, { { group, tier, format_score(shard.now), remaining } })
 increment(prefix .. ":backlog", tier, "-1")
 increment_stat(shard, "dead", 1)
+watch_group(shard, ARGV[1])
 record_call(shard, operation, "1")
 if remaining > 0 or shard.has_free_slot then wake_worker(shard) end
 return { "ok", remaining }

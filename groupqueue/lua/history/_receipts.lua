@@ -1,4 +1,4 @@
--- Keep the outcome of messages that an operator retried, resumed or redrove, even without HISTORY.
+-- Keep the outcome of messages that an operator retried, redrove or followed, even without HISTORY.
 
 --@define watch_message
 -- Create an empty receipt, which the script that finishes the message fills in.
@@ -37,6 +37,22 @@ local function watch_group(shard, group)
     if position > MAX_WATCHED then break end
     if header ~= "" then watch_message(shard, group, header) end
   end
+end
+
+--@define find_in_group
+-- Return a message's position among the first 1,000 of a group. Otherwise return nil and whether the whole
+-- group was read.
+--@include try_read
+--@include read_window
+local function find_in_group(shard, group, id)
+  local head = try_read("LINDEX", shard.prefix .. ":q:" .. group, 0)
+  if not head then return nil, true end
+  if string.sub(head, 1, 32) == id then return 1 end
+  local headers, is_complete = read_window(shard, group)
+  for position, header in ipairs(headers) do
+    if string.sub(header, 1, 32) == id then return position end
+  end
+  return nil, is_complete
 end
 
 --@define write_receipts

@@ -11,7 +11,7 @@
 -- messages or 4 MB.
 --@include open_shard
 --@include reset_read_budget
---@include read_window
+--@include find_in_group
 --@include try_read
 --@include get_lease_name
 --@include get_batch_size
@@ -20,21 +20,9 @@ local shard = open_shard(KEYS[1], { "failures", "errors", "paused", "scheduled:d
 local prefix = shard.prefix
 reset_read_budget(shard)
 
--- Return the message's position. Otherwise return nil and whether the whole group was read.
-local function search_group(group, id)
-  local head = try_read("LINDEX", prefix .. ":q:" .. group, 0)
-  if not head then return nil, true end
-  if string.sub(head, 1, 32) == id then return 1 end
-  local headers, is_complete = read_window(shard, group)
-  for position, header in ipairs(headers) do
-    if string.sub(header, 1, 32) == id then return position end
-  end
-  return nil, is_complete
-end
-
 local function get_status(group, id)
   group = get_lease_name(shard, group, id)
-  local position, is_complete = search_group(group, id)
+  local position, is_complete = find_in_group(shard, group, id)
   if not position then
     if redis.call("HEXISTS", prefix .. ":scheduled:data", id) == 1 then return "waiting", "" end
     local outcome, owner = string.match(try_read("GET", prefix .. ":receipt:" .. id) or "", "^(%a+) (.*)$")

@@ -17,6 +17,7 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
+--@include watch_group
 local group, id = ARGV[1], ARGV[2]
 local old_body, new_body, operation = ARGV[3], ARGV[4], ARGV[5]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
@@ -32,6 +33,7 @@ if is_expired(shard, head) then return { "expired" } end
 redis.call("LPOP", list) -- LSET would need another ACL permission.
 redis.call("LPUSH", list, string.sub(head, 1, 58) .. new_body)
 retry_head(shard, name)
+watch_group(shard, group)
 record_call(shard, operation, "1")
 wake_worker(shard)
 return { "ok" }

@@ -317,6 +317,11 @@ async def _move_history(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.move_history(shard.prefix, b"9 9 1", [(1, b"0")]))
 
 
+async def _watch(shard: Shard) -> Operation:
+    _, second = await _two_leases(shard)
+    return lambda: shard.transport.perform(calls.watch(shard.prefix, [("second", second.id)]))
+
+
 async def _follow(shard: Shard) -> Operation:
     _, second = await _two_leases(shard)
     call = calls.follow(shard.prefix, [("second", second.id)], len)
@@ -497,6 +502,7 @@ CASES = {
     "lookup": Case("lookup", _lookup, ("history",)),
     "sample": Case("sample", _sample),
     "move_history": Case("move_history", _move_history, ("history",)),
+    "watch": Case("watch", _watch),
     "follow": Case("follow", _follow),
     "submit": Case("submit", _submit, ("job:id",)),
     "jobs": Case("jobs", _jobs, ("job:id", "followed:id")),

@@ -1,0 +1,38 @@
+-- watch: create or renew the receipts of unfinished messages, so that `follow` can report their outcomes.
+-- FLAGS allow-oom
+-- KEYS[1] prefix  routing key of the shard
+-- ARGV[1] count   integer  number of messages, 1..200
+-- then per message: group, id
+-- Reply {number of messages checked}; the caller sends the remaining messages again
+-- Invariants: a recorded outcome is only reset if its message is queued again. The search has the same limits
+-- as in `follow`, and a message that may be beyond them gets a receipt.
+--@include open_shard
+--@include reset_read_budget
+--@include find_in_group
+--@include get_lease_name
+--@include try_read
+--@include parse_scheduled_group
+--@include watch_message
+local RENEW_BELOW_MS = 3600000
+
+local shard = open_shard(KEYS[1], { "scheduled:data" })
+local prefix, checked = shard.prefix, 0
+reset_read_budget(shard)
+
+local function needs_receipt(group, id)
+  local key = prefix .. ":receipt:" .. id
+  local receipt = try_read("GET", key)
+  if receipt == " " .. group and redis.call("PTTL", key) > RENEW_BELOW_MS then return false end
+  local scheduled = redis.call("HGET", prefix .. ":scheduled:data", id)
+  if scheduled then return parse_scheduled_group(scheduled) == group end
+  local position, is_complete = find_in_group(shard, get_lease_name(shard, group, id), id)
+  return position or not (is_complete or (receipt and receipt ~= " " .. group))
+end
+
+for offset = 2, #ARGV, 2 do
+  if shard.read_budget <= 0 or shard.read_budget_bytes <= 0 then break end
+  shard.read_budget, checked = shard.read_budget - 1, checked + 1
+  local group, id = ARGV[offset], ARGV[offset + 1]
+  if #id == 32 and needs_receipt(group, id) then watch_message(shard, group, id) end
+end
+return { checked }
