@@ -111,3 +111,16 @@ def test_selection_is_validated_and_confirmed(
 
     with pytest.raises(InvalidArgument, match="per_second must be"):
         helper.queue.resume_halted([], per_second=0)
+
+
+def test_errors_with_long_messages_are_grouped_by_origin(helper: QueueHelper) -> None:
+    for name in ("ann", "bob"):
+        helper.publish(name)
+        error = f"OSError: {name}@example.com {'response body ' * 1000}"
+        settlement = Settlement.halt(helper.claim(), "max_attempts", error)
+        traceback = f'Traceback:\n  File "shop/mail.py", line 7, in send\n{error}\n'
+        helper.transport.settle(settlement.with_details("mail", traceback))
+
+    [kind] = helper.queue.errors().kinds
+
+    assert (kind.origin, kind.halted) == ("OSError at shop/mail.py:7", 2)

@@ -139,6 +139,10 @@ class Settlement(NamedTuple):
     def with_details(self, topic: str, traceback: str = "") -> Settlement:
         """Return a copy that includes the topic and the last 4,000 characters of the traceback."""
         label = to_label(*map(to_single_line, split_label(topic)))
+        # Errors are grouped by their last frame, which a long exception message must not displace.
+        frame = traceback.rfind('  File "')
+        if frame >= 0 and len(traceback) - frame > MAX_TRACEBACK_CHARACTERS:
+            traceback = traceback[: frame + MAX_TRACEBACK_CHARACTERS // 2] + "…"
         text = f"{label}\n{traceback[-MAX_TRACEBACK_CHARACTERS:]}"
         return self._replace(details=text.encode(errors="replace").decode())
 
