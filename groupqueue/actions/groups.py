@@ -7,9 +7,13 @@ from dataclasses import replace
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core import calls
+from groupqueue.core.inspection.inactive_message_search import Query, look_up
+from groupqueue.core.message_validation import validate_group
 from groupqueue.outbox.backlog import get_backlog
+from groupqueue.queues import Queue
 
 
 def pause(context: ActionContext, group: str, note: str) -> ActionResult:
@@ -85,6 +89,7 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
     """Delete a group's messages, optionally up to a cutoff, and warn if any messages remain."""
     # Count the outbox rows first, because purging a full group allows them to be relayed.
     backlog = get_backlog(context.queue.name, group)
+    has_scheduled = _has_scheduled_messages(context.queue, group)
     count = context.queue.purge(group, upto=upto)
     kept = context.queue.peek(group, limit=1).depth if upto else 0
     if kept and not count:
@@ -100,7 +105,7 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
             count,
         )
     else:
-        text = _("Group %(group)s has no messages.")
+        text = _("Group %(group)s has no messages waiting.")
     result = make_result("ok" if count else "empty", text, group=group, messages=count)
     if kept:
         result = result.with_warning(_("Messages kept because they weren't confirmed: %d.") % kept)
@@ -112,4 +117,17 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
         )
         result = replace(result, data={**result.data, "outbox": backlog._asdict()})
         result = result.with_warning(backlog.trouble or warning % backlog.waiting)
+    if backlog and backlog.refused:
+        warning = _("Rejected messages in the outbox that were not deleted: %d.")
+        result = result.with_warning(warning % backlog.refused)
+    if has_scheduled:
+        warning = _("The group's scheduled messages were not deleted. Cancel them separately.")
+        result = result.with_warning(warning)
     return context.record(result, group, count=count)
+
+
+def _has_scheduled_messages(queue: Queue, group: str) -> bool:
+    """Return whether a bounded search finds delayed messages that haven't joined the group."""
+    query = Query(validate_group(group), limit=1, max_calls=2, sources=["scheduled"])
+    view, codec = queue.partial(), conf.get_config(queue.name).codec
+    return bool(view.run(look_up(view.shards, codec, None, query, view.skipped)).scheduled)

@@ -172,3 +172,11 @@ def test_interrupted_resume_logs_number_of_resumed_groups(
         assert run_cli("resume", "--all", "--per-second", 1, "--yes").code == 1
 
     assert helper.queue.actions()[0].count == 1
+
+
+def test_purge_warns_about_scheduled_messages_that_remain(helper: QueueHelper) -> None:
+    publish("note", 1, group="later", delay=60, on_commit=False)
+    publish("note", 1, group="held", delay=60, hold=True, on_commit=False)
+
+    assert "scheduled" in run_cli("purge", "later", "--yes").stderr
+    assert run_cli("purge", "held", "--yes").stderr == ""

@@ -88,3 +88,11 @@ def test_publish_file_does_not_fall_back_to_outbox(default_server: Server, tmp_p
 
     assert "Run the same command again" in result.error
     assert not OutgoingMessage.objects.exists()
+
+
+@pytest.mark.usefixtures("configure")
+def test_purge_warns_about_rejected_rows() -> None:
+    for number in range(2):
+        publish("t", number, group="a", dedup_key="k")
+
+    assert "Rejected messages" in run_cli("purge", "a", "--yes").stderr
