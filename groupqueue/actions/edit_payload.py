@@ -105,6 +105,7 @@ def edit(
     if digest not in (None, message.digest):
         return _reject("changed", group)
     lease, body = message.lease, _encode(message, text, conf.get_config(queue.name))
+    has_successor = _has_successor(queue, message)
     flow = queue.shards.of_group(
         group, lambda prefix: calls.edit(prefix, group, lease.id, lease.payload, body)
     )
@@ -118,7 +119,22 @@ def edit(
         former=message.digest,
         digest=_get_digest(body),
     )
+    if has_successor:
+        result = result.with_warning(
+            _("The handler coalesces messages, so the next message may supersede the edited one.")
+        )
     return context.record(result, group, count=1)
+
+
+def _has_successor(queue: Queue, message: EditableMessage) -> bool:
+    """Return whether the next message in the group can supersede this one."""
+    handler, delivery = message.handler, Delivery(message.lease, message.content, queue.name)
+    if not (handler.resolve(delivery) if handler.resolve else handler).coalesce:
+        return False
+    if queue.explain(delivery.group).group.width:
+        return False
+    following = queue.peek(delivery.group, start=1, limit=1).messages
+    return bool(following) and following[0].name == delivery.name
 
 
 def _encode(message: EditableMessage, text: str, config: conf.QueueConfig) -> bytes:

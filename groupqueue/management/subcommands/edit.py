@@ -6,6 +6,7 @@ import sys
 
 from django.core.management.base import CommandError, CommandParser
 
+from groupqueue import conf
 from groupqueue.actions import edit_payload
 from groupqueue.actions.base import ActionResult
 from groupqueue.management import arguments
@@ -19,6 +20,10 @@ from groupqueue.management.base import (
     render_result,
 )
 from groupqueue.management.output import identifier
+from groupqueue.management.subcommands.publish.size_limits import (
+    describe_limit,
+    get_max_record_length,
+)
 from groupqueue.queues import Queue
 
 
@@ -27,14 +32,22 @@ def _edit(queue: Queue, options: Options) -> Output:
     if text is None:
         return _show(queue, group, message_id)
     if text == "-":
-        try:
-            text = sys.stdin.read()
-        except UnicodeDecodeError as error:
-            raise CommandError(f"Cannot read stdin: {error}", returncode=EXIT_USAGE) from None
+        text = _read_stdin(queue)
     context = get_action_context(queue, "edit", options["why"])
     return render_result(
         edit_payload.edit(context, group, text, message_id=message_id, digest=options["digest"])
     )
+
+
+def _read_stdin(queue: Queue) -> str:
+    max_length = get_max_record_length(conf.get_config(queue.name).max_payload_bytes)
+    try:
+        text = sys.stdin.read(max_length + 1)
+    except UnicodeDecodeError as error:
+        raise CommandError(f"Cannot read stdin: {error}", returncode=EXIT_USAGE) from None
+    if len(text) > max_length:
+        raise CommandError(f"The payload is {describe_limit(max_length)}.", returncode=EXIT_USAGE)
+    return text.removeprefix("\ufeff")  # Windows programs may write a byte order mark.
 
 
 def _show(queue: Queue, group: str, message_id: str) -> Output:
