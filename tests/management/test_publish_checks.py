@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import tracemalloc
 import zipfile
 from dataclasses import dataclass
@@ -32,6 +33,8 @@ def test_suspicious_rows_are_reported_by_line(helper, tmp_path):
         ("-,-,EUR\n17,1,2\n18,1,2", [2]),
         ("id,,EUR\n17,1,2\n18,1,2", [2]),
         ("17.0,1,2\n18,1,2.0\n1.2E+15,1,2\n-,1,2", [2, 4, 5]),
+        ("17,1,2\nNaN,1,2\n#N/A,1,2\nNULL,1,2\n#REF!,1,2\nnancy,1,2", [3, 4, 5, 6]),
+        ("17.0,1,2\n" * 30 + "19,12", [*range(2, 22), 32]),
     ]:
         with row(rows):
             path.write_text(f"number,items,total\n{rows}")
@@ -39,6 +42,38 @@ def test_suspicious_rows_are_reported_by_line(helper, tmp_path):
             assert result.code == 0
             assert [item["line"] for item in result.document.get("warnings", ())] == lines
             assert all(f"line {line}:" in result.stderr for line in lines)
+
+
+def test_suspicious_group_fields_are_reported_in_json_files(helper, tmp_path):
+    path = tmp_path / "orders.json"
+    path.write_text(json.dumps([{"number": 17}, *[{"number": "17.0"}] * 22]))
+
+    result = publish(path, "--json")
+
+    assert "item 2:" in result.stderr
+    assert (len(result.document["warnings"]), result.document["warnings_omitted"]) == (20, 2)
+
+
+def test_json_error_has_one_line_number(helper, tmp_path):
+    path = tmp_path / "orders.jsonl"
+    path.write_text('{"number": 17}\n{"number" 18}\n')
+
+    [rejected] = publish(path, "--json").document["refused"]
+
+    assert rejected["line"] == 2
+    assert "line" not in rejected["why"]
+    assert "column 11" in rejected["why"]
+
+
+def test_file_can_be_a_pipe(helper):
+    reader, writer = os.pipe()
+    os.write(writer, b'{"number": 17}\n')
+    os.close(writer)
+    try:
+        assert publish(f"/dev/fd/{reader}").code == 0
+    finally:
+        os.close(reader)
+    assert helper.waiting("order-17") == [{"number": 17}]
 
 
 def test_columns_match_regardless_of_case(helper, tmp_path, monkeypatch):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
-import itertools
 import json
 import re
 import shutil
@@ -132,17 +131,17 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
         records=lambda: _exclude_lines(_read(queue, file, input_format, options), rejected),
         build_message=lambda payload, key: _build_message(options, payload, key=key),
     )
-    rows = (
-        find_suspicious_rows(run.records(), group_columns) if input_format.delimiter else iter(())
+    rows, omitted = find_suspicious_rows(
+        run.records(), group_columns, is_table=bool(input_format.delimiter), limit=MAX_ERRORS_SHOWN
     )
-    shown = [{"line": line, "why": text} for line, text in itertools.islice(rows, MAX_ERRORS_SHOWN)]
-    warnings = [excerpt(f"line {row['line']}: {row['why']}", 200) for row in shown]
-    if omitted := sum(1 for _ in rows):
+    warnings = [excerpt(f"{input_format.unit} {line}: {text}", 200) for line, text in rows]
+    if omitted:
         warnings.append(f"and {omitted:,} more")
     output = _send_or_preview(run, options, summary, input_format)
     if not warnings:
         return output
-    document = {**output.document, "warnings": shown}
+    shown = [{"line": line, "why": text} for line, text in rows]
+    document = {**output.document, "warnings": shown, "warnings_omitted": omitted}
     return dataclasses.replace(output, document=document, warnings=tuple(warnings))
 
 
@@ -304,12 +303,15 @@ def _exclude_lines(records: Iterator[InputRecord], rejected: set[int]) -> Iterat
 
 @contextlib.contextmanager
 def _open_input(name: str) -> Iterator[BinaryIO]:
-    """Open the input for repeated reading. For `-`, copy stdin to a temporary file."""
+    """Open the input for repeated reading. Stdin and pipes are copied to a temporary file."""
     try:
-        with tempfile.TemporaryFile() if name == "-" else open(name, "rb") as file:
-            if name == "-":
-                shutil.copyfileobj(sys.stdin.buffer, file)
-            yield file
+        with contextlib.nullcontext(sys.stdin.buffer) if name == "-" else open(name, "rb") as file:
+            if name != "-" and file.seekable():
+                yield file
+                return
+            with tempfile.TemporaryFile() as copy:
+                shutil.copyfileobj(file, copy)
+                yield copy
     except OSError as error:
         raise CommandError(f"{name}: {error.strerror}", returncode=EXIT_USAGE) from error
 

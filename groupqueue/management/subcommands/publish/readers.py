@@ -261,6 +261,9 @@ def _is_object(text: io.TextIOWrapper, max_length: int) -> bool:
 def _read_json(number: int, line: str) -> InputRecord:
     try:
         return InputRecord(number, json.loads(line))
+    except json.JSONDecodeError as error:  # Its own line number is relative to the record.
+        reason = error.msg.removesuffix(" at").removesuffix(" starting")
+        return InputRecord(number, None, f"invalid JSON: {reason} at column {error.pos + 1}")
     except (ValueError, RecursionError) as error:
         return InputRecord(number, None, f"invalid JSON: {error}")
 

@@ -1,35 +1,50 @@
-"""Find CSV rows that are valid but probably not what the user meant to publish."""
+"""Find records that are valid but probably not what the user meant to publish."""
 
 from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from groupqueue.management.subcommands.publish.readers import NUMERIC, InputRecord
 
 SAMPLE_ROWS = 10
 # Matches integers that pandas or a spreadsheet has exported as floats.
 _FLOAT_ID = re.compile(r"-?\d+[.,]0+|\d[.,]\d+[eE]\+\d+")
+# Matches the missing values and formula errors that spreadsheets, pandas and databases export.
+_MISSING_VALUE = re.compile(r"(?i:#?n/a|nan|null)|None|<NA>|\\N|#[A-Z/0]+[!?]")
 
 
 def find_suspicious_rows(
-    records: Iterator[InputRecord], group_columns: Collection[str]
-) -> Iterator[tuple[int, str]]:
-    """Yield a line number and a warning for each suspicious record of a CSV file."""
+    records: Iterator[InputRecord], group_columns: Collection[str], *, is_table: bool, limit: int
+) -> tuple[list[tuple[int, str]], int]:
+    """Return (line number, warning) pairs, and the number of warnings that were omitted.
+
+    `limit` applies only to warnings about group fields, so that these can't hide the others.
+    """
     sample = list(itertools.islice(records, SAMPLE_ROWS))
-    units = sample[0] if sample and _is_units_row(sample[0], sample[1:]) else None
-    if units:
-        yield units.line, "this looks like a row of units: it has text in numeric columns"
+    units = sample[0] if is_table and sample and _is_units_row(sample[0], sample[1:]) else None
+    warnings: list[tuple[int, str]] = []
     short_rows: list[InputRecord] = []
+    count = 0
     for record in itertools.chain(sample, records):
         if record.missing_cells and len(short_rows) < 2:
             short_rows.append(record)
+        if record is units or not isinstance(record.payload, Mapping):
+            continue
         for column in group_columns:
-            if record is not units and (text := _check_group_field(record.payload.get(column))):
-                yield record.line, f"column {column} {text}"
+            if text := _check_group_field(record.payload.get(column)):
+                count += 1
+                if count <= limit:
+                    noun = "column" if is_table else "field"
+                    warnings.append((record.line, f"{noun} {column} {text}"))
+    if units:
+        text = "this looks like a row of units: it has text in numeric columns"
+        warnings.append((units.line, text))
     if len(short_rows) == 1:  # Some programs omit the trailing empty cells of every row.
-        yield short_rows[0].line, "only this row has fewer cells than the header; is it truncated?"
+        text = "only this row has fewer cells than the header; is it truncated?"
+        warnings.append((short_rows[0].line, text))
+    return sorted(warnings), max(0, count - limit)
 
 
 def _is_units_row(first: InputRecord, others: Sequence[InputRecord]) -> bool:
@@ -46,6 +61,6 @@ def _check_group_field(value: object) -> str:
         return ""
     if _FLOAT_ID.fullmatch(value):
         return f"is {value!r}, which produces a different group name than the equivalent integer"
-    if not any(map(str.isalnum, value)):
+    if _MISSING_VALUE.fullmatch(value) or not any(map(str.isalnum, value)):
         return f"is {value!r}, which looks like a placeholder but is used in the group name"
     return ""
