@@ -353,7 +353,7 @@ class Supervisor:
         if not exited_cleanly and "worker_id" in slot.status:
             self._reaper.reap(slot.status["worker_id"], slot.status.get("shards", {}))
         if slot.process is not None:
-            project_metrics.remove_live_gauges(slot.process.pid)
+            project_metrics.clean_up_process(slot.process.pid)
         slot.process = slot.report_fd = None
         self._summary.processed += slot.status.get("processed", 0)
         self._summary.failed += slot.status.get("failed", 0)

@@ -5,8 +5,16 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import threading
+from typing import Any
 
 log = logging.getLogger("groupqueue.worker")
+
+# The values of these metrics are summed across processes, so their files can be merged.
+ADDITIVE_TYPES = ("counter", "histogram", "summary")
+
+# Keeps a scrape from reading a value both before and after it is merged.
+_files_lock = threading.Lock()
 
 
 def render() -> str:
@@ -17,7 +25,8 @@ def render() -> str:
 
     try:
         collector = multiprocess.MultiProcessCollector(None, directory)  # type: ignore[no-untyped-call]
-        return generate_latest(collector).decode()
+        with _files_lock:
+            return generate_latest(collector).decode()
     except Exception as error:  # A damaged file must not hide the worker's own metrics.
         log.warning(
             "Could not read the metrics in %s: %s",
@@ -28,13 +37,36 @@ def render() -> str:
         return ""
 
 
-def remove_live_gauges(pid: int) -> None:
-    """Remove an exited process from the gauges that only cover live processes."""
-    if directory := _get_directory():
-        with contextlib.suppress(ImportError, OSError):
-            from prometheus_client import multiprocess  # noqa: PLC0415 - optional
+def clean_up_process(pid: int) -> None:
+    """Remove an exited process from the live gauges, and merge its totals into shared files.
 
-            multiprocess.mark_process_dead(pid, directory)  # type: ignore[no-untyped-call]
+    Otherwise, each recycled process would leave files that every later scrape has to read.
+    """
+    if not (directory := _get_directory()):
+        return
+    with contextlib.suppress(ImportError, OSError):
+        from prometheus_client import multiprocess  # noqa: PLC0415 - optional
+
+        multiprocess.mark_process_dead(pid, directory)  # type: ignore[no-untyped-call]
+    for kind in ADDITIVE_TYPES:
+        # The file may be missing or damaged. `render` reports the latter.
+        with contextlib.suppress(Exception), _files_lock:
+            # The supervisor's pid keeps the target private if workers share the directory.
+            _merge(f"{directory}/{kind}_{pid}.db", f"{directory}/{kind}_exited{os.getpid()}.db")
+
+
+def _merge(source_path: str, target_path: str) -> None:
+    """Add the values of one metrics file to another, and delete the first."""
+    from prometheus_client import mmap_dict  # noqa: PLC0415 - optional
+
+    file_class: Any = mmap_dict.MmapedDict
+    rows = list(file_class.read_all_values_from_file(source_path))
+    with contextlib.closing(file_class(target_path)) as target:
+        # Reading allocates new keys, so do all of it before anything is changed.
+        totals = {key: target.read_value(key)[0] + value for key, value, *_ in rows}
+        os.remove(source_path)
+        for key, total in totals.items():
+            target.write_value(key, total, 0.0)
 
 
 def _get_directory() -> str:

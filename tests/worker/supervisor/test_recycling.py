@@ -8,8 +8,11 @@ from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
+from prometheus_client import Counter as CounterMetric
+from prometheus_client import Histogram, Summary, values
 
 from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.supervisor import project_metrics
 from groupqueue.worker.supervisor.health import Health
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 from groupqueue.worker.supervisor.recycler import Recycler
@@ -66,6 +69,26 @@ def test_processes_are_replaced_one_at_a_time() -> None:
     first.is_done = True
     assert step() == [(third, "recycle")]
     assert first not in slots
+
+
+def test_metric_files_of_exited_processes_are_merged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    pids = range(1, 5)
+    for pid in pids:
+        monkeypatch.setattr(values, "ValueClass", values.MultiProcessValue(lambda pid=pid: pid))
+        CounterMetric("calls", "Calls", ["parity"], registry=None).labels(pid % 2).inc(pid)
+        Histogram("seconds", "Seconds", registry=None).observe(pid)
+        Summary("sizes", "Sizes", registry=None).observe(pid)
+    before = sorted(project_metrics.render().splitlines())
+
+    for pid in pids:
+        project_metrics.clean_up_process(pid)
+
+    assert 'calls_total{parity="0"} 6.0' in before
+    assert sorted(project_metrics.render().splitlines()) == before
+    assert len(list(tmp_path.iterdir())) == 3
 
 
 def test_invalid_limits_are_rejected() -> None:
