@@ -46,8 +46,13 @@ local function can_supersede(element, previous)
   local published_ms, expires_ms = parse_timestamps(element)
   local previous_published_ms, previous_expires_ms = parse_timestamps(previous)
   if expires_ms < previous_expires_ms or published_ms < previous_published_ms then return false end
-  return published_ms > previous_published_ms
-    or redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(element, 1, 32)) == 0
+  if published_ms > previous_published_ms then return true end
+  -- Within a millisecond, UUIDv7 ids give the order. Other clients' ids may be random.
+  local id, previous_id = string.sub(element, 1, 32), string.sub(previous, 1, 32)
+  if id < previous_id and string.sub(id, 13, 13) == "7" and string.sub(previous_id, 13, 13) == "7" then
+    return false
+  end
+  return redis.call("EXISTS", prefix .. ":redriven:" .. id) == 0
 end
 
 local function read_candidates(group, head, limit)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from groupqueue import Delivery, get_queue, handler, handlers
+from groupqueue import Delivery, Outgoing, get_queue, handler, handlers, publish_many
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement, Window
@@ -220,6 +220,18 @@ def test_redriven_message_does_not_replace_newer_ones(harness, handled, to_tail)
     run_until_empty(harness.queue)
 
     assert handled == ([3, 0] if to_tail else [1, 3])
+
+
+def test_delayed_message_does_not_replace_a_later_one_from_the_same_call(harness, handled):
+    delayed, _ = publish_many(
+        [Outgoing("edit", {"n": 0}, group="g", delay=HOUR), Outgoing("edit", {"n": 1}, group="g")],
+        queue=harness.queue,
+    )
+    get_queue(harness.queue).reschedule(delayed, delay=0)
+
+    run_until_empty(harness.queue)
+
+    assert handled == [1, 0]
 
 
 def test_stale_lease_cannot_supersede_messages(harness):
