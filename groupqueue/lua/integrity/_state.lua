@@ -3,8 +3,8 @@
 --@define classify_key
 -- Given a key name without the prefix, return its expected type and whether it must expire, or nil if the key
 -- is unknown. For keys such as `lock:<group>`, also return the family and suffix.
--- Every key is listed here, including `wake:high` from version 0.1. Locks must expire too, but check_group
--- verifies that.
+-- Every key is listed here, including `wake:high` from earlier versions. Locks must expire too, but
+-- check_group verifies that.
 local KEY_TYPES = {
   prio = "hash", attempts = "hash", failures = "hash", outages = "hash", errors = "hash",
   unhandled = "hash", details = "hash", holders = "hash", paused = "hash", doomed = "hash",
