@@ -78,8 +78,8 @@ class Table:
     rows: Sequence[Row]
     total: Row | None = None
     note: str = ""
+    previous_link: Cell | None = None
     next_link: Cell | None = None
-    """The link to the next page."""
     empty: str = ""
     """Shown in place of the table when it has no rows."""
 

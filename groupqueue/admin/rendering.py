@@ -71,7 +71,7 @@ def get_layout_context(page: str, context: PageContext, queues: Sequence[str]) -
         ],
         "search_url": context.url(SEARCH),
         "search_text": context.params.get(PAGES[SEARCH].required_param, ""),
-        "json_url": current.get_json and context.url(page, **context.params, format="json"),
+        "json_url": current.get_json and context.url(page, **{**context.params, "format": "json"}),
         "page_url": context.url(page, **context.params),
         "live_url": context.url(page, **context.params, part="live"),
         # Refresh faster while the user is waiting for the result of an action.

@@ -75,3 +75,12 @@ def test_hidden_text_cannot_be_searched(show_errors, admin_client):
         assert admin_client.get(admin_url(page), {"error": "ann"}).status_code == 403
     form = {"queue": "default", "wanted": "error=ann"}
     assert admin_client.post(control_url("redrive"), form).status_code == 403
+
+
+def test_hidden_reason_cannot_be_guessed(show_errors, admin_client):
+    show_errors(False, SHOW_PAYLOADS=False)
+
+    assert admin_client.get(admin_url("dead"), {"reason": f"no {SECRET}"}).status_code == 403
+    form = {"queue": "default", "wanted": f"reason=no+{SECRET}&upto=1-0"}
+    assert admin_client.post(control_url("drop"), form).status_code == 403
+    assert admin_client.get(admin_url("dead"), {"reason": "max_attempts"}).status_code == 200

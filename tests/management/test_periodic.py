@@ -298,3 +298,14 @@ def test_concurrent_group_halts_schedule_only_with_overlap_skip(
     make_scheduler(helper).publish_due()
 
     assert upcoming(helper.queue)[0].state == state
+
+
+def test_admin_shows_no_last_tick_for_a_new_schedule(
+    helper: QueueHelper, admin_client: Client
+) -> None:
+    declare(JUST_NOW)
+    make_scheduler(helper).publish_due()
+
+    [row] = get_page(admin_client, admin_url("periodic")).tables["periodic"]
+
+    assert (row["Last outcome"].text, row["Last tick"].text) == ("not run yet", "—")

@@ -16,11 +16,13 @@ ACTIONS_PER_PAGE = 100
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the queue's most recent audit log entries."""
-    return [actions_table(context.queue.actions(limit=ACTIONS_PER_PAGE), context)]
+    actions = context.queue.actions(limit=ACTIONS_PER_PAGE)
+    return [actions_table(actions, context, limit=ACTIONS_PER_PAGE)]
 
 
-def actions_table(actions: Sequence[Action], context: PageContext) -> Table:
-    """Return a table of audit log entries."""
+def actions_table(actions: Sequence[Action], context: PageContext, *, limit: int) -> Table:
+    """Return a table of audit log entries, with a note if there may be more than `limit`."""
+    note = _("Showing the newest %(count)s entries. For more, run: manage.py group_queues log")
     return Table(
         id="log",
         caption=_("Audit log, newest first"),
@@ -35,6 +37,7 @@ def actions_table(actions: Sequence[Action], context: PageContext) -> Table:
             Column(_("Source")),
         ),
         rows=[_row(action, context) for action in actions],
+        note=note % {"count": limit} if len(actions) >= limit else "",
         empty=_("No actions have been recorded."),
     )
 

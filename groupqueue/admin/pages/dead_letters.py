@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from urllib.parse import urlencode
 
 from django.http import Http404
@@ -29,6 +30,7 @@ from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filters import get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
+from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, split_entry
 from groupqueue.core.inspection.details import DeadLetter, LetterFilter
 from groupqueue.core.text import printable
@@ -60,21 +62,16 @@ def get_blocks(context: PageContext) -> list[Block]:
             "scanned": formatting.format_number(MAX_SCANNED),
             "total": formatting.format_number(total),
         }
-    start = context.get_int("start", 0, maximum=MAX_SCANNED)
-    next_start, next_link = start + PAGE_SIZE, None
-    if next_start < len(dead_letters):
-        url = context.url("dead", **{**get_filter_params(context.params), "start": str(next_start)})
-        next_link = Cell(_("Next page"), link=url)
     if page.until and context.permissions.act_in_bulk and upto is not None and not queue.skipped:
         count = len(dead_letters) if total <= MAX_SCANNED else None
         # Exclude messages that are dead-lettered after the page is rendered.
         upto = upto or max((dead_letter.entry for dead_letter in dead_letters), key=entry_sort_key)
         params = get_filter_params(context.params) | {"upto": upto}
         blocks.append(Controls(buttons=_buttons(params, count)))
-    return [
-        *blocks,
-        dead_letters_table(dead_letters[start:next_start], context, note=note, next_link=next_link),
-    ]
+    table = dead_letters_table(dead_letters[get_start(context) :][:PAGE_SIZE], context, note=note)
+    if total > MAX_SCANNED:
+        table = replace(table, empty=_("No matches among the scanned dead letters."))
+    return [*blocks, paginate(table, context, "dead", size=PAGE_SIZE, total=len(dead_letters))]
 
 
 def _buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
@@ -157,11 +154,7 @@ def get_detail_blocks(context: PageContext) -> list[Block]:
 
 
 def dead_letters_table(
-    dead_letters: Sequence[DeadLetter],
-    context: PageContext,
-    *,
-    note: str = "",
-    next_link: Cell | None = None,
+    dead_letters: Sequence[DeadLetter], context: PageContext, *, note: str = ""
 ) -> Table:
     """Return a table of dead letters that link to their detail pages."""
     return Table(
@@ -177,7 +170,6 @@ def dead_letters_table(
         ),
         rows=[_row(dead_letter, context) for dead_letter in dead_letters],
         note=note,
-        next_link=next_link,
         empty=_("No matching dead letters."),
     )
 

@@ -23,8 +23,8 @@ from groupqueue.admin.components import (
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filters import encode_halt_filter
-from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
+from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.core.operations.error_summary import ErrorKind, read_errors
 from groupqueue.core.operations.halted_groups import HaltFilter
 
@@ -34,7 +34,7 @@ MAX_CALLS = 5
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return a table of errors, ordered by the number of groups affected."""
-    queue, start = context.queue, context.get_int("start", 0, maximum=10**9)
+    queue, start = context.queue, get_start(context)
     labels = {"topic": _("Topic"), "error": _("Error contains")}
     if should_redact(context.queue_name, context.permissions):
         del labels["error"]
@@ -61,8 +61,9 @@ def get_blocks(context: PageContext) -> list[Block]:
         buttons := list(_resume_buttons(selection, page.halted, context, is_exact=page.is_exact))
     ):
         blocks.append(Controls(buttons=buttons))
-    note, next_url = "", context.url("errors", **params, start=str(start + PAGE_SIZE))
+    note, empty = "", _("No matching errors.") if overview.groups else _("No groups have errors.")
     if not overview.is_complete:
+        empty = _("No matches among the scanned groups.")
         note = _("Scanned %(scanned)s of %(total)s groups with errors.") % {
             "scanned": formatting.format_number(overview.groups_seen),
             "total": formatting.format_number(overview.groups),
@@ -82,10 +83,9 @@ def get_blocks(context: PageContext) -> list[Block]:
             _row(kind, selection, context, is_exact=overview.is_complete) for kind in overview.kinds
         ],
         note=note,
-        next_link=Cell(_("Next page"), link=next_url) if start + PAGE_SIZE < page.total else None,
-        empty=_("No matching errors.") if overview.groups else _("No groups have errors."),
+        empty=empty,
     )
-    return [*blocks, table]
+    return [*blocks, paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)]
 
 
 def _row(kind: ErrorKind, selection: HaltFilter, context: PageContext, *, is_exact: bool) -> Row:

@@ -30,6 +30,7 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import group_buttons, reason_field, state_cell
 from groupqueue.admin.pages.audit_log import actions_table
 from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
+from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.core import serializers
 from groupqueue.core.inspection.details import Explanation, Peeked
 from groupqueue.core.inspection.inactive_message_search import Query
@@ -45,13 +46,14 @@ from groupqueue.exceptions import ServerUnavailable
 from groupqueue.inactive_messages import RelatedMessages, find_related
 
 MESSAGES_PER_PAGE = 20
+MAX_ACTIONS = 10
 MAX_LOOKUP_CALLS = 4
 
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return an explanation of the group's state, followed by its details and messages."""
     name, queue = context.params["group"], context.queue
-    start = context.get_int("start", 0, maximum=10**9)
+    start = get_start(context)
     explanation = queue.explain(name)
     page = queue.peek(name, start=start, limit=MESSAGES_PER_PAGE)
     message_id = context.params.get("follow", "")
@@ -94,7 +96,8 @@ def get_blocks(context: PageContext) -> list[Block]:
         text = _("There is no record of finished messages, because the HISTORY setting is off.")
         blocks.append(Notice(text=text, style="quiet"))
     try:
-        blocks.append(actions_table(queue.actions(group=name, limit=10), context))
+        actions = queue.actions(group=name, limit=MAX_ACTIONS)
+        blocks.append(actions_table(actions, context, limit=MAX_ACTIONS))
     except ServerUnavailable:  # The audit log is in shard 0, which may be on another node.
         blocks.append(Notice(text=_("The audit log is unavailable."), style="warning"))
     return blocks
@@ -208,12 +211,7 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
 
 
 def _messages_table(page: Peeked, start: int, context: PageContext) -> Table:
-    next_start = start + len(page.messages)
-    next_link = None
-    if next_start < page.depth:
-        url = context.url("group", group=context.params["group"], start=str(next_start))
-        next_link = Cell(_("Next page"), link=url)
-    return Table(
+    table = Table(
         id="messages",
         caption=_("Messages in delivery order"),
         columns=(
@@ -236,9 +234,9 @@ def _messages_table(page: Peeked, start: int, context: PageContext) -> Table:
             for position, message in enumerate(page.messages, start + 1)
         ],
         note=_("Total messages: %(count)s.") % {"count": formatting.format_number(page.depth)},
-        next_link=next_link,
         empty=_("The group has no messages."),
     )
+    return paginate(table, context, "group", size=MESSAGES_PER_PAGE, total=page.depth)
 
 
 def _links(explanation: Explanation, context: PageContext) -> Iterator[Cell]:

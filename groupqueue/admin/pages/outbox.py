@@ -20,8 +20,8 @@ from groupqueue.admin.components import (
     Table,
 )
 from groupqueue.admin.context import PageContext
-from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import reason_field
+from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.core.text import printable
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.listing import STATES, OutboxRow, OutboxUnavailable, list_rows
@@ -43,13 +43,12 @@ def get_blocks(context: PageContext) -> list[Block]:
 
 
 def _section(state: str, group: str, context: PageContext) -> Iterator[Block]:
-    start, is_rejected = context.get_int(state, 0, maximum=10**9), state == "rejected"
+    start, is_rejected = get_start(context, state), state == "rejected"
     total, rows = list_rows(
         context.queue_name, state=state, group=group, start=start, limit=PAGE_SIZE
     )
-    next_url = context.url("outbox", **{**context.params, state: str(start + PAGE_SIZE)})
     columns = [_("Message"), _("Group"), _("Topic"), _("Published")]
-    yield Table(
+    table = Table(
         id=state,
         caption=_("Rejected by the queue") if is_rejected else _("Waiting to be sent"),
         columns=[Column(text) for text in ([*columns, _("Reason")] if is_rejected else columns)],
@@ -57,9 +56,9 @@ def _section(state: str, group: str, context: PageContext) -> Iterator[Block]:
         note=_("Total messages: %(count)s.") % {"count": formatting.format_number(total)}
         if total
         else "",
-        next_link=Cell(_("Next page"), link=next_url) if start + PAGE_SIZE < total else None,
         empty=_("No messages."),
     )
+    yield paginate(table, context, "outbox", size=PAGE_SIZE, total=total, param=state)
     if len(rows) > 1 and context.permissions.act_in_bulk:
         yield Controls(buttons=list(_buttons(rows, context)))
 

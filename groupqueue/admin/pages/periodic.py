@@ -23,7 +23,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             Column(_("Next run")),
             Column(_("Schedule")),
             Column(_("Group")),
-            Column(_("Last run")),
+            Column(_("Last tick")),
             Column(_("Last outcome")),
             Column(_("State")),
             numeric(_("Backlog")),
@@ -72,7 +72,8 @@ def _row(status: Upcoming, context: PageContext) -> Row:
         formatting.optional_timestamp(status.next_at),
         formatting.plain(status.times),
         formatting.identifier(status.group, link=context.url("group", group=status.group)),
-        formatting.optional_timestamp(status.last_at),
+        # A new schedule records the tick that preceded it, which never ran.
+        formatting.optional_timestamp(None if status.became == "new" else status.last_at),
         formatting.plain(outcomes.get(status.became, status.became)),
         states[status.state],
         formatting.plain("") if status.backlog is None else formatting.count(status.backlog),

@@ -9,7 +9,7 @@ from django.utils.translation import gettext as _
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Row, Table
 from groupqueue.admin.context import PageContext
-from groupqueue.admin.formatting import Cell
+from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.core.inspection.details import Scheduled
 
 MESSAGES_PER_PAGE = 50
@@ -17,21 +17,14 @@ MESSAGES_PER_PAGE = 50
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the scheduled messages, soonest first."""
-    start = context.get_int("start", 0, maximum=10**9)
-    total, messages = context.queue.scheduled(start=start, limit=MESSAGES_PER_PAGE)
-    next_start, next_link = start + len(messages), None
-    if next_start < total:
-        next_link = Cell(_("Next page"), link=context.url("scheduled", start=str(next_start)))
+    total, messages = context.queue.scheduled(start=get_start(context), limit=MESSAGES_PER_PAGE)
     note = _("Total messages: %(count)s.") % {"count": formatting.format_number(total)}
-    return [scheduled_table(messages, context, note=note, next_link=next_link)]
+    table = scheduled_table(messages, context, note=note)
+    return [paginate(table, context, "scheduled", size=MESSAGES_PER_PAGE, total=total)]
 
 
 def scheduled_table(
-    messages: Sequence[Scheduled],
-    context: PageContext,
-    *,
-    note: str = "",
-    next_link: Cell | None = None,
+    messages: Sequence[Scheduled], context: PageContext, *, note: str = ""
 ) -> Table:
     """Return a table of scheduled messages."""
     return Table(
@@ -40,7 +33,6 @@ def scheduled_table(
         columns=(Column(_("Due")), Column(_("Message")), Column(_("Topic")), Column(_("Group"))),
         rows=[_row(message, context) for message in messages],
         note=note,
-        next_link=next_link,
         empty=_("No scheduled messages."),
     )
 

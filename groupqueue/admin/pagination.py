@@ -1,0 +1,38 @@
+"""Add links to the previous and next pages of a table."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from django.utils.translation import gettext as _
+
+from groupqueue.admin.components import Table
+from groupqueue.admin.context import PageContext
+from groupqueue.admin.formatting import Cell
+
+MAX_START = 10**9
+
+
+def get_start(context: PageContext, param: str = "start") -> int:
+    """Return the requested offset of a table's first row."""
+    return context.get_int(param, 0, maximum=MAX_START)
+
+
+def paginate(
+    table: Table, context: PageContext, page: str, *, size: int, total: int, param: str = "start"
+) -> Table:
+    """Return the table with page links that preserve the other query parameters."""
+    start = get_start(context, param)
+
+    def link(text: str, offset: int) -> Cell:
+        return Cell(text, link=context.url(page, **{**context.params, param: str(offset)}))
+
+    if start:
+        last_start = max(0, total - 1) // size * size
+        previous_start = max(0, min(start - size, last_start))
+        table = replace(table, previous_link=link(_("Previous page"), previous_start))
+    if start + size < total:
+        table = replace(table, next_link=link(_("Next page"), start + size))
+    if 0 < total <= start:  # The list has shrunk since the link was followed.
+        table = replace(table, empty=_("This page is past the end of the list."))
+    return table
