@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
+from typing import Any
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 
 # Both demo commands reset their data, so each has its own directory. Other commands use
 # demo_admin's directory. DEMO_DIRECTORY overrides both.
-_NAME = "flights" if "demo_flights" in sys.argv[1:2] else "site"
+IS_REPLAY = "demo_flights" in sys.argv[1:2] or os.environ.get("DEMO_REPLAY") == "1"
+_NAME = "flights" if IS_REPLAY else "site"
 DIRECTORY = Path(os.environ.get("DEMO_DIRECTORY") or BASE_DIR / ".groupqueue" / _NAME).resolve()
 DIRECTORY.mkdir(mode=0o700, parents=True, exist_ok=True)
 
@@ -74,8 +76,11 @@ DATABASES = {
     },
 }
 
-GROUPQUEUE = {
-    "default": {
-        "CONNECTION": f"embedded://{DIRECTORY / 'server'}",
-    },
-}
+_CONNECTION = f"embedded://{DIRECTORY / 'server'}"
+GROUPQUEUE: dict[str, dict[str, Any]] = {"default": {"CONNECTION": _CONNECTION}}
+
+# The admin demo enables more features, so that every page has something to show.
+if not IS_REPLAY:
+    INSTALLED_APPS += ["groupqueue.outbox", "demo.airport"]
+    GROUPQUEUE["default"] |= {"HISTORY": {"count": 100_000}, "MAX_GROUP_DEPTH": 20, "OUTBOX": True}
+    GROUPQUEUE["mail"] = {"CONNECTION": _CONNECTION, "RATE": "2/s"}

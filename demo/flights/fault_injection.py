@@ -28,4 +28,4 @@ def inject(deliveries: list[Delivery]) -> None:
             case 1:
                 raise NoPositionReport(f"no position report from {delivery.group}")
         if delivery.attempt == 1 and zlib.crc32(delivery.id.encode()) % 15 == 0:
-            raise Retry(RETRY_DELAY_SECONDS)
+            raise Retry(RETRY_DELAY_SECONDS, "the radar feed is busy")

@@ -14,6 +14,7 @@ from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
 from django.core.wsgi import get_wsgi_application
 from django.urls import reverse
 
+from demo.airport import sample_data
 from demo.flights.dataset import departures, read_rows
 from demo.flights.workers import LOG, fresh_workers
 from groupqueue import Outgoing, get_queue, publish_many
@@ -25,7 +26,6 @@ USERNAME = "admin"
 POLL_SECONDS = 0.5
 # Keep this many groups due, so that the admin always shows activity.
 DUE_GROUPS = 300
-PAUSED_AIRCRAFT = ("N14228", "N24211")
 
 
 def run(port: int, seconds: float | None) -> None:
@@ -33,11 +33,11 @@ def run(port: int, seconds: float | None) -> None:
     # Lease one message at a time, so that each failure affects only one flight.
     with fresh_workers("--concurrency=4", "--batch=1", DEMO_TROUBLE="1") as workers:
         get_user_model().objects.create_superuser(USERNAME, "", USERNAME)
-        for aircraft in PAUSED_AIRCRAFT:
-            get_queue().pause(aircraft, "in the hangar for inspection")
+        sample_data.populate(USERNAME)
         site = start_site(port)
         page = reverse("admin:groupqueue_groupqueue_changelist")
         print(f"Queue admin: http://{HOST}:{site.server_port}{page}")
+        print("The graphs are prefilled with a simulated day of traffic.")
         print(f"Log in as {USERNAME} with password {USERNAME}. Quit with Ctrl-C.", flush=True)
         flights = _repeat_flights()
         deadline = time.monotonic() + (seconds or float("inf"))
@@ -47,6 +47,7 @@ def run(port: int, seconds: float | None) -> None:
             try:
                 if sum(tier.due for tier in get_queue().snapshot().tiers) < DUE_GROUPS:
                     publish_many(islice(flights, 100))
+                    sample_data.publish_boarding_passes(25)
                     continue
             except ServerUnavailable as error:
                 print(f"{error}; retrying", flush=True)

@@ -58,7 +58,7 @@ def run(limit: int | None = None) -> Result:
     """Publish and process the flights, then compare the database with the source file."""
     rows = list(read_rows(limit))
     messages = list(departures(rows))
-    with fresh_workers("--concurrency=2", "--max-seconds=1800") as workers:
+    with fresh_workers("--concurrency=2", "--max-seconds=1800", DEMO_REPLAY="1") as workers:
         while len(get_queue().snapshot().workers) < PROCESSES:
             if workers.poll() is not None:
                 raise CommandError(f"The workers failed to start. See {LOG} for details.")

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 
 # Runs in a subprocess because the demo has its own settings.
@@ -42,6 +44,51 @@ for site in sites:
         print(response.status)
 """
 
+ADMIN_PROGRAM = """
+import django
+django.setup()
+from django.contrib.auth.models import User
+from django.test import Client
+from demo.airport import sample_data
+from demo.flights.workers import fresh_workers
+from tests.admin.html_parser import Page
+from tests.servers import wait_until
+
+TABLES = {
+    "errors/": ["errors"], "groups/?order=held": ["held"], "dead/": ["dead"],
+    "scheduled/": ["scheduled"], "periodic/": ["periodic"], "outbox/": ["rejected", "waiting"],
+    "workers/": ["workers"], "jobs/": ["jobs"], "log/": ["log"], "now/": ["topics"],
+    "group/?group=booking-1": ["history"],
+}
+with fresh_workers():
+    client = Client(headers={"host": "localhost"})
+    client.force_login(User.objects.create_superuser("admin"))
+    sample_data.populate("admin")
+    get_tables = lambda path: Page(client.get(f"/admin/groupqueue/groupqueue/{path}")).tables
+    for path, names in TABLES.items():
+        wait_until(lambda: all(map(get_tables(path).get, names)), f"rows in {path}")
+    for hours in (1, 24):
+        assert get_tables(f"now/?hours={hours}")["trend-0-table"][-1]["Handled"].text != "0"
+"""
+
+
+@pytest.mark.long
+def test_admin_demo_has_data_on_every_page(tmp_path: Path) -> None:
+    process = subprocess.run(
+        [sys.executable, "-c", ADMIN_PROGRAM],
+        capture_output=True,
+        text=True,
+        check=False,
+        cwd=ROOT,
+        env={
+            **os.environ,
+            "DJANGO_SETTINGS_MODULE": "demo.settings",
+            "DEMO_DIRECTORY": str(tmp_path),
+        },
+    )
+
+    assert process.returncode == 0, process.stderr
+
 
 def test_demo_end_to_end(
     tmp_path: Path,
@@ -56,6 +103,7 @@ def test_demo_end_to_end(
             **os.environ,
             "DJANGO_SETTINGS_MODULE": "demo.settings",
             "DEMO_DIRECTORY": str(tmp_path),
+            "DEMO_REPLAY": "1",
         },
     )
     assert process.returncode == 0, process.stderr
