@@ -198,7 +198,7 @@ def test_idle_queue_is_not_shown_as_growing(
     # Simulate an old message by deleting the per-minute statistics.
     default_client.delete(*default_client.keys("*:stats:*"))
 
-    assert get_page(viewer, page_url).counters["Time to drain"] == "never"
+    assert get_page(viewer, page_url).counters["Time to drain"] == "not draining"
 
 
 def test_worker_list_flags_stale_heartbeat(
@@ -406,6 +406,27 @@ def test_concurrent_group_lists_in_progress_messages_separately(
     manager.post(skip.action, skip.fields)
     assert get_page(manager, page_url).groups("held") == []
     assert get_queue().dead_letters().letters[0].message.id == ids[0]
+
+
+def test_concurrent_group_page_shows_its_halted_message(
+    admin_client: Client, shard: RedisTransport
+) -> None:
+    ids = [
+        publish("note", f"payload-{number}", group="wide", width=2, on_commit=False)
+        for number in range(3)
+    ]
+    _running, failing = (shard.claim("worker-1", visibility=300) for _ in range(2))
+    assert failing is not None
+    shard.settle(Settlement.halt(failing, "max_attempts", "boom").with_details("note", "line 7"))
+
+    page = get_page(admin_client, admin_url("group"), group="wide")
+
+    assert "Last error: boom" in page.html
+    assert "line 7" in page.texts["traceback"]
+    assert "payload-1" in page.texts["payload"]
+    skip = page.action("skip", "wide")
+    admin_client.post(skip.action, skip.fields)
+    assert [letter.message.id for letter in get_queue().dead_letters().letters] == [ids[1]]
 
 
 def test_overview_lists_all_queues(viewer: Client, two_queues: None, page_url: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext
@@ -53,16 +54,16 @@ def get_blocks(context: PageContext) -> list[Block]:
     if context.permissions.act_in_bulk:
         blocks.append(Controls(buttons=list(_buttons(context.queue_name, snapshot))))
     blocks += [
-        backlog_bars(snapshot, context.queue_name),
         DefinitionList(
             id="summary",
             caption=_("Summary (partial)") if queue.skipped else _("Summary"),
-            rows=[*summary_rows(snapshot, last_hour, context), *_outbox_row(backlog)],
+            rows=[*summary_rows(snapshot, last_hour, context), *_outbox_row(backlog, context)],
         ),
+        backlog_bars(snapshot, context.queue_name),
+        trend_graph(last_hour, context, "now"),
         tiers_table(snapshot),
         *([_shards_table(snapshot)] if snapshot.shards else []),
         topics_table(snapshot, recent, context),
-        trend_graph(last_hour, context, "now"),
     ]
     for listing, groups, state in (
         (HELD, snapshot.held, "held"),
@@ -83,11 +84,10 @@ def get_blocks(context: PageContext) -> list[Block]:
 def summary_rows(snapshot: Snapshot, trend: Trend, context: PageContext) -> list[tuple[str, Cell]]:
     """Return the queue's key metrics as (label, cell) pairs."""
     tiers, minute = snapshot.tiers, trend.minutes[-2]  # The current minute is incomplete.
-    never = _("growing") if minute.published > minute.finished else _("never")
+    no_estimate = _("growing") if minute.published > minute.finished else _("not draining")
     drain_seconds = trend.drained_in_seconds
     configured = conf.get_config(context.queue_name).rates.queue
     rate = snapshot.rate or (configured.text if configured else "")
-    stopped = formatting.timestamp(snapshot.stopped_since) if snapshot.stopped_since else None
     workers = formatting.count(snapshot.workers_alive, link=context.url("workers"))
     return [
         (pgettext("in a queue", "Messages"), formatting.count(_sum(tiers, "messages"))),
@@ -101,19 +101,22 @@ def summary_rows(snapshot: Snapshot, trend: Trend, context: PageContext) -> list
         (_("Handled/min"), formatting.count(minute.finished)),
         (
             _("Time to drain"),
-            Cell(never, style="number") if drain_seconds is None else _wait_cell(drain_seconds),
+            Cell(no_estimate, style="number")
+            if drain_seconds is None
+            else _wait_cell(drain_seconds),
         ),
         (
             _("Workers"),
             workers if snapshot.has_worker_registry else Cell(_("unknown"), style="quiet"),
         ),
-        (_("Rate"), formatting.plain(rate)),
-        (_("Stopped since"), stopped or Cell(formatting.EMPTY_VALUE, style="quiet")),
+        (_("Rate"), replace(formatting.plain(rate), style="number")),
     ]
 
 
-def _outbox_row(backlog: Backlog | None) -> list[tuple[str, Cell]]:
-    return [] if backlog is None else [(_("In the outbox"), formatting.count(backlog.waiting))]
+def _outbox_row(backlog: Backlog | None, context: PageContext) -> list[tuple[str, Cell]]:
+    if backlog is None:
+        return []
+    return [(_("In the outbox"), formatting.count(backlog.waiting, link=context.url("outbox")))]
 
 
 def _buttons(queue: str, snapshot: Snapshot) -> Iterator[Button]:

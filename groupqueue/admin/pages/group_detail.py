@@ -31,8 +31,8 @@ from groupqueue.admin.group_tables import group_buttons, reason_field, state_cel
 from groupqueue.admin.pages.audit_log import actions_table
 from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
 from groupqueue.admin.pagination import get_start, paginate
-from groupqueue.core import serializers
-from groupqueue.core.inspection.details import Explanation, Peeked
+from groupqueue.core import calls, serializers
+from groupqueue.core.inspection.details import Explanation, Peeked, decode_explanation
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.message_status import (
     FINAL_OUTCOMES,
@@ -40,6 +40,8 @@ from groupqueue.core.inspection.message_status import (
     parse_status,
     read_queued_statuses,
 )
+from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.messages import SLOT_SEPARATOR
 from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.core.text import printable
 from groupqueue.exceptions import ServerUnavailable
@@ -59,18 +61,19 @@ def get_blocks(context: PageContext) -> list[Block]:
     message_id = context.params.get("follow", "")
     status = _read_status(name, message_id, context) if message_id else None
     related = _find_related(context)
-    view = explanation.group
+    failing = _explain_halted_message(explanation, context) or explanation
     blocks: list[Block] = [
         Notice(text=_describe_state(explanation), style=_STYLES.get(explanation.state, "quiet"))
     ]
     if status:
         blocks.insert(0, _status_notice(_complete_status(status, message_id, related)))
-    if view.last_error:
-        error = formatting.long_text(view.last_error)
+    if failing.group.last_error:
+        error = formatting.long_text(failing.group.last_error)
         blocks.append(Notice(text=_("Last error: %s") % error.text, title=error.title))
     blocks.append(
         Controls(
-            buttons=list(_buttons(explanation, context)), links=list(_links(explanation, context))
+            buttons=list(_buttons(explanation, failing.group, context)),
+            links=list(_links(explanation, context)),
         )
     )
     blocks.append(
@@ -80,14 +83,18 @@ def get_blocks(context: PageContext) -> list[Block]:
             rows=list(_detail_rows(explanation, context.queue_name)),
         )
     )
-    if page.messages and not start:
-        blocks += payloads.payload_blocks(page.messages[0], context)
-    if explanation.traceback:
+    if explanation.halted_id:  # In a concurrent group, it may not be the first message.
+        shown = [message for message in page.messages if message.id == explanation.halted_id]
+    else:
+        shown = [] if start else list(page.messages)
+    if shown:
+        blocks += payloads.payload_blocks(shown[0], context)
+    if failing.traceback:
         blocks.append(
             Text(
                 id="traceback",
                 caption=_("Traceback"),
-                text=formatting.escape_lines(explanation.traceback),
+                text=formatting.escape_lines(failing.traceback),
             )
         )
     blocks.append(_messages_table(page, start, context))
@@ -101,6 +108,19 @@ def get_blocks(context: PageContext) -> list[Block]:
     except ServerUnavailable:  # The audit log is in shard 0, which may be on another node.
         blocks.append(Notice(text=_("The audit log is unavailable."), style="warning"))
     return blocks
+
+
+def _explain_halted_message(explanation: Explanation, context: PageContext) -> Explanation | None:
+    """Explain a concurrent group's first halted message, whose error is stored separately."""
+    if not (explanation.group.halted and explanation.halted_id):
+        return None
+    group, queue = context.params["group"], context.queue
+    subgroup = group + SLOT_SEPARATOR.decode(errors="surrogateescape") + explanation.halted_id
+    return queue.run(
+        queue.shards.of_group(
+            group, lambda prefix: calls.explain(prefix, subgroup, decode_explanation)
+        )
+    )
 
 
 def _find_related(context: PageContext) -> RelatedMessages:
@@ -137,7 +157,7 @@ def _status_notice(status: MessageStatus) -> Notice:
     """Return a notice with the status of a message that was just retried or resumed."""
     error = {"error": formatting.long_text(status.error).text}
     texts = {
-        "waiting": _("The message is waiting for a worker…"),
+        "waiting": _("The message is waiting to be delivered…"),
         "trying": _("A worker is handling the message…"),
         "retried": _("The message failed again and will be retried: %(error)s") % error,
         "halted": _("The message failed again and its group is halted: %(error)s") % error,
@@ -245,7 +265,9 @@ def _links(explanation: Explanation, context: PageContext) -> Iterator[Cell]:
         yield Cell(_("Edit payload"), link=url)
 
 
-def _buttons(explanation: Explanation, context: PageContext) -> Iterator[Button]:
+def _buttons(
+    explanation: Explanation, failing: GroupView, context: PageContext
+) -> Iterator[Button]:
     view = explanation.group
     group, hidden = quote(view.group, safe=""), {"back": "group"}
     head = quote(view.head_id, safe="", errors="surrogateescape")
@@ -289,8 +311,11 @@ def _buttons(explanation: Explanation, context: PageContext) -> Iterator[Button]
                     confirmation,
                     [reason_field()],
                 )
-            elif row_button.action == "skip" or view.state != "halted":
+            elif row_button.action == "resume" and view.state != "halted":
                 yield replace(row_button, hidden=hidden, message_id=head)
+        for row_button in group_buttons(failing) if explanation.state != "empty" else ():
+            if row_button.action == "skip":
+                yield replace(row_button, hidden=hidden)
         yield button(
             "rate",
             _("Set rate"),
