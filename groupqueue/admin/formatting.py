@@ -19,6 +19,7 @@ from groupqueue.time_formats import format_exact_time, format_time
 
 MAX_ID_LENGTH = 48
 MAX_TEXT_LENGTH = 120
+MAX_UNBROKEN_LENGTH = 18
 
 EMPTY_VALUE = "—"
 
@@ -35,6 +36,11 @@ class Cell:
     badge: str = ""
     """CSS classes of a badge around the text, if any."""
     link: str = ""
+
+    @property
+    def has_long_word(self) -> bool:
+        """Whether the text may have to be broken in the middle of a word to fit in a table."""
+        return any(len(word) > MAX_UNBROKEN_LENGTH for word in self.text.split())
 
 
 def count(number: int, *, link: str = "", warn: bool = False) -> Cell:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from urllib.parse import quote
 
@@ -38,8 +38,12 @@ def groups_table(
     now: datetime.datetime,
     total: int = 0,
     next_link: Cell | None = None,
+    hidden: Mapping[str, str] | None = None,
 ) -> Table:
-    """Return a table of groups. `total` includes groups that aren't shown."""
+    """Return a table of groups.
+
+    `total` includes groups that aren't shown, and `hidden` is submitted with each row's actions.
+    """
     rows = [
         Row(
             _name_cell(group, context),
@@ -50,7 +54,9 @@ def groups_table(
                 *listing.cells(group, now),
                 formatting.long_text(group.last_error),
             ),
-            group_buttons(group) if context.permissions.act else (),
+            [replace(button, hidden=hidden or {}) for button in group_buttons(group)]
+            if context.permissions.act
+            else (),
         )
         for group in groups
     ]

@@ -248,6 +248,8 @@ class GroupQueueAdmin(_ModelAdmin):
             case "group":
                 params = {"follow": message_id} if message_id else {}
                 url = self._page_url(queue, "group", group=form.group, **params)
+            case "groups":
+                url = self._page_url(queue, "groups", order=form.get_text("order"))
             case "jobs" | "periodic" | "outbox" as page:
                 url = self._page_url(queue, page)
             case _:

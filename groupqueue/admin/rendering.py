@@ -62,6 +62,7 @@ def get_layout_context(page: str, context: PageContext, queues: Sequence[str]) -
         tabs.insert(0, (str(PAGES[OVERVIEW].label), context.url(OVERVIEW), page == OVERVIEW))
     return {
         **titles,
+        "menu_label": context.queue_name if current.required_param else titles["subtitle"],
         "tabs": tabs,
         # The overview has no page tabs, because they would link to an arbitrary queue.
         "pages": [

@@ -77,3 +77,12 @@ def test_audit_log_says_when_it_is_truncated(
 @pytest.mark.usefixtures("shard")
 def test_unknown_format_shows_the_page(viewer: Client) -> None:
     assert "details" in get_page(viewer, admin_url("group"), group="order", format="csv").texts
+
+
+@pytest.mark.usefixtures("busy_shard")
+def test_acting_on_a_listed_group_returns_to_the_list(manager: Client) -> None:
+    form = get_page(manager, admin_url("groups"), order="held").action("resume", "halted-1")
+
+    response = manager.post(form.action, form.fields)
+
+    assert response["Location"] == f"{admin_url('groups')}?queue=default&order=held"

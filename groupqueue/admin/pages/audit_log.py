@@ -30,7 +30,7 @@ def actions_table(actions: Sequence[Action], context: PageContext, *, limit: int
             Column(_("Time")),
             Column(_("User")),
             Column(_("Action")),
-            Column(_("Group or message")),
+            Column(_("Target")),
             numeric(_("Count")),
             Column(_("Details")),
             Column(_("Reason")),
@@ -44,6 +44,8 @@ def actions_table(actions: Sequence[Action], context: PageContext, *, limit: int
 
 def _row(action: Action, context: PageContext) -> Row:
     link = context.url("find", text=action.target) if action.target else ""
+    if action.via == "bulk job" or action.verb == "stop-job":  # The target is a job's id.
+        link = link and context.url("jobs")
     cells = (
         formatting.plain(action.who),
         formatting.plain(action.verb),

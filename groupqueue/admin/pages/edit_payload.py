@@ -8,8 +8,9 @@ from django.utils.translation import gettext as _
 
 from groupqueue.actions import edit_payload
 from groupqueue.actions.base import ActionResult
-from groupqueue.admin.components import Block, Button, Editor, Field, Notice, Text
+from groupqueue.admin.components import Block, Button, Controls, Editor, Field, Notice, Text
 from groupqueue.admin.context import PageContext
+from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import reason_field
 
 
@@ -43,6 +44,8 @@ def get_blocks(context: PageContext) -> list[Block]:
         is_safe=True,
     )
     blocks: list[Block] = [Editor(button=button)]
+    back = Cell(_("Back to the group"), link=context.url("group", group=group))
+    blocks.append(Controls(buttons=(), links=[back]))
     if draft:
         blocks.append(Text(id="payload", caption=_("Stored payload"), text=message.text))
     return blocks

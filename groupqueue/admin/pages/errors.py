@@ -104,6 +104,7 @@ def _row(kind: ErrorKind, selection: HaltFilter, context: PageContext, *, is_exa
         for sample in kind.samples
         if kind.origin or sample.error != kind.error
     ]
+    samples = list({sample.text: sample for sample in samples}.values())  # Redacted ones repeat.
     selection = replace(kind.halts, error=selection.error, until=selection.until)
     buttons = (
         *_retry_buttons(kind, context),

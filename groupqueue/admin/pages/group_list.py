@@ -39,7 +39,13 @@ def get_blocks(context: PageContext) -> list[Block]:
     blocks: list[Block] = [
         Filter(fields=[field], label=_("Show"), clear_url=context.url("groups")),
         groups_table(
-            listing, page.groups, context, now=timezone.now(), total=page.total, next_link=next_link
+            listing,
+            page.groups,
+            context,
+            now=timezone.now(),
+            total=page.total,
+            next_link=next_link,
+            hidden={"back": "groups", "order": order},
         ),
     ]
     if not page.is_complete:
