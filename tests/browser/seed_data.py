@@ -17,7 +17,11 @@ django.setup()
 from django.contrib.auth.models import Permission, User  # noqa: E402 - needs the setup
 from django.core.management import call_command  # noqa: E402
 
-from groupqueue import Outgoing, publish, publish_many  # noqa: E402
+from groupqueue import Outgoing, get_queue, publish, publish_many  # noqa: E402
+from groupqueue.actions import bulk  # noqa: E402
+from groupqueue.core import calls  # noqa: E402
+from groupqueue.core.operations.halted_groups import HaltFilter  # noqa: E402
+from groupqueue.management.base import get_action_context  # noqa: E402
 
 
 def populate(scale: float) -> None:
@@ -51,6 +55,25 @@ def populate(scale: float) -> None:
     )
     # Keep this group from draining before the test that uses it runs.
     publish("stock.sync", {"seconds": 0}, group="shelf-12", delay=86_400, hold=True)
+    _fill_remaining_pages()
+
+
+def _fill_remaining_pages() -> None:
+    """Create outbox rows, a job, an audit log entry, history and a lost worker."""
+    mail = get_queue("mail")
+    mail.pause("newsletter")
+    for address in ("ann", "ann", "bob", "eve"):  # The group has room for two of them.
+        publish("mail.receipt", {"to": address}, group="newsletter", queue="mail")
+    mail.pause("welcome")
+    for address in ("ann", "bob"):  # The second is rejected.
+        publish("mail.receipt", {"to": address}, group="welcome", queue="mail", dedup_key="one")
+    context = get_action_context(get_queue(), "resume")
+    bulk.submit_job(context, "resume", HaltFilter(topic="orders.refunded"))
+    publish("stock.sync", {}, group="order-1000000", priority=4)
+    queue = get_queue()
+    fields = {"host": "worker-7c9f8d6b5-x2x4q.eu-west-1.example.com", "pid": 4242}
+    queue.perform(calls.heartbeat(queue.prefix, "killed", fields, kept_ms=60_000))
+    queue.perform(calls.depart(queue.prefix, "killed", is_lost=True))
 
 
 if __name__ == "__main__":

@@ -30,8 +30,14 @@ GROUPQUEUE = {
         "MAX_ATTEMPTS": 1,
         "DEFAULT_PRIORITY": 2,
         "SHARDS": int(os.environ.get("SHOP_SHARDS", "1")),
+        "HISTORY": {"count": 100_000},
     },
-    "mail": {"CONNECTION": os.environ["SHOP_REDIS"], "ON_EXHAUSTED": "dead_letter"},
+    "mail": {
+        "CONNECTION": os.environ["SHOP_REDIS"],
+        "ON_EXHAUSTED": "dead_letter",
+        "OUTBOX": True,
+        "MAX_GROUP_DEPTH": 2,
+    },
 }
 
 

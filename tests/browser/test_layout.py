@@ -12,9 +12,24 @@ pytestmark = pytest.mark.browser
 
 QUERIES = {
     "dead": "queue=mail",
+    "groups": "order=held",
+    "outbox": "queue=mail",
     "find": "text=order-1",
     "group": "group=order-17",
     "edit": "group=order-17",
+}
+# Elements that prove that a page has content. The default is a table named after the page.
+CONTENT = {
+    "overview": ("#queues td", ".bar", ".graph"),
+    "now": ("#topics td", "#held td", ".bar", ".graph"),
+    "groups": ("#held td",),
+    "outbox": ("#rejected td", "#waiting td"),
+    "workers": ("#workers td", "#lost-workers td"),
+    "find": ("#groups-default td", "#history-default td"),
+    "group": ("#messages td", "#traceback"),
+    "edit": ("textarea",),
+    "letter": ("#traceback",),
+    "long name": ("#details",),
 }
 FIND_CLIPPED = """() => [document.documentElement, ...document.querySelectorAll(
     "#content-main :is(.scroll, section, a, button, summary, input, select, textarea)"
@@ -33,12 +48,14 @@ def test_no_page_is_clipped(sign_in: SignIn) -> None:
     page.goto(urls["dead"])
     urls["letter"] = page.locator("a[href*='/letter/']").first.evaluate("link => link.href")
     urls["long name"] = f"{base}group/?group={'W' * 100}"
-    expect(page.locator("#nav-sidebar")).to_be_in_viewport()
 
     for name, url in urls.items():
         response = page.goto(url)
         assert response is not None
         assert response.ok, url
+        for selector in CONTENT.get(name, (f"#{name} td",)):
+            expect(page.locator(selector).first).to_be_visible()
+        expect(page.locator("#nav-sidebar")).to_be_in_viewport()
         for width in (390, 1280):
             page.set_viewport_size({"width": width, "height": 844})
             for is_open in (False, True):

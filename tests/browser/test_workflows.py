@@ -68,7 +68,7 @@ def test_retry_one_group_then_resume_all(root: Page, site: Site) -> None:
     row.get_by_label("Reason").fill("VAT rate added")
     row.get_by_role("button", name=re.compile("^Resume all")).click()
 
-    job = root.locator("#jobs").get_by_role("row", name=re.compile("Resume halted groups"))
+    job = root.locator("#jobs").get_by_role("row", name=re.compile("Resume halted .*orders.paid"))
     expect(job).to_contain_text("done", timeout=JOB_TIMEOUT_MS)
     root.get_by_role("link", name="Audit log").click()
     expect(root.locator("#log")).to_contain_text("VAT rate added")
@@ -101,7 +101,7 @@ def test_inspect_redrive_and_delete_dead_letters(root: Page, site: Site) -> None
 
 def test_rate_limit_and_pause_group(root: Page) -> None:
     search(root, "shelf-12")
-    root.get_by_role("link", name="shelf-12", exact=True).click()
+    root.get_by_role("link", name="shelf-12", exact=True).first.click()
 
     root.locator("summary", has_text="Rate").click()
     root.get_by_label("Rate", exact=True).fill("1/h")

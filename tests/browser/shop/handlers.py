@@ -34,3 +34,8 @@ def receipt(delivery: Delivery) -> None:
 def sync(delivery: Delivery) -> None:
     """Simulate a slow call to a partner's API."""
     time.sleep(delivery.payload.get("seconds", 0))
+
+
+@handler("reports.quarterly_revenue_by_region", every="90d")
+def report(_delivery: Delivery) -> None:
+    """Give the periodic page a row."""
