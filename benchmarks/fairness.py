@@ -1,6 +1,7 @@
 """Measure how long groups wait when they compete with busier groups.
 
-Simulates floods, new groups and tiers on a temporary server. See benchmarks/fairness_simulation.py.
+The scenarios cover large backlogs, a stream of new groups and competing tiers, and run on a
+temporary server. See benchmarks/fairness_simulation.py.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 Fetches use the real script, a real server and the worker's `ClaimShares`. Only the workers are
 simulated: they fetch in round-robin order, each acknowledging its previous message and claiming the
-next. A handler therefore lasts one round, and waits counted in claims are machine-independent.
+next. Each handler call therefore lasts one round. Waits are measured as a number of claims, which
+doesn't depend on the machine's speed.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class Scenario:
 
 
 class Wait(NamedTuple):
-    """The time between a group becoming due and being claimed."""
+    """The time from when a group becomes due until it is claimed."""
 
     group: str
     claims: int
@@ -63,7 +64,7 @@ class Wait(NamedTuple):
 
     @property
     def rounds(self) -> float:
-        """The wait in rounds: at most 1 if all waiting groups are treated equally."""
+        """The wait in rounds. It is at most 1 if all waiting groups are treated equally."""
         return self.claims / self.round
 
 
@@ -105,7 +106,7 @@ class _Waiting(NamedTuple):
 
 
 class _WaitTracker:
-    """Tracks the waiting groups from the server's replies."""
+    """Tracks which groups are waiting, based on the server's replies."""
 
     def __init__(self, transport: RedisTransport, scenario: Scenario) -> None:
         self._transport = transport

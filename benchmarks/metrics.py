@@ -70,7 +70,7 @@ class Bench:
         return max(int(full * self.scale), 4)
 
     def scaled_seconds(self, full: float) -> float:
-        """Shorten a duration by the load factor. Factors above 1 have no effect."""
+        """Multiply a duration by the load factor. Factors above 1 are treated as 1."""
         return max(full * min(self.scale, 1), MIN_SECONDS)
 
     @property
@@ -113,9 +113,10 @@ def fill(
 
 
 def drain(transport: RedisTransport, count: int, *, want: int = 1, batch: int = 1) -> None:
-    """Claim and acknowledge `count` messages. Each fetch acknowledges the previous one's leases.
+    """Claim and acknowledge `count` messages.
 
-    If `want` is greater than 1, the last fetch may claim a few extra messages.
+    Each fetch acknowledges the leases of the previous fetch. If `want` is greater than 1, the last
+    fetch may claim a few extra messages.
     """
     handled, settlements = 0, list[Settlement]()
     while handled < count or settlements:
@@ -136,7 +137,7 @@ def drain(transport: RedisTransport, count: int, *, want: int = 1, batch: int = 
 
 
 def smallest_call(bench: Bench) -> ScriptCall[Any]:
-    """Return a call without arguments."""
+    """Return a script call that has no arguments."""
     return ScriptCall("none", bench.transport.prefix, (), lambda reply: reply, repeatable=True)
 
 

@@ -1,8 +1,8 @@
 """Measure the response time of each admin page on a large queue.
 
-There are 100,000 groups with 1,000,000 messages, 10,000 halted groups, 1,000 dead letters, 100,000
-history entries and 200 workers. Exits with 1 when a page takes more than 300 ms or 10 round trips
-per shard of a queue.
+The queue has 100,000 groups with 1,000,000 messages, 10,000 halted groups, 1,000 dead letters,
+100,000 history entries and 200 workers. Exits with status 1 if a page takes more than 300 ms, or
+more than 10 round trips per shard of a queue.
 """
 
 from __future__ import annotations
@@ -124,7 +124,10 @@ def _fill_shard(
 
 
 def _fill_history(transport: RedisTransport, groups: Sequence[str]) -> None:
-    """Record one history entry per group, simulating separate fetches to maximize storage use."""
+    """Record one history entry per group.
+
+    Each entry appears to come from a separate fetch, which uses the most storage.
+    """
     for chunk in calls.chunked(groups, 64):
         now_us, call = time.time_ns() // 1000, ("orders.paid", 0.01)
         entries = [

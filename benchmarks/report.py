@@ -21,14 +21,14 @@ Report = dict[str, Any]
 
 
 class Round(NamedTuple):
-    """A reading with the baseline round-trip rate measured before and after it."""
+    """A reading, along with the baseline round-trip rate measured before and after it."""
 
     reading: Reading
     bare: float
 
 
 class Comparison(NamedTuple):
-    """The ratio of two readings in each round."""
+    """A pair of readings whose ratio is calculated in each round."""
 
     name: str
     numerator: str

@@ -1,4 +1,4 @@
-"""Django settings for the demo, which keeps SQLite and the embedded server in one directory."""
+"""Django settings for the demo. The SQLite database and embedded server share one directory."""
 
 from __future__ import annotations
 

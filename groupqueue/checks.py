@@ -141,7 +141,7 @@ def check_periodic_payloads(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG)
 def check_outage_errors(**_kwargs: Any) -> Messages:
-    """Check for OUTAGE_ERRORS being overridden by an explicit MAX_ATTEMPTS (W008)."""
+    """Check for OUTAGE_ERRORS that have no effect because MAX_ATTEMPTS is set (W008)."""
     return [
         checks.Warning(
             f"GROUPQUEUE[{config.name!r}]['OUTAGE_ERRORS'] has no effect because 'MAX_ATTEMPTS'"

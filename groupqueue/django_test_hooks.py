@@ -1,7 +1,8 @@
 """Hook key isolation and cleanup into Django's test runner.
 
-The runner sends no signals. `manage.py test` is detected from the command line when the apps are
-ready. Other entry points are detected during the system checks, just before the first test.
+The runner sends no signals, so a test run has to be detected indirectly. `manage.py test` is
+recognised from the command line when the apps are ready. Other ways of starting the runner are
+detected during the system checks, just before the first test.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from groupqueue import conf, key_prefix_for_tests
 
 
 def install() -> None:
-    """Isolate the keys of this test run and its parallel workers, and delete them at exit.
+    """Give this test run and its parallel workers their own Redis keys, and delete them at exit.
 
-    Does nothing outside tests or if already installed.
+    Does nothing outside tests, or if the hooks are already installed.
     """
     if not key_prefix_for_tests.is_django_test_run() or not key_prefix_for_tests.current():
         return

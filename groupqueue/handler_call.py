@@ -34,5 +34,8 @@ class Call:
 
     @property
     def delivery(self) -> Delivery:
-        """The delivery that the outcome applies to. In a batch, the first unfinished one."""
+        """The delivery that the outcome applies to.
+
+        In a batch, this is the first delivery that hasn't finished.
+        """
         return self.deliveries[min(self.done, len(self.deliveries) - 1)]

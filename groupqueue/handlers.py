@@ -160,12 +160,13 @@ class Handler(Generic[R_co]):
         self.resolve = resolve
 
     def variant(self, name: str, function: Callable[..., Any], **options: Any) -> Handler[Any]:
-        """Create an unregistered copy for the messages with a given name. For internal use.
+        """Create an unregistered copy of this handler for one message name. For internal use.
 
         Args:
             name: The display name of the messages.
-            function: Replaces the handler's function. With `once`, its second argument is a
-                `call_once(function, delivery)`, so that it can also act outside the transaction.
+            function: Replaces the handler's function. If `once` is set, it receives
+                `call_once(function, delivery)` as its second argument, so that it can do part of
+                its work outside the transaction.
             **options: The retry options, `on_error`, `timeout` and `once`, as in `handler`.
 
         Returns:
@@ -412,15 +413,16 @@ def handler(
     Args:
         topic: The topic to handle, on any queue.
         queue: The queue used by `Handler.publish` and for periodic messages.
-        batch: Pass a list of up to this many (1 to 1,000) consecutive deliveries from one group.
-            Returning acknowledges them all; use `Delivery.acknowledge` to record partial progress.
-            A retried message is delivered in a batch of one.
+        batch: Call the handler with a list of up to this many (1 to 1,000) consecutive deliveries
+            from one group. If the handler returns normally, they are all acknowledged. Use
+            `Delivery.acknowledge` to record partial progress. A retried message is delivered in a
+            batch of one.
         across_groups: Fill each batch with messages from several groups. A failed batch is split
             and rerun, without counting an attempt, until the failing group is isolated.
         coalesce: If a group has consecutive waiting messages with this topic, handle only the
             newest. The older messages are acknowledged without calling the handler.
         window: With `coalesce` or `batch`, how long to wait for more messages after the first one
-            is published. Seconds, a timedelta or a duration such as `"90s"`.
+            is published. A number of seconds, a timedelta or a string such as `"90s"`.
         max_attempts: Overrides the queue's MAX_ATTEMPTS.
         max_crashes: Overrides the queue's MAX_CRASHES.
         backoff: Overrides the queue's BACKOFF.
@@ -428,20 +430,21 @@ def handler(
         retry_for: How long to retry after the first failure, such as `"3d"`, with no limit on
             attempts. Replaces `max_attempts` and `max_block`.
         on_exhausted: Overrides the queue's ON_EXHAUSTED.
-        on_error: Maps exception classes to policies. "retry" uses the handler's normal policy. An
-            `on_exhausted` value applies that action without retrying. A dict overrides
+        on_error: Maps exception classes to policies. "retry" uses the handler's normal policy. Any
+            value that `on_exhausted` accepts applies that action without retrying. A dict overrides
             `max_attempts`, `backoff`, `max_block`, `retry_for` or `on_exhausted`.
         timeout: Overrides the queue's HANDLER_TIMEOUT.
         cron: Publish a message to the topic on a cron schedule, such as `"0 3 * * *"`.
         every: Publish a message to the topic at a fixed interval, such as `"15m"`.
         timezone: Time zone for `cron`. Defaults to TIME_ZONE.
-        group: Group for periodic messages. Defaults to one named after the topic.
+        group: Group for periodic messages. Defaults to a group named after the topic.
         missed: By default, ticks missed while no worker was running produce one catch-up message.
             Pass "skip" to drop them.
-        overlap: By default, a periodic message queues up behind an unfinished one. Pass "skip" to
-            drop it instead.
+        overlap: By default, a periodic message is queued even if the previous one hasn't finished.
+            Pass "skip" to drop it instead.
         once: Run the handler in a transaction that also records the message, so that a redelivery
-            has no further effect on that database. True for the default database, or an alias.
+            has no further effect on that database. Pass True for the default database, or a
+            database alias.
 
     Returns:
         A decorator that registers the function and returns a `Handler`.
@@ -552,7 +555,8 @@ def get_once_databases() -> list[str]:
 def exhausts_on_first_crash(config: conf.QueueConfig) -> bool:
     """Return whether the queue or any handler applies ON_EXHAUSTED after a single crash.
 
-    The crash may have been caused by another message that was in flight in the same process.
+    That is risky, because another message that was in flight in the same process may have caused
+    the crash.
     """
     policies = (config.policy, *(h.policy_for(config.policy) for h in _handlers.values()))
     return any(policy.is_poison(1) for policy in policies)
@@ -696,7 +700,10 @@ def _parse_window(topic: str, window: object, *, can_gather: bool) -> int:
 
 
 def _register(instance: Handler[Any], sites: Sequence[CallSite]) -> None:
-    """Register a handler. Only the same function may register again, as on a module reload."""
+    """Register a handler.
+
+    A topic can only be registered again by the same function, as happens on a module reload.
+    """
     existing = _handlers.get(instance.topic)
     if existing is not None and existing.function is not instance.function:
         first, second = existing.where, instance.where

@@ -50,7 +50,10 @@ class RelatedMessages(NamedTuple):
 
 
 def find_related(queue: Queue, query: Query) -> RelatedMessages:
-    """Find matching messages. The outbox is read first because its messages move to Redis."""
+    """Find the messages that match a query.
+
+    The outbox is read before Redis, so that a message isn't missed if it is sent in between.
+    """
     validate_group(query.text)
     config, view = conf.get_config(queue.name), queue.partial()
     outbox = search_outbox(queue.name, query)

@@ -45,7 +45,7 @@ def current() -> str:
 
 
 def begin(worker_id: str = "") -> None:
-    """Start a run, or join the inherited one as the parallel worker `worker_id`."""
+    """Start a test run, or join the parent process's run as the parallel worker `worker_id`."""
     global _main_pid, _run_name, _worker_id  # noqa: PLW0603 - per-process state
     name = _get_run_name()
     if name is None:
@@ -82,7 +82,8 @@ def is_django_test_run() -> bool:
 def is_finished_run(name: str) -> bool:
     """Return whether the named test run has finished. The current run counts as finished.
 
-    A killed run is detected by its unlocked run file or, on another machine, by its age.
+    A killed run is recognised because its run file is no longer locked. A run on another machine is
+    judged by its age instead.
     """
     match = _RUN_NAME.match(name)
     if not match:
@@ -123,10 +124,10 @@ def clear_recorded_servers() -> None:
 
 
 def _get_run_name() -> str | None:
-    """Return the run's name from the environment, or the cached one if a test has unset it.
+    """Return the run's name from the environment, or the cached name if a test has unset it.
 
-    Malformed values such as "1" are ignored, so that only an explicitly empty value exposes the
-    site's messages to tests.
+    Malformed values such as "1" are ignored. Only an explicitly empty value turns off key
+    isolation, which exposes the live site's messages to the tests.
     """
     global _run_name  # noqa: PLW0603 - per-process state
     value = os.environ.get(VARIABLE, _run_name)
@@ -135,7 +136,10 @@ def _get_run_name() -> str | None:
 
 
 def _lock(fd: int, *, exclusive: bool) -> bool:
-    """Lock a run file, or return False on Windows. A contended exclusive lock raises OSError."""
+    """Lock a run file and return True. On Windows, do nothing and return False.
+
+    Raise OSError if `exclusive` is true and the file is already locked.
+    """
     if sys.platform == "win32":
         return False
     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB if exclusive else fcntl.LOCK_SH)

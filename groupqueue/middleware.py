@@ -113,7 +113,7 @@ class MiddlewareStack:
 async def aprepare(
     prepare: Callable[[QueueConfig, Any], T], config: QueueConfig, messages: Any
 ) -> T:
-    """Call `prepare`, using the caller's database thread if a `publishing` hook runs queries."""
+    """Call `prepare`. If a `publishing` hook runs queries, use the caller's database thread."""
     for instance in config.middleware:
         if getattr(instance, "uses_database", False) and getattr(instance, "publishing", None):
             return await sync_to_async(prepare)(config, messages)

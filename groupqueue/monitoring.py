@@ -114,7 +114,10 @@ class _OutboxQuery(threading.Thread):
 
 
 def _query_outbox(queue: str) -> _OutboxQuery:
-    """Start an outbox query, or reuse the running query in case the database is unresponsive."""
+    """Start a query for a queue's outbox backlog, or return the one that is already running.
+
+    This keeps queries from piling up while the database is unresponsive.
+    """
     query = _outbox_queries.get(queue)
     if query is None or not query.is_alive() or query.age_seconds > OUTBOX_RETRY_SECONDS:
         query = _OutboxQuery(queue)

@@ -129,7 +129,7 @@ def tick_flow(
 
 
 def status_flow(shards: Shards, scheduled: Sequence[ScheduledHandler]) -> Flow[list[Upcoming]]:
-    """Read the last tick and the group's state for up to 200 schedules."""
+    """Read the last tick of up to 200 schedules, and the state of each schedule's group."""
 
     def read(prefix: str, indexes: list[int]) -> Flow[list[Upcoming]]:
         local = [scheduled[index] for index in indexes]

@@ -83,8 +83,8 @@ def publish(
         priority: 0 to 4, where 4 is the most urgent. Defaults to DEFAULT_PRIORITY. Only applies if
             the group is empty, because a group keeps its tier until it has drained.
         headers: Metadata with string keys, available as `Delivery.headers`.
-        delay: How long to wait before the message joins its group. Like every duration, it can
-            be seconds, a timedelta or a string such as `"15m"`.
+        delay: How long to wait before the message joins its group. Like every duration, it can be a
+            number of seconds, a timedelta or a string such as `"15m"`.
         eta: The time at which the message joins its group. Cannot be combined with `delay`.
         hold: With `delay` or `eta`, add the message to its group now, so that it blocks later
             messages until it is due.
@@ -96,14 +96,16 @@ def publish(
         expires_in: The duration after which an undelivered message is dropped.
         width: Allow up to this many (1 to 1,000) of the group's messages to run concurrently until
             the group has drained. They start in order, and one that is retried or halted doesn't
-            block the others. The most recent value applies; 1 leaves an ordinary group unchanged.
+            block the others. The most recently published value applies. A width of 1 has no effect
+            on a group that isn't concurrent.
         queue: Name of a queue in the GROUPQUEUE setting.
         on_commit: Pass False to send immediately, even inside `atomic()`.
         using: Alias of the database whose commit to wait for. Defaults to the database of the
             running `once` handler, or else "default".
 
     Returns:
-        The message id. For a duplicate that is sent immediately, the id of the original message.
+        The message id. If the message is a duplicate and is sent immediately, the id of the
+        original message is returned instead.
 
     Raises:
         InvalidMessage: If an argument is invalid or the payload cannot be encoded.
@@ -487,7 +489,10 @@ class _SendOperation:
         self._unconfirmed: NotConfirmed | None = None
 
     def defer_unconfirmed(self, batch: Sequence[Envelope], error: NotConfirmed) -> Duplicates:
-        """Defer the error until all messages are stored, and return the batch's duplicates."""
+        """Save a NotConfirmed error to raise once all messages are stored.
+
+        Return the duplicates in the batch.
+        """
         self._unconfirmed = error
         return {
             index: stored_id
@@ -496,7 +501,10 @@ class _SendOperation:
         }
 
     def flow(self, *, is_captured: bool) -> Flow[Duplicates]:
-        """Store all messages. Captured messages aren't sharded, to keep their overall order."""
+        """Store all messages.
+
+        Captured messages aren't split by shard, so that they stay in the order they were published.
+        """
         shards = Shards(self._queue) if is_captured else get_config(self._queue).shards
         try:
             for chunk in _chunks(self._envelopes):
@@ -526,7 +534,7 @@ class _SendOperation:
 
 
 def _chunks(envelopes: Sequence[Envelope]) -> Iterator[Sequence[Envelope]]:
-    """Split messages into chunks that fit in one call. An oversized message is sent alone."""
+    """Split messages into chunks that fit in one call. A larger message gets a chunk of its own."""
     start = size = 0
     for index, envelope in enumerate(envelopes):
         length = len(envelope.body)
@@ -611,10 +619,10 @@ class _CommitHook:
 
 
 class _Confirmations:
-    """The CONFIRM state that all hooks of a transaction share.
+    """The replication state for CONFIRM, shared by all commit hooks of a transaction.
 
-    NotConfirmed guarantees that the messages are stored, and Django skips the remaining hooks
-    after an error. It is therefore only raised once all messages have been sent.
+    NotConfirmed is only raised after all messages have been sent. It promises that the messages are
+    stored, and raising it earlier would make Django skip the remaining hooks.
     """
 
     def __init__(self) -> None:

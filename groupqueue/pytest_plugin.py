@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 def pytest_addoption() -> None:
-    """Enable key isolation. This is the earliest hook, before pytest-django sets up Django."""
+    """Enable key isolation.
+
+    This is the earliest hook, so it runs before pytest-django sets up Django.
+    """
     key_prefix_for_tests.begin(os.environ.get("PYTEST_XDIST_WORKER", ""))
 
 

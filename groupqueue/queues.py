@@ -77,11 +77,12 @@ def get_queue(name: str = "default", *, patient: bool = True) -> Queue:
 
 
 class Queue:
-    """Inspect and manage a queue. Use `get_queue`, which validates the name, to get an instance.
+    """Inspect and manage a queue. Get an instance from `get_queue`, which validates the name.
 
     Each method that calls Redis has an async version prefixed with `a`. In addition to the
     exceptions listed, these methods raise `ServerUnavailable` if Redis cannot be reached, and
-    `InvalidMessage` for an invalid group name. Round-trip counts are per shard.
+    `InvalidMessage` for an invalid group name. Where a method states a number of round trips, that
+    number applies to each shard.
 
     Args:
         name: Name of the queue.
@@ -117,8 +118,9 @@ class Queue:
     def snapshot(self, *, limit: int = 20) -> Snapshot:
         """Get an overview of the queue.
 
-        This takes one round trip, whose cost doesn't depend on the number of groups, plus one for
-        every 20,000 paused or halted groups beyond the first 2,000. Use `held` to list them all.
+        This normally takes one round trip, whose cost doesn't depend on the number of groups. If
+        more than 2,000 groups are paused or halted, it takes another round trip for every further
+        20,000. Use `held` to list all paused and halted groups.
 
         Args:
             limit: Maximum number of groups in each list, up to 200.
@@ -191,10 +193,10 @@ class Queue:
         """Get the queue's recent activity.
 
         Workers report their counts every few seconds. Reading takes one round trip for every two
-        hours of history.
+        hours of data.
 
         Args:
-            minutes: Length of the history, up to two days.
+            minutes: Number of minutes to read, up to two days.
 
         Returns:
             Statistics by minute and by topic, and the estimated time to drain.
@@ -436,7 +438,8 @@ class Queue:
             message_id: Id of the expected first message. Guards against skipping the wrong one.
 
         Returns:
-            "ok", "leased" if a worker holds the message, or "moved" if it is not the first.
+            "ok" if the message was skipped, "leased" if a worker holds it, or "moved" if it is not
+            the group's first message.
         """
         return self.run(self._operations.on_group_shard(calls.skip, group, message_id))
 
@@ -705,7 +708,7 @@ class Queue:
         return await self.arun(self._operations.dead_letters(wanted, _validate_limit(limit), among))
 
     def newest_entries(self) -> str:
-        """Get a cutoff that excludes future dead letters.
+        """Get a cutoff that excludes messages that are dead-lettered after this call.
 
         Returns:
             A value for `LetterFilter(upto=…)`.
@@ -728,14 +731,15 @@ class Queue:
         They are placed behind any message in flight, with their attempt counts reset. Messages
         that are dead-lettered during the redrive are not included.
 
-        Up to 100 dead letters per group are moved atomically. For more than that, the group is
-        paused during the redrive, and stays paused if the redrive is interrupted.
+        Up to 100 dead letters per group are moved atomically. If a group has more, it is paused
+        during the redrive, and stays paused if the redrive is interrupted.
 
         Args:
             wanted: Selects the dead letters. Defaults to all.
-            to_tail: Append them after the waiting messages instead.
+            to_tail: Append the messages to the end of their groups instead.
             per_second: Maximum number of messages to redrive per second, or None for no limit.
-                Without `to_tail`, each group is moved at once, so the limit is an average.
+                Unless `to_tail` is set, all of a group's dead letters are moved at once, so the
+                limit only holds on average.
 
         Returns:
             The number of messages redriven.
@@ -776,7 +780,7 @@ class Queue:
         return await self.arun(self._operations.drop(wanted))
 
     def note(self, action: Action) -> None:
-        """Add an entry to the audit log. The other methods don't do this automatically.
+        """Add an entry to the audit log. The other methods of `Queue` don't write to the audit log.
 
         Args:
             action: The operator action to record.
@@ -952,7 +956,7 @@ class PartialQueue(Queue):
     """A view of a queue that skips unavailable shards. Use a new view for each page or report.
 
     Totals and lists cover the shards that respond, so check `skipped` after reading. A node that
-    has failed is not tried again. Writes never skip a shard. Create one with `Queue.partial`.
+    has failed is not tried again. Writes never skip a shard. Use `Queue.partial` to create a view.
     """
 
     def __init__(self, name: str, *, patient: bool = True) -> None:

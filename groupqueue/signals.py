@@ -13,9 +13,9 @@ the worker class.
 An exception in a receiver is logged to the "groupqueue" logger. It affects neither the message nor
 the other receivers.
 
-Most receivers run in the thread that sends the signal and block it, so keep them fast. They run in
-the "groupqueue-signals" thread instead when a running handler loses its lease or times out, and
-during worker shutdown, which waits up to a second for them.
+Most receivers run in the thread that sends the signal and block it, so keep them fast. When a
+running handler loses its lease or times out, and during worker shutdown, receivers run in the
+"groupqueue-signals" thread instead. A worker that is shutting down waits up to a second for them.
 """
 
 from __future__ import annotations

@@ -44,7 +44,10 @@ def format_duration(seconds: float, *, localize: bool = False, milliseconds: boo
 
 
 def format_time(value: datetime.datetime | None) -> str:
-    """Format a timestamp to the second, with the current time zone. Return "" for None."""
+    """Format a timestamp in the current time zone, to the second, with the zone's name.
+
+    Return an empty string for None.
+    """
     return "" if value is None else f"{timezone.localtime(value):%Y-%m-%d %H:%M:%S %Z}"
 
 

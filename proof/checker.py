@@ -35,7 +35,10 @@ class Verdict:
     """The result of checking a history."""
 
     published: int = 0
-    """Number of messages that clients tried to publish or, without an event log, stored."""
+    """Number of messages that clients tried to publish.
+
+    If there is no event log, this is the number of messages that were stored.
+    """
     confirmed: int = 0
     """Number of messages that were published successfully."""
     delivered: int = 0
@@ -227,7 +230,10 @@ class _RunChecker:
                 self.findings.report("I8", text, tracked.number)
 
     def _check_handler_calls(self) -> None:
-        """Check that every handler call corresponds to a granted lease, active or expired."""
+        """Check that every handler call corresponds to a lease that the server granted.
+
+        The lease may have expired by the time of the call.
+        """
         leases: dict[tuple[str, int], list[TrackedLease]] = {}
         for shard in self.shards:
             for lease in shard.checker.leases.all:
@@ -257,7 +263,7 @@ class _RunChecker:
                 self.findings.report("I4", f"{text}, which matches none of its leases")
 
     def _check_done(self) -> None:
-        """Check that each acknowledged message was handled. Otherwise it counts as lost."""
+        """Check that each acknowledged message was handled, and report it as lost if it wasn't."""
         called: dict[str, set[str]] = {"invoke": set(), "ok": set()}
         for record in self.records:
             if record.event == "handle" and record.phase in called:

@@ -13,10 +13,13 @@ from proof.history import Operation
 FIXED_COST = 45
 """Fixed cost of a call: opening the shard and updating counters, flags and wake-up signals."""
 PER_SETTLEMENT = 30
-"""The worst case occurs when a concurrent group reassigns a slot to its next message."""
+"""Cost of a settlement in the worst case: a concurrent group gives a slot to its next message."""
 PER_LEASE = 15
 PER_EFFECT = 12
-"""Dropping, dead-lettering, starting or promoting a message causes at least one effect."""
+"""Cost allowed for each effect (a recorded write).
+
+Dropping, dead-lettering, starting or promoting a message causes at least one effect.
+"""
 PER_DEFERRAL = 20
 """Cost of deferring a group that is due but cannot be claimed."""
 CANDIDATES, TIERS = 10, 5
@@ -27,7 +30,7 @@ MAX_HOLDERS = 1200
 
 
 class Bound(Protocol):
-    """Computes a script's limit, excluding the fixed cost and the cost of its effects."""
+    """Computes a script's command limit, excluding the fixed cost and the cost per write."""
 
     def __call__(self, operation: Operation, /, *, has_costly_features: bool) -> int: ...
 

@@ -33,11 +33,11 @@ class TrackedLease:
     ended_us: float = math.inf
 
     def is_expired(self, at_us: int) -> bool:
-        """Return whether the lease has expired, even allowing for clock tolerance."""
+        """Return whether the lease has definitely expired, given the clock tolerance."""
         return at_us > self.deadline_us + CLOCK_TOLERANCE_US
 
     def is_active(self, at_us: int) -> bool:
-        """Return whether the lease is still valid, even allowing for clock tolerance."""
+        """Return whether the lease is definitely still valid, given the clock tolerance."""
         return at_us < self.deadline_us - CLOCK_TOLERANCE_US
 
 

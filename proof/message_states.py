@@ -249,7 +249,10 @@ class TransitionChecker:
         self._set_state(move.id, split_slot(move.group)[0], state or LOST)
 
     def _get_removal_state(self, move: Move) -> str | None:
-        """Return the state of a message removed without a settlement, or None if it was lost."""
+        """Return the new state of a message that was removed without a settlement.
+
+        Return None if the message was lost.
+        """
         parent, _ = split_slot(move.group)
         held = self.states.leases.get_active(move.group, self.at_us)
         is_leased = held is not None and held.number != self.number and move.id in held.ids
@@ -329,7 +332,7 @@ class TransitionChecker:
                 order.put_last(message.group, message.id)
 
     def _find_leased(self) -> dict[bytes, list[list[str]]]:
-        """Return each group's leased messages that may stay ahead of redriven messages.
+        """Return each group's leased messages, which are allowed to stay ahead of redriven ones.
 
         If a lease is about to expire, it may be treated as either active or expired.
         """

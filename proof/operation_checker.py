@@ -115,7 +115,7 @@ class _Step:
         self.leases.count_settlement(settlement)
 
     def _check_settlement(self, settlement: Settlement, ids: list[str], done: int) -> None:
-        """Check that an accepted settlement matches the lease's token, head and messages."""
+        """Check that an accepted settlement has the lease's token and refers to its messages."""
         group = settlement.group
         subject = f"{settlement.outcome} of {format_group(group)} under token {settlement.token}"
         held = self.leases.current.get(group)
@@ -211,7 +211,7 @@ class _Step:
         count.deliveries = max(0, count.deliveries + int(change))
 
     def _uncount_released(self, may_end: LeaseEndRule) -> None:
-        """Exclude released leases from the delivery count."""
+        """Subtract the deliveries of released leases from the delivery counts."""
         if self.script not in ("release", "recover") or self.args[4:] == (b"1",):
             return  # A crashed worker's leases count as expired, not released.
         for effect in self.operation.effects:

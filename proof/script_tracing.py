@@ -1,7 +1,8 @@
 """Wrap the Lua scripts so that they record their calls on the server.
 
 A traced script runs inside `trace.lua`, which writes the record atomically with the script's
-effects. A server that loses its last writes therefore loses both or neither.
+effects. A server that loses its last writes therefore loses either both the record and the effects,
+or neither.
 """
 
 from __future__ import annotations

@@ -8,7 +8,10 @@ from collections.abc import Iterable
 from groupqueue.core.messages import split_slot
 
 MAX_PER_INVARIANT = 50
-"""One bug usually causes many violations, and the first ones are the most useful."""
+"""The maximum number of violations to list for each invariant.
+
+One bug usually causes many violations, and the first ones are the most useful.
+"""
 
 
 class Findings:

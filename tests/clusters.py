@@ -219,7 +219,7 @@ def _node_id(node: Server) -> bytes:
 
 
 def _slot_map(node: Server) -> set[tuple[range, int, frozenset[int]]]:
-    """Return a node's view of the slot ranges, with their primary and replica ports."""
+    """Return a node's view of the slot ranges, with the ports of their primaries and replicas."""
     return {
         (range(first, last + 1), primary[1], frozenset(replica[1] for replica in replicas))
         for first, last, primary, *replicas in send_command(node, "CLUSTER", "SLOTS")

@@ -1,4 +1,4 @@
-"""Tests that a project's test suite uses different Redis keys from its live site."""
+"""Tests that a project's test suite and its live site use different Redis keys."""
 
 from __future__ import annotations
 

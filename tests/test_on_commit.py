@@ -43,7 +43,10 @@ URL = "redis://localhost:1/0"
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Use SQLite, or every database under `make test-all`. TestCase classes only use SQLite."""
+    """Run each test on SQLite, or on every database under `make test-all`.
+
+    TestCase classes always use SQLite.
+    """
     metafunc.parametrize("database", DATABASE_PARAMS if ALL else DATABASE_PARAMS[:1], indirect=True)
 
 

@@ -1,6 +1,6 @@
 """Benchmark groupqueue and other queues, print a table and write a JSON report and a chart.
 
-The first run installs the packages of each peer into .venv.peers.
+The queues being compared are called peers. The first run installs their packages into .venv.peers.
 """
 
 from __future__ import annotations

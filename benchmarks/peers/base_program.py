@@ -67,7 +67,7 @@ class Checkpoint(NamedTuple):
 
 
 class Window:
-    """Counts messages, and measures the time after the warm-up."""
+    """Counts messages and measures the elapsed time, excluding the warm-up."""
 
     def __init__(self, job: Job) -> None:
         self._job = job

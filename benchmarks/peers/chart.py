@@ -66,7 +66,7 @@ def svg(report: Report) -> str:
 
 
 def bars(report: Report, figure: str) -> list[Bars]:
-    """Return a panel's bars, sorted by throughput with the first payload, fastest first."""
+    """Return a panel's bars, fastest first, according to the results for the first payload."""
     values: dict[str, dict[str, float]] = {}
     for payload in PAYLOADS:
         for name, entry in report["figures"][payload][figure].items():

@@ -38,7 +38,7 @@ def read_rows(limit: int | None = None) -> Iterator[Row]:
 
 
 def departures(rows: Iterable[Row]) -> Iterator[Outgoing]:
-    """Yield a message for each row with a tail number, which is used as the group."""
+    """Yield a message for each row that has an aircraft tail number, using that as the group."""
     for row in rows:
         if row["tail_number"]:
             priority = PRIORITIES.get(row["carrier"], 0)

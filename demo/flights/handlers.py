@@ -10,7 +10,7 @@ from groupqueue import Delivery, handler
 # Don't batch across groups when injecting faults, so that each fault affects only one aircraft.
 @handler("flights.departed", batch=100, across_groups=not fault_injection.IS_ENABLED)
 def record_flights(deliveries: list[Delivery]) -> None:
-    """Save a batch of flights atomically. Each aircraft's flights are in order.
+    """Save a batch of flights atomically. Each aircraft's flights arrive in order.
 
     If the worker crashes between the commit and the acknowledgement, the messages are delivered
     again. The unique constraint on the message id prevents duplicate rows.

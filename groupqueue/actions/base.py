@@ -19,7 +19,8 @@ class ActionResult:
     """The result of an operator action.
 
     Attributes:
-        outcome: "ok", "interrupted", or a code for why nothing changed. Appears in JSON output.
+        outcome: "ok", "interrupted", or a code that says why nothing changed. Appears in JSON
+            output.
         text: A description for the operator, with control characters escaped.
         data: The fields for JSON output.
         warnings: Caveats to show after the text.
@@ -32,7 +33,7 @@ class ActionResult:
 
     @property
     def succeeded(self) -> bool:
-        """Whether the action was completed."""
+        """Whether the action completed."""
         return self.outcome == "ok"
 
     def with_warning(self, warning: str) -> ActionResult:

@@ -68,8 +68,8 @@ def redrive(
 ) -> ActionResult:
     """Move dead letters back to their groups.
 
-    The result's data has a cutoff (`until`, and `upto` for a sharded queue) that excludes messages
-    that are dead-lettered again.
+    The result's data includes a cutoff: `until`, plus `upto` for a sharded queue. A filter that
+    uses this cutoff excludes the messages that are dead-lettered again after the redrive.
     """
     until, upto = context.queue.dead_letters(limit=1).until, get_shard_cutoff(context.queue)
     count = _run_counted(
@@ -115,7 +115,10 @@ def submit_job(
     per_second: float | None = None,
     count: int | None = None,
 ) -> ActionResult:
-    """Submit a bulk job for a worker to run. `count` is the item count shown at confirmation."""
+    """Submit a bulk job for a worker to run.
+
+    `count` is the number of items that the operator confirmed. It is recorded in the audit log.
+    """
     job = BulkJob(
         kind=kind,
         wanted=selection,
@@ -210,7 +213,10 @@ def _record_dead_letters(
 
 
 class _CountingQueue(Queue):
-    """A queue that totals a script's results, so an interrupted action can report its progress."""
+    """A queue that adds up the counts returned by calls to one script.
+
+    An interrupted action uses the total to report its progress.
+    """
 
     def __init__(self, queue: Queue, script: str) -> None:
         super().__init__(queue.name)

@@ -187,7 +187,7 @@ def _is_redacted(config: conf.QueueConfig, content: Content) -> bool:
 
 
 def _check_handler(message: EditableMessage, queue: str) -> str:
-    """Return the reason why an edited payload wouldn't reach the handler, or an empty string."""
+    """Return why an edited payload wouldn't reach the handler, or an empty string if it would."""
     if message.is_task and not isinstance(message.content.payload, dict):
         return "unsupported"
     handler, delivery = message.handler, Delivery(message.lease, message.content, queue)

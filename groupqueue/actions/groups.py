@@ -71,7 +71,11 @@ def set_tier(context: ActionContext, group: str, tier: int) -> ActionResult:
 def release(
     context: ActionContext, group: str, token: int | None, *, max_token: int | None = None
 ) -> ActionResult:
-    """Release the lease identified by `token`. If it is None, release leases up to `max_token`."""
+    """Release the lease identified by `token`.
+
+    If `token` is None, release all of the group's leases, except those whose token is greater than
+    `max_token`.
+    """
     holder = context.queue.explain(group).group.holder
     flow = context.queue.shards.of_group(
         group, lambda prefix: calls.release(prefix, group, token, max_token=max_token)

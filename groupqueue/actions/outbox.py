@@ -51,7 +51,10 @@ def relay(context: ActionContext, rejected: Literal["again", "drop"] | None) -> 
 
 
 def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
-    """Try to send the given outbox messages, along with other waiting rows to preserve order."""
+    """Try to send the given outbox messages.
+
+    Other pending rows are sent too, so that the messages stay in order.
+    """
     name = context.queue.name
     if not (rows := list_rows(name, ids=ids).rows):
         return _not_found()

@@ -41,7 +41,7 @@ class Button:
     hidden: Mapping[str, str] = field(default_factory=dict)
     """Hidden fields to submit in addition to the queue, group and message."""
     is_safe: bool = False
-    """Whether to omit the danger styling from a button that asks for confirmation."""
+    """Whether the button is harmless, and so isn't styled as dangerous despite its prompt."""
 
     @property
     def url_name(self) -> str:
@@ -95,7 +95,7 @@ class Table:
 
     @property
     def labelled_total(self) -> list[tuple[str, Cell]]:
-        """The (heading, cell) pairs of the total."""
+        """The (heading, cell) pairs of the table's total row."""
         return self._label_cells(self.total) if self.total else []
 
     def _label_cells(self, row: Row) -> list[tuple[str, Cell]]:
@@ -176,7 +176,7 @@ class Line(NamedTuple):
 
 
 class Plot(NamedTuple):
-    """Data series that share a vertical axis, whose ticks are listed from the top."""
+    """Data series that share a vertical axis. `ticks` lists the axis labels from top to bottom."""
 
     title: str
     ticks: Sequence[str]

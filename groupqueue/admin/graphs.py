@@ -27,7 +27,10 @@ from groupqueue.time_formats import format_exact_time
 
 
 def trend_graph(trend: Trend, context: PageContext, page: str, *, index: int = 0) -> Graph:
-    """Return a graph of `trend`, or read the last 24 hours if the request selects that range."""
+    """Return a graph of the last hour, drawn from `trend`.
+
+    If the request selects the 24-hour range, that data is read from the queue instead.
+    """
     name, queue = f"trend-{index}", context.queue
     hours = "24" if context.params.get("hours") == "24" else "1"
     if hours == "24":
@@ -76,7 +79,7 @@ def _plot(title: str, minutes: Sequence[Minute], labels: dict[str, str]) -> Plot
 
 
 def _axis_maximum(peak: int) -> int:
-    """Round up to an even, round number, so that the middle tick is an integer."""
+    """Round `peak` up to a number such as 40 or 600, so that the middle tick is an integer."""
     steps = (int(digit * 10**power) for power in itertools.count() for digit in (2, 4, 6, 8, 10))
     return next(step for step in steps if step >= peak)
 

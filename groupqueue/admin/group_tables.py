@@ -87,7 +87,10 @@ def groups_table(
 
 
 def _name_cell(group: GroupView, context: PageContext) -> Cell:
-    """Return the group name cell. Concurrent groups also show a message id or slot usage."""
+    """Return the cell for a group's name.
+
+    For a concurrent group, it also shows the id of an in-progress message or the slots in use.
+    """
     name = formatting.identifier(group.group, link=context.url("group", group=group.group))
     if group.is_started:
         return replace(name, text=f"{name.text} {formatting.identifier(group.head_id).text}")

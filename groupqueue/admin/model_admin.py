@@ -100,7 +100,10 @@ class GroupQueueAdmin(_ModelAdmin):
         )
 
     def get_urls(self) -> list[URLPattern]:
-        """Replace the default views, keeping the URL names that the sidebar and index use."""
+        """Replace the default views.
+
+        The URL names that the admin's sidebar and index page link to are kept.
+        """
         return [
             path("", self._wrap_view(self.changelist_view), name=_url_name("changelist")),
             # "Recent actions" on the admin index links here.
@@ -226,7 +229,10 @@ class GroupQueueAdmin(_ModelAdmin):
     def _run_action(
         self, request: HttpRequest, action: AdminAction, context: ActionContext, form: ActionForm
     ) -> ActionResult | None:
-        """Run an action and show its result as messages. Return None if it raised an error."""
+        """Run an action and report its result through the messages framework.
+
+        Return the result, or None if the action raised an error.
+        """
         try:
             result = action.run(context, form)
         except ServerUnavailable as error:

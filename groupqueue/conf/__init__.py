@@ -130,7 +130,10 @@ def reset() -> None:
 
 
 def on_reset(callback: ResetCallback) -> ResetCallback:
-    """Register a function to call when the setting changes, as in tests. Usable as a decorator."""
+    """Register a function to call when the GROUPQUEUE setting changes, as it does in tests.
+
+    This can be used as a decorator.
+    """
     if callback not in _reset_callbacks:
         _reset_callbacks.append(callback)
     return callback
@@ -182,7 +185,8 @@ def monitoring_token() -> str:
 def task_backends(*, include_subclasses: bool = False) -> dict[str, Mapping[str, Any]]:
     """Return the entries in TASKS that use a groupqueue backend.
 
-    Subclasses are recognised by their TASK_OPTIONS, without importing them.
+    With `include_subclasses`, any backend that has TASK_OPTIONS is assumed to be a subclass. This
+    avoids importing the backends.
     """
     return {
         alias: options
@@ -360,7 +364,10 @@ def _find_conflicts(
 def _build_config(
     name: str, options: Mapping[str, Any], explicit_keys: Collection[str]
 ) -> QueueConfig:
-    """Build a configuration from validated options. `explicit_keys` are those the user set."""
+    """Build a configuration from validated options.
+
+    `explicit_keys` names the options that the user set explicitly.
+    """
     max_block_seconds = options["RETRY_FOR"] or options["MAX_BLOCK"]
     outage_seconds = options["OUTAGE_PATIENCE"]
     if outage_seconds is None and "MAX_ATTEMPTS" not in explicit_keys:

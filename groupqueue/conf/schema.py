@@ -36,9 +36,9 @@ class Retention(NamedTuple):
     """Age and count limits beyond which workers delete the oldest dead letters."""
 
     max_age_seconds: float | None = None
-    """None means no age limit."""
+    """The maximum age of a dead letter, or None for no limit."""
     max_count: int | None = None
-    """None means no count limit."""
+    """The maximum number of dead letters, or None for no limit."""
 
 
 class Key(NamedTuple):
@@ -132,7 +132,10 @@ def _clean_result_retention(path: str, value: object) -> float:
 
 
 def _clean_task_options(path: str, value: object) -> dict[str, dict[str, Any]]:
-    """Check the structure only. `tasks.checks` validates the options, which may need imports."""
+    """Check the structure of TASK_OPTIONS.
+
+    The individual options are validated by `tasks.checks`, because that may require imports.
+    """
     if isinstance(value, Mapping) and all(
         key and isinstance(key, str) and isinstance(item, Mapping) for key, item in value.items()
     ):
@@ -141,7 +144,7 @@ def _clean_task_options(path: str, value: object) -> dict[str, dict[str, Any]]:
 
 
 def _clean_test(path: str, value: object) -> str | None:
-    """Return the fixed PREFIX for tests, or None to generate one per run."""
+    """Return the fixed PREFIX for tests, or None if each test run should generate its own."""
     if not isinstance(value, Mapping):
         raise validators.invalid_value(path, "a dict such as {'PREFIX': 'gq'}", value)
     validators.reject_unknown_keys(path, value, ("PREFIX",))
@@ -149,7 +152,7 @@ def _clean_test(path: str, value: object) -> str | None:
 
 
 def _instantiate(path: str, value: object) -> object:
-    """Import a dotted path and instantiate a class. Other values are returned unchanged."""
+    """Import `value` if it is a dotted path, and instantiate the result if it is a class."""
     if isinstance(value, str):
         try:
             value = import_string(value)

@@ -31,8 +31,11 @@ with contextlib.suppress(ImportError):  # msgspec is optional.
     fast_decode, fast_encode = Decoder().decode, Encoder().encode
 
 MAX_DEPTH = 100
-"""The maximum nesting depth of a payload. The depth that Python can decode depends on the current
-call stack, so this is a limit that every worker can handle."""
+"""The maximum nesting depth of a payload.
+
+The depth that Python can decode depends on the current call stack, so the limit is set low enough
+for every worker.
+"""
 
 _CONTAINERS = (dict, list, tuple)
 _SCALAR_BASES = (str, int, type(None))
@@ -191,8 +194,8 @@ def _parse_finite_float(text: str) -> float:
 def _is_native_json(container: Any, max_depth: int) -> bool:
     """Return whether msgspec and the standard library encode a container identically.
 
-    That requires exact JSON types nested at most `max_depth` levels deep. The output may differ for
-    subclasses and for floats that need an exponent.
+    They do if it contains only plain JSON types, nested at most `max_depth` levels deep. Their
+    output may differ for subclasses of those types and for floats that need an exponent.
     """
     if type(container) is dict:
         for name in container:
@@ -229,7 +232,8 @@ def to_json_types(value: Any, *path: object) -> Any:
 
     Args:
         value: The value to convert.
-        *path: The root's name, such as "payload", followed by the keys that lead to `value`.
+        *path: The name of the top-level value, such as "payload", followed by the keys that lead to
+            `value`.
 
     Raises:
         InvalidMessage: If an item cannot be converted or is nested too deeply.

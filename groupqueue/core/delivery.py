@@ -35,7 +35,7 @@ class Delivery(Generic[P_co]):
         lease: The lease that covers the message.
         content: The decoded message body.
         queue: Name of the queue.
-        leased: The stored message, if it isn't the first in its lease.
+        leased: The stored message. Only needed if it isn't the first message of its lease.
 
     Example::
 
@@ -95,7 +95,7 @@ class Delivery(Generic[P_co]):
 
     @property
     def fencing_token(self) -> int:
-        """A number that increases with each lease of the group, for rejecting stale writes."""
+        """A number that increases with each lease of the group. Use it to reject stale writes."""
         return self._lease.token
 
     @property
@@ -140,7 +140,7 @@ class Delivery(Generic[P_co]):
 
     @property
     def headers(self) -> Mapping[str, Any]:
-        """The message's headers; empty when it has none."""
+        """The message's headers, or an empty mapping if it has none."""
         return self._content.headers
 
     @property
@@ -177,7 +177,10 @@ class Delivery(Generic[P_co]):
         return [self._lease.id, *(leased.id for leased in self._lease.rest)]
 
     def convert_payload(self, read: Callable[[Any], Any]) -> None:
-        """Replace the payload with `read(payload)`. The worker calls this before the handler."""
+        """Replace the payload with `read(payload)`.
+
+        The worker calls this before it calls the handler.
+        """
         self._content = self._content._replace(payload=read(self._content.payload))
 
     def mark_lost(self) -> None:

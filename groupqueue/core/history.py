@@ -76,7 +76,10 @@ class HistoryLimits(NamedTuple):
 
     @classmethod
     def create(cls, seconds: float | None, count: int | None, *, is_json: bool) -> HistoryLimits:
-        """Build the limits. `is_json` lets scripts read the topics of undelivered messages."""
+        """Build the limits.
+
+        If `is_json` is true, the scripts can read the topics of messages that were never delivered.
+        """
         max_age_ms = _UNLIMITED if seconds is None else max(1, round(seconds * 1000))
         return cls(max_age_ms, f"{min(count or _UNLIMITED, _UNLIMITED)} {max_age_ms} {is_json:d}")
 
@@ -118,7 +121,7 @@ class RawEntry(NamedTuple):
 def encode_entry(
     group: str, message_id: str, outcome: bytes, attempts: int, call: tuple[str, float | None]
 ) -> bytes:
-    """Encode an entry. `call` is the handler's label and its duration in seconds."""
+    """Encode an entry. `call` is the handler's label and the call's duration in seconds."""
     label, seconds = call
     return b"\xfd%b\xfe%b\xfe%b\xfe%d\xfe%b\xfe%b" % (
         group.encode("utf-8", "replace"),
@@ -140,7 +143,7 @@ def encode_page(entries: Sequence[RawEntry]) -> bytes:
 
 
 def split_pages(pages: Iterable[bytes], containing: bytes = b"") -> Iterator[RawEntry]:
-    """Yield the entries of each page that contain the given lowercase text, newest first."""
+    """Yield the entries that contain the lowercase text `containing`, newest first in each page."""
     for page in pages:
         parts = _RUN_END.split(page)
         for index in range(len(parts) - 4, -1, -3):

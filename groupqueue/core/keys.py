@@ -15,7 +15,7 @@ NAME_RULE = "1 to 64 letters, digits, '_', '.' and '-'"
 
 
 def shard_prefix(queue: str, shard: int = 0, *, prefix: str = DEFAULT_PREFIX) -> str:
-    """Return the prefix of a shard's keys; its braces are a Redis Cluster hash tag."""
+    """Return the prefix of a shard's keys. The part in braces is a Redis Cluster hash tag."""
     if not NAME_PATTERN.fullmatch(queue):
         raise ConfigurationError(f"queue name must consist of {NAME_RULE}, got {queue!r}")
     return f"{prefix}:{{{queue}:{shard}}}"
@@ -28,19 +28,22 @@ class ShardKeys:
     prefix: str
 
     def fifo(self, group: str) -> str:
-        """LIST: the group's messages, head at index 0."""
+        """Return the key of the list of a group's messages. The head is at index 0."""
         return f"{self.prefix}:q:{group}"
 
     def lock(self, group: str) -> str:
-        """STRING: the group's lease; its value is the fencing token."""
+        """Return the key of a group's lease. Its value is the fencing token."""
         return f"{self.prefix}:lock:{group}"
 
     def ready(self, tier: int) -> str:
-        """ZSET: a tier's groups, scored by the time in epoch ms when each can next be claimed."""
+        """Return the key of a tier's ready set.
+
+        Each group's score is the time at which it can next be claimed, in epoch milliseconds.
+        """
         return f"{self.prefix}:ready:{tier}"
 
     def worker(self, worker_id: str) -> str:
-        """HASH: the fields of a worker's last heartbeat."""
+        """Return the key of the hash that holds the fields of a worker's last heartbeat."""
         return f"{self.prefix}:worker:{worker_id}"
 
     def named(self, name: str) -> str:

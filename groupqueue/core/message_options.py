@@ -30,7 +30,7 @@ def build_envelope_options(
     default_dedup_by: DedupBy = "content",
     aware_only: bool,
 ) -> EnvelopeOptions:
-    """Encode a message's options. Raise InvalidMessage if any is invalid.
+    """Encode a message's options. Raise InvalidMessage if any of them is invalid.
 
     `content` is the encoded topic and payload. Reusing a dedup key with the same content is a
     duplicate. Reusing it with different content is a conflict, unless `dedup_by` is "key".

@@ -73,12 +73,14 @@ class Message:
 class Outgoing:
     """A message to pass to `publish_many()`.
 
-    Fields are validated on publishing. Durations are seconds, timedeltas or strings like "15m".
+    The fields are validated when the message is published. A duration can be a number of seconds, a
+    timedelta or a string such as "15m".
 
     Attributes:
         topic: The topic, which selects the handler.
         payload: Any value that the queue's codec can encode.
-        group: The group within which the message is ordered. None puts it in its own group.
+        group: The group within which the message is ordered. If it is None, the message gets a
+            group of its own.
         priority: From 0 (lowest) to 4. Only applies if the group is empty. Defaults to the
             DEFAULT_PRIORITY setting.
         headers: Metadata to store with the message.
@@ -127,7 +129,7 @@ class Outgoing:
 
     @property
     def has_options(self) -> bool:
-        """Whether any of `options` is set."""
+        """Whether the message has any of the options listed in `options`."""
         return bool(self.options)
 
 
@@ -163,7 +165,7 @@ class Envelope(NamedTuple):
     body: bytes
     options: EnvelopeOptions | None = None
     topic: str = ""
-    """Empty if the caller passed an encoded body directly to the transport."""
+    """The topic, or an empty string if the caller passed an encoded body to the transport."""
     given: Mapping[str, Any] = MappingProxyType({})
     """The publisher's original options, for `capture_published()`."""
 
@@ -185,9 +187,10 @@ class Leased(bytes):
 
 
 class Lease(NamedTuple):
-    """A worker's exclusive claim on a group's first message, valid until the visibility timeout.
+    """A worker's exclusive claim on a group's first message.
 
-    A batch lease also covers some of the following messages.
+    The lease is valid until the visibility timeout expires. A batch lease also covers some of the
+    following messages.
 
     Attributes:
         group: The group's name.
@@ -202,7 +205,8 @@ class Lease(NamedTuple):
         rest: The remaining messages of a batch, in order.
         failing_since_ms: Server time of the first failure, or 0.
         is_alone: Whether batching is suspended to isolate the message that crashed a worker.
-        lane: The slot (the stored message id) in a concurrent group, otherwise an empty string.
+        lane: In a concurrent group, the message's slot, which is identified by the stored message
+            id. Otherwise an empty string.
         outages: Number of failures caused by transient errors.
         outage_since_ms: Server time of the first transient error, or 0.
     """
@@ -241,7 +245,7 @@ class Lease(NamedTuple):
         return self.deliveries - 1 - self.failures
 
     def of(self, leased: Leased) -> Lease:
-        """Return a single-message lease for an item of `rest`, counted as a first delivery."""
+        """Return a lease for a single message from `rest`, treating it as a first delivery."""
         message_id, published_ms, expires_ms, body = split_element(leased)
         return new_lease(
             self.group, self.token, message_id, body, self.priority, 1, 0, published_ms, expires_ms

@@ -1,7 +1,7 @@
 """Convert payloads to the type in a handler's annotation, such as `Delivery[OrderPaid]`.
 
-Annotations are resolved on first use rather than at declaration. All modules are loaded by then,
-and an invalid annotation cannot break an import.
+Annotations are resolved on first use rather than at declaration. By then all modules are loaded,
+and an invalid annotation can no longer break an import.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from groupqueue.exceptions import GroupQueueError
 
 MAX_REPORTED_ERRORS = 5
 MAX_WRAPPERS = 100
-"""The limit on unwrapping decorators, since objects such as mocks can be unwrapped forever."""
+"""The maximum number of decorators to unwrap. Objects such as mocks can be unwrapped forever."""
 
 PayloadConverter = Callable[[Any], Any]
 

@@ -12,7 +12,7 @@ _MAX_DISPLAY_PERIODS = 100
 MAX_REFILL_DAYS = 3660
 """Ten years. A longer period is probably a typo and would exceed Lua's integer precision."""
 MAX_DIGITS = 18
-"""Longer numbers in a reply are treated as corrupt."""
+"""The maximum number of digits in a number in a reply. Longer numbers are treated as corrupt."""
 _RATE = re.compile(
     r"(?P<count>[0-9]{1,9})/(?P<periods>[0-9]{0,6})"
     rf"(?P<unit>{UNIT_PATTERN})"
@@ -82,7 +82,7 @@ def parse_rate(text: str) -> Rate:
 
 
 def _interval_us(count: int, seconds: int) -> int:
-    """Return the µs between two messages, rounded up, so that the rate is never exceeded."""
+    """Return the microseconds between messages, rounded up so that the rate is never exceeded."""
     return -(seconds * -1_000_000 // count)
 
 

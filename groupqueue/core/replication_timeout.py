@@ -12,11 +12,12 @@ lagging_nodes: ContextVar[set[Hashable] | None] = ContextVar("lagging_nodes", de
 
 @contextmanager
 def shared_replica_wait(lagging: set[Hashable] | None = None) -> Iterator[None]:
-    """Limit the calls in this block to one full CONFIRM timeout in total.
+    """Make all calls in this block share a single CONFIRM timeout.
 
-    After a timeout, calls to the same node still run but raise NotConfirmed without waiting, and
-    calls to other nodes use a short timeout. Nested blocks share the outer block's state. To share
-    state between consecutive blocks, pass the same initially empty set to each block.
+    After one call has timed out, later calls to the same node still run but raise NotConfirmed
+    without waiting, and calls to other nodes use a short timeout. Nested blocks share the outer
+    block's state. To share state between consecutive blocks, create an empty set and pass it to
+    each of them.
     """
     if lagging is None:
         lagging = lagging_nodes.get()

@@ -53,7 +53,10 @@ class RetryPolicy:
         return self.max_block_seconds - blocked_seconds
 
     def gives_up_early(self) -> bool:
-        """Return whether an inherited attempt limit ends the retries before `max_block` does."""
+        """Return whether the attempts run out before `max_block` is reached.
+
+        This is always False if the attempt limit was set explicitly.
+        """
         # An explicit attempt limit clears outage_seconds.
         if self.max_block_seconds is None or self.outage_seconds is None:
             return False
@@ -67,7 +70,10 @@ class RetryPolicy:
         return float("inf") if self.outage_seconds is None else self.outage_seconds - lasted_seconds
 
     def is_outage(self, error: BaseException) -> bool:
-        """Return whether an error is transient, and so has its own counter and retry window."""
+        """Return whether an error is transient.
+
+        Transient errors are counted separately and have their own retry window.
+        """
         return self.outage_seconds is not None and transient_errors.is_outage(
             error, self.outage_errors
         )

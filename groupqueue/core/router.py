@@ -71,7 +71,10 @@ class Shards:
         return self.command_for(self.layout.shards, allow_former=self.layout.is_changing)
 
     def command_for(self, shards: int, *, allow_former: bool = True) -> str:
-        """Return a reshard command to suggest. By default, it keeps the old shard count valid."""
+        """Return the reshard command to suggest in a message.
+
+        By default it includes --allow-former, so processes with the old shard count keep working.
+        """
         command = f"manage.py group_queues reshard --to {shards}"
         return f"{command}{' --allow-former' * allow_former} --queue {self.queue}"
 
@@ -89,7 +92,8 @@ class Shards:
     def of_group(self, group: str, make: ShardOperation[T], *, adds: bool = False) -> Flow[T]:
         """Run an operation on a group's shard, waiting if the group is being migrated.
 
-        Set `adds` for append-only operations, which are blocked no longer than a publish.
+        Set `adds` if the operation only appends to the group. During a migration, such an operation
+        waits no longer than a publish does.
         """
         subject = f"+{group}" if adds else f"#{group}"
 
@@ -162,7 +166,10 @@ class Shards:
         return self._retry_on_layout_change(attempt)
 
     def spread(self, envelopes: Sequence[Envelope]) -> Generator[Any, Any, None]:
-        """Return a publishing flow that yields a Batch for each shard, as well as script calls."""
+        """Return a flow that publishes messages to their shards.
+
+        The flow yields a Batch for each shard, in addition to ordinary script calls.
+        """
         unsent = envelopes
 
         def attempt(layout: Layout) -> Generator[Any, Any, None]:
@@ -192,9 +199,9 @@ class Shards:
     def learn(self, refusal: WrongShards | None = None) -> Flow[Layout]:
         """Refresh the shard layout. An unused queue is initialized from the SHARDS setting.
 
-        Shard 0 and the shard that rejected the call both adopt the newer of their layouts. If shard
-        0 is unavailable, a newer layout from the rejection is used, which is safe because every
-        shard validates it.
+        If a shard has rejected a call, both it and shard 0 adopt the newer of their two layouts. If
+        shard 0 is unavailable and the rejection contains a newer layout, that layout is used. This
+        is safe because every shard validates the layout of each call.
         """
         reported = refusal.stored if refusal else ""
         initial = Layout(self.setting, version=1).stored if self.setting > 1 else ""
@@ -263,10 +270,10 @@ class Shards:
     def _split_by_shard(
         self, layout: Layout, envelopes: Sequence[Envelope], migrated_ids: set[str]
     ) -> list[Batch]:
-        """Batch messages by shard.
+        """Split messages into one batch per shard.
 
         Messages that were redirected to a new shard are sent last, because the old shards may still
-        redirect more.
+        redirect more messages there.
         """
         if layout.is_single:
             return [Batch(self.prefix(0), (), envelopes)]

@@ -18,13 +18,13 @@ Overlap = Literal["queue", "skip"]
 ScheduleState = Literal["active", "halted", "paused", "unavailable"]
 
 MIN_INTERVAL_SECONDS = 1
-"""Tick payloads have a resolution of one second."""
+"""The shortest allowed interval, because tick payloads have a resolution of one second."""
 _REFERENCE_DATE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """A schedule that ticks at fixed intervals, aligned to the Unix epoch."""
+    """A schedule with ticks at fixed intervals, counted from the Unix epoch."""
 
     length_ms: int
 
@@ -53,8 +53,8 @@ class Interval:
 class Cron:
     """A schedule defined by a cron expression in a time zone.
 
-    As in Debian's cron, a fixed time skipped by a DST change ticks right after the gap, and a
-    repeated time ticks only on its first occurrence.
+    Daylight saving time is handled as in Debian's cron. If a clock change skips a fixed time, the
+    tick occurs right after the change. If a time occurs twice, only the first occurrence ticks.
     """
 
     expression: str
@@ -92,7 +92,7 @@ class Cron:
             yield self._first_occurrence(tick) if is_fixed_time else tick.astimezone(datetime.UTC)
 
     def _first_occurrence(self, wall_time: datetime.datetime) -> datetime.datetime:
-        """Return when the zone's clocks first reach or pass a naive time."""
+        """Return the moment when the time zone's clocks first reach or pass a naive datetime."""
         while True:
             instant = wall_time.replace(tzinfo=self.zone, fold=0).astimezone(datetime.UTC)
             if instant.astimezone(self.zone).replace(tzinfo=None) == wall_time:
@@ -131,9 +131,10 @@ class Upcoming:
         missed: The handler's `missed` option.
         overlap: The handler's `overlap` option.
         next_at: Time of the next tick, or None if the cron expression has no future matches.
-        last_at: Time of the last tick, or None before the first.
-        became: The last tick's outcome. Either "published" or the reason it was skipped, which is
-            "new" (it predates the schedule), "late", "running" or "full". Empty before the first.
+        last_at: Time of the last tick, or None if there hasn't been one.
+        became: The last tick's outcome: "published", or the reason why it was skipped. The reasons
+            are "new" (the tick predates the schedule), "late", "running" and "full". Empty before
+            the first tick.
         state: "active", "halted", "paused" or "unavailable". Nothing runs while the group is halted
             or paused, even though ticks may be published.
         backlog: Number of messages in the group, or None if its shard is unavailable.

@@ -1,4 +1,4 @@
-"""Serialize queue state for JSON output, with stable keys, ISO 8601 times and seconds."""
+"""Serialize queue state as JSON, with stable keys, ISO 8601 times and durations in seconds."""
 
 from __future__ import annotations
 

@@ -28,7 +28,8 @@ class CallSite(NamedTuple):
 def call_sites(frame: FrameType) -> tuple[CallSite, CallSite]:
     """Return the line that a frame is running, and the module-level statement that led to it.
 
-    The latter distinguishes declarations made through a project's own wrapper decorator.
+    If a project declares its handlers through its own decorator, the first line is the same for all
+    of them, and only the module-level statement tells them apart.
     """
     outer = frame
     while outer.f_code.co_name != "<module>" and outer.f_back:

@@ -34,7 +34,7 @@ class TaskRecord(NamedTuple):
     body: bytes
     """The encoded message, which contains the task's arguments."""
     entries: tuple[TaskEvent, ...]
-    """Empty until the task first runs."""
+    """The task's recorded state changes. Empty until the task first runs."""
     error: str = ""
     """The error that halted the task's group, if any."""
     is_missing: bool = False
@@ -50,8 +50,9 @@ def decode_record(
 ) -> TaskRecord:
     """Decode a task record from a script reply.
 
-    The message's `location`, the `token` of its group's lease and its last `error` determine the
-    current state. An empty location means that the latest event has just been written.
+    The current state is derived from the message's `location`, the fencing `token` of its group's
+    lease, and the message's last `error`. An empty location means that the latest event has just
+    been written.
     """
     group, body, *lines = parts
     events = tuple(map(_decode_event, lines))
@@ -71,7 +72,7 @@ def _decode_event(line: bytes) -> TaskEvent:
 
 
 def _derive_state(events: Sequence[TaskEvent], location: str, token: int) -> TaskState:
-    """Return the current state, allowing for a worker crash since the latest event."""
+    """Return the task's current state, which may not match the latest event if a worker crashed."""
     latest = events[-1] if events else None
     if latest and (not location or latest.state == "SUCCESSFUL" or latest.token == token):
         return latest.state

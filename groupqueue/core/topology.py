@@ -43,7 +43,7 @@ class Layout(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The layout as encoded in a call's route."""
+        """The layout as it is encoded in a call's routing information."""
         return f"{self.shards} {self.former} {self.phase}" if self.phase else str(self.shards)
 
     @property
@@ -53,7 +53,7 @@ class Layout(NamedTuple):
 
     @property
     def is_single(self) -> bool:
-        """Whether there is one shard and no resharding, so that calls need no route."""
+        """Whether the queue has one shard and isn't being resharded, so calls need no routing."""
         return self.shards == 1 and not self.phase
 
     @property
@@ -67,7 +67,10 @@ class Layout(NamedTuple):
         return max(self.shards, self.former) if self.is_changing else self.shards
 
     def shard_of(self, group: str, *, has_left: bool = False) -> int:
-        """Return a group's shard. During resharding, this is the old one unless `has_left`."""
+        """Return a group's shard.
+
+        During resharding, this is the group's old shard unless `has_left` is true.
+        """
         shards = self.former if self.is_changing and not has_left else self.shards
         return shard_hash(group) % shards if shards > 1 else 0
 

@@ -1,8 +1,9 @@
 """Validate arguments, message options and settings.
 
 Every validator takes a name and a value, and returns the value to use. The `validate_*` functions
-raise the exception class passed as `error`. The others are for settings and handler options: their
-name is a path such as GROUPQUEUE['default']['ARRIVAL'], and they raise ConfigurationError.
+raise the exception class passed as `error`. The other validators are for settings and handler
+options. They take a path such as GROUPQUEUE['default']['ARRIVAL'] as the name, and raise
+ConfigurationError.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ def validate_integer(
     expected: str = "",
     error: type[Exception] = InvalidArgument,
 ) -> int:
-    """Accept an integer from `low` to `high`. `expected` overrides the description in the error."""
+    """Accept an integer from `low` to `high`.
+
+    `expected` replaces the description of the valid values in the error message.
+    """
     if type(value) is int and low <= value <= high:
         return value
     raise invalid_value(name, expected or f"an integer {_format_range(low, high)}", value, error)
@@ -62,7 +66,10 @@ def validate_duration(
     expected: str = "",
     error: type[Exception] = InvalidArgument,
 ) -> float:
-    """Accept a number, timedelta or string from `low` to `high` seconds, and return the seconds."""
+    """Accept a duration from `low` to `high` seconds, and return it in seconds.
+
+    The duration can be a number, a timedelta or a string.
+    """
     converted = to_seconds(value)
     if _is_number(converted) and low <= converted <= high:
         return float(converted)

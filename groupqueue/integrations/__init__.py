@@ -1,4 +1,4 @@
-"""Integrations with third-party packages. Sentry's is enabled automatically.
+"""Integrations with third-party packages. The Sentry integration is enabled automatically.
 
 Each module requires the package it is named after, and is only imported on demand.
 """

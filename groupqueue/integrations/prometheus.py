@@ -56,7 +56,7 @@ SHARDS = {
 
 
 class Reading(NamedTuple):
-    """The data behind a queue's metrics."""
+    """The data from which a queue's metrics are rendered."""
 
     snapshot: Snapshot
     scheduled: int

@@ -81,7 +81,7 @@ def allow_partial(read: Handler) -> Handler:
 
 
 def describe_skipped(skipped: SkippedShards) -> str:
-    """Return a line that names the shards missing from a result, and the first error."""
+    """Return a line that lists the unavailable shards and the error from the first of them."""
     numbers = ", ".join(map(str, sorted(skipped)))
     return printable(f"partial result; unavailable shards: {numbers} ({skipped[min(skipped)]})")
 

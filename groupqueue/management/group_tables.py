@@ -51,7 +51,10 @@ def _holder(view: GroupView) -> str:
 
 
 def _group_name(view: GroupView) -> str:
-    """Return the group's name and, for concurrent groups, a message id or slot usage."""
+    """Return the group's name.
+
+    For a concurrent group, add the id of an in-progress message or the number of slots in use.
+    """
     name = identifier(view.group)
     if view.is_started:
         return f"{name} {identifier(view.head_id)}"

@@ -9,7 +9,10 @@ from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.time_formats import format_duration, format_time
 
 MAX_LOOKUP_CALLS = 50
-"""The maximum Redis calls per shard for `find` and `explain` (about 100,000 dead letters)."""
+"""The maximum number of Redis calls per shard for `find` and `explain`.
+
+This is enough to scan about 100,000 dead letters.
+"""
 
 _COLUMNS = ("message", "group", "topic")
 

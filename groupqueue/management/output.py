@@ -76,7 +76,7 @@ def relative_time(then: datetime.datetime | None, now: datetime.datetime) -> str
 
 
 def describe_snoozed(snoozed: SnoozeSummary) -> str:
-    """Describe how many groups are snoozing, and for how long."""
+    """Describe how many groups are snoozed, and for how long."""
     return (
         f"snoozing groups: {'' if snoozed.is_complete else 'at least '}{snoozed.groups:,}, longest"
         f" {identifier(snoozed.longest_group)} for {format_duration(snoozed.longest_seconds)}"
@@ -84,7 +84,7 @@ def describe_snoozed(snoozed: SnoozeSummary) -> str:
 
 
 def describe_unhandled(topic: UnhandledTopic) -> str:
-    """Describe the groups that are waiting for a topic with no handler."""
+    """Describe the groups that are waiting because their topic has no handler."""
     return (
         f"no handler for topic '{identifier(topic.topic)}': {pluralize(topic.groups, 'group')}"
         f" waiting since {format_time(topic.since)}"

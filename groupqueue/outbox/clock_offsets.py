@@ -22,7 +22,10 @@ class ClockReading(NamedTuple):
         return self.server_ms - max(0, math.ceil((self.received_at - local_time) * 1000))
 
     def offset_ms(self) -> int:
-        """Return the smallest offset from the local wall clock consistent with this reading."""
+        """Return the offset of the server's clock from the local wall clock.
+
+        The reading only gives a range of possible offsets. The one closest to zero is used.
+        """
         before, wall_ms, after = time.monotonic(), time.time() * 1000, time.monotonic()
         lowest = self.server_ms + (before - self.received_at) * 1000 - wall_ms
         highest = self.server_ms + (after - self.sent_at) * 1000 - wall_ms

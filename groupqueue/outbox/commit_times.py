@@ -1,8 +1,8 @@
 """Track commit times, from which delays, expiry and deduplication windows are measured.
 
-A row is inserted before its commit time is known, so it holds the time of the publish call. The
-publisher knows the commit time, but writes it to the row only if another process is likely to
-need it: after a long transaction, or when it cannot send the row itself.
+A row is inserted before its commit time is known, so it initially holds the time of the publish
+call. The publisher knows the commit time, but writes it to the row only if another process is
+likely to need it: after a long transaction, or when it cannot send the row itself.
 """
 
 from __future__ import annotations
@@ -76,13 +76,16 @@ def is_timed(envelope: Envelope) -> bool:
 
 
 def local_time_ms(message_id: str) -> int | None:
-    """Return a message's commit time, if this process is running its on-commit hooks."""
+    """Return a message's commit time if this process is running the transaction's commit hooks."""
     commit = _by_message_id.get(message_id)
     return None if commit is None else commit.time_ms or queries.now_ms()
 
 
 def record(using: str, message_ids: Collection[str], time_ms: int) -> None:
-    """Write a commit time to rows. An error is only logged, since the commit has succeeded."""
+    """Write a commit time to outbox rows.
+
+    Errors are logged rather than raised, because the commit has already succeeded.
+    """
     try:
         queries.set_commit_time(using, message_ids, time_ms)
     except Error as error:
@@ -92,9 +95,10 @@ def record(using: str, message_ids: Collection[str], time_ms: int) -> None:
 
 
 def resolve(using: str, rows: Sequence[Row], own_times: dict[str, int]) -> list[Row]:
-    """Return rows with their commit times, waiting briefly for other publishers to record them.
+    """Return the rows with their commit times.
 
-    `own_times` maps the ids of the caller's messages to their commit times.
+    `own_times` maps the ids of the caller's messages to their commit times. For other rows, wait
+    briefly for their publishers to record the commit time.
     """
     times: dict[int, int] = {}
     pending: dict[int, int] = {}

@@ -1,7 +1,7 @@
 """Call a handler so that each message affects the database exactly once.
 
 Message ids are looked up in the inbox before the handler runs, and inserted as the last write of
-its transaction. The inbox holds no lock in between, so a stuck worker does not block a redelivery.
+its transaction. No inbox row is locked in between, so a stuck worker does not block a redelivery.
 If two workers handle a message at the same time, the second to finish is rolled back.
 """
 
@@ -48,7 +48,8 @@ def call_once(
         argument: A delivery, or the list of deliveries for a batch handler.
         using: Alias of the database.
         is_held: Returns whether the lease is still valid by the worker's clock.
-        first_read: Reads the inbox for the first try. May return a prefetched state.
+        first_read: The function that reads the inbox the first time. It may return a prefetched
+            state.
 
     Returns:
         The return value of the call that was committed, or None if all messages were skipped.

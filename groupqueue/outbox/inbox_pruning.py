@@ -76,8 +76,8 @@ class InboxPruner:
     def full_pass(self) -> Flow[None]:
         """Check every expired row.
 
-        A delay yielded by this flow isn't a sleep. It marks a point at which the pass can be
-        suspended.
+        When this flow yields a delay, the caller doesn't need to sleep. The delay only marks a
+        point at which the pass can be suspended.
         """
         queue = self._config.name
         records = InboxRecord.objects.filter(queue_key=inbox_queries.queue_key(queue))

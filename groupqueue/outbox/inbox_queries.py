@@ -1,4 +1,4 @@
-"""SQL for the inbox: one record per handled message, and one fence row per group.
+"""SQL queries for the inbox, which has one record per handled message and one fence row per group.
 
 Raw SQL is faster than the ORM here, and sends no model signals. A project's catch-all `post_save`
 receiver might otherwise publish a new message for every message that is handled.
@@ -37,7 +37,7 @@ _SELECT_RECORDS = f"SELECT NULL, NULL, message_id, NULL FROM {_RECORDS} WHERE qu
 
 
 class Fence(NamedTuple):
-    """The values of a fence row; see `HandledMessages`."""
+    """The values of a fence row, which records a group's last lease. See `HandledMessages`."""
 
     token: int
     message_ids: str
@@ -228,7 +228,10 @@ def _upsert_statement(queue: str, writes: Sequence[_FenceWrite]) -> tuple[str, l
 
 
 def _array(values: Iterable[str | int]) -> str:
-    """Return a PostgreSQL array literal. The driver would adapt each element separately."""
+    """Return a PostgreSQL array literal.
+
+    If it were given a list, the driver would adapt each element separately.
+    """
     return f"{{{json.dumps(list(values), ensure_ascii=False)[1:-1]}}}"
 
 

@@ -66,7 +66,7 @@ class HandledMessages(models.Model):
     token = models.BigIntegerField()
     """The fencing token of the last delivery."""
     recorded_token = models.BigIntegerField(null=True)
-    """Equal to `token` unless an older worker wrote the row, without inbox records."""
+    """Equal to `token`, unless the row was written by an older worker that has no inbox records."""
     message_ids = models.TextField()
     """Space-separated message ids."""
     handled_ms = models.BigIntegerField(db_index=True)

@@ -129,7 +129,7 @@ def get_page_size(entries: Sequence[RowInfo]) -> int:
 def read(
     using: str, entries: Sequence[RowInfo], known: Iterable[Envelope] = (), *, bodies: bool = True
 ) -> list[Row]:
-    """Read the rows that are still pending, reusing the `known` envelopes."""
+    """Read the rows that are still pending. Envelopes in `known` aren't read again."""
     envelopes = {envelope.id: envelope for envelope in known}
     unknown = [row.key for row in entries if row.message_id not in envelopes]
     column = "envelope" if bodies else f"SUBSTR(envelope, 1, {TYPICAL_HEADER_BYTES})"
@@ -186,7 +186,7 @@ def now_ms() -> int:
 
 
 def commit_time_ms() -> int:
-    """Return the current time, rounded up so that it differs from any row's publish time."""
+    """Return the current time plus 1 ms, so that it differs from any row's publish time."""
     return now_ms() + 1
 
 
@@ -230,7 +230,7 @@ def retry_rejected(using: str, queue: str) -> None:
 
 
 def delete_rejected(using: str, queue: str) -> int:
-    """Delete rejected rows without sending model signals, and return how many."""
+    """Delete rejected rows without sending model signals, and return the number deleted."""
     return get_queue_rows(using, queue).exclude(refused="")._raw_delete(using)
 
 
@@ -246,12 +246,12 @@ def get_group_key(group: str) -> str:
 
 
 def get_digest(name: bytes) -> str:
-    """Return a hex digest, which compares the same under every collation."""
+    """Return a hex digest, which compares the same way under every database collation."""
     return hashlib.blake2b(name, digest_size=16).hexdigest()
 
 
 def select(using: str, sql: str, values: Sequence[Any]) -> Sequence[tuple[Any, ...]]:
-    """Return the rows of a query."""
+    """Run a query and return its rows."""
     with connections[using].cursor() as cursor:
         cursor.execute(sql, values)
         return list(cursor.fetchall())

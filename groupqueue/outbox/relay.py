@@ -72,8 +72,8 @@ class Relay(threading.Thread):
     def catch_up(self) -> bool:
         """Send pending rows now, and return whether any were sent since the last call.
 
-        A burst worker calls this before it exits. It ignores the election, because the leader may
-        be a previous burst worker that has already exited.
+        A burst worker calls this before it exits. The rows are sent even if this worker isn't the
+        leader, because the leader may be a previous burst worker that has already exited.
         """
         with self._lock:
             self._poll(leader_only=False)

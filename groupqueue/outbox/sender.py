@@ -76,7 +76,10 @@ class Sender:
         self._original_ids: dict[str, str] = {}
         """Maps the id of each skipped duplicate to the id of the original message."""
         self.cursor = cursor
-        """The id of the last row skipped as blocked. A later sender can resume from it."""
+        """The id of the last row that was skipped because its group is blocked.
+
+        A later sender can resume from this row.
+        """
         self.sent = 0
         """The number of rows sent and deleted."""
 
@@ -177,9 +180,10 @@ class Sender:
         return entries
 
     def _list(self, limit: int, groups: set[str] | None) -> tuple[list[queries.RowInfo], set[str]]:
-        """Return the rows in send order.
+        """Return the pending rows in the order in which to send them, and a set of group keys.
 
-        If sending takes several calls, also return the groups that have overdue messages.
+        If the rows don't fit in one call, the set has the groups with overdue scheduled messages.
+        Otherwise it is empty.
         """
         blocked = self._blocked_groups if groups is None else ()
         entries = queries.list_pending(
@@ -201,7 +205,7 @@ class Sender:
         return commit_times.resolve(self._using, rows, self._own_times)
 
     def _publish(self, by_id: Mapping[str, Row]) -> list[tuple[Batch, RelayResult]]:
-        """Send messages to their shards, and return the results from those that responded."""
+        """Send messages to their shards, and return the results from the shards that responded."""
         envelopes = [row.envelope for row in by_id.values()]
         results = []
 

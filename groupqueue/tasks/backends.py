@@ -131,7 +131,8 @@ class GroupQueueBackend(_BaseGroupBackend):
             kwargs: Keyword arguments for the task function.
 
         Returns:
-            A result with the status READY. Once sent, a duplicate has the original task's id.
+            A result with the status READY. If the task is a duplicate, the result's id changes to
+            that of the original task once the task has been sent.
 
         Raises:
             InvalidTask: If an option is invalid, or workers could not import the task.
@@ -303,7 +304,8 @@ class DummyBackend(_BaseGroupBackend, compat.DummyBackend):
 def _choose_database(database: str | None) -> str | None:
     """Choose the database whose transaction the task is enqueued in.
 
-    A running `once` handler's database is used unless a transaction is open on DATABASE.
+    If a transaction is open on the backend's DATABASE, that database is used. Otherwise, the
+    database of a running `once` handler takes precedence.
     """
     if database and connections[database].in_atomic_block:
         return database
@@ -323,7 +325,7 @@ def _load_result(queue: str, result_id: str, record: TaskRecord) -> TaskResult[.
 
 
 def _may_be_waiting(queue: str, record: TaskRecord, message_id: str) -> bool:
-    """Search the outbox and then the whole group for a task's message."""
+    """Return whether a task's message may still be waiting in the outbox or in its group."""
     if not record.entries and backlog.has_row(queue, message_id):
         return True
     search = partial(find_stored, messages=[(record.group, message_id)], include_dead=False)

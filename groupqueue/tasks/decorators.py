@@ -58,7 +58,10 @@ class GroupTask(GenericTask[P, R], Generic[P, R]):
     timeout: Duration | None = None
     """Overrides the queue's HANDLER_TIMEOUT."""
     once: bool | str | None = None
-    """Apply database writes exactly once. True for the backend's DATABASE, or an alias."""
+    """Whether to apply database writes exactly once.
+
+    Use True for the backend's DATABASE, or a database alias.
+    """
     dedup_key: Group | None = None
     """Only the first task with this key is stored within the queue's DEDUP_WINDOW."""
     expires_in: Duration | None = None
@@ -190,7 +193,7 @@ def task(
 ) -> Any:
     """Define a task like Django's `@task`, with a group and the options of a handler.
 
-    In Django 6.1 and later, Django's own decorator also accepts them.
+    In Django 6.1 and later, Django's own decorator also accepts these options.
 
     Example::
 
@@ -212,7 +215,8 @@ def task(
         on_exhausted: Overrides the queue's ON_EXHAUSTED.
         on_error: Maps exception classes to policies, as in `groupqueue.handler`.
         timeout: Overrides the queue's HANDLER_TIMEOUT.
-        once: Apply database writes exactly once. True for the backend's DATABASE, or an alias.
+        once: Apply database writes exactly once. Pass True for the backend's DATABASE, or a
+            database alias.
         **options: Passed on to the backend's task class.
 
     Returns:
@@ -257,7 +261,7 @@ def task(
 
 
 def validate_templates(options: Mapping[str, Any], task: Task[..., Any] | None = None) -> None:
-    """Raise InvalidTask if `group` or `dedup_key` can never be derived from the arguments."""
+    """Raise InvalidTask if `group` or `dedup_key` can't be derived from the task's arguments."""
     for option in ("group", "dedup_key"):
         rule = options.get(option)
         if rule is None or callable(rule):

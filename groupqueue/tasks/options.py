@@ -110,7 +110,10 @@ def select_handler_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def import_error_classes(where: str, options: dict[str, Any]) -> dict[str, Any]:
-    """Resolve dotted paths in `on_error`, since settings cannot import models."""
+    """Import the exception classes that `on_error` lists as dotted paths.
+
+    Paths are supported because a settings module cannot import models.
+    """
     if not isinstance(options.get("on_error"), Mapping):
         return options
     policies = {}

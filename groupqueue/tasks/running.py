@@ -145,7 +145,7 @@ async def _arun(
 
 
 async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_receivers: bool) -> Any:
-    """Call a sync function, using a thread only if it may block.
+    """Call a sync function from async code, using a thread only if the function may block.
 
     Signal receivers must run in the thread that holds the task's database connection.
     """

@@ -311,7 +311,7 @@ def _get_captures(queue: str) -> list[PublishedMessages]:
 
 
 def _describe(topic: str, details: Mapping[str, Any]) -> str:
-    """Describe a message, such as `'orders.paid' with group 'order-17'`; shortened if too long."""
+    """Describe a message, such as `'orders.paid' with group 'order-17'`. Long text is truncated."""
     text = ", ".join(f"{name} {value!r}" for name, value in details.items())
     if len(text) > MAX_DESCRIPTION_LENGTH:
         text = f"{text[:MAX_DESCRIPTION_LENGTH]}…"

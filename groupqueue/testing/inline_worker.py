@@ -62,7 +62,8 @@ class Failure:
         error: The handler's exception, or the reason why no handler was called.
         outcome: How the message was settled. "release" means that it was snoozed or has no
             handler, and "lost" that its lease ended before it was settled.
-        parked_seconds: How long the group waits after "retry" or "release", otherwise None.
+        parked_seconds: How long the group is parked if the outcome is "retry" or "release",
+            otherwise None.
     """
 
     message_id: str
@@ -113,11 +114,11 @@ def run_until_empty(
     advance_parked: bool = False,
     raise_errors: bool = True,
 ) -> Ran:
-    """Handle a queue's messages in the current thread until none is due.
+    """Handle a queue's messages in the current thread until no more are due.
 
     This includes messages that the handlers publish. Batch handlers receive batches as usual.
-    Unlike a worker, it doesn't wait for a `window`, close database connections or enforce
-    HANDLER_TIMEOUT.
+    Unlike a worker, this function doesn't wait for a `window`, close database connections or
+    enforce HANDLER_TIMEOUT.
 
     Because a `TestCase` never commits, messages published by the test are sent as if it had
     committed, and the handlers' commit hooks are run. Pending outbox rows are sent too.

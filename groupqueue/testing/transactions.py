@@ -69,7 +69,10 @@ def _connections() -> list[BaseDatabaseWrapper]:
 
 
 def _is_allowed(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the test may access a database. If not, it cannot have written any rows."""
+    """Return whether the test is allowed to access a database.
+
+    A test that isn't allowed to access it cannot have written any rows there.
+    """
     try:
         connection.cursor().close()
     except (AssertionError, RuntimeError):  # Raised by SimpleTestCase and pytest-django.

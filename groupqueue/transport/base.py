@@ -117,7 +117,7 @@ class Transport(ABC, Generic[N]):
         """Return a node with its own connection pool for the client's server."""
 
     def _node(self, cluster: Cluster, address: Address, *, quick: bool = False) -> N:
-        """Return the client for a node. With `quick`, it uses the short discovery timeout."""
+        """Return the client for a node. If `quick` is true, it has the short discovery timeout."""
         if node := self._nodes.get((address, quick)):
             return node
         node = self._new_node(cluster.client_at(address))
@@ -185,7 +185,7 @@ class Transport(ABC, Generic[N]):
     def _reject_frozen_server(self, call: ScriptCall[Any]) -> None:
         """Raise NotReached instead of waiting again for a server that has already timed out.
 
-        This only applies outside a cluster.
+        This doesn't apply to Redis Cluster.
         """
         outage = self._health.outage(None)
         if outage is None or not outage.is_frozen or call.script in _LEASE_SCRIPTS:
@@ -239,7 +239,10 @@ class Transport(ABC, Generic[N]):
     def _limit_delays(
         self, prefix: str, delays: Iterable[float], limit_seconds: float
     ) -> Iterator[float]:
-        """Yield delays until the total wait for the node, across all calls, reaches the limit."""
+        """Yield the delays until the total wait for the shard's node reaches `limit_seconds`.
+
+        The total includes the time that other calls have waited for the same node.
+        """
         for delay_seconds in delays:
             started_at = time.monotonic()
             yield delay_seconds
@@ -406,7 +409,7 @@ class PublisherSequences:
         self._free: deque[tuple[str, int]] = deque()
 
     def reset(self) -> None:
-        """Stop using the current names; called in a forked child."""
+        """Discard the current publisher names. This is called in a forked child."""
         self._free.clear()
 
     def acquire(self) -> tuple[str, int]:

@@ -116,7 +116,7 @@ async def aclose() -> None:
 
 
 async def _close_stale_transports() -> None:
-    """Close this event loop's transports that predate a settings change."""
+    """Close this event loop's transports that were created before the settings last changed."""
     loop = asyncio.get_running_loop()
     with _get_lock():
         transports = [transport for owner, transport in _stale_transports if owner is loop]

@@ -1,4 +1,4 @@
-"""Look up dedup keys, and store checkpoints for publishing from files.
+"""Look up dedup keys, and store the checkpoints that `publish --file` uses.
 
 These functions raise ServerUnavailable if Redis cannot be reached.
 """

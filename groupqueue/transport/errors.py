@@ -110,7 +110,8 @@ def is_timeout(error: BaseException | None) -> bool:
 def combine_errors(earlier: ServerUnavailable, later: ServerUnavailable) -> ServerUnavailable:
     """Combine the errors of two attempts.
 
-    The result is the later error, but is NotReached only if neither attempt was executed.
+    The result describes the later error. It is only an instance of NotReached if neither attempt
+    was executed.
     """
     if isinstance(later, NotReached) and not isinstance(earlier, NotReached):
         combined = ServerUnavailable(*later.args)

@@ -53,7 +53,7 @@ class RedisTransport(Transport[Node]):
         client: A client for the server or cluster. The transport copies its options and opens its
             own connections.
         prefix: Key prefix of the shard.
-        arrival: Where a new group enters the ready set, `"fair"` (last) or `"front"`.
+        arrival: Where a new group enters the ready set: `"fair"` for the back, or `"front"`.
         max_group_depth: Maximum number of messages in a group, or 0 for no limit.
         patient: If False, fail within two seconds when the server doesn't respond.
         failover_patience: How long calls wait for a new primary with Redis Cluster or Sentinel.
@@ -214,8 +214,8 @@ class RedisTransport(Transport[Node]):
             settlements: The deliveries to settle.
             want: Maximum number of groups to claim.
             visibility: Seconds until the new leases expire.
-            free_threads: How many groups can be handled immediately. Defaults to `want`. Half of
-                the due groups beyond that are left for other workers.
+            free_threads: How many groups can be handled immediately. Defaults to `want`. If more
+                groups than that are due, half of the excess is left for other workers.
             preference: Which tiers to claim from, and which to prefer.
             batch: Maximum number of messages per lease.
             number: Sequence number of this call, for use with `recover()`, or 0 for none.
@@ -228,7 +228,8 @@ class RedisTransport(Transport[Node]):
 
         Raises:
             ServerUnavailable: If there was no reply. The call may have run, or may still run. Use
-                `recover()` to release its leases and to stop it from claiming later.
+                `recover()` to release any leases that it claimed and to stop it from claiming any
+                later.
         """
         flow = self._turn_flow(
             worker_id,
@@ -248,15 +249,15 @@ class RedisTransport(Transport[Node]):
     def renew(
         self, leases: Sequence[Lease], visibility: Duration, *, prefix: str = ""
     ) -> list[Lease]:
-        """Extend leases.
+        """Renew leases.
 
         Args:
-            leases: The leases to extend.
+            leases: The leases to renew.
             visibility: Seconds from now until they expire.
             prefix: Key prefix of the shard. Defaults to the transport's.
 
         Returns:
-            The leases that were lost and could not be extended.
+            The leases that were lost and could not be renewed.
         """
         flow = self._renew_flow(leases, visibility, prefix)
         return run_flow(flow, self.perform, time.sleep)
@@ -276,7 +277,8 @@ class RedisTransport(Transport[Node]):
             worker_id: Name of the worker.
             after_token: The last fencing token that the worker received. Only leases with a higher
                 token are released.
-            upto_turn: Delayed `turn()` calls with a `number` up to this one will claim nothing.
+            upto_turn: If a `turn()` call with this `number` or a lower one arrives later, it claims
+                nothing.
             is_dead: Whether to count the deliveries as crashes.
             prefix: Key prefix of the shard. Defaults to the transport's.
 
@@ -298,8 +300,8 @@ class RedisTransport(Transport[Node]):
 
         Args:
             timeout_seconds: Maximum time to wait, capped at 2.5 seconds.
-            min_priority: If set, poll for a due group in this tier or above instead, because
-                wake-up signals have no tier.
+            min_priority: If set, poll for a due group in this tier or above instead of waiting for
+                a signal, because wake-up signals don't specify a tier.
             goes_on: Called periodically. The wait ends early if it returns False, provided that
                 `breaks_off` is true.
             prefix: Key prefix of the shard. Defaults to the transport's.
@@ -324,7 +326,7 @@ class RedisTransport(Transport[Node]):
         return self._default_node.direct is not None
 
     def perform(self, call: ScriptCall[T]) -> T:
-        """Run a script call, waiting out a failover and retrying when that is safe.
+        """Run a script call. Wait for any failover to finish, and retry the call if that is safe.
 
         Args:
             call: A call built by `groupqueue.core.calls`.

@@ -70,8 +70,8 @@ class ReplicaWaiter:
     def perform(self, call: ScriptCall[T]) -> T:
         """Perform an idempotent call. If it requires replication, wait for all online replicas.
 
-        Any replica could be promoted. The whole call is retried, not just WAIT, because a new
-        primary would acknowledge a WAIT without having the call's writes.
+        All of them are needed because any replica could be promoted. The whole call is retried, not
+        just WAIT, because a new primary would acknowledge a WAIT without having the call's writes.
 
         Raises:
             ReplicasUnavailable: If too few replicas acknowledge the call within the timeout.

@@ -83,7 +83,10 @@ def backoff_until(deadline: float) -> Iterator[float]:
 
 
 def _has_sequence_number(call: ScriptCall[Any]) -> bool:
-    """Return whether a call has a sequence number. Outbox rows are deduplicated by id instead."""
+    """Return whether a call has a sequence number.
+
+    Calls that publish outbox rows have none, because the rows are deduplicated by id.
+    """
     return call.script in ("publish", "publish_with") and not str(call.arguments[0]).startswith("@")
 
 
@@ -92,8 +95,8 @@ def _confirm_rejection(
 ) -> Flow[bool]:
     """Prevent an earlier attempt that is still in transit from taking effect.
 
-    Return False if that attempt has already stored the messages, so that the rejection of the retry
-    can be ignored.
+    Return False if that attempt has already stored the messages. The caller can then ignore the
+    rejection of the retry.
     """
     try:
         return bool((yield calls.consume_sequence_number(call)))

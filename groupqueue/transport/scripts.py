@@ -129,7 +129,8 @@ def _expand_includes(source: _Source, *, seen: set[str], path: tuple[str, ...]) 
     """Expand each include at its first occurrence. Circular includes are an error.
 
     Redis evaluates every function definition on every call. A lazy include defers that cost until
-    it is called, and its own includes are only visible inside it.
+    its function is called. Anything that a lazy section includes is only visible inside that
+    section.
     """
     if invalid := _INVALID_DIRECTIVE.search(source.text):
         raise ValueError(f"{source.file} has an invalid directive: {invalid[0]!r}")

@@ -56,7 +56,7 @@ def is_on_known_node(queue: str) -> bool:
 
 
 class FailedNodes:
-    """Tracks unavailable nodes, so that each causes only one timeout in a series of reads."""
+    """Tracks unavailable nodes, so that each node times out only once in a series of reads."""
 
     def __init__(self) -> None:
         self._errors: dict[Address | None, str] = {}

@@ -99,7 +99,8 @@ def work() -> int:
 def reset_signal_handlers() -> None:
     """Restore the default signal handlers in a process forked by a handler.
 
-    If the fork hook doesn't run, `os_signals.install_signal_handler` does this on the first signal.
+    If this isn't called at the time of the fork, `os_signals.install_signal_handler` restores them
+    when the first signal arrives.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -120,7 +121,7 @@ def _read_line(command_fd: int) -> str:
 
 
 def _get_exit_code(error: Exception) -> int:
-    """Return an exit code that indicates whether a restart could succeed."""
+    """Return the exit code for an error. It tells the supervisor whether a restart could help."""
     from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
 
     from groupqueue.exceptions import ConfigurationError  # noqa: PLC0415

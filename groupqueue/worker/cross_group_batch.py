@@ -11,8 +11,8 @@ from groupqueue.worker.in_flight import InFlight
 class MixedBatch(InFlight):
     """Presents several leases to the executor as one batch.
 
-    Only the members are renewed and settled. The batch's own settlement is the outcome of the
-    call, which `distribute` applies to them.
+    Only the member leases are renewed and settled. The batch's own settlement records the outcome
+    of the handler call, and `distribute` applies it to the members.
     """
 
     def __init__(self, members: Sequence[InFlight]) -> None:
@@ -73,7 +73,10 @@ class MixedBatch(InFlight):
         self.deliveries.sort(key=lambda delivery: delivery not in leading)
 
     def distribute(self) -> None:
-        """Apply the call's outcome to each lease. Leases left unsettled must run again."""
+        """Apply the outcome of the handler call to each member lease.
+
+        Leases that are left without a settlement must be handled again.
+        """
         # There is no outcome after an internal error.
         outcome = self.settlement or Settlement.release(self.lease, 1.0)
         finished = set(self.deliveries[: self.done])

@@ -40,7 +40,7 @@ class InFlight:
     metrics: HandlerMetrics = field(default_factory=HandlerMetrics)
     """The handler metrics for this queue."""
     shard: int = 0
-    """The shard that holds the lease. Its token is only valid there."""
+    """The shard that holds the lease. The fencing token is only valid on that shard."""
     claim_size: int = 1
     """The number of messages requested by the claim.
 
@@ -85,7 +85,10 @@ class InFlight:
     explicit_settlement: Settlement | None = None
     """An explicitly assigned settlement. Read it through `settlement`."""
     error: BaseException | None = None
-    """The exception that failed or prevented the last call. Cleared on settlement."""
+    """The exception that made the last handler call fail, or that prevented the call.
+
+    It is cleared when the lease is settled.
+    """
     is_released: bool = False
     """Whether the lease was released before it started, so that it needs no settlement."""
     is_lost: bool = False
@@ -97,7 +100,8 @@ class InFlight:
     def settlement(self) -> Settlement | None:
         """How to settle the lease, or None if undecided.
 
-        An ack is built on access, so a multi-message lease doesn't build one per message.
+        An acknowledgement is only built when this property is read, which avoids building one for
+        every message of the lease.
         """
         if self.has_succeeded:
             return Settlement.ack(self.lease, self.done)
@@ -133,7 +137,7 @@ class InFlight:
         return count
 
     def add_timing(self, label: str, seconds: float, count: int = 1) -> None:
-        """Record the handler's duration for the history of the next `count` deliveries."""
+        """Record a handler call's duration for the history entries of the next `count` messages."""
         if self.timings is None:
             self.timings = [(label, seconds)] * count
         else:

@@ -74,7 +74,10 @@ class LeaseRenewer(threading.Thread):
         self._leases.pop(id(in_flight), None)
 
     def abandon(self, predicate: Callable[[InFlight], bool]) -> None:
-        """Stop renewing the matching leases of running handlers, so that the leases expire."""
+        """Stop renewing the leases that match `predicate`, so that they expire.
+
+        Only leases whose handlers are running are affected.
+        """
         for in_flight in list(self._leases.values()):
             if (
                 in_flight.started_at is not None
@@ -126,9 +129,10 @@ class LeaseRenewer(threading.Thread):
         return sorted(result, key=lambda item: item[1], reverse=True)
 
     def release_all(self) -> int:
-        """Release all of this worker's leases without counting a delivery. Return how many.
+        """Release all of this worker's leases without counting their deliveries.
 
-        This includes leases from a fetch with no reply yet, but not those of timed-out handlers.
+        This includes the leases of a fetch that has had no reply yet, but not the leases of
+        timed-out handlers. Return the number of leases released.
         """
         counts: list[int] = []
         threads = ShardThreads("release")
@@ -240,9 +244,10 @@ def mark_lost(leases: Iterable[InFlight], send_signal: Callable[..., None] = sig
 
 @contextlib.contextmanager
 def _log_release_errors(queue: str, shard: int, *, has_leases: bool) -> Iterator[None]:
-    """Log and suppress a failed release so that the other leases are still released.
+    """Log and suppress a failure to release leases, so that other shards are still tried.
 
-    `has_leases` is False if the only possible leases are from a fetch that got no reply.
+    `has_leases` is False if the worker doesn't know of any leases on the shard. It may still hold
+    some from a fetch that got no reply.
     """
     try:
         yield

@@ -14,7 +14,10 @@ class HandlerMetrics:
 
     def __init__(self) -> None:
         self.handled: defaultdict[str, list[float]] = defaultdict(list)
-        """The durations of successful messages in seconds, by topic. Any thread may append."""
+        """The durations of successful handler calls in seconds, by topic.
+
+        There is one entry per message. Any thread may append to the lists.
+        """
         self.failed: defaultdict[str, list[float]] = defaultdict(list)
         """The durations of failed attempts in seconds, by topic."""
         self._stats: defaultdict[str, TopicStats] = defaultdict(TopicStats)

@@ -12,7 +12,7 @@ from groupqueue.exceptions import ConfigurationError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerOptions:
-    """The options of `run_group_workers`. None falls back to the queue's settings."""
+    """The options of `run_group_workers`. If an option is None, the queue's setting is used."""
 
     queues: tuple[str, ...]
     processes: int = 1
@@ -56,8 +56,8 @@ class ClaimShares:
     """Allocates an exact share of a worker's claims to high-priority groups.
 
     Fractions carry over between fetches: with a share of 0.8 and one claim per fetch, four fetches
-    in five claim by priority. The first claim always does, so that short-lived workers also favour
-    high-priority groups.
+    in five claim by priority. The first claim is always by priority, so that short-lived workers
+    also favour high-priority groups.
 
     Raises:
         ConfigurationError: If only one of the ratio and the threshold is set.

@@ -22,8 +22,9 @@ _installed: dict[signal.Signals, SignalHandler] = {}
 def handle_signals(callback: SignalHandler, *, wakeup_fd: int = -1) -> Iterator[None]:
     """Within the block, call `callback` and write to `wakeup_fd` on SIGTERM or SIGINT.
 
-    Python runs signal handlers between bytecodes in the main thread. A signal that arrives just
-    before that thread blocks doesn't interrupt the wait, but the write does.
+    Python runs signal handlers between bytecodes in the main thread. If a signal arrives just
+    before that thread blocks, the signal doesn't interrupt the wait, but the write to `wakeup_fd`
+    does.
     """
     if not _is_main_thread():
         yield  # The host program owns the main thread and its signals.

@@ -239,8 +239,9 @@ class WorkerProcess:
     def drain(self, reason: str, *, seconds: float | None = None) -> None:
         """Stop claiming, and exit once the running handlers are settled.
 
-        Unfinished messages are released after `seconds`, which defaults to --shutdown-timeout.
-        Recycling has no time limit until the process is also told to stop for another reason.
+        Unfinished messages are released after `seconds`, which defaults to --shutdown-timeout. If
+        the process is only being recycled, that time limit doesn't apply until the process is also
+        told to stop for another reason.
         """
         self._dispatcher.stop(reason)
         with self._drain_lock:
@@ -294,8 +295,8 @@ class WorkerProcess:
     def _on_loop_ended(self) -> NoReturn:
         """Exit after a handler has stopped the event loop.
 
-        It isn't known which handler stopped the loop, so the leases of all async handlers expire
-        and count as crashes.
+        It isn't known which handler stopped the loop, so the leases of all async handlers are left
+        to expire, and their deliveries count as crashes.
         """
         self._renewer.abandon(
             lambda in_flight: in_flight.handler is not None and in_flight.handler.is_async
@@ -332,7 +333,11 @@ class WorkerProcess:
         self._commands.put("supervisor gone")
 
     def _process_commands(self) -> None:
-        """Drain on any command but "defer". Exit immediately on "stop" or a second SIGTERM."""
+        """Process the supervisor's commands and SIGTERM.
+
+        Exit immediately on "stop" or a second SIGTERM. Any other command except "defer" makes the
+        process drain.
+        """
         signals_seen = 0
         while True:
             command = self._commands.get()

@@ -1,7 +1,7 @@
 """Count the writes lost by asynchronous replication and exclude them from the check.
 
-A write is lost together with its history record, so an event that a client logged but the history
-lacks is a loss. That is only acceptable during a failover.
+A write is always lost together with its history record. If a client logged an event that isn't in
+the history, the write must therefore have been lost. That is only acceptable during a failover.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ def sentinel_topology(kind: Kind, folder: Path) -> Iterator[Topology]:
 
 
 def get_sentinel_client(port: int = 0) -> redis.Redis:
-    """Return a client for the configured Sentinel, falling back to the one on `port`."""
+    """Return a client for the run's Sentinel. Outside a run, use the Sentinel on `port`."""
     config = get_run_config()
     return Sentinel([(HOST, config.sentinel_port if config else port)]).master_for(NAME)
 
@@ -141,7 +141,7 @@ def _kill_primary(cluster: Cluster, prefix: str) -> None:
 
 
 def _block_replication(primary: Server) -> None:
-    """Block replication for a while. On loopback, a replica would otherwise never lag."""
+    """Block replication for a while. Over loopback, a replica would otherwise never lag behind."""
     send_command(primary, "ACL", "SETUSER", "default", "-psync", "-sync", "-replconf")
     send_command(primary, "CLIENT", "KILL", "TYPE", "replica")
     time.sleep(UNSENT_SECONDS)

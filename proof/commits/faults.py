@@ -199,7 +199,7 @@ class ClusterFaults:
     def _wait_for_unreplicated(
         self, primary: Server, replica: Server, wanted: Counter[str]
     ) -> Counter[str]:
-        """Wait until the replica's counters lag by `wanted`, and return the actual lag."""
+        """Wait until the replica's counters lag behind by `wanted`, and return the actual lag."""
 
         def difference() -> Counter[str]:
             return self._read_counters(primary) - self._read_counters(replica)

@@ -1,4 +1,7 @@
-"""Models for messages and handler writes. Constraints are omitted so that errors are visible."""
+"""Models for the published messages and the rows that handlers write.
+
+They have no constraints, so that errors show up in the data.
+"""
 
 from __future__ import annotations
 

@@ -54,9 +54,9 @@ class History:
         effects: The rows written by handlers, in insertion order.
         dead_lettered: Ids of messages that were deliberately rejected or skipped.
         dead_letters_seen: The reason of each dead letter that the operator found, by message id.
-        unprotected: Periods that a failover rolled back after the inbox retention had passed.
-            There are none unless the machine stalls during a failover.
-        rolled_back: All periods that a failover rolled back.
+        unprotected: The periods whose writes a failover rolled back after the inbox's retention
+            time had passed. There are none unless the machine stalls during a failover.
+        rolled_back: All periods whose writes a failover rolled back.
     """
 
     def __init__(

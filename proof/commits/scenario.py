@@ -73,7 +73,10 @@ def run_scenario(database: PostgreSQL, cluster: Cluster, seconds: float) -> dict
 
 
 class Injector(threading.Thread):
-    """Injects faults one at a time. After the deadline, it skips faults already covered."""
+    """Injects faults one at a time.
+
+    After the deadline, it only injects the faults that haven't taken effect yet.
+    """
 
     def __init__(
         self,
@@ -112,7 +115,10 @@ class Injector(threading.Thread):
         self.join()
 
     def _wait_for_recovery(self) -> None:
-        """Wait for a slow machine to catch up, so that faults occur during message handling."""
+        """Wait for the workers to catch up, which takes a while on a slow machine.
+
+        This ensures that faults occur while messages are being handled.
+        """
         deadline = time.monotonic() + MAX_RECOVERY_SECONDS
         with contextlib.suppress(Error), contextlib.closing(connection):
             while count_backlog() > MAX_BACKLOG * 0.8 and time.monotonic() < deadline:
@@ -151,7 +157,8 @@ def _describe_remaining() -> str:
     """Describe the unfinished work, or return an empty string if there is none.
 
     Stages are read in the order in which messages pass through them, so none is missed. Only a
-    handler can add an outbox row meanwhile, and it commits an effect with it.
+    handler can add an outbox row in the meantime. That is detected too, because the handler commits
+    an Effect row along with it.
     """
     queue, effects = get_queue(), Effect.objects.count()
     try:

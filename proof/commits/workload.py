@@ -90,7 +90,7 @@ class Publisher:
 
 
 def _lock_groups(groups: Iterable[str]) -> None:
-    """Serialize transactions per group, because the outbox doesn't order concurrent ones."""
+    """Serialize each group's transactions, because the outbox doesn't order concurrent ones."""
     with connection.cursor() as cursor:
         for group in sorted(groups):
             cursor.execute("SELECT pg_advisory_xact_lock(%s)", [zlib.crc32(group.encode())])

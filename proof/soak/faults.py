@@ -1,4 +1,4 @@
-"""Schedule and inject process, network and server faults from a random seed.
+"""Schedule and inject process, network and server faults, using a random seed.
 
 Every fault occurs once before any is repeated, so a one-minute run covers all of them.
 """

@@ -105,7 +105,7 @@ class Actor:
             return True
 
     def join(self, deadline: float) -> bool:
-        """Wait for the process to exit. At the deadline, kill it and return False."""
+        """Wait for the process to exit. If the deadline passes, kill it and return False."""
         self.should_run = False
         with self._lock:
             process, self._process = self._process, None

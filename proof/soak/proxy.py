@@ -76,9 +76,10 @@ class Proxy:
         self._call_in_loop(self._open[direction].clear)
 
     def release(self, direction: Direction, *, late: bool) -> int:
-        """Unblock traffic. Deliver buffered data if `late` is true; otherwise reset connections.
+        """Unblock traffic in one direction.
 
-        Return the number of connections that had buffered data. Only those are affected.
+        If `late` is true, the buffered data is delivered. Otherwise, the connections that have
+        buffered data are reset. Return the number of connections that had buffered data.
         """
 
         def release() -> int:

@@ -49,7 +49,7 @@ class Publisher:
         self._to_retry: deque[Message] = deque()
 
     def run(self) -> None:
-        """Publish until SIGTERM, finishing the call in progress."""
+        """Publish until SIGTERM is received. A call that is in progress is allowed to finish."""
         started, sent = time.monotonic(), 0
         with self._loop:
             for call in generate_calls(self._config.seed, self._name):
@@ -83,7 +83,7 @@ class Publisher:
                     self._record(phase, [message], [message_id], stored_as=stored_id)
 
     def _new_id(self, message: Message) -> str:
-        """Return an id that maps to the message's shard, so that it isn't changed on publish."""
+        """Return an id that already maps to the message's shard, so publishing won't change it."""
         name = message.group or message.options.get("dedup_key")
         return colocate_id(new_id(), name) if name else new_id()
 

@@ -60,9 +60,10 @@ def drain_shard(transport: RedisTransport, seconds: float) -> list[str]:
 
 
 def wait_for_recovery(system: System, since_ns: int, seconds: float) -> list[str]:
-    """Wait until every actor has been active since `since_ns`. On timeout, list the inactive ones.
+    """Wait until every actor has been active since `since_ns`.
 
-    Publishers and operators must have completed a call, and each worker process must have fetched.
+    Publishers and operators must have completed a call, and each worker process must have made a
+    fetch. On timeout, list the actors that were inactive.
     """
     deadline = time.monotonic() + seconds
     while inactive := _find_inactive(system, since_ns):

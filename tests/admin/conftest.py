@@ -69,7 +69,10 @@ def configure(settings: Any) -> Configure:
 
 @pytest.fixture
 def busy_shard(shard: RedisTransport) -> RedisTransport:
-    """A queue with 13 messages, two due groups, and one group in every other state."""
+    """A queue with 13 messages in six groups.
+
+    Two groups are due. The others are parked, halted, paused and leased.
+    """
     parked = publish_and_claim(shard, "parked-1", 2, messages=2)
     shard.nack(parked, delay=300, error="TimeoutError: the bank did not answer")
     halted = publish_and_claim(shard, "halted-1", 4, messages=3)

@@ -43,7 +43,7 @@ INVISIBLE = (
 
 
 def harmless(marker: str) -> str:
-    """Return a harmless string of the same displayed length."""
+    """Return a harmless string with the same displayed length as `marker`."""
     return "x" * len(formatting.printable(marker))
 
 

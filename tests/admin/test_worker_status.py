@@ -1,4 +1,4 @@
-"""Tests for how a killed worker is shown."""
+"""Tests for how the admin shows a worker that was killed."""
 
 from __future__ import annotations
 

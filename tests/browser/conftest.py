@@ -48,7 +48,7 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture
 def sign_in(browser: Browser, site: Site, tmp_path: Path) -> Iterator[SignIn]:
-    """Return a login function. JavaScript errors and CSP violations fail the test."""
+    """Return a function that logs in. Any JavaScript error or CSP violation fails the test."""
     contexts, errors = [], list[str]()
 
     def sign_in(user: str) -> Page:

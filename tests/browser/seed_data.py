@@ -2,8 +2,8 @@
 
 Usage: `python -m tests.browser.seed_data SCALE`
 
-Scale 1 creates 200,000 messages in 20,000 groups, of which 3,000 will halt, and 500 receipts that
-will be dead-lettered.
+Scale 1 creates 200,000 messages in 20,000 groups, and 3,000 of those groups will halt. It also
+creates 500 receipt messages that will be dead-lettered.
 """
 
 from __future__ import annotations

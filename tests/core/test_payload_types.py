@@ -84,7 +84,7 @@ Orders = list[Delivery[Order]]
 
 
 def decorated(function: Callable[..., Any]) -> Callable[[Any], Any]:
-    """Pass an extra argument before the delivery."""
+    """Wrap a function so that it receives an extra argument before the delivery."""
 
     @functools.wraps(function)
     def inner(delivery: Any) -> Any:

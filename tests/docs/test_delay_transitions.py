@@ -1,4 +1,4 @@
-"""Compare the transitions of delayed and expiring messages with the documented table."""
+"""Compare the state transitions of delayed and expiring messages with the documented table."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ class Scenario:
         self.settle(lambda lease: Settlement.dead_group(lease, "reason"))
 
     def exhaust_rate_limit(self) -> None:
-        """Handle one message with a rate limit of one message per hour."""
+        """Set a rate limit of one message per hour, and use it up by handling one message."""
         self.perform(calls.rate(self.keys.prefix, GROUP, "3600000000 1"))
         self.publish()
         self.claim()

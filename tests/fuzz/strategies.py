@@ -22,7 +22,10 @@ fuzz_timeout = pytest.mark.timeout(0 if FUZZ_TIMES else 120)
 
 
 def fuzzed(examples: int) -> Callable[[Any], Any]:
-    """Return settings that run `examples` * FUZZ_TIMES examples (a few without FUZZ_TIMES)."""
+    """Return Hypothesis settings that run `examples` * FUZZ_TIMES examples.
+
+    If FUZZ_TIMES isn't set, only a few examples are run.
+    """
     return settings(
         max_examples=examples * int(FUZZ_TIMES) if FUZZ_TIMES else max(3, examples // 10),
         derandomize=not FUZZ_TIMES,

@@ -56,9 +56,9 @@ def handled(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, object]
 
 
 def corrupted_versions(original: bytes) -> Iterator[bytes]:
-    """Yield copies that are truncated or have one byte changed, inserted or deleted.
+    """Yield copies of `original` that are truncated or have one byte changed, inserted or deleted.
 
-    Without FUZZ_TIMES, only every fifth position is used.
+    If FUZZ_TIMES isn't set, only every fifth byte is corrupted.
     """
     yield b""
     for offset, byte in list(enumerate(original))[:: 1 if FUZZ_TIMES else 5]:

@@ -1,7 +1,7 @@
 """Tests that each tick of a schedule publishes exactly one message.
 
-Intervals count from the Unix epoch, so the tests place a tick by choosing an interval that divides
-its timestamp.
+Intervals count from the Unix epoch, so a test can make a tick fall at a given time by choosing an
+interval that divides that timestamp.
 """
 
 from __future__ import annotations

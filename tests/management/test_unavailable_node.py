@@ -48,7 +48,10 @@ class Outage(NamedTuple):
 def outage(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Outage]:
-    """Kill one of two nodes. Each shard has waiting, scheduled and dead-lettered messages."""
+    """Kill one of a cluster's two nodes.
+
+    Each shard has waiting, scheduled and dead-lettered messages.
+    """
     directory = tmp_path_factory.mktemp("cluster")
     with running_cluster(available_kinds()[0], directory, primaries=2) as cluster:
         url = "redis+cluster://" + ",".join(f"{HOST}:{node.port}" for node in cluster.nodes)

@@ -1,4 +1,4 @@
-"""Base state machine: step selection, checks after each step, and simulated time."""
+"""The base of the state machine, which selects steps, checks each result and simulates time."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ class BaseRules(RuleBasedStateMachine):
         self.min_wakeup_tier = NO_TIER
 
     def _get_events(self) -> list[tuple[Callable[[Any], None], list[Any]]]:
-        """Return (event, possible targets) pairs, repeated according to their weight."""
+        """Return (event, possible targets) pairs. An event is repeated to make it more likely."""
         model = self.model
         groups = list(model.groups.values())
         not_due = [message for message in self._get_delayed_messages() if not message.is_due]
@@ -180,7 +180,7 @@ class BaseRules(RuleBasedStateMachine):
         self.redis.script_flush()
 
     def _set_clock_back(self, _: None) -> None:
-        """Simulate a clock that was a day ahead when the last token was issued."""
+        """Simulate the clock being set back by a day after the last fencing token was issued."""
         ahead = int(self._now_ms() + DAY_MS) * 1000
         self.model.last_token = max(ahead, self.model.last_token)
         self.redis.set(self._key("fence"), self.model.last_token)
@@ -191,7 +191,7 @@ class BaseRules(RuleBasedStateMachine):
         self.model.workers[worker] = {}
 
     def _age_dead_letters(self, youngest: DeadLetter) -> None:
-        """Age the dead letters up to and including `youngest` by one day."""
+        """Make `youngest` and all earlier dead letters one day older."""
         entries = self.redis.xrange(self._key("dead"))
         self.redis.delete(self._key("dead"))
         is_aged = True
@@ -231,7 +231,10 @@ class BaseRules(RuleBasedStateMachine):
         del self.model.dedup[key]
 
     def _refill_rate(self, name: str) -> None:
-        """Advance a rate limit by one day, allowing one more delivery and unparking its groups."""
+        """Simulate a day passing for a rate limit.
+
+        This allows one more delivery and unparks the groups that the limit delayed.
+        """
         key = self._key("tat:", name)
         arrival_us, free_us = map(int, self.redis.get(key).split())
         for group in self.model.with_subgroups(name):
@@ -300,7 +303,7 @@ class BaseRules(RuleBasedStateMachine):
     def _assert_applied_per_send(
         self, call: ScriptCall[Any], update_model: Callable[[], Any], *, lose_reply: bool
     ) -> None:
-        """Check an operation that runs again when it is resent."""
+        """Check that an operation that isn't idempotent takes effect each time it is sent."""
         for _ in range(1 + lose_reply):
             expected = update_model()
         assert self._perform(call, lose_reply=lose_reply) == expected

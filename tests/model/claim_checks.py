@@ -214,7 +214,10 @@ def _create_subgroup(model: QueueModel, request: FetchRequest, lease: Lease) -> 
 
 
 def _has_blocked_groups(model: QueueModel, request: FetchRequest) -> bool:
-    """Return whether any due group is blocked. Blocked groups count towards the scan limit."""
+    """Return whether any group is due but can't be claimed.
+
+    Such groups count towards the limit on how many groups a fetch examines.
+    """
     groups = model.groups.values()
     return any(
         is_due(model, request, group) and not is_claimable(model, request, group)
@@ -242,7 +245,7 @@ def _check_order(
 
 
 def _check_remaining_work(model: QueueModel, request: FetchRequest, result: Turned) -> None:
-    """Assert that a partial fetch reports any remaining work through `wait_ms`."""
+    """Assert that a fetch that claimed fewer groups than requested sets `wait_ms` correctly."""
     if result.wait_ms == 0 or len(result.leases) == request.max_groups:
         return
     waiting = [group for group in model.groups.values() if not group.is_parked]

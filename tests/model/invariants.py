@@ -62,7 +62,10 @@ class Snapshot:
     expiries: dict[str, int]
 
     def hash(self, name: str) -> dict[str, str]:
-        """Return a decoded hash, without the empty field that holds the queue flags."""
+        """Return a decoded hash.
+
+        The field with an empty name, which holds the queue's flags, is omitted.
+        """
         fields = {to_text(key): to_text(value) for key, value in self.values.get(name, {}).items()}
         fields.pop("", None)
         return fields

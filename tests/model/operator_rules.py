@@ -96,7 +96,7 @@ class OperatorRules(BaseRules):
         self._check_retried(name)
 
     def _edit(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
-        """Edit the first message of a halted group, sometimes based on an outdated body."""
+        """Edit the first message of a halted group, sometimes passing an outdated original body."""
         name = pick(self._get_halted_names() or ["unknown"], target_index)
         group = self.model.groups.get(name)
         if not group:
@@ -199,7 +199,7 @@ class OperatorRules(BaseRules):
         lose_reply=st.booleans(),
     )
     def pause_leased_group(self, *, target_index: int, is_renewed: bool, lose_reply: bool) -> None:
-        """Pause a leased group, then either renew the lease or fail and skip the first message.
+        """Pause a leased group, then either renew its lease, or halt it and skip its first message.
 
         The group must stay paused in both cases.
         """
@@ -296,7 +296,7 @@ class OperatorRules(BaseRules):
     def manage_dead_letters(
         self, *, action_index: int, selection: list[int], variant: int, lose_reply: bool
     ) -> None:
-        """Redrive, delete or trim dead letters. The ids include unknown and repeated ones."""
+        """Redrive, delete or trim dead letters, using some unknown and repeated entry ids."""
         actions: list[Action] = [self._trim, self._drop, self._redrive, self._redrive]
         dead = self.model.dead
         groups = self.model.groups.values()

@@ -172,7 +172,10 @@ class QueueModel(DeliveryModel):
         return len(dead_letters)
 
     def trim(self, days: int | None, count: int | None) -> int:
-        """Trim dead letters to `count` entries or, if already within that limit, by age."""
+        """Trim the dead letters to `count` entries.
+
+        If there are no more than `count`, delete those older than `days` instead.
+        """
         excess = len(self.dead) - count if count is not None else 0
         if excess > 0:
             return self.delete_dead_letters(self.dead[: min(excess, self.max_trimmed)], "trimmed")

@@ -231,7 +231,10 @@ class State:
         return message.id in self.held_messages and not message.is_due
 
     def is_blocked_by_head(self, group: Group) -> bool:
-        """Return whether a held message blocks the group. Dead-lettering ignores `hold`."""
+        """Return whether the group's first message was published with `hold` and isn't due yet.
+
+        Such a message doesn't block a group that is being dead-lettered.
+        """
         return self.is_held(group.head) and group.key not in self.failed_groups
 
     def all_ids(self) -> set[str]:

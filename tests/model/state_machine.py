@@ -59,7 +59,10 @@ class QueueMachine(
         seed: int,
         use_low_limits: bool,
     ) -> None:
-        """Populate the queue. Disabling some features makes the others interact more often."""
+        """Populate the queue.
+
+        Some features may be disabled, so that the remaining ones interact more often.
+        """
         self.features, self.rng = frozenset(FEATURES) - disabled, random.Random(seed)
         self.transport.use_low_limits = use_low_limits
         if use_low_limits:
@@ -98,7 +101,7 @@ class QueueMachine(
         check_drained(take_snapshot(self.redis, self.prefix))
 
     def _remove_workers(self) -> None:
-        """Time out each worker, register one again, then deregister them all."""
+        """Time out every worker, register one of them again, and then deregister them all."""
         for target_index in range(len(WORKERS)):
             self._heartbeat(target_index, 0, lose_reply=False)
             self._time_out_worker(WORKERS[-1 - target_index])

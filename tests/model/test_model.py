@@ -30,14 +30,14 @@ EXAMPLES_PER_RUN = 9
 """Keep each Hypothesis run short, because longer runs mostly mutate earlier examples: only about
 30 in 200 examples start with different steps."""
 PARTS = max(1, EXAMPLES // 100)
-"""A long run is split into several tests so that they can run in parallel."""
+"""The number of tests that a long run is split into, so that they can run in parallel."""
 SOCKET_TIMEOUT_SECONDS = 600.0
 """A generous timeout, so that tests still pass if the machine stalls."""
 SHARDING_SCRIPTS = {
     *("layout", "lagging", "leavers", "pack", "unpack"),
     *("seal", "replicated", "move_status", "clear_retired", "move_history"),
 }
-"""The model has a single shard. These scripts are covered by tests/shards."""
+"""Scripts that tests/shards covers instead, because the model has only one shard."""
 
 SETTINGS = settings(
     stateful_step_count=STEPS_PER_EXAMPLE,

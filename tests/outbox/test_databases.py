@@ -91,7 +91,7 @@ def test_messages_follow_commit_order_without_blocking(
     groups, lock, last = "abc", threading.Lock(), {"a": 0, "b": 0, "c": 0}
 
     def work(number: int) -> None:
-        """Alternate between overlapping transactions and serialised, numbered publishes."""
+        """Alternate between overlapping transactions and numbered messages sent under a lock."""
         rng = random.Random(number)
         with _short_lock_timeout():
             for _ in range(12):

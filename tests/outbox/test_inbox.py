@@ -1,4 +1,4 @@
-"""Tests for `once` with failovers, operator actions and connection settings on each database."""
+"""Tests for `once` with failovers, operator actions and connection settings, on each database."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def database(
 
 
 def declare(*hooks: Callable[[], object], is_async: bool = False, batch: int | None = None) -> None:
-    """Declare a handler that inserts its payloads and then calls the next of the given hooks."""
+    """Declare a handler that inserts its payloads. Each call then runs the next hook, if any."""
     pending = list(hooks)
 
     def insert(argument: Any) -> None:

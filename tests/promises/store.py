@@ -1,6 +1,6 @@
-"""Put groups into every state with an old release, and dump its Redis keys as JSON.
+"""Put groups into every state using an old version of groupqueue, and dump the keys as JSON.
 
-This script runs from a checkout of that release, so it keeps the old API names that it calls. It
+This script runs from a checkout of that version, so it keeps the old API names that it calls. It
 needs Redis 7.0, whose dumps can be restored by all later versions of Redis and Valkey:
 
     git worktree add ../released acc2091 && cd ../released && make .venv/.dev

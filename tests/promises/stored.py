@@ -1,4 +1,4 @@
-"""Restore the Redis data of an old release, with its timestamps shifted to the present.
+"""Restore Redis data written by an old version, with its timestamps shifted to the present.
 
 `store.py` generated the data and describes each group.
 """
@@ -15,7 +15,7 @@ from typing import Any
 from groupqueue import Delivery, handler
 
 SCHEMA_1 = Path(__file__).with_name("schema-1.json")
-"""Written by acc2091."""
+"""The Redis data written by commit acc2091."""
 SCHEMA_2 = Path(__file__).with_name("schema-2.json")
 """The same groups on four shards, written by ce9bbe3."""
 

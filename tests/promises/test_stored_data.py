@@ -1,4 +1,4 @@
-"""Tests that messages stored by earlier releases can be read and are delivered in order."""
+"""Tests that messages stored by earlier versions can be read and are delivered in order."""
 
 from __future__ import annotations
 

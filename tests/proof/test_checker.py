@@ -36,7 +36,11 @@ def assert_valid(history: History, *records: LogEvent, **final: Any) -> None:
 
 
 def assert_violation(expected: str, history: History, *records: LogEvent, **final: Any) -> None:
-    """Assert that the violations match the expected invariants and text, e.g. "I1+I5 phrase"."""
+    """Assert that a history violates exactly the expected invariants.
+
+    `expected` names the invariants, followed by text that a finding must contain, as in "I1+I5 some
+    text".
+    """
     invariants, _, text = expected.partition(" ")
     verdict = check_history(history, *records, **final)
     assert violated_invariants(verdict) == set(invariants.split("+")), verdict.findings
@@ -116,7 +120,10 @@ def deduplicated(window_ms: int, key: str) -> History:
 
 
 def expiring(requested_ms: int | str, stored_ms: int) -> tuple[History, bytes]:
-    """Return a history and a list element for a message with the given TTL values."""
+    """Return a history that publishes an expiring message, and the message's list element.
+
+    The message is published with a TTL of `requested_ms`, but stored with `stored_ms`.
+    """
     at_ms = (START_US + SECOND_US // 2) // 1000
     stored = element(A, expires_ms=at_ms + stored_ms)
     return History().publish_with(A, ("RPUSH", "q:g", 1, stored), expires_ms=requested_ms), stored

@@ -41,7 +41,11 @@ def payloads(group: str) -> list[Any]:
 
 
 def reshard(to: int, *, until: str = "") -> None:
-    """Reshard with `allow_former`, stopping after the script `until`, or at the first "pause"."""
+    """Reshard with `allow_former`.
+
+    If `until` names a script, stop after the first call to it. If it is "pause", stop the first
+    time that resharding would sleep.
+    """
 
     def perform(call: calls.ScriptCall[Any]) -> Any:
         reply = get_transport().perform(call)

@@ -1,6 +1,7 @@
 """Tests for a failover of the source or target shard at every step of resharding.
 
-Each shard has its own server. Its replica is a snapshot, taken only when a call waits for replicas.
+Each shard has its own server. Its replica is simulated by a snapshot, which is only taken when a
+call waits for replicas.
 """
 
 from __future__ import annotations
@@ -88,7 +89,10 @@ class Scenario:
             calls.run_flow(flow, self._perform, self._reopen_groups)
 
     def reshard(self, victim: Primary, failing_step: int, *, restart: bool) -> bool:
-        """Reshard, failing over before the given step replicates. Return whether the step ran."""
+        """Reshard, with a failover before step `failing_step` has been replicated.
+
+        Return whether resharding reached that step.
+        """
         steps = itertools.count()
 
         def perform(call: calls.ScriptCall[Any]) -> Any:
@@ -124,7 +128,7 @@ class Scenario:
         return transport.perform(dataclasses.replace(step, replicas=0))
 
     def _reopen_groups(self, _seconds: float) -> None:
-        """Expire the publishers' wait deadline so that the test doesn't have to sleep."""
+        """End the period in which publishers must wait, so that the test doesn't have to sleep."""
         for prefix, primary in self.primaries.items():
             for group in primary.client.hkeys(f"{prefix}:moving"):
                 primary.client.hset(f"{prefix}:moving", group, 1)

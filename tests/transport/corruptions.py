@@ -1,4 +1,4 @@
-"""Ways to corrupt a shard, with the faults to expect and the messages that survive repair."""
+"""Ways to corrupt a shard, each with the expected faults and the messages that survive repair."""
 
 from __future__ import annotations
 

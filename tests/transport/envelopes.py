@@ -94,7 +94,7 @@ async def wait_server_time(shard: Shard, milliseconds: int) -> None:
 def set_due(shard: Shard, *ids: str, in_ms: int = -10_000) -> None:
     """Make scheduled messages, and any groups they block, due in `in_ms` milliseconds.
 
-    They are due in the given order, and overdue by default.
+    The messages become due in the given order. By default, they are already overdue.
     """
     groups = shard.redis.hgetall(shard.named("scheduled:held"))
     now = int(shard.now_ms())

@@ -53,7 +53,7 @@ def section_names() -> list[str]:
 
 
 def parts() -> list[str]:
-    """Return every script (`claim`) and library section (`@claim`)."""
+    """Return the names of all scripts, such as `claim`, and library sections, such as `@claim`."""
     return script_names() + [f"@{name}" for name in section_names()]
 
 

@@ -160,7 +160,7 @@ async def test_replica_is_unavailable_until_it_is_promoted(
 
 async def test_server_busy_with_a_script_is_unavailable(spare_shard: Shard, spare_server: Server):
     def run_forever() -> str:
-        """Keep the server busy until the script is killed; return its error."""
+        """Run an endless script to keep the server busy. Return its error once it is killed."""
         with redis.Redis.from_url(spare_server.url, retry=None, socket_timeout=60) as client:
             with pytest.raises(redis.ResponseError) as killed:
                 client.eval("while true do end", 0)

@@ -181,7 +181,10 @@ class WorkerHarness:
         self.add_queue(self.queue, **self.config.queues[self.queue] | keys)
 
     def connect_workers_via(self, url: str) -> None:
-        """Make the workers connect through another URL, such as a proxy. The test is unaffected."""
+        """Make the workers connect through another URL, such as a proxy's.
+
+        The test's own connection is unaffected.
+        """
         self.config.queues[self.queue] = self.config.queues[self.queue] | {"CONNECTION": url}
 
     def add_app(self, name: str, handlers: str) -> Path:
@@ -253,7 +256,10 @@ class WorkerHarness:
         self.wait_until(has_no_leases, f"the leases of process {pid} to expire")
 
     def publish_suspect(self, topic: str, group: str, **payload: Any) -> str:
-        """Publish a message and lease it to a dead worker. Call `expire_lease` to release it."""
+        """Publish a message and lease it to a dead worker.
+
+        Call `expire_lease` to end the lease, which counts as a crash.
+        """
         message_id = self.publish(topic, group, **payload)
         assert get_transport(self.queue).claim("dead-worker", 3600) is not None
         return message_id

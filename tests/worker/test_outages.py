@@ -329,7 +329,7 @@ def test_crash_suspect_is_released_while_other_server_is_unresponsive(
 
 
 def start_on_two_servers(harness: WorkerHarness, valkey: Server) -> Worker:
-    """Start a worker for two servers, and block a handler on a message from the second server."""
+    """Start a worker for two queues on separate servers, and block a handler of the second one."""
     harness.add_queue("elsewhere", CONNECTION=valkey.url, VISIBILITY_TIMEOUT=60)
     harness.publish("gate", "elsewhere", queue="elsewhere")
     for n in range(2):

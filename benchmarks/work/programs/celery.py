@@ -1,4 +1,7 @@
-"""Benchmark program for Celery with per-account locks, late acknowledgement and no results."""
+"""Benchmark program for Celery.
+
+It uses per-account locks and late acknowledgement, and doesn't store results.
+"""
 
 from __future__ import annotations
 

@@ -240,7 +240,7 @@ def _sum(tiers: Iterable[TierView], name: str) -> int:
 
 
 def topics_table(snapshot: Snapshot, trend: Trend, context: PageContext) -> Table:
-    """Return a table of recent throughput, latency and the longest running handler per topic."""
+    """Return a table of each topic's recent throughput, latency and longest-running handler."""
     longest: dict[str, RunningDelivery] = {}
     for worker in snapshot.workers:
         if is_unresponsive(worker):

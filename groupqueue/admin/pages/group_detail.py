@@ -129,7 +129,10 @@ def _find_related(context: PageContext) -> RelatedMessages:
 
 
 def _read_status(group: str, message_id: str, context: PageContext) -> MessageStatus:
-    """Read a message's status in one round trip. `Queue.follow` may scan the whole group."""
+    """Read a message's status in one round trip.
+
+    `Queue.follow` isn't used, because it may scan the whole group.
+    """
     flow = context.queue.shards.of_group(
         group, lambda prefix: read_queued_statuses(prefix, [(group, message_id)])
     )

@@ -1,4 +1,4 @@
-"""The page that lists a queue's groups in a selectable order."""
+"""The page that lists a queue's groups in the sort order that the user selects."""
 
 from __future__ import annotations
 

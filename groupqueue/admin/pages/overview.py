@@ -24,7 +24,7 @@ MAX_GRAPHS = 4
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return what needs attention, the backlogs, a summary and graphs for the first few queues."""
+    """Return the notices, backlog bars and summary of all queues, and graphs for the first few."""
     rows: list[Row] = []
     notices: list[Notice] = []
     bars: list[Block] = []

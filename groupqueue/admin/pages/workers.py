@@ -112,5 +112,8 @@ def _longest_running_cell(worker: WorkerView, context: PageContext) -> Cell:
 
 
 def _number_cell(text: str) -> Cell:
-    """Return a cell for a numeric field, tolerating text stored by other groupqueue versions."""
+    """Return a cell for a numeric field of a worker.
+
+    Other versions of groupqueue may store text in the field, which is then shown as is.
+    """
     return formatting.count(int(text)) if text.isdecimal() else formatting.plain(text)

@@ -167,7 +167,7 @@ def decode_count(reply: Reply) -> int:
 
 
 def decode_success(reply: Reply) -> bool:
-    """Return whether the call succeeded, on this attempt or an earlier one."""
+    """Return whether the reply indicates that the call succeeded, now or on an earlier attempt."""
     return decode_status(reply) == "ok"
 
 

@@ -43,9 +43,10 @@ def advance(
     error: str = "",
     messages: Sequence[tuple[str, str]] = (),
 ) -> ScriptCall[str]:
-    """Claim a job or record its progress, along with the next (group, id) pairs to track.
+    """Claim a job or record its progress.
 
-    The result is "ok", "taken" or "ended". The worker may only continue after "ok".
+    `messages` lists more (group, id) pairs for the job to track. The result is "ok", "taken" or
+    "ended". The worker may only continue the job if the result is "ok".
     """
     arguments: list[Argument] = [
         encode_name(job_id),

@@ -19,7 +19,7 @@ from groupqueue.core.rates import NO_RATES, Rates
 
 
 class Survivor(NamedTuple):
-    """The message of a leased group that supersedes all messages before it."""
+    """A message in a leased group that supersedes all of the messages before it."""
 
     lease: Lease
     """The lease as it will be once this message is the head."""
@@ -51,7 +51,10 @@ class Window(NamedTuple):
 def supersede(
     prefix: str, survivors: Sequence[Survivor], *, rates: Rates = NO_RATES
 ) -> ScriptCall[list[Candidates]]:
-    """Move each lease to its superseding message, and read the messages that follow."""
+    """Remove the messages before each survivor, and read the messages that follow it.
+
+    Each survivor becomes the first message of its group and takes over the lease.
+    """
     validate_batch_size(survivors, MAX_LEASES_PER_CALL, "leases")
 
     def decode(reply: Reply) -> list[Candidates]:
@@ -77,7 +80,11 @@ def open_windows(
 
 
 def sweep_windows(prefix: str, window: Window, *, interval_ms: int = 0) -> ScriptCall[int]:
-    """Check a page of windows and count those still open. A duration of 0 closes the windows."""
+    """Close a topic's batching windows whose batches are full, checking one page per call.
+
+    The result is the number of windows that are still open. If the duration of `window` is 0, the
+    windows are closed even if their batches aren't full.
+    """
     arguments = [*_encode_window(window), interval_ms]
     return ScriptCall("sweep_windows", prefix, arguments, decode_count, repeatable=True)
 

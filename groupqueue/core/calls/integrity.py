@@ -55,7 +55,7 @@ class CheckResult(NamedTuple):
 
 
 def survey(prefix: str, source: str, cursor: str = "0", limit: int = 500) -> ScriptCall[SurveyPage]:
-    """List a page of a shard's data, checking keys but not groups or messages."""
+    """Scan one page of a shard's data for faulty keys and for names that `audit` should check."""
 
     def decode(reply: Reply) -> SurveyPage:
         fields = pairs_to_dict(reply)

@@ -28,7 +28,7 @@ class IdPage(NamedTuple):
 def scan_ids(
     prefix: str, source: ScanSource, items: Sequence[tuple[str, str]]
 ) -> ScriptCall[IdPage]:
-    """Read one page of message ids. Each item is a group and a cursor."""
+    """Read one page of message ids. Each entry in `items` is a (group, cursor) pair."""
     validate_batch_size(items, MAX_LISTED_PER_CALL, "items")
     arguments = (source, len(items), *(encode_name(part) for item in items for part in item))
     return ScriptCall("scan_ids", prefix, arguments, _decode_page, repeatable=True)

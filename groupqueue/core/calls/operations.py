@@ -122,7 +122,10 @@ def release(
     max_token: int | None = None,
     operation: str = "",
 ) -> ScriptCall[bool]:
-    """Release a group's lease. The result is False if it has none, or `token` doesn't match."""
+    """Release a group's lease.
+
+    The result is False if the group isn't leased or if `token` doesn't match the lease.
+    """
     arguments = (
         encode_name(group),
         "" if token is None else token,
@@ -264,13 +267,13 @@ def find(
 def locate(
     prefix: str, source: str, cursor: str, limit: int, *, message_id: str, since_ms: int
 ) -> ScriptCall[Any]:
-    """Search a page of `source` for a message id."""
+    """Search one page of `source` for a message id."""
     arguments = (source, cursor, limit, message_id, since_ms)
     return ScriptCall("locate", prefix, arguments, list, repeatable=True)
 
 
 def rank(prefix: str, order: str, cursor: str, names: int, limit: int) -> ScriptCall[Any]:
-    """Read the top `limit` groups from a page of names, sorted by `order`."""
+    """Scan about `names` groups and return the top `limit` of them, sorted by `order`."""
     return ScriptCall("rank", prefix, (order, cursor, names, limit), list, repeatable=True)
 
 

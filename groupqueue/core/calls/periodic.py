@@ -73,7 +73,7 @@ def tick(
 
 
 def ticks(prefix: str, topics: Sequence[str]) -> ScriptCall[LastTicks]:
-    """Read the last tick of each topic's schedule, and the server time."""
+    """Read the server time and the last tick of each topic's schedule."""
     if topics:
         validate_batch_size(topics, MAX_LISTED_PER_CALL, "schedules")
 

@@ -70,11 +70,13 @@ def publish(
 
 
 def consume_sequence_number(rejected: ScriptCall[Any]) -> ScriptCall[bool]:
-    """Prevent a delayed first attempt from taking effect after its retry was rejected.
+    """Prevent a delayed first attempt to publish from taking effect after its retry was rejected.
 
-    An empty publish consumes the sequence number. The result is False if the first attempt has
-    already arrived, in which case the messages are stored. This call isn't idempotent: a retry
-    would find the number consumed by the call itself.
+    The call uses up the attempt's sequence number by publishing no messages. The result is False if
+    the first attempt has already arrived, in which case its messages are stored.
+
+    This call isn't idempotent. If it were retried, it would find that the number is used and
+    wrongly conclude that the first attempt had arrived.
     """
     publisher_and_sequence = rejected.arguments[:2]
     return ScriptCall(
@@ -147,7 +149,7 @@ class RelayResult(NamedTuple):
     full: Collection[int] = ()
     """Messages that stay in the outbox because their groups are full."""
     conflicts: Mapping[int, str] = MappingProxyType({})
-    """Messages whose dedup key was used with different content, mapped to the original ids."""
+    """Maps each message whose dedup key was used for different content to the original's id."""
 
 
 def publish_rows(
@@ -166,7 +168,7 @@ def publish_rows(
 
     `read_ms` is the server time at which the rows were read. `deleted` lists earlier messages whose
     rows have been permanently deleted. `committed_ms` maps each id to its commit time on the
-    server's clock; without it, durations are relative to the current time.
+    server's clock. If it is omitted, delays and other durations start at the current time.
     """
     header = (
         " ".join((f"@{database}", *deleted)),
@@ -213,7 +215,8 @@ def relay(
 ) -> ScriptCall[RelayElection]:
     """Request the relay role for a database, and report messages whose rows have been deleted.
 
-    Without a database, only read the server time. With `resign`, give up the role.
+    If `database` is empty, the call only reads the server time. If `resign` is true, the worker
+    gives up the role instead.
     """
 
     def decode(reply: Reply) -> RelayElection:

@@ -10,7 +10,10 @@ from groupqueue.core.topology import Layout
 
 
 def layout(prefix: str, newer: str = "", *, if_unused: str = "") -> ScriptCall[Layout]:
-    """Propose a layout and return the stored layout. `if_unused` initializes an unused shard."""
+    """Read the shard's layout, first replacing it with `newer` if that has a higher version.
+
+    `if_unused` is the layout to store if the shard has never been used.
+    """
 
     def decode(reply: Reply) -> Layout:
         return Layout.read(reply[0].decode(errors="replace"))
@@ -54,7 +57,10 @@ def replicated(
 
 
 def clear_retired(prefix: str, stored_layout: str, cursor: str = "") -> ScriptCall[str]:
-    """Delete a page of a retired shard's keys; return the next cursor, or "" at the end."""
+    """Delete one page of a retired shard's keys.
+
+    The result is the next cursor, or an empty string after the last page.
+    """
     return ScriptCall(
         "clear_retired", prefix, (stored_layout, cursor), decode_status, repeatable=True
     )
@@ -80,7 +86,7 @@ def leavers(prefix: str, cursor: str = "") -> ScriptCall[MigrationPage]:
 
 
 def seal(prefix: str, *, commit: bool) -> ScriptCall[bool]:
-    """Run the prepare or commit step of finalizing the migration list.
+    """Finalize the list of groups to migrate. This takes two calls: one prepares, one commits.
 
     The result is False if the list is incomplete.
     """
@@ -108,7 +114,7 @@ def pack(
     pause_busy: bool = False,
     replicated: bool = False,
 ) -> ScriptCall[MigrationBatch]:
-    """Acknowledge batch number `delivered` and export the next migration batch."""
+    """Acknowledge the migration batch whose number is `delivered`, and export the next batch."""
 
     def decode(reply: Reply) -> MigrationBatch:
         groups_left, leased, number, target, data = reply

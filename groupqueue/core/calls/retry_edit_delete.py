@@ -18,7 +18,10 @@ _PURGE_CUTOFF = re.compile(r"\d{1,20}(:\d{1,20}){4}", re.ASCII)
 
 
 def retry(prefix: str, group: str, *, operation: str = "") -> ScriptCall[bool]:
-    """Move a group to the front of its tier. The result is False if it has nothing to retry."""
+    """Retry a group's first message now, ahead of the other groups in its tier.
+
+    The result is False if the group has nothing to retry.
+    """
     arguments = (encode_name(group), operation or new_id())
     return ScriptCall("retry", prefix, arguments, decode_success, repeatable=True)
 
@@ -26,7 +29,10 @@ def retry(prefix: str, group: str, *, operation: str = "") -> ScriptCall[bool]:
 def edit(
     prefix: str, group: str, message_id: str, old: bytes, new: bytes, *, operation: str = ""
 ) -> ScriptCall[str]:
-    """Replace a halted message's body. Returns "ok", "not halted", "changed" or "expired"."""
+    """Replace a halted message's body.
+
+    The result is "ok", "not halted", "changed" or "expired".
+    """
     arguments = (encode_name(group), encode_name(message_id), old, new, operation or new_id())
     return ScriptCall("edit", prefix, arguments, decode_status, repeatable=True)
 

@@ -40,7 +40,10 @@ def lookup(
     limit: int = 1,
     max_bytes: int = MAX_LOOKUP_BYTES,
 ) -> ScriptCall[LookupPage]:
-    """Search the next page of each source that has a cursor."""
+    """Search the next page of each source listed in `cursors`.
+
+    The sources are the scheduled messages, the dead letters and the history.
+    """
     arguments: list[Argument] = [group, text, limit, max_bytes]
     arguments += (cursors.get(name, b"") for name in FIRST_CURSORS)
     return ScriptCall("lookup", prefix, arguments, _decode_lookup, repeatable=True)

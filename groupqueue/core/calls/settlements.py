@@ -23,12 +23,12 @@ class Settlement(NamedTuple):
     Attributes:
         outcome: What to do with the message.
         lease: The lease to settle.
-        value: The delay in milliseconds for a retry or release, otherwise the reason.
+        value: For a retry or release, the delay in milliseconds. For other outcomes, the reason.
         error: Error message shown to operators.
         done: Number of leading messages to acknowledge.
         note: For a retry, "outage" if the error was transient. For a release, the topic that the
             worker has no handler for, or "snooze".
-        details: The topic, followed by the traceback on subsequent lines.
+        details: The topic on the first line, followed by the traceback.
     """
 
     outcome: Outcome
@@ -59,7 +59,7 @@ class Settlement(NamedTuple):
         done: int = 0,
         is_outage: bool = False,
     ) -> Settlement:
-        """Record a failure and park the group, keeping the message at its head.
+        """Record a failure and park the group. The message stays first in its group.
 
         Args:
             lease: The lease to settle.
@@ -95,7 +95,9 @@ class Settlement(NamedTuple):
 
     @classmethod
     def release_to_front(cls, lease: Lease) -> Settlement:
-        """Release the message ahead of the groups that became due after it was published.
+        """Release the message without sending its group to the back of the queue.
+
+        The group stays ahead of the groups that became due after the message was published.
 
         Args:
             lease: The lease to settle.
@@ -148,7 +150,7 @@ class Settlement(NamedTuple):
 
     @property
     def span(self) -> str:
-        """The acknowledged and total message counts, encoded for the script.
+        """The numbers of acknowledged and leased messages, encoded for the script.
 
         Raises:
             InvalidArgument: If `done` is out of range for the outcome.

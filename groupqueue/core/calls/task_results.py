@@ -28,7 +28,10 @@ def record(
     kept_ms: int,
     unrecorded: Unrecorded = "",
 ) -> ScriptCall[TaskRecord]:
-    """Record a task's state. Decoding raises StaleLease if a newer lease has updated it."""
+    """Record a task's state.
+
+    Decoding raises StaleLease if the record has been updated under a newer lease.
+    """
 
     def decode(reply: Reply) -> TaskRecord:
         if reply[0] == b"stale":

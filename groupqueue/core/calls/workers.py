@@ -32,7 +32,7 @@ from groupqueue.exceptions import InvalidArgument, StaleLease
 LeaseRow = list[Any]
 """A raw lease from a reply. See `decode_lease()`."""
 SCHEMA_VERSION = 2
-"""The newest schema version that this release supports. Used by sharded queues."""
+"""The newest schema version that this version of groupqueue supports. Sharded queues use it."""
 FIRST_SCHEMA_VERSION = 1
 """The schema version of single-shard queues, which older workers can still serve."""
 MAX_LEASES_PER_CALL = 400
@@ -112,14 +112,15 @@ def turn(
 ) -> ScriptCall[Turned]:
     """Settle finished deliveries and claim up to `want` groups in one round trip.
 
-    `free_threads` is the number of groups that the worker can start immediately, all of them by
-    default. Half of any further due groups are left for other workers, which may be idle. Each
-    lease covers up to `batch` messages. If that is 1, `mark_last` enables `is_last_message()`.
+    `free_threads` is the number of groups that the worker can start immediately, and defaults to
+    `want`. If more groups than that are due, half of the excess is left for other workers, which
+    may be idle. Each lease covers up to `batch` messages. If `batch` is 1, pass `mark_last` to make
+    `is_last_message()` work on the results.
 
-    `number` is the worker's fetch sequence number, or 0 for none. It lets `recover()` invalidate a
-    delayed fetch. `rates` apply unless an operator has overridden them. If `decode_leases` is
-    false, the result contains raw rows instead of leases. `history` has the entries to record for
-    the settlements; see `worker.history`.
+    `number` is the worker's sequence number for this fetch, or 0 for none. It lets `recover()`
+    invalidate a delayed fetch. The limits in `rates` apply unless an operator has overridden them.
+    If `decode_leases` is false, the result contains raw rows instead of leases. `history` holds the
+    history entries to record for the settlements; see `worker.history`.
     """
     if not 1 <= batch <= MAX_BATCH:
         raise InvalidArgument(f"batch must be from 1 to {MAX_BATCH}, got {batch}")
@@ -241,7 +242,7 @@ def recount(prefix: str, lease: Lease, change: Literal[-1, 1]) -> ScriptCall[Non
 
 
 def renew(prefix: str, leases: Sequence[Lease], *, visibility_ms: int) -> ScriptCall[list[Lease]]:
-    """Extend leases. The result lists those that have been lost."""
+    """Renew leases. The result lists the leases that have been lost."""
     validate_batch_size(leases, MAX_LEASES_PER_CALL, "leases")
 
     def decode(reply: Reply) -> list[Lease]:
@@ -328,8 +329,8 @@ def recover(
 ) -> ScriptCall[RecoveryPage]:
     """Release leases that a worker never received because a reply was lost.
 
-    Fetches numbered up to `upto_turn` claim nothing if they arrive later. With `is_dead`, the
-    leases are treated as expired, so their deliveries count as crashes.
+    If a fetch numbered `upto_turn` or lower reaches Redis after this call, it claims nothing. If
+    `is_dead` is true, the leases are treated as expired, so their deliveries count as crashes.
     """
     return ScriptCall(
         "recover",
@@ -341,7 +342,10 @@ def recover(
 
 
 def trim(prefix: str, *, max_age_ms: int | None, max_count: int | None) -> ScriptCall[int]:
-    """Delete up to 500 dead letters that exceed the retention limits, and count them."""
+    """Delete up to 500 dead letters that exceed the retention limits.
+
+    The result is the number deleted.
+    """
     arguments = tuple("" if limit is None else limit for limit in (max_age_ms, max_count))
     return ScriptCall("trim", prefix, arguments, decode_count, repeatable=True)
 
@@ -356,7 +360,7 @@ class Heartbeat(NamedTuple):
     unhandled: int
     """The number of groups parked because of a missing handler. See `adopt()`."""
     clock_back_ms: int = 0
-    """The time by which the server's clock lags the latest lease after being set back."""
+    """How far the server's clock is behind the start of the latest lease, if it was set back."""
     jobs: Sequence[str] = ()
     """The ids of bulk jobs that no live worker is running."""
     peers: int = 1

@@ -29,7 +29,10 @@ def with_shard(entry: str, shard: int, shards: int) -> str:
 
 
 def split_entry(entry: str) -> tuple[int, str]:
-    """Split an entry id into its shard number, 0 by default, and its id within the shard."""
+    """Split an entry id into its shard number and its id within that shard.
+
+    An id without a suffix belongs to shard 0.
+    """
     entry_sort_key(entry)
     local_id, _, shard = entry.partition("@")
     return int(shard or 0), local_id

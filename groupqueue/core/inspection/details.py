@@ -90,8 +90,8 @@ class DeadLetter:
         failures: Number of failed attempts.
         died_at: When it was dead-lettered.
         message: The original message.
-        traceback: The end of the last traceback. Empty if no exception was raised or the queue
-            already had too many dead letters.
+        traceback: The end of the last traceback. Empty if no exception was raised, or if the queue
+            already had too many dead letters to store another traceback.
         redriven: Number of times it has been redriven.
         first_died_at: When it was first dead-lettered, or None if it has never been redriven.
     """
@@ -111,7 +111,10 @@ class DeadLetter:
 
     @property
     def entered_at(self) -> datetime.datetime:
-        """When the entry id was assigned. Later than `died_at` if resharding moved the entry."""
+        """When the entry id was assigned.
+
+        This is later than `died_at` if resharding moved the entry to another shard.
+        """
         return from_epoch_ms(entry_sort_key(self.entry)[0])
 
 
@@ -123,8 +126,9 @@ class Scheduled:
         id: The message's id.
         group: The message's group.
         due_at: When the message becomes due.
-        is_held: Whether it was published with `hold`, and so already has a position in its group.
-        message: The message, or None if `is_held`. Use `Queue.peek()` to read a held message.
+        is_held: Whether it was published with `hold`, which adds it to its group immediately.
+        message: The message, or None if `is_held` is true. Use `Queue.peek()` to read a held
+            message.
     """
 
     id: str
@@ -310,9 +314,10 @@ class Explanation:
         stopped_since: When the queue was stopped, or None if it is running.
         stopped_reason: The reason given for stopping the queue.
         failed_at: When the head last failed, or None if no failure details were recorded.
-        traceback: The end of that failure's traceback.
+        traceback: The end of the traceback of the last failure.
         abandoned: Workers still handling a delivery whose lease has ended, for example after
-            `Queue.release()`. Their results will be rejected. `running` lists only that delivery.
+            `Queue.release()`. Their results will be rejected. Each worker's `running` attribute
+            lists only that delivery.
         shard: The group's shard, or None if the queue isn't sharded.
         cutoff: A value for `Queue.purge(upto=…)` that excludes messages added later.
         last_token: The shard's latest fencing token. Later leases have greater tokens.
@@ -357,7 +362,10 @@ def agenda_decoder(codec: Codec) -> Callable[[Any], Agenda]:
 
 
 def decode_explanation(reply: Any, shard: int | None = None, registry: Any = None) -> Explanation:
-    """Decode an `explain` reply. `registry` is shard 0's reply, with the worker heartbeats."""
+    """Decode an `explain` reply.
+
+    `registry` is the reply from shard 0, which contains the workers' heartbeats.
+    """
     fields = pairs_to_dict(reply)
     now_ms, queue_free_us = fields["now_ms"], fields["queue_free_us"]
     view = decode_group(fields["group"], now_ms)

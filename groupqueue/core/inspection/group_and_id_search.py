@@ -58,7 +58,8 @@ class SearchResult(NamedTuple):
     Attributes:
         groups: The exact match, then prefix matches, then substring matches.
         messages: Messages whose id starts with the query.
-        looked_at: Number of groups scanned: by name, or by message if the query looks like an id.
+        looked_at: Number of groups whose names were checked. If the query looks like a message id,
+            the number of groups whose messages were checked.
         is_complete: Whether these are all the matches.
     """
 
@@ -75,7 +76,7 @@ def find_in_queue(
     max_calls: int = MAX_CALLS,
     skipped: SkippedShards | None = None,
 ) -> Flow[SearchResult]:
-    """Search all shards for groups and messages, using at most `max_calls` per shard."""
+    """Search all shards for groups and messages, making at most `max_calls` calls per shard."""
     by_shard = yield from read_shards(
         shards,
         lambda prefix: find(prefix, query, limit, max_calls, shards.layout.in_use),
@@ -241,7 +242,10 @@ def _has_prefix(group: str, query: str) -> bool:
 
 
 def _prefix_pattern(query: str) -> bytes:
-    """Return a case-insensitive glob for names starting with `query`. It may over-match."""
+    """Return a case-insensitive glob pattern for names that start with `query`.
+
+    The pattern may also match some other names.
+    """
     parts: list[bytes] = []
     for character in query:
         lower, upper = character.lower().encode(), character.upper().encode()

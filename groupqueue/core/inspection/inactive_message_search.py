@@ -43,7 +43,7 @@ class Query(NamedTuple):
     sources: Collection[LookupSource] = tuple(calls.FIRST_CURSORS)
 
     def matches(self, group: bytes, message_id: bytes) -> bool:
-        """Return whether a message matches. A search ignores the case of ASCII letters."""
+        """Return whether a message matches. If `is_search` is true, ASCII case is ignored."""
         if not self.is_search:
             return group == self.text.encode()
         text = self.text.encode().lower()
@@ -69,7 +69,11 @@ def look_up(
     query: Query,
     skipped: SkippedShards | None = None,
 ) -> Flow[Matches]:
-    """Find matching messages. Searches, and lookups during resharding, read every shard."""
+    """Find the messages that match a query.
+
+    An exact lookup reads only the group's shard. A search reads every shard, and so does a lookup
+    during resharding.
+    """
     query = query._replace(sources=[name for name in query.sources if limits or name != "history"])
 
     def scan(prefix: str) -> Flow[_Scan]:
@@ -172,7 +176,10 @@ def _scan_shard(
 
 
 def _filter_history(pages: list[bytes], query: Query, cutoff_ms: int) -> Iterator[RawEntry]:
-    """Yield exact and partial matches, including enough extra entries to detect truncation."""
+    """Yield the exact matches, followed by the partial matches if the query is a search.
+
+    One more entry than the limit is yielded, so that the caller can tell if there are more.
+    """
     for variant in (query._replace(is_search=False), query)[: 1 + query.is_search]:
         text = query.text.encode().lower() + (b"" if variant.is_search else b"\xfe")
         entries = split_pages((page for page in pages if text in page.lower()), text)

@@ -61,10 +61,10 @@ def parse_status(state: str, error: str = "") -> MessageStatus:
 def read_statuses(
     prefix: str, messages: Sequence[tuple[str, str]]
 ) -> Flow[tuple[MessageStatus, ...]]:
-    """Read the status of messages given as (group, id) pairs, regardless of group size.
+    """Read the status of messages given as (group, id) pairs, however large their groups are.
 
-    Messages that have left their group are looked up in their receipts, the newest 500 dead
-    letters and the history. The others get a receipt, so that a later call finds their outcome.
+    A message that has left its group is looked up in its receipt (the outcome that is recorded
+    after an operator action), in the newest 500 dead letters and in the history. The others get a receipt, so that a later call finds their outcome.
     """
     messages = [(group, message_id) for group, message_id in messages]  # Lists aren't hashable.
     watched = 0
@@ -94,7 +94,10 @@ def read_statuses(
 def read_queued_statuses(
     prefix: str, messages: Sequence[tuple[str, str]]
 ) -> Flow[list[MessageStatus]]:
-    """Read each status from the message's receipt and the first 1,000 messages of its group."""
+    """Read the status of each message, searching only the first 1,000 messages of its group.
+
+    If an outcome was recorded in the message's `receipt` key, that outcome is used.
+    """
     statuses: list[MessageStatus] = []
     while len(statuses) < len(messages):
         batch = messages[len(statuses) : len(statuses) + calls.MAX_FOLLOWED_PER_CALL]

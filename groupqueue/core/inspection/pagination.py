@@ -18,7 +18,7 @@ from groupqueue.core.router import Shards
 from groupqueue.exceptions import InvalidArgument
 
 MAX_READ_AHEAD = 100
-"""Up to this offset, each shard is read from the start. Larger offsets need a search."""
+"""The largest offset for which each shard is read from the start. Larger ones need a search."""
 
 _CURSOR = re.compile(r"(\d+)(?:@(\d{1,3}))?", re.ASCII)
 

@@ -22,7 +22,7 @@ def read_shards(
     Args:
         shards: The queue's shards.
         operation: Builds the call or flow that reads one shard.
-        skipped: Collects the unavailable shards. None requires all shards to respond.
+        skipped: Collects the unavailable shards. If it is None, all shards must respond.
 
     Raises:
         ServerUnavailable: If all shards are unavailable. If `skipped` is None, a single

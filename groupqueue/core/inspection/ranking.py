@@ -44,8 +44,8 @@ def rank_groups(
 ) -> Flow[RankedGroups]:
     """Read a page of ranked groups, using at most five calls per shard.
 
-    About 40,000 groups are compared at most. Groups with hundreds of messages are always included
-    when ranking by backlog.
+    No more than about 40,000 groups are compared. Groups with hundreds of messages are always
+    included when ranking by backlog.
     """
     start = _parse_offset(order, cursor)
     end = min(start + limit, MAX_RANKED)

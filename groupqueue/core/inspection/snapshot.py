@@ -67,8 +67,8 @@ class GroupView:
         deliveries: Number of times the head has been delivered.
         failures: Number of failed attempts to handle the head.
         last_error: The head's last error message.
-        error_kind: The first line of that error, with numbers and ids replaced by `#`.
-        origin: The class of that error and where it was raised, if it has a traceback.
+        error_kind: The first line of the last error, with numbers and ids replaced by `#`.
+        origin: The class of the last error and where it was raised, if it has a traceback.
         topic: The head's topic, if a worker reported it with a failure.
         name: A task's dotted path, otherwise the topic.
         unhandled_topic: The topic that workers had no handler for, if any.
@@ -188,12 +188,14 @@ class Snapshot:
         stopped_reason: The reason given for stopping the queue.
         rate: The queue-wide rate limit set by an operator, if any.
         is_rate_limited: Whether the queue-wide rate limit is delaying due groups.
-        unhandled: Up to 100 topics with no handler, those affecting the most groups first.
-        clock_back_seconds: How far the server's clock is behind its latest lease. 0 unless the
-            clock was set back.
+        unhandled: Up to 100 topics with no handler, sorted by the number of groups affected,
+            largest first.
+        clock_back_seconds: How far the server's clock is behind the start of the latest lease. 0
+            unless the clock was set back.
         shards: The snapshot of each shard, if the queue is sharded.
         shard: The shard number, for a snapshot in `shards`.
-        unavailable_shards: Shards missing from the totals and from `shards`. See `Queue.partial()`.
+        unavailable_shards: The shards that could not be read, which are omitted from the totals and
+            from `shards`. See `Queue.partial()`.
         snoozed: A summary of the snoozed groups, if any, with the attributes `groups`,
             `is_complete`, `longest_group` and `longest_seconds`.
         lost_workers: Up to 100 workers that died or timed out in the last hour, newest first. They
@@ -268,7 +270,7 @@ def take_snapshot(
 
 
 def snapshot_decoder(limit: int) -> Any:
-    """Return a decoder for `inspect` replies that keeps `limit` groups per list."""
+    """Return a decoder for `inspect` replies that keeps up to `limit` groups in each list."""
 
     def decode(reply: list[Any]) -> Snapshot:
         fields = pairs_to_dict(reply)
@@ -464,7 +466,7 @@ def _heartbeat_ms(score: bytes) -> int:
 
 
 def heartbeat_age_seconds(score: bytes, now_ms: int) -> float | None:
-    """Return a heartbeat's age from its sorted set score, or None if there is no score."""
+    """Return a heartbeat's age, given its sorted set score. Return None if there is no score."""
     return max(0, now_ms - _heartbeat_ms(score)) / 1000 if score else None
 
 
@@ -490,7 +492,7 @@ def _decode_running(encoded: bytes, seen_ms: int) -> tuple[RunningDelivery, ...]
 
 
 def _replace_surrogates(name: str) -> str:
-    """Replace lone surrogates, which JSON can carry but which cannot be displayed."""
+    """Replace lone surrogates, which are valid in JSON but cannot be displayed."""
     return name.encode(errors="surrogateescape").decode(errors="replace")
 
 

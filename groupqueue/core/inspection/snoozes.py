@@ -11,7 +11,7 @@ from groupqueue.core.messages import split_slot
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnoozeSummary:
-    """The groups whose first message was snoozed and has neither finished nor failed since.
+    """A summary of the groups whose first message was snoozed and has not finished or failed since.
 
     Attributes:
         groups: Number of snoozed groups. In a concurrent group, each message counts separately.

@@ -77,7 +77,7 @@ class Trend:
         topics: Statistics per topic, busiest first. Workers report these every few seconds.
         drained_in_seconds: Estimated time to drain the queue at the rate of the last two minutes,
             or None if the backlog isn't shrinking. Messages in halted groups are excluded.
-        names: Statistics per task, busiest first. They are also included in `topics`.
+        names: Statistics per task, busiest first. The same messages are also counted in `topics`.
     """
 
     minutes: tuple[Minute, ...]
@@ -113,9 +113,9 @@ def read_trend(shards: Shards, minutes: int, skipped: SkippedShards | None = Non
 
 
 def read_day(shards: Shards, skipped: SkippedShards | None = None) -> Flow[tuple[Minute, ...]]:
-    """Read 24 hours of counts, plus the current interval, using one call per shard.
+    """Read the counts for the last 24 hours and the current interval, with one call per shard.
 
-    Each item covers `DAY_STEP_MINUTES` minutes.
+    Each item in the result covers `DAY_STEP_MINUTES` minutes.
     """
     rows, last = 24 * 60 // DAY_STEP_MINUTES + 1, 0
 
@@ -181,7 +181,7 @@ def _decode_page(reply: Any) -> _TrendPage:
 def _build_minutes(
     counters_by_minute: Mapping[int, Mapping[str, int]], backlog: int
 ) -> tuple[Minute, ...]:
-    """Derive each minute's backlog by working backwards from the current one."""
+    """Derive each minute's backlog by working backwards from the current backlog."""
     minutes = []
     for number in sorted(counters_by_minute, reverse=True):
         counters = counters_by_minute[number]

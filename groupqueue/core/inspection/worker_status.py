@@ -5,11 +5,11 @@ from __future__ import annotations
 from groupqueue.core.inspection.snapshot import WorkerView
 
 HEARTBEAT_TIMEOUT_SECONDS = 15.0
-"""Three heartbeat intervals, as in inspect.lua."""
+"""The heartbeat age at which a worker is unresponsive: three intervals, as in inspect.lua."""
 MAX_LOST_WORKERS = 100
 """The number of lost workers kept on record, as in worker/_registry.lua."""
 
 
 def is_unresponsive(worker: WorkerView) -> bool:
-    """Return whether the worker has stopped sending heartbeats, so its details are outdated."""
+    """Return whether the worker has stopped sending heartbeats, leaving its details outdated."""
     return worker.silent_seconds >= HEARTBEAT_TIMEOUT_SECONDS

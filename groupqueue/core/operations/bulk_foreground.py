@@ -41,7 +41,7 @@ class ForegroundRunner:
         self._delay_seconds = 0.0
 
     def run(self, prefix: str, selection: LetterFilter) -> Flow[int]:
-        """Process a shard's matching dead letters and return the running total."""
+        """Process a shard's matching dead letters, and return the total for all shards so far."""
         job = self._job
         if not (selection.entries or selection.upto):
             # Exclude later dead letters, such as redriven messages that fail again.

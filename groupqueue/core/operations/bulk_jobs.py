@@ -30,11 +30,12 @@ class BulkJob:
         kind: "resume" for halted groups, or "redrive" or "drop" for dead letters.
         wanted: A `HaltFilter` for "resume", otherwise a `LetterFilter`.
         per_second: Maximum number of groups or dead letters per second, or None for no limit.
-            Without `to_tail`, a group's dead letters are redriven together, so this is an average.
+            Unless `to_tail` is set, all of a group's dead letters are redriven at once, so the
+            limit only holds on average.
         who: The user who requested the job.
         why: The reason that the user gave.
-        to_tail: Redrive to the end of each group instead of the front. A worker from a release
-            without this option fails the job and changes nothing.
+        to_tail: Redrive to the end of each group instead of the front. If a worker runs an older
+            version of groupqueue that lacks this option, the job fails without changing anything.
 
     Raises:
         InvalidArgument: If a field is invalid or doesn't apply to `kind`.
@@ -64,7 +65,7 @@ class BulkJob:
 
 
 class Progress(NamedTuple):
-    """A job's counters, in stored order. See `JobView` for their meaning."""
+    """A job's counters, in the order in which they are stored. See `JobView` for their meanings."""
 
     total: int = 0
     done: int = 0
@@ -88,7 +89,8 @@ class JobView:
         handled: Number of resumed or redriven messages that are known to have been handled.
         failed_again: Number of those messages that have failed or been dead-lettered again.
         waiting: Number of those messages that haven't been attempted yet.
-        since: When the job was submitted. Later halts and dead letters aren't affected.
+        since: When the job was submitted. The job doesn't affect groups that halt, or messages that
+            are dead-lettered, after this time.
         ended: When the job ended, or None if it is still open.
         error: The last error message.
         upto: The newest dead letter entry id of each shard when the job was submitted.

@@ -25,7 +25,10 @@ class Step(NamedTuple):
     """A unit of work on one shard. Runners only sleep or stop between steps."""
 
     run: Callable[[str], Flow[int]]
-    """Takes the shard's prefix and returns the number of groups or dead letters changed."""
+    """A function that runs the step, given the shard's key prefix.
+
+    Its result is the number of groups or dead letters changed.
+    """
     size: int
     """The number of groups or dead letters, for progress and rate limiting."""
     messages: Sequence[tuple[str, str]] = ()
@@ -83,7 +86,11 @@ def find_paused_groups(prefix: str, reason: str) -> Flow[set[str]]:
 def _plan_front(
     refs: Sequence[DeadLetterRef], size: int, pause_reason: str, interrupted: Collection[str]
 ) -> Iterator[Step]:
-    """Redrive each group in a single step so that it can't be claimed while partly restored."""
+    """Yield steps that redrive dead letters to the front of their groups.
+
+    All of a group's dead letters go in one step, so that the group can't be claimed while only some
+    of them have been restored.
+    """
     by_group = _split_by_group(refs)
     batch: list[DeadLetterRef] = []
     for group in dict.fromkeys((*interrupted, *by_group)):
@@ -128,7 +135,7 @@ def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = Fals
 def _redrive_paused(
     refs: Sequence[DeadLetterRef], prefix: str, *, group: str, reason: str
 ) -> Flow[int]:
-    """Pause a group while redriving more dead letters than fit in one call."""
+    """Redrive more dead letters than fit in one call, keeping their group paused meanwhile."""
     if not group:
         return 0  # Entries without a group are malformed.
     owns_pause = yield calls.pause(prefix, group, reason)

@@ -105,7 +105,7 @@ class _JobRunner:
         self._should_hand_over = should_hand_over
         self._progress = Progress()
         self._tracked: dict[str, str] = {}
-        """Maps the ids of messages whose outcome is still unknown to their groups."""
+        """Maps the id of each message whose outcome is still unknown to the message's group."""
         self._upto: dict[int, str] = {}
         self._scan_cursors: dict[int, str] = {}
         self._failed_groups: set[str] = set()
@@ -142,7 +142,10 @@ class _JobRunner:
     def report_progress(
         self, state: JobState | None = None, messages: Sequence[tuple[str, str]] = ()
     ) -> Flow[None]:
-        """Store the progress and the next messages to track. Raise _JobLost if that is rejected."""
+        """Store the job's progress, and add `messages` to the messages that it tracks.
+
+        Raise _JobLost if the job has ended or another worker has claimed it.
+        """
         for chunk in calls.chunked(messages, calls.MAX_TRACKED_PER_CALL) if messages else [()]:
             if (yield from self._advance(state, chunk)) != "ok":
                 raise _JobLost
@@ -203,7 +206,10 @@ class _JobRunner:
         return self._shards.at(0, advance)
 
     def _wait_for_earlier_jobs(self) -> Flow[JobView]:
-        """Run dead letter jobs in order, so that "redrive these, then drop the rest" is safe."""
+        """If this job affects dead letters, wait for the earlier jobs that do.
+
+        Running them in order makes it safe to redrive some dead letters and then drop the rest.
+        """
         while True:
             page = yield from self._shards.at(0, read_jobs)
             current = next((job for job in page.jobs if job.id == self._job_id), None)
@@ -224,7 +230,11 @@ class _JobRunner:
     def _plan_shard(
         self, job: JobView, definition: BulkJob, prefix: str
     ) -> Flow[list[tuple[Step, Flow[int]]]]:
-        """Return a shard's steps and flows, ignoring failures after the job was submitted."""
+        """Return the steps for one shard, each with the flow that runs it.
+
+        Groups that halted, and messages that were dead-lettered, after the job was submitted are
+        excluded.
+        """
         shard = self._shards.number(prefix)
         if isinstance(definition.wanted, HaltFilter):
             # `job.since` uses shard 0's clock. The cutoff has the time on the other shards.
@@ -292,7 +302,7 @@ class _JobRunner:
             self._tracked.pop(message_id, None)
 
     def _throttle(self, seconds: float) -> Flow[None]:
-        """Sleep, polling for outcomes periodically."""
+        """Sleep to respect the rate limit, polling periodically for the messages' outcomes."""
         while seconds > 0:
             delay = min(seconds, POLL_INTERVAL_SECONDS)
             yield delay

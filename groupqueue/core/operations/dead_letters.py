@@ -40,7 +40,10 @@ class DeadLetterRef(NamedTuple):
 def read_dead_letters(
     prefix: str, codec: Codec, selection: LetterFilter, limit: int, scan_limit: int | None = None
 ) -> Flow[Letters]:
-    """Read a shard's newest `limit` matches, scanning up to about `scan_limit` dead letters."""
+    """Read up to `limit` of a shard's matching dead letters, newest first.
+
+    The scan stops after about `scan_limit` dead letters.
+    """
     reader = DeadLetterReader(prefix, codec, selection, newest_first=True, limit=limit)
     dead_letters: list[DeadLetter] = []
     while (

@@ -47,7 +47,7 @@ class ErrorSample:
 class ErrorKind:
     """A set of groups whose failures have the same topic, exception class and source location.
 
-    Errors without an origin are grouped by `error` instead.
+    Errors whose source location is unknown are grouped by `error` instead.
 
     Attributes:
         topic: The topic, or an empty string if no worker reported it.
@@ -86,7 +86,7 @@ class ErrorOverview(NamedTuple):
     """A summary of a queue's current errors, returned by `Queue.errors()`.
 
     Attributes:
-        kinds: The kinds of error, those affecting the most groups first.
+        kinds: The kinds of error, sorted by the number of groups affected, largest first.
         groups: Number of groups whose first message has failed. In a concurrent group, each
             in-progress message counts separately.
         groups_seen: Number of those groups that were scanned.
@@ -161,7 +161,7 @@ class _Scan(NamedTuple):
 
 
 def _scan(prefix: str, shards: Shards, max_calls: int) -> Flow[_Scan]:
-    """Read a shard's failing groups. `max_calls` is divided between the shards."""
+    """Read a shard's failing groups, using that shard's share of `max_calls`."""
     rows: dict[bytes, _Row] = {}  # Pages may overlap.
     cursor, total, started_ms = b"0", 0, 0
     for _ in range(math.ceil(max_calls / shards.layout.in_use)):

@@ -38,10 +38,10 @@ def set_group_tier(prefix: str, group: str, tier: int) -> Flow[bool]:
 
 
 def set_group_rate(prefix: str, group: str, argument: str) -> Flow[str]:
-    """Set the rate limit of a group, or of the queue if `group` is empty; return the old limit.
+    """Set the rate limit of a group, or of the queue if `group` is empty. Return the old limit.
 
-    In a concurrent group, in-progress messages that were delayed by the old limit are made due,
-    one page per call.
+    In a concurrent group, the in-progress messages that the old limit delayed become due. Each call
+    to Redis processes one page of them.
     """
     operation = new_id()
     change: calls.RateChange = yield calls.rate(prefix, group, argument, operation=operation)

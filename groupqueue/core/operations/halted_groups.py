@@ -34,12 +34,13 @@ class HaltFilter:
     Paused groups never match.
 
     Attributes:
-        error: Case-insensitive substring of the last error or its kind, such as "OperationalError".
+        error: Case-insensitive substring of the last error or of `GroupView.error_kind`, such as
+            "OperationalError".
         error_kind: Exact kind or exception class of the last error, as in `ErrorKind.error`.
         origin: Exact class and location of the last error, as in `ErrorKind.origin`.
         reason: Exact reason for the halt, such as "max_attempts".
-        topic: Topic of the failed message, or a task's dotted path. With `error_kind` or `origin`,
-            it is compared to `ErrorKind.topic` and `ErrorKind.name`.
+        topic: Topic of the failed message, or a task's dotted path. If `error_kind` or `origin` is
+            also given, it is compared with `ErrorKind.topic` and `ErrorKind.name`.
         since: Match groups halted at or after this aware datetime.
         until: Match groups halted before this aware datetime.
 

@@ -1,7 +1,7 @@
 """Move history entries to the shards of their groups, as the last step of resharding.
 
-Entries are added to their target before they are deleted from their source. An interruption can
-therefore leave duplicates, which readers ignore, but loses nothing.
+Entries are added to the target shard before they are deleted from the source shard. An interruption
+can therefore leave duplicates, which readers ignore, but loses nothing.
 """
 
 from __future__ import annotations

@@ -226,7 +226,7 @@ class _TierCount(NamedTuple):
 
     @property
     def is_inconsistent(self) -> bool:
-        """Whether the counts differ by more than concurrent traffic can explain."""
+        """Whether the counted and stored totals differ by more than ongoing traffic can explain."""
         if not self.recorded:
             return False
         drift = max(self.recorded) - min(self.recorded)
@@ -286,7 +286,7 @@ class _Auditor:
         return not self._is_repair and self._errors >= self._limit
 
     def _check_keys(self, *, check_groups: bool) -> Flow[None]:
-        """Scan all keys, which covers every non-empty group."""
+        """Check every key of the shard, and with `check_groups`, every non-empty group."""
         cursor = ""
         while cursor != "0" and not self._limit_reached:
             page: SurveyPage = yield calls.survey(self._prefix, "keys", cursor or "0")

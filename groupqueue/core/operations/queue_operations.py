@@ -82,7 +82,10 @@ class Operations:
         return self._shards.at(0, lambda prefix: operation(prefix, *args, **kwargs))
 
     def snapshot(self, limit: int) -> Flow[Snapshot]:
-        """Merge the snapshots of all shards, reading workers only until the list is full."""
+        """Merge the snapshots of all shards.
+
+        Once the list of workers is full, no more workers are read from the remaining shards.
+        """
         workers: set[str] = set()
 
         def read_shard(prefix: str) -> Flow[Snapshot]:
@@ -278,7 +281,11 @@ class Operations:
             selection.refuse_bare_entries((yield from self._shards.learn()).in_use)
 
     def _broadcast(self, operation: ShardOperation[T]) -> Flow[list[T]]:
-        """Apply a change to all shards. If `patient` is true, try every shard before failing."""
+        """Apply a change to all shards.
+
+        If the queue was created with `patient=True`, an unavailable shard doesn't stop the change
+        from being applied to the others. The error is raised at the end.
+        """
         results, errors = list[T](), list[ServerUnavailable]()
         while (shard := len(results) + len(errors)) < self._shards.layout.in_use:
             try:

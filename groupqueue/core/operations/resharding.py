@@ -8,9 +8,10 @@ moving   Those groups migrate in batches. Calls go to a group's old shard first,
 moved    Calls go to the new shards, even from processes that still have the old SHARDS setting.
 
 Replicas acknowledge each step before the next, so a failover can only undo the latest step, which
-is then repeated. Other processes see a step before it is acknowledged. The two steps that reroute
-groups, sealing a shard's list and releasing a drained group, are therefore preceded by a replicated
-marker, and a new primary that finds the marker routes as if the step had been taken.
+is then repeated. However, other processes can see a step before the replicas have acknowledged it.
+This matters for the two steps that reroute groups: finalizing a shard's migration list, and handing
+over a fully copied group. Before each of these steps, a marker is written and replicated. A new
+primary that finds the marker routes calls as if the step had been taken.
 """
 
 from __future__ import annotations
@@ -67,11 +68,12 @@ class Resharding:
         self._replicated: set[int] = set()
 
     def flow(self, *, allow_former: bool = False, leftovers: Leftovers | None = None) -> Flow[int]:
-        """Start or resume resharding and return the previous number of shards.
+        """Start or resume resharding, and return the previous number of shards.
 
-        Afterwards, processes configured with that number are rejected unless `allow_former` is set.
-        Resharding to the current number moves groups that older publishers wrote to shard 0. A
-        retired shard that still holds data is only reused if `leftovers` is given.
+        Afterwards, processes whose SHARDS setting is still the previous number are rejected, unless
+        `allow_former` is true. Resharding to the current number of shards moves any groups that
+        older publishers wrote to shard 0. A retired shard that still holds data is only reused if
+        `leftovers` says what to do with that data.
         """
         statuses = yield from self._read_shards()
         layout = self._layout
@@ -125,7 +127,10 @@ class Resharding:
         return sorted(groups), unavailable
 
     def _read_shards(self) -> Flow[list[calls.MoveStatus]]:
-        """Use the newest layout on any shard, since shard 0 may be out of date after a failover."""
+        """Read the status of each shard, and adopt the newest layout among them.
+
+        The layout on shard 0 may be out of date after a failover.
+        """
         statuses: list[calls.MoveStatus] = []
         while len(statuses) < max(self._layout.shards, self._layout.former, self._target):
             statuses.append((yield calls.move_status(self._shards.prefix(len(statuses)))))
@@ -165,7 +170,10 @@ class Resharding:
     def _finish_previous_change(
         self, statuses: Sequence[calls.MoveStatus], *, discard: bool
     ) -> Flow[None]:
-        """Bring retired shards up to date before workers can claim from them again."""
+        """Update shards that have an outdated layout, before workers can claim from them again.
+
+        If `discard` is true, also delete any data that is left on retired shards.
+        """
         stored = self._layout.stored
         for shard, status in enumerate(statuses):
             prefix = self._shards.prefix(shard)
@@ -323,6 +331,6 @@ class Resharding:
         return self._shards.at(shard, in_phase)
 
     def _with_replication(self, call: ScriptCall[T]) -> ScriptCall[T]:
-        """Make a call wait for replicas if its shard has any."""
+        """Return a version of the call that waits for replicas, if its shard has any."""
         has_replicas = self._shards.number(call.prefix) in self._replicated
         return dataclasses.replace(call, replicas=int(has_replicas))

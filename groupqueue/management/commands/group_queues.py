@@ -179,7 +179,10 @@ class Command(BaseCommand):
             raise failure
 
     def _print_stats(self, queue: Queue, options: Options) -> CommandError | None:
-        """Print stats once. Return errors instead of raising them so that `watch` keeps running."""
+        """Print the statistics once.
+
+        Errors are returned instead of raised, so that `watch` keeps running.
+        """
         try:
             result = stats(queue, options)
         except GroupQueueError as error:

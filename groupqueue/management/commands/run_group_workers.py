@@ -142,9 +142,10 @@ class Command(BaseCommand):
         )
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Run from the command line. Exit with status 0 if signalled, even during teardown.
+        """Run the command from the command line.
 
-        Worker processes run the same program, so this is their entry point too.
+        A stop signal makes it exit with status 0, even during teardown. Worker processes run the
+        same program, so this is their entry point too.
         """
         if child.is_worker_process():
             sys.exit(child.work())
@@ -155,8 +156,8 @@ class Command(BaseCommand):
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Exit on signals that arrive before `handle()` sets up graceful shutdown.
 
-        System checks run first and take a while. Without a handler, PID 1 in a container would
-        ignore SIGTERM during that time.
+        System checks run first and take a while. Without a signal handler, a process that runs as
+        PID 1 in a container would ignore SIGTERM during that time.
         """
         with handle_signals(_exit_on_signal):
             return super().execute(*args, **options)
@@ -234,7 +235,7 @@ def _address(text: str) -> str:
 
 
 def _memory_bytes(text: str) -> int:
-    """Parse a size such as 512M. Sizes below 1M are rejected, as the unit is probably missing."""
+    """Parse a size such as 512M. Sizes below 1M are rejected, as the unit was probably omitted."""
     if match := re.fullmatch(r"(\d{1,15}(?:\.\d+)?) ?(?:([KMG])I?B?)?", text.upper()):
         size = int(float(match[1]) * 1024 ** " KMG".index(match[2] or " "))
         if size >= 2**20:

@@ -106,7 +106,10 @@ def check(queue: Queue) -> Report:
 
 
 def _audit(queue: Queue) -> Audit | None:
-    """Check data integrity. Skipped during resharding, as migrating groups would look corrupt."""
+    """Check the integrity of the queue's data.
+
+    The check is skipped during resharding, because migrating groups would appear to be corrupt.
+    """
     try:
         return queue.audit()
     except ServerUnavailable:

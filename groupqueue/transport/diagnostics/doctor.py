@@ -129,7 +129,10 @@ def _check_memory(client: redis.Redis, prefixes: Sequence[str]) -> Finding | Non
 
 
 def _measure_results(client: Any, prefixes: Sequence[str]) -> tuple[int, float, bool]:
-    """Return the number of task results, their estimated bytes and whether the scan finished."""
+    """Return the number of task results, their estimated size and whether the scan finished.
+
+    The size is in bytes.
+    """
     starts = tuple(f"{prefix}:result:".encode() for prefix in prefixes)
     keys: set[bytes] = set()
     cursor = 0

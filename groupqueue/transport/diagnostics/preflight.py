@@ -69,9 +69,10 @@ def check_transport(transport: RedisTransport, prefixes: Sequence[str] = ()) -> 
 def check_each_server(
     transport: RedisTransport, prefixes: Sequence[str], check: ServerCheck
 ) -> list[Finding]:
-    """Call `check` once per server with its shards. In a cluster, findings name their node.
+    """Call `check` once for each server, passing the shards that the server holds.
 
-    An unreachable node is reported as a finding, unless all nodes are unreachable.
+    In a cluster, each finding includes the address of its node. An unreachable node is reported as
+    a finding, unless all nodes are unreachable.
     """
     try:
         by_client = _group_by_client(transport, prefixes or [transport.prefix])

@@ -136,7 +136,10 @@ class Cluster:
 
     @contextmanager
     def track_command(self, address: Address, prefix: str) -> Iterator[None]:
-        """Record the outcome of a command. MOVED is suppressed, and the caller must resend."""
+        """Record the outcome of the command that is sent inside the block.
+
+        A MOVED error is suppressed, and the caller must then send the command again.
+        """
         try:
             yield
         except MOVED as moved:  # Must come first: MovedError is a subclass of AskError.
@@ -165,7 +168,7 @@ class Cluster:
 
 
 class PrimarySearch:
-    """A search for a shard's primary. Iterating yields nodes to query until it is found."""
+    """A search for a shard's primary. It yields the nodes to query until the primary is found."""
 
     def __init__(self, cluster: Cluster, prefix: str, is_frozen: Callable[[Address], bool]) -> None:
         self._cluster = cluster
@@ -193,7 +196,7 @@ class PrimarySearch:
 
     @contextmanager
     def track_query(self, address: Address) -> Iterator[None]:
-        """Record and suppress a node's error, so that the search continues with the next."""
+        """Record and suppress a node's error, so that the search continues with the next node."""
         self._error = None
         try:
             with self._cluster.track_command(address, self._prefix):

@@ -1,7 +1,7 @@
 """Rotate expiring credentials before the server closes the connections that use them.
 
-The credential provider is polled periodically, for example for a cloud provider's tokens. A
-connection opened with outdated credentials reconnects before its next command; see
+The credential provider is polled periodically for new credentials, such as a cloud service's access
+tokens. A connection opened with outdated credentials reconnects before its next command; see
 `interrupt_safety`.
 """
 

@@ -123,6 +123,6 @@ class _AsyncInterruptSafeMixin(_Connection):  # type: ignore[misc]
 def stringify_integers(args: Iterable[Any]) -> list[Any]:
     """Convert integer arguments to strings.
 
-    hiredis crashes if a signal handler raises an exception during its own conversion.
+    hiredis crashes if a signal handler raises an exception while hiredis is converting an integer.
     """
     return [str(arg) if isinstance(arg, int) else arg for arg in args]

@@ -1,4 +1,4 @@
-"""Track unavailable nodes, so that calls don't each wait for the same outage."""
+"""Track unavailable nodes, so that an outage doesn't make every call wait for a timeout."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Outage:
 
 
 class Health:
-    """The current outages of one CONNECTION, by node address (None outside a cluster).
+    """The current outages of one CONNECTION, keyed by node address, or by None outside a cluster.
 
     Threads and event loops share it without a lock. A race costs at most an extra wait or probe.
     """

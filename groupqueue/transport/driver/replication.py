@@ -16,7 +16,10 @@ from groupqueue.transport.errors import ASK, translate_error
 Command = Sequence[str | bytes]
 
 SCRIPTS = frozenset({"publish", "publish_with", "pack", "unpack", "layout"})
-"""Scripts whose writes must be replicated. A lost settlement only causes a redelivery."""
+"""The scripts whose writes must be replicated.
+
+Settlements aren't included, because losing one only causes a redelivery.
+"""
 
 # Both are well below the corresponding socket timeout.
 WAIT_MS = 2000
@@ -75,9 +78,10 @@ class Confirmation:
         return [script, write, ("WAIT", str(self._replicas), str(self._wait_ms))]
 
     def reply(self, replies: Sequence[Any]) -> Any:
-        """Return the script's reply, given the reply or the error of each command.
+        """Return the script's reply, given the reply or error for each of the commands.
 
-        Raises the script's error, or Unconfirmed.
+        If the script failed, raise its error. If too few replicas acknowledged it, raise
+        Unconfirmed.
         """
         reply, *rest = replies
         error = next((item for item in rest if isinstance(item, Exception)), None)

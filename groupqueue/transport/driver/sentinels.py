@@ -13,7 +13,10 @@ SKIP_AFTER_TIMEOUT_SECONDS = 60.0
 
 
 class SentinelMonitor:
-    """Queries all of a client's Sentinels, because only the leader reports a failover."""
+    """Queries the state of a primary from a client's Sentinels.
+
+    All of them are queried, because only the Sentinel that leads a failover reports it.
+    """
 
     def __init__(self, client: redis.Redis) -> None:
         self._pool: Any = client.connection_pool

@@ -76,7 +76,10 @@ class Node:
         return self._receive(self.client.execute_command, *command)
 
     def begin(self, command: Command) -> Callable[[], Any]:
-        """Return a function that gets a command's reply. If possible, send the command now."""
+        """Send a command now if possible, and return a function that returns its reply.
+
+        Without direct connections, the command is only sent when that function is called.
+        """
         if not self.direct:
             return partial(self.execute, command)
         return partial(self._receive, self.direct.begin(command))
@@ -115,7 +118,10 @@ class Node:
             raise
 
     def _execute_pipeline(self, commands: Sequence[Command]) -> list[Any]:
-        """Pipeline commands and return their replies or errors, up to any connection error."""
+        """Send commands in a pipeline, and return the reply or error for each.
+
+        A connection error ends the list early and is its last item.
+        """
         pool: Any = self.client.connection_pool
         connection, replies = pool.get_connection(), []
         try:
@@ -200,7 +206,10 @@ class AsyncNode:
 
 
 class _SentinelPoller:
-    """Schedules Sentinel lookups. The pool disconnects when a lookup finds a new primary."""
+    """Schedules periodic Sentinel lookups of the primary's address.
+
+    When a lookup finds a new primary, the connection pool closes its connections.
+    """
 
     def __init__(self, client: redis.Redis | redis.asyncio.Redis) -> None:
         self._pool = client.connection_pool
@@ -312,7 +321,7 @@ def direct_connections(client: redis.Redis) -> DirectConnections | None:
 
 
 def _is_compatible(connection_class: type) -> bool:
-    """Return whether the undocumented methods still exist with compatible signatures."""
+    """Return whether redis-py's undocumented methods still exist with compatible signatures."""
     try:
         for name, arguments in _UNDOCUMENTED_METHODS.items():
             inspect.signature(getattr(connection_class, name)).bind(None, *arguments)

@@ -1,8 +1,8 @@
 """Start and share the embedded server behind `embedded://<dir>`, for development and tests.
 
-The first process to connect starts the server, and it stops when the last one exits. Its data is
-kept. Each process holds a shared lock on `<dir>/users.lock`, which the kernel releases even if the
-process is killed.
+The server starts when the first process connects, and stops when the last process exits. Its data
+is kept. Each process holds a shared lock on `<dir>/users.lock`, which the kernel releases even if
+the process is killed.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ def parse_embedded_url(url: str) -> Path:
 
 
 def socket_path(directory: Path) -> Path:
-    """Return the server's socket path, in a temporary directory if `directory` is too long."""
+    """Return the path of the server's socket.
+
+    The socket is placed in a temporary directory if the path of `directory` is too long for one.
+    """
     if sys.platform == "win32":
         raise ServerUnavailable(
             "embedded:// needs Linux or macOS: on Windows set CONNECTION to a redis:// URL"
@@ -76,8 +79,8 @@ def socket_path(directory: Path) -> Path:
 def ensure_running(directory: Path) -> Path:
     """Register this process as a user of the server, start it if needed, and return its socket.
 
-    This is cheap if the server is running. It is called before every new connection, so that a
-    crashed server is restarted.
+    This function is cheap if the server is running. It is called before every new connection, so
+    that a crashed server is restarted.
 
     Raises:
         ServerUnavailable: If the server cannot be started.
@@ -99,7 +102,10 @@ def ensure_running(directory: Path) -> Path:
 
 
 def release(directory: Path | None = None) -> None:
-    """Stop using the server in `directory`, or all servers. A server without users shuts down."""
+    """Stop using the server in `directory`, or all servers if no directory is given.
+
+    A server shuts down when no process uses it.
+    """
     forks.check()
     with _mutex:
         for path in [directory.expanduser().resolve()] if directory else list(_user_locks):

@@ -51,7 +51,7 @@ class StartupError(Exception):
 
 
 def probe(socket_path: Path) -> PingResult:
-    """Ping the server at `socket_path`. A busy server counts as serving."""
+    """Ping the server at `socket_path`. A server that is too busy to reply counts as SERVING."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(1.0)
         try:

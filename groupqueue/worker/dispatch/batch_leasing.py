@@ -50,7 +50,10 @@ class LeaseExtender:
         """Lease size limits for groups whose last batch was cut short, e.g. by a topic change."""
 
     def record_fetch(self, claimed: int, batches: Sequence[InFlight]) -> None:
-        """Update `claim_size` after a fetch of `claimed` leases, which included `batches`."""
+        """Update `claim_size` after a fetch.
+
+        `claimed` is the number of leases claimed, and `batches` are the ones for batch handlers.
+        """
         now = time.monotonic()
         if batches:
             self._batch_seen_at = now

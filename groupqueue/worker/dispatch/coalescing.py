@@ -38,7 +38,7 @@ def coalesce(
         or the group is concurrent.
         perform: Sends a script call.
         prefix: The shard's key prefix.
-        settle: Receives additional settlements after an error.
+        settle: Called after an error with any additional leases that must be settled.
 
     Raises:
         GroupQueueError: If a call fails. The caller must then release the leases.
@@ -101,7 +101,10 @@ def _apply_reply(item: InFlight, survivor: Survivor, reply: Candidates) -> Survi
 
 
 def _count_matching(item: InFlight, messages: Sequence[Leased]) -> int:
-    """Count the leading messages that are valid and have the head's topic and partition."""
+    """Count the leading messages that are valid and can be coalesced with the head.
+
+    They must have the same topic and the same values for any `partition_headers`.
+    """
     config, handler, head = item.queue, item.handler, item.deliveries[0]
     partition = partition_key(config.middleware, head.headers)
     for count, message in enumerate(messages):

@@ -1,8 +1,8 @@
 """Run a message in isolation if it is one crash away from the crash limit.
 
-Such a message is called a suspect. It waits until the other messages in the process are settled,
-and nothing is claimed until it is settled too, so it is only blamed for a crash that it caused. Its
-delivery isn't counted while it waits.
+Such a message is called a suspect. It only starts once all other messages in the process are
+settled, and nothing more is claimed until it is settled too. If the process then crashes, the
+suspect must be the cause. Its delivery isn't counted while it waits.
 """
 
 from __future__ import annotations

@@ -47,7 +47,10 @@ class Mixer:
         self.running = 0
         """The number of cross-group batches in progress."""
         self.slotless = 0
-        """The number of leases that need no handler slot, because they wait or share a call."""
+        """The number of leases that use no handler slot of their own.
+
+        These leases are either waiting or sharing a handler call with another lease.
+        """
         self._open: dict[Hashable, _Call] = {}
         self._gained = 0
 
@@ -86,7 +89,7 @@ class Mixer:
 
     @property
     def has_room(self) -> bool:
-        """Whether more leases may be gathered."""
+        """Whether more leases may be claimed to fill the waiting batches."""
         return self.room > 0 and self.room_bytes > 0 and len(self.waiting) < MAX_WAITING_CALLS
 
     def next_claim(self) -> int:

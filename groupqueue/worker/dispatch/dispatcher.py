@@ -231,7 +231,8 @@ class Dispatcher:
     def _next_fetch_at(self) -> float:
         """Return the time of the next fetch.
 
-        It is delayed while many leases are prefetched, so that settlements are sent together.
+        The fetch is delayed while many prefetched leases are waiting, so that it can send more
+        settlements at once.
         """
         if self._prefetched is None or not self._prefetched.is_backlogged or self.stop_reason:
             return 0.0
@@ -253,7 +254,7 @@ class Dispatcher:
         self._start(in_flight)
 
     def _start_deferred(self, client: ShardClient, claimed: int) -> None:
-        """Fill the batches of a fetch in one round trip, and start the deferred leases."""
+        """Start the leases that were deferred, after filling their batches in one round trip."""
         deferred, self._deferred = self._deferred, []
         if deferred:
             self._coalesce_or_park(client, deferred)
@@ -364,9 +365,10 @@ class Dispatcher:
     def _collect_handled(self) -> None:
         """Collect finished leases while a fetch is in progress, until a thread becomes idle.
 
-        Other events are deferred. The reply doesn't reflect messages published in the meantime, so
-        it would overwrite a wake-up signal. In burst mode finished leases are deferred too, because
-        their handlers may have published messages.
+        Other events are deferred until the fetch's reply has been processed. The reply doesn't
+        reflect messages published in the meantime, so it would otherwise cancel the effect of a
+        wake-up signal. In burst mode finished leases are deferred too, because their handlers may
+        have published messages.
         """
         deadline = time.monotonic() + PREFETCH_WINDOW_SECONDS
         deferred: list[Event] = []
@@ -499,7 +501,10 @@ class ProcessLimits:
         self._on_counted = on_counted
 
     def count(self, claimed: int) -> None:
-        """Count claimed messages. Pass a negative number for messages that were never started."""
+        """Count claimed messages towards --max-messages.
+
+        Pass a negative number to subtract messages that were claimed but never started.
+        """
         if self.messages_left is not None:
             self.messages_left -= claimed
             self._on_counted(self.messages_left)
@@ -511,7 +516,8 @@ class ProcessLimits:
     def reached(self, *, is_idle: bool, is_drained: bool) -> str:
         """Return the name of the limit that has been reached, or an empty string.
 
-        `is_idle` means that nothing is in flight, and `is_drained` that a burst is over.
+        `is_idle` means that nothing is in flight, and `is_drained` means that a --burst worker has
+        no work left.
         """
         if self.deadline is not None and time.monotonic() >= self.deadline:
             return "max_seconds"

@@ -38,7 +38,7 @@ class Fetcher:
         Args:
             rotations: The shard rotation of each queue.
             demand: Returns the limits for the next fetch.
-            wanted: Returns just the number of groups to claim.
+            wanted: Returns the number of groups to claim, without the other limits.
             on_claimed: Called with the number of leases that a fetch claimed.
             dispatch: Called with each claimed lease.
             on_dispatched: Called with the shard and the lease count after a fetch is dispatched.

@@ -25,8 +25,8 @@ SIGNAL_CHECK_SECONDS = 1.0
 class HandlerPool:
     """Threads for sync handlers and one event loop for async ones, all started on demand.
 
-    Both kinds share the slots of one queue. The thread that frees a slot takes the next lease, so
-    consecutive handlers of the same kind need no thread switch.
+    Sync and async handlers share the same concurrency slots. The thread that frees a slot takes the
+    next lease, so consecutive handlers of the same kind need no thread switch.
     """
 
     def __init__(
@@ -115,8 +115,8 @@ class HandlerPool:
     def _notify(self) -> None:
         """Wake a thread to handle a waiting lease.
 
-        Waking a thread costs more than a fast handler, so only one is woken at a time. It wakes the
-        next if more leases are waiting.
+        Waking a thread costs more than a fast handler, so only one is woken at a time. That thread
+        wakes another if more leases are waiting.
         """
         if not self._is_notified:
             self._is_notified = True

@@ -1,9 +1,9 @@
 """Prefetch leases so that fast handlers don't wait for Redis.
 
-One fetch per message takes longer than a fast handler and leaves the handler threads idle. A worker
-whose handlers have been fast therefore claims several groups at once. Each message still has its
-own lease and settlement. If all handler slots stay busy, a background thread releases the waiting
-leases without counting a delivery.
+A fetch takes longer than a fast handler, so fetching one message at a time would leave the handler
+threads idle. A worker whose handlers have been fast therefore claims several groups at once. Each
+message still has its own lease and settlement. If all handler slots stay busy, a background thread
+releases the waiting leases without counting a delivery.
 """
 
 from __future__ import annotations
@@ -50,7 +50,10 @@ class PrefetchQueue:
 
     @property
     def is_backlogged(self) -> bool:
-        """Whether enough leases are waiting to delay the next fetch and make it larger."""
+        """Whether so many leases are waiting that the next fetch should be delayed.
+
+        A delayed fetch settles and claims more leases at once.
+        """
         return len(self._waiting) > self.spare // 2
 
     @property
@@ -100,7 +103,7 @@ class PrefetchQueue:
         self.record_duration(time.monotonic() - self._started_at.pop(in_flight))
 
     def record_duration(self, seconds: float) -> None:
-        """Update the average time per lease. Needs no lock: a lost sample is harmless."""
+        """Update the average time per lease. No lock is needed, as a lost sample is harmless."""
         previous = min(self._average_seconds, PREFETCH_WINDOW_SECONDS)
         self._average_seconds = max(seconds / 2, previous + (seconds - previous) / 5)
 

@@ -26,7 +26,7 @@ class ShardAssignment:
         self._cursor = 0
 
     def rebalance(self, peers: int) -> None:
-        """Resize the watched set for a number of peers, which includes this worker."""
+        """Resize the set of watched shards, given the number of peers including this worker."""
         self.watched = frozenset(
             self.order[: math.ceil(WATCHERS_PER_SHARD * self.shards / max(peers, 1))]
         )

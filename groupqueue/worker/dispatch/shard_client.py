@@ -137,7 +137,7 @@ class ShardClient:
         )
 
     def is_ready(self, now: float) -> bool:
-        """Return whether the shard is available and not in backoff."""
+        """Return whether the shard is available and isn't waiting for a backoff delay to end."""
         return not self.is_unavailable and self.paused_until <= now
 
     def should_listen(self, now: float) -> bool:
@@ -246,9 +246,9 @@ class ShardClient:
         return self.transport.wait_for_hint(seconds, goes_on=should_continue, prefix=self._prefix)
 
     def release(self, waiting: Sequence[InFlight], *, to_front: bool = False) -> None:
-        """Release leases that haven't started. Thread-safe, even during a fetch.
+        """Release leases whose handlers haven't started. Thread-safe, even during a fetch.
 
-        If the call fails, the next fetch releases them instead. With `to_front`, the groups
+        If the call fails, the next fetch releases them instead. If `to_front` is true, the groups
         don't go to the back of the queue.
         """
         build = Settlement.release_to_front if to_front else Settlement.release

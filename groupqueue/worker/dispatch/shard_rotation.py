@@ -56,7 +56,8 @@ class ShardRotation:
     def candidates(self, now: float, *, has_capacity: bool) -> Iterator[tuple[ShardClient, bool]]:
         """Yield `(client, may_claim)` for each shard that may need a fetch.
 
-        Settlements come first, so that a crash on a new message can't repeat finished work.
+        Shards with leases to settle come first. Otherwise, if a new message crashed the process,
+        finished messages would be delivered again.
         """
         settling = [client for client in self.clients if client.finished]
         should_switch = False
@@ -89,7 +90,10 @@ class ShardRotation:
         }
 
     def update_from_heartbeat(self, reply: Heartbeat) -> list[ShardClient]:
-        """Apply the peer data from shard 0, and return the shards with a newly reported backlog."""
+        """Update the watched shards from shard 0's heartbeat reply.
+
+        Return the shards for which the reply reports a backlog that this worker didn't know about.
+        """
         self.assignment.rebalance(reply.peers)
         return [
             client

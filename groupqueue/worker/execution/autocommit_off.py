@@ -1,6 +1,7 @@
 """Detect uncommitted work on connections that are configured with AUTOCOMMIT = False.
 
-Even a SELECT opens a transaction there, so an open transaction alone is not a handler's mistake.
+On these connections even a SELECT opens a transaction, so an open transaction doesn't necessarily
+mean that a handler made a mistake.
 """
 
 from __future__ import annotations
@@ -107,7 +108,7 @@ class TransactionTracker:
                 connection.set_autocommit(False)
 
     def _sync_with_driver(self) -> None:
-        """Detect a transaction that was ended on the driver's connection, bypassing Django."""
+        """Detect a transaction that was ended through the database driver, bypassing Django."""
         session = self._connection.connection
         if session is None or self._has_lost_writes or not self.has_written:
             return

@@ -17,7 +17,7 @@ REPORT_AFTER_CONNECTIONS = 3
 _HANDLER_THREADS = ("MainThread", "groupqueue-handler", "groupqueue-sync")
 
 closed_in_transaction = Signal()
-"""Sent with a `connection` that can't be reused because its read-only transaction wasn't ended."""
+"""A signal for a `connection` that can't be reused because a read-only transaction is open."""
 
 
 def set_conn_max_age(seconds: float) -> None:
@@ -37,7 +37,7 @@ class ReconnectDetector:
     """
 
     def __init__(self, report: Callable[[str, str], None]) -> None:
-        """`report` is called in a handler's thread with the database alias and the fix."""
+        """`report` is called in a handler's thread with the database alias and a suggested fix."""
         self._report = report
         self._counts: Counter[tuple[str, str]] = Counter()
 

@@ -73,7 +73,8 @@ def clean_connections() -> None:
 def check_transactions() -> None:
     """Raise TransactionManagementError when the handler left a transaction open.
 
-    With AUTOCOMMIT = False only uncommitted work counts, and pending commit hooks are run.
+    If AUTOCOMMIT is False, an open transaction is only an error if it has uncommitted work. Pending
+    commit hooks are also run in that mode.
     """
     if not _Usage.has_connected:
         return
@@ -199,8 +200,9 @@ def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
 class _FastHealthCheck:
     """A cheaper `is_usable` for PostgreSQL connections.
 
-    Django's query adds a sixth to the cost of a short transaction. Polling works because the socket
-    becomes readable when the server closes the session.
+    Django's health check runs a query, which makes a short transaction about one-sixth more
+    expensive. This class usually polls the socket instead, which becomes readable when the server
+    closes the session.
     """
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:

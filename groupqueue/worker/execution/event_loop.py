@@ -82,7 +82,7 @@ class EventLoop:
         task.add_done_callback(self._release_thread, context=self._context)
 
     def _release_thread(self, task: asyncio.Task[None]) -> None:
-        """Clean up outside the task, so that cancelling it can't skip the cleanup."""
+        """Clean up outside the task, so that the cleanup also runs if the task is cancelled."""
         in_flight, executor = self._running.pop(task)
         if cleanup := executor.release():
             cleanup.add_done_callback(

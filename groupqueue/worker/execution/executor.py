@@ -96,15 +96,16 @@ def prepare(in_flight: InFlight) -> bool:
 
 
 def prepare_again(in_flight: InFlight) -> bool:
-    """Decode a lease's messages again. None of them may have finished. See `prepare`."""
+    """Decode a lease's messages again, like `prepare`. Only valid if none of them has finished."""
     in_flight.deliveries, in_flight.inbox_state = [], None
     return prepare(in_flight)
 
 
 def advance(in_flight: InFlight) -> bool:
-    """Move to the next messages of a lease after a successful call. Return False to stop.
+    """Move on to the lease's next messages after a successful handler call.
 
-    Any remaining messages are released on settlement, as if they had never been delivered.
+    Return False if no more messages should be handled. Any that remain are released when the lease
+    is settled, as if they had never been delivered.
     """
     if not (in_flight.handles_all and in_flight.has_succeeded):
         if isinstance(in_flight, MixedBatch):
@@ -226,7 +227,10 @@ async def handle_async(in_flight: InFlight, check: Callable[[], Awaitable[None]]
 
 
 def log_internal_error(error: BaseException) -> None:
-    """Log an exception that didn't come from a handler. A lease without a settlement is retried."""
+    """Log an exception that didn't come from a handler.
+
+    If the error left the lease without a settlement, its message is retried.
+    """
     log.error(
         "Internal error while handling a message",
         exc_info=error,
@@ -326,7 +330,8 @@ def _get_callable(in_flight: InFlight, handler: Handler[Any]) -> Callable[[Any],
 def exit_fork(error: BaseException | None) -> NoReturn:
     """Exit a process forked by a handler, without running the parent's cleanup.
 
-    If the fork returned from the handler, it would settle and claim under the worker's id.
+    Otherwise, a forked process that returned from the handler would go on to settle and claim
+    messages under the worker's id.
     """
     code: object = 0
     if isinstance(error, SystemExit):
@@ -369,7 +374,10 @@ def _record_return(in_flight: InFlight) -> Sequence[dict[str, Any]]:
 
 
 def _mark_done(in_flight: InFlight, count: int) -> Sequence[dict[str, Any]]:
-    """Mark `count` messages as done. Return signal arguments if there are receivers."""
+    """Mark `count` messages as done.
+
+    Return the arguments of `message_succeeded` for each, or nothing if it has no receivers.
+    """
     finished = in_flight.current_batch[:count] if signals.message_succeeded.receivers else ()
     in_flight.done += count
     in_flight.has_succeeded = True

@@ -94,7 +94,10 @@ def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] 
 
 
 def _is_shared_outage(batch: MixedBatch, handler: Handler[Any], error: BaseException) -> bool:
-    """Return whether all groups can be retried after an error without using up their attempts."""
+    """Return whether a batch's error is transient and all of its groups can be retried.
+
+    Such a retry doesn't use up the groups' attempts.
+    """
     policy = handler.policy_after(error, batch.queue.policy)
     if isinstance(error, Retry | Snooze | Reject | StaleLease) or not policy.is_outage(error):
         return False
@@ -140,7 +143,7 @@ def _decide_retry(
 
 
 def _seconds_since(failed_ms: int, in_flight: InFlight, now: float) -> float:
-    """Return the time since a failure by the server's clock, or 0 if there was none."""
+    """Return the seconds since a failure, by the server's clock, or 0 if there was no failure."""
     if not failed_ms:
         return 0.0
     # A token is the server time of the claim in microseconds, or slightly later.
@@ -174,9 +177,10 @@ _unknown_topics: dict[str, _UnknownTopic] = {}
 
 
 def record_unknown_topic(topic: str, group: str, queue: str) -> float:
-    """Log an unknown topic periodically, and return the seconds to park its group for.
+    """Return the number of seconds to park a group whose topic has no handler.
 
-    The delay is proportional to how long the topic has been unknown.
+    The delay is proportional to how long the topic has been unknown. The topic is also logged
+    periodically.
     """
     now = time.monotonic()
     # Bound memory use in case topics contain ids by mistake. Extra topics share one entry.

@@ -1,7 +1,7 @@
 """Read the inbox for prefetched leases in one query. Requires the outbox app.
 
-Any read after the claim is recent enough: if another worker commits in the meantime, recording the
-message fails and the call is rolled back.
+The inbox can safely be read at any time after the claim. If another worker commits after the read,
+recording the message fails and the call is rolled back.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ class BulkJobService:
         self._threads.join(STOP_TIMEOUT_SECONDS)
 
     def start(self, queue: str, job_id: str) -> None:
-        """Start an unowned job, unless another worker claims it first."""
+        """Start a job that no worker is running, unless another worker claims it first."""
         name = f"groupqueue-bulk-job-{job_id}"
         with contextlib.suppress(RuntimeError):  # Out of threads. The next heartbeat tries again.
             self._threads.start(job_id, partial(self._run, queue, job_id), name=name)

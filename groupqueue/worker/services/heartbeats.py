@@ -3,8 +3,8 @@
 Each heartbeat also trims dead letters according to DEAD_RETENTION. Periodic messages are published
 between heartbeats.
 
-Shard 0 and any shard where the worker holds leases get every heartbeat. The other shards take
-turns; see `worker.dispatch.shard_assignment`.
+Shard 0 and any shard where the worker holds leases get every heartbeat. The other shards get
+heartbeats in round-robin order; see `worker.dispatch.shard_assignment`.
 """
 
 from __future__ import annotations
@@ -165,7 +165,10 @@ class HeartbeatSender:
             self._process_reply(reply, name, shard)
 
     def _fields(self, name: str, shard: int) -> dict[str, str | int]:
-        """Return the heartbeat fields. Shard 0 gets the running messages of all shards."""
+        """Return the fields of a heartbeat.
+
+        The heartbeat for shard 0 lists the running messages of all shards.
+        """
         leases = self._renewer.by_shard().get((name, shard), []) if shard else None
         longest = [item for item in self._renewer.running(leases) if item[0].queue == name]
         fields = self._describe()
@@ -213,7 +216,7 @@ class HeartbeatSender:
             self._trim(name, shard)
 
     def _report_added_shards(self, name: str) -> None:
-        """Report added shards to the supervisor, which must clean them up after a crash."""
+        """Report new shards to the supervisor, which must expire leases on them after a crash."""
         shards = self._dispatcher.rotations[name].config.shards
         if shards.layout.in_use > self._peak_shard_counts.get(name, shards.setting):
             self._peak_shard_counts[name] = shards.layout.in_use
@@ -229,7 +232,10 @@ class HeartbeatSender:
             self._outages[name, shard].record_failure(error)
 
     def _send_metrics(self, name: str, transport: RedisTransport) -> None:
-        """Send the latest metrics. A failed call isn't retried, to avoid counting twice."""
+        """Send the latest metrics.
+
+        A failed call isn't retried, because that could count the same messages twice.
+        """
         metrics = self._metrics[name].take()
         for topic, stats in metrics:
             self._report({"work": (name, topic, encode_stats(stats))})

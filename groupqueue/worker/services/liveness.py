@@ -19,7 +19,7 @@ MAX_STALL_SECONDS = 60.0
 class LivenessReporter(threading.Thread):
     """Reports every second whether this process is live and ready to claim messages.
 
-    The report itself shows that no handler is holding the GIL.
+    The arrival of a report also shows that no handler is blocking the process by holding the GIL.
     """
 
     def __init__(

@@ -1,7 +1,8 @@
 """Publish periodic messages from workers, without a leader.
 
 Every worker submits every tick, in order. The `tick` script publishes the first submission and
-ignores the others. A schedule depends only on the shard of its group, whose clock it also uses.
+ignores the others. Each schedule uses the clock of its group's shard, and doesn't depend on any
+other shard.
 """
 
 from __future__ import annotations
@@ -190,7 +191,10 @@ class Scheduler:
 
 @dataclass(slots=True)
 class _Cursor:
-    """This worker's position in a schedule. `_ms` is server time, `_at` is monotonic time."""
+    """This worker's position in a schedule.
+
+    Fields that end in `_ms` use the server's clock, and those that end in `_at` are monotonic.
+    """
 
     handler: Handler[Any]
     schedule: Schedule
@@ -209,7 +213,7 @@ class _Cursor:
     def next_tick(self, now: datetime.datetime) -> datetime.datetime | None:
         """Return the oldest tick that has not been submitted.
 
-        If that tick is considered missed, return the most recent tick instead.
+        If that tick is so old that it counts as missed, return the most recent tick instead.
         """
         times = self.schedule.times
         if self.last_tick is None:
@@ -262,5 +266,5 @@ def _build_message(handler: Handler[Any], schedule: Schedule, tick: datetime.dat
 
 
 def _do_not_wait(_seconds: float) -> None:
-    """Raise instead of sleeping, because this thread may have leases to renew."""
+    """Raise an error instead of sleeping, because this thread may have leases to renew."""
     raise GroupQueueError("the group is being moved to another shard")

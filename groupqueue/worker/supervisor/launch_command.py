@@ -1,6 +1,7 @@
 """Detect the command line and directory that this program was started with.
 
-Worker processes rerun it, so that any setup a project does before Django starts applies to them.
+Worker processes run the same command, so that any setup a project does before Django starts applies
+to them.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ class EntryPoint:
 def find_entry_point(command: str) -> EntryPoint | None:
     """Return the entry point if the management command appears on the command line.
 
-    Return None if the command was called from code, because rerunning that may have side effects.
+    Return None if the command was called from code, because running that code again may have side
+    effects.
     """
     if threading.current_thread() is not threading.main_thread():
         return None

@@ -29,7 +29,8 @@ class Reaper:
     def reap(self, worker_id: str, shards: Mapping[str, int]) -> None:
         """Expire the leases of a dead process, using one thread per shard.
 
-        `shards` holds the shard counts that the process reported, where they exceed the settings.
+        `shards` maps queue names to the shard counts that the process reported. It only lists
+        queues that have more shards than their SHARDS setting.
         """
         for queue in self._queues:
             for shard in range(shards.get(queue) or conf.get_config(queue).shards.setting):

@@ -189,7 +189,7 @@ class Supervisor:
         self._send(slot, self._with_time_left(slot.options).to_json())
 
     def _start_later(self, slot: ProcessSlot, error: Exception) -> None:
-        """Schedule another attempt after running out of processes, threads, memory or files."""
+        """Schedule another attempt to start a process after the system ran out of resources."""
         slot.consecutive_crashes += 1
         delay = _restart_delay_seconds(slot.consecutive_crashes)
         slot.restart_at = time.monotonic() + delay
@@ -259,7 +259,10 @@ class Supervisor:
             self._selector.unregister(report_fd)
 
     def _kill_after_deadline(self) -> None:
-        """Kill processes that missed the deadline, e.g. while suspended or holding the GIL."""
+        """Kill the processes that missed their deadline.
+
+        This can happen if a process is suspended, or if a handler is holding the GIL.
+        """
         if self._kill_at is None or time.monotonic() < self._kill_at:
             return
         self._kill_at = None

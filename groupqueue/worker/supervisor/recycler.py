@@ -59,7 +59,7 @@ class Recycler:
             self._start(self._slots[-1])
 
     def warn_about_initial_memory(self, used_bytes: int) -> None:
-        """Log, once, that the memory limit is too low to be enforced."""
+        """Warn once that the memory limit is ignored because a new process already exceeds it."""
         if not self._has_warned:
             self._has_warned = True
             log.warning(

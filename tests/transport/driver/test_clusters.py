@@ -69,7 +69,7 @@ async def open_transport(queue_prefix: str) -> AsyncIterator[TransportFactory]:
 
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Prevent fail-fast timeouts on a slow machine."""
+    """Raise the fail-fast timeout, so that calls don't time out on a slow machine."""
     monkeypatch.setattr("groupqueue.transport.driver.clients.FAIL_FAST_TIMEOUT_SECONDS", ONE_HOUR)
 
 

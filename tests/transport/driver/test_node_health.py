@@ -99,7 +99,7 @@ def frozen(server: Server) -> Iterator[None]:
 
 @contextmanager
 def rejecting_writes(server: Server) -> Iterator[None]:
-    """Make a server unavailable to publishers without the cost of a restart."""
+    """Make a server reject writes, which is faster than stopping and restarting it."""
     send_command(server, "CONFIG", "SET", "min-replicas-to-write", 1)
     try:
         yield

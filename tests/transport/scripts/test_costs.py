@@ -90,7 +90,10 @@ async def recorder(server: Server, queue_prefix: str) -> AsyncIterator[CommandRe
 
 
 async def run_operations(recorder: CommandRecorder) -> dict[str, list[list[str]]]:
-    """Run the common operations and return their commands. `group` must be first in the queue."""
+    """Run the common operations and return the commands that each of them ran.
+
+    The group named "group" must be first in the queue.
+    """
     shard, record = recorder.shard, recorder.record
     transport, prefix, perform = shard.transport, shard.prefix, shard.transport.perform
     recorder.commands = {}

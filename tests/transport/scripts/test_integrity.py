@@ -301,7 +301,7 @@ async def test_malformed_and_future_dead_letters_are_reported(sync_shard: Shard)
 
 
 async def test_orphaned_corrupt_data_is_dead_lettered(sync_shard: Shard):
-    """Orphaned data would otherwise hide the held message from the size check."""
+    """If it were left, the orphaned data would hide the held message from the size check."""
     shard = sync_shard
     await holding(shard)
     shard.redis.hset(shard.named("scheduled:data"), "a" * 32, "junk")

@@ -51,7 +51,7 @@ async def snapshot(shard: Shard) -> Snapshot:
 
 
 def get_rate_state(shard: Shard, group: str = "group") -> tuple[int, int]:
-    """Return the theoretical arrival time and the next allowed time, in µs."""
+    """Return the rate limiter's theoretical arrival time and next allowed time, in microseconds."""
     arrival, next_allowed = shard.redis.get(shard.named(f"tat:{group}")).split()
     return int(arrival), int(next_allowed)
 
@@ -401,7 +401,7 @@ async def test_rate_change_makes_all_deferred_subgroups_due(real_shard: Shard):
 
 
 async def defer_subgroups(shard: Shard, count: int) -> None:
-    """Create `count` subgroups and defer them all with a rate of one per hour."""
+    """Create `count` in-progress messages, and delay them with a rate limit of one per hour."""
     await send(shard, *(concurrent("group", width=1000) for _ in range(count)))
     ready, started = shard.keys.ready(0), 0
     while started < count:

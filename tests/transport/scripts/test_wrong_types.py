@@ -26,7 +26,7 @@ STRING_KEYS = ("fence", "lock:", "publisher:", "dedup:", "relay:", "layout")
 
 
 class Case(NamedTuple):
-    """An operation and the keys it uses in addition to those passed to `open_shard`."""
+    """An operation, and the keys it uses besides those that its script passes to `open_shard`."""
 
     script: str
     prepare: Callable[[Shard], Awaitable[Operation]]

@@ -36,7 +36,7 @@ class FakeClient(ShardClient):
     extender = SimpleNamespace(record_fetch=lambda *_: None)
 
     def __init__(self, name: str, events: list[str], *, fills_demand: bool = False) -> None:
-        """Whether a fetch claims all of the requested groups instead of only one."""
+        """With `fills_demand`, a fetch claims all of the requested groups instead of only one."""
         self.config = dataclasses.replace(conf.get_config(), name=name)
         self.assignment = ShardAssignment(1)
         self.finished = []

@@ -119,7 +119,7 @@ NO_PREFETCH_TIMEOUT = {"groupqueue.worker.dispatch.prefetch.PREFETCH_TIMEOUT_SEC
 
 
 def fill(harness: WorkerHarness) -> None:
-    """Publish one blocking message per thread between two sets of non-blocking messages."""
+    """Publish fast messages, then one blocking message per thread, then more fast messages."""
     harness.publish_numbered("note", FAST, 2)
     harness.publish_numbered("gate", SLOW, 1)
     harness.publish_numbered("note", BEHIND, 1)

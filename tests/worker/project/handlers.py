@@ -371,7 +371,10 @@ async def snooze_async(delivery: Delivery) -> None:
 
 @handler("crash")
 def crash(delivery: Delivery) -> None:
-    """Kill the process. On the first delivery, wait for `neighbours` handlers to start first."""
+    """Kill the process.
+
+    On the first delivery, wait until the number of handlers given by `neighbours` have started.
+    """
     traces.record("started", delivery)
     if delivery.crashes == 0:
         traces.wait_for("started", delivery.payload.get("neighbours", 0), topic="gate")
@@ -417,7 +420,7 @@ async def exit_in_background() -> None:
 
 
 def fork_and_wait(delivery: Delivery) -> int | None:
-    """Fork a child that returns, raises or exits, and return its exit code in the parent."""
+    """Fork a child that returns, raises an error or exits. In the parent, return its exit code."""
     child = os.fork()
     if child:
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])

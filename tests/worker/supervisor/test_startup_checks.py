@@ -179,7 +179,10 @@ def test_ctrl_c_cancels_pending_reload(harness: WorkerHarness) -> None:
 
 
 def edit(harness: WorkerHarness, handlers: Path) -> None:
-    """Touch the file until the watcher reacts. Its first scan only records modification times."""
+    """Touch the file repeatedly until the file watcher reacts.
+
+    One change may not be enough, because the watcher's first scan only records modification times.
+    """
     handlers.write_text(EDITED_HANDLER.format(word="edited and longer"))
 
     def is_noticed() -> bool:

@@ -1,4 +1,4 @@
-"""The documented tenant middleware, and a middleware that makes a schedule fail."""
+"""The documented tenant middleware, and a middleware that makes a periodic message fail."""
 
 from groupqueue import Outgoing
 from tests.markdown import DOCS, blocks, section

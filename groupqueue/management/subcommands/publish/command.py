@@ -148,7 +148,10 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
 def _match_payload_type(
     queue: Queue, options: Options, file: BinaryIO, input_format: InputFormat, required: set[str]
 ) -> InputFormat:
-    """Match the case of column names to the handler's payload fields if more rows then validate."""
+    """Change the case of the column names to match the handler's payload fields.
+
+    The names are only changed if that makes more rows valid.
+    """
     handler = get_handler(options["topic"])
     names = get_field_names(handler.function) if handler else set()
     columns = match_columns(input_format.columns, names | required)
@@ -178,7 +181,10 @@ def _send_or_preview(
 
 
 def _start_run(run: Run, options: Options, summary: FileSummary) -> Run:
-    """Return the earlier run if this file corrects an earlier file. Otherwise, start `run`."""
+    """Return the run to continue if this file is a corrected version of an earlier one.
+
+    Otherwise, start `run` and return it.
+    """
     # Redis is required even with an outbox, to avoid duplicates when a corrected file is published.
     if earlier := run.find_original(lines=summary.lines):
         return earlier

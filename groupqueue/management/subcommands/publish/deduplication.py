@@ -1,9 +1,9 @@
 """Avoid duplicates when a file is published again, with or without corrections.
 
 Dedup keys start with a digest of the file. When invalid lines are skipped, the keys are based on
-message content, because corrections can change line numbers. A checkpoint is also saved, keyed by
-the first payload. A later file is treated as part of the same run if it contains all of that run's
-messages and has no more lines than the original file.
+message content, because corrections can change line numbers. In that case, a checkpoint is also
+saved, keyed by the file's first payload. A later file is treated as part of the same run if it
+contains all of that run's messages and has no more lines than the original file.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ KEYS_PER_CALL = 1000
 
 
 class Run(NamedTuple):
-    """A file that is being published."""
+    """The process of publishing one file."""
 
     queue: str
     scope: str

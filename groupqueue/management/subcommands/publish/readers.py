@@ -228,7 +228,10 @@ def _undecodable_line(file: BinaryIO, encoding: str) -> int:
 
 
 def _is_array(text: io.TextIOWrapper, max_length: int, *, is_document: bool) -> bool:
-    """Return whether a file is a JSON array. Single-line arrays require `is_document=True`."""
+    """Return whether a file is a JSON array.
+
+    An array on a single line only counts if `is_document` is true.
+    """
     lines = filter(str.strip, read_lines(text, max_length))
     first = next(lines, "")
     if not first.lstrip().startswith("["):
@@ -339,9 +342,11 @@ def _detect_delimiter(sample: Sequence[str]) -> str:
 def _detect_header_line(
     rows: Mapping[int, Sequence[str]], width: int, required_columns: Collection[str]
 ) -> int:
-    """Find the header: the first row with the required columns, or the first non-title row.
+    """Return the line number of the header.
 
-    A wrong guess would lose a row and mislabel the others, so ambiguity raises InvalidArgument.
+    The header is the first row that has the required columns, or else the first row that isn't a
+    title. A wrong guess would lose a row and mislabel the others, so InvalidArgument is raised if
+    the header is ambiguous.
     """
     if not rows:
         raise InvalidArgument("no header found; the first row must contain the column names")
