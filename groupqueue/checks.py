@@ -37,11 +37,11 @@ def check_settings(**_kwargs: Any) -> Messages:
         return [checks.Error(text, hint=hint, id=f"{TAG}.E001") for text, hint in errors]
     return [
         checks.Warning(
-            f"GROUPQUEUE[{config.name!r}]['VISIBILITY_TIMEOUT'] is"
+            f"GROUPQUEUE[{config.name!r}]['VISIBILITY_TIMEOUT'] is only"
             f" {config.visibility_timeout:g} seconds",
             hint=(
-                "A worker that stalls for longer (on a slow disk, for example) loses its leases."
-                f" Use at least {MIN_VISIBILITY_SECONDS} seconds."
+                "A worker that stalls for longer than this (because of a slow disk, for example)"
+                f" loses its leases. Use at least {MIN_VISIBILITY_SECONDS} seconds."
             ),
             id=f"{TAG}.W001",
         )
@@ -173,9 +173,11 @@ def get_retry_warnings(owner: str, policies: list[RetryPolicy]) -> Messages:
     return [
         checks.Warning(
             f"{owner} gives up after {policy.max_attempts} attempts, before its max_block of"
-            f" {format_duration(policy.max_block_seconds or 0)}, unless the error is transient",
-            hint="To retry for that long, use retry_for (RETRY_FOR for a queue) instead. To keep"
-            " both limits, also set max_attempts (MAX_ATTEMPTS for a queue).",
+            f" {format_duration(policy.max_block_seconds or 0)} is reached, unless the error is"
+            " transient",
+            hint="To retry for that long, use retry_for (RETRY_FOR for a queue) instead of"
+            " max_block. To keep both limits, set max_attempts (MAX_ATTEMPTS for a queue)"
+            " explicitly.",
             id=f"{TAG}.W013",
         )
         for policy in policies
@@ -190,8 +192,9 @@ def check_embedded(**_kwargs: Any) -> Messages:
         checks.Warning(
             f"queue {config.name!r} uses the embedded server with DEBUG off",
             hint=(
-                "The embedded server is meant for development and tests: it stops when its last"
-                " client process exits and has no replica. Point CONNECTION at a production server."
+                "The embedded server is meant for development and tests: it has no replica, and it"
+                " stops when its last client process exits. Point CONNECTION at a production"
+                " server."
             ),
             id=f"{TAG}.W003",
         )
@@ -207,8 +210,9 @@ def check_shared_cache(**_kwargs: Any) -> Messages:
         checks.Warning(
             f"queue {config.name!r} shares its Redis database with the 'default' cache",
             hint=(
-                "cache.clear() flushes the whole database, including messages. Use a separate"
-                " database for the queue, or silence this check if the cache is never cleared."
+                "cache.clear() flushes the whole database, including the queue's messages. Use a"
+                " separate database for the queue, or silence this check if the cache is never"
+                " cleared."
             ),
             id=f"{TAG}.W005",
         )
@@ -290,13 +294,14 @@ def _check_alias(path: str, alias: str) -> Iterator[checks.CheckMessage]:
     if alias not in backends:
         yield checks.Error(
             f"{path} is {alias!r}, which is not defined in CACHES",
-            hint=f"Use a redis:// URL or a django-redis cache alias. Found: {', '.join(backends)}.",
+            hint="Use a redis:// URL or a django-redis cache alias. Available aliases:"
+            f" {', '.join(backends)}.",
             id=f"{TAG}.E002",
         )
     elif importlib.util.find_spec("django_redis") is None:
         yield checks.Error(
             f"{path} is the cache alias {alias!r}, which requires django-redis",
-            hint="pip install 'groupqueue[django-redis]', or use a redis:// URL.",
+            hint="Run pip install 'groupqueue[django-redis]', or use a redis:// URL.",
             id=f"{TAG}.E003",
         )
     elif not _is_django_redis(backends[alias]):
@@ -325,7 +330,7 @@ def _check_embedded(path: str, url: str) -> Iterator[checks.CheckMessage]:
     except (ConfigurationError, ServerUnavailable) as error:
         yield checks.Error(
             f"{path}: {error}",
-            hint="pip install 'groupqueue[embedded]', or use a redis:// URL.",
+            hint="Run pip install 'groupqueue[embedded]', or use a redis:// URL.",
             id=f"{TAG}.E005",
         )
         return

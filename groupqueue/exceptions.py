@@ -190,8 +190,9 @@ class OutcomeUnknown(StaleLease):
     def __init__(self, lease: Lease) -> None:
         GroupQueueError.__init__(
             self,
-            f"the reply to settling group {lease.group!r} (token {lease.token}) was lost, and the "
-            "retry found no lease: either the first call succeeded or the lease expired",
+            f"the server's reply was lost while settling the lease on group {lease.group!r} (token"
+            f" {lease.token}), and the retry found that the lease had ended: either the first call"
+            " succeeded or the lease expired",
         )
         self.lease = lease
         self.word = "unknown"
@@ -217,7 +218,10 @@ class NotConfirmed(GroupQueueError):
         self.ids = list(ids)
 
     def __str__(self) -> str:
-        return f"CONFIRM is not met: {self.reason}; the messages are stored but may be lost"
+        return (
+            f"the CONFIRM requirement was not met: {self.reason}; the messages are stored but may"
+            " be lost in a failover"
+        )
 
 
 class ServerUnsupported(GroupQueueError):

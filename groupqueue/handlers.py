@@ -123,8 +123,8 @@ class Handler(Generic[R_co]):
             # message must not count as handled.
             result.close()
             raise HandlerError(
-                f"{self!r} returned a coroutine but is not declared with async def:"
-                " one of its decorators must be made async as well"
+                f"{self!r} returned a coroutine but is not declared with async def: if a decorator"
+                " wraps an async function, the decorator's wrapper must be async as well"
             )
         return result
 

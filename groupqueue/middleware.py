@@ -185,8 +185,8 @@ def _error_policy(middleware: object) -> Iterator[None]:
         # The traceback may not mention the middleware, e.g. if `handling` returns None.
         name = type(middleware).__qualname__
         log.error(
-            "Ignoring an error in middleware %s; set required = True on it to"
-            " fail the attempt or publish instead",
+            "Ignoring an error in middleware %s; set required = True on it to make such errors"
+            " fail the attempt or the publish call",
             name,
             exc_info=error,
             extra={"action": "middleware_failed", "middleware": name},

@@ -139,7 +139,7 @@ def stop_job(context: ActionContext, job_id: str) -> ActionResult:
     """Stop a bulk job without undoing its changes."""
     if not context.queue.stop_job(job_id):
         return make_result("ended", _("Job %(id)s has already ended or doesn't exist."), id=job_id)
-    text = _("Stopped job %(id)s. Its changes have not been undone.")
+    text = _("Stopped job %(id)s. The changes that it had already made remain in effect.")
     return context.record(make_result("ok", text, id=job_id), job_id)
 
 
@@ -242,7 +242,9 @@ def _run_counted(
 ) -> int | ActionResult:
     """Run a bulk operation. If it is interrupted or fails, log the changes that it has made."""
     queue, target = _CountingQueue(context.queue, script), _get_target(selection)
-    text = _("Interrupted (%s). Run the same command again to finish.") % describe_filter(selection)
+    text = _(
+        "Interrupted (selection: %s). Run the same command again to finish."
+    ) % describe_filter(selection)
     try:
         return operation(queue)
     except KeyboardInterrupt:

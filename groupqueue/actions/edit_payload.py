@@ -113,7 +113,10 @@ def edit(
         return _reject(outcome, group)
     result = make_result(
         "ok",
-        _("Changed payload %(former)s to %(digest)s and queued message %(id)s for a retry."),
+        _(
+            "Changed the payload (digest %(former)s to %(digest)s) and queued message %(id)s for a"
+            " retry."
+        ),
         group=group,
         id=lease.id,
         former=message.digest,
@@ -146,7 +149,10 @@ def _encode(message: EditableMessage, text: str, config: conf.QueueConfig) -> by
         types = isinstance(payload, dict) and {name: type(item) for name, item in payload.items()}
         if types != TASK_FIELDS:
             raise InvalidArgument(
-                _('Only the arguments of a task can be edited: {"args": […], "kwargs": {…}}.')
+                _(
+                    'Only the arguments of a task can be edited. Use the format {"args": […],'
+                    ' "kwargs": {…}}.'
+                )
             )
         payload = message.content.payload | payload
     body = config.codec.encode(message.content.topic, payload, message.content.headers)
@@ -207,13 +213,16 @@ def _get_digest(body: bytes) -> str:
 
 def _reject(outcome: str, group: str) -> ActionResult:
     reasons = {
-        "not halted": _("the message is not halted, or has left the group."),
+        "not halted": _("the message is not halted, or is no longer in the group."),
         "changed": _("the payload has changed since it was displayed."),
         "expired": _("the message has expired."),
         "unsupported": _("the payload is corrupt or cannot be represented as JSON."),
         "redacted": _("SHOW_PAYLOADS hides or redacts the payload."),
         "no handler": _("this project has no handler to validate the payload against."),
-        "handled": _("the inbox records the message as handled, so a retry skips the handler."),
+        "handled": _(
+            "the inbox records the message as already handled, so a retry would not call the"
+            " handler."
+        ),
         "unavailable": _("the inbox could not be queried."),
     }
     text = _("Cannot edit the payload in group %(group)s: %(reason)s")

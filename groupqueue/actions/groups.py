@@ -52,7 +52,9 @@ def skip(context: ActionContext, group: str, message_id: str) -> ActionResult:
     texts = {
         "ok": _("Skipped message %(id)s in group %(group)s."),
         "leased": _("Nothing was skipped: group %(group)s is leased by a worker."),
-        "moved": _("Nothing was skipped: message %(id)s is not the head of group %(group)s."),
+        "moved": _(
+            "Nothing was skipped: message %(id)s is not the first message in group %(group)s."
+        ),
     }
     outcome = context.queue.skip(group, message_id)
     return context.record(
@@ -81,9 +83,14 @@ def release(
         group, lambda prefix: calls.release(prefix, group, token, max_token=max_token)
     )
     if not context.queue.run(flow):
-        text = _("Nothing was released: group %(group)s is not leased, or has a different lease.")
+        text = _(
+            "Nothing was released: group %(group)s is not leased, or its lease is not the one you"
+            " selected."
+        )
         return make_result("not leased", text, group=group, holder=holder)
-    result = make_result("ok", _("Released group %(group)s."), group=group, holder=holder)
+    result = make_result(
+        "ok", _("Released the lease on group %(group)s."), group=group, holder=holder
+    )
     if holder:
         result = result.with_warning(_("Worker %s may still be running the handler.") % holder)
     return context.record(result, group, count=1)
@@ -98,8 +105,8 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
     kept = context.queue.peek(group, limit=1).depth if upto else 0
     if kept and not count:
         text = _(
-            "Nothing was deleted: group %(group)s has changed since the confirmation. Try again,"
-            " and pause the group first if it is busy."
+            "Nothing was deleted: group %(group)s has changed since you were asked to confirm. Try"
+            " again. If the group is busy, pause it first."
         )
         return make_result("changed", text, group=group, messages=0)
     if count:
@@ -112,7 +119,9 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
         text = _("Group %(group)s has no messages waiting.")
     result = make_result("ok" if count else "empty", text, group=group, messages=count)
     if kept:
-        result = result.with_warning(_("Messages kept because they weren't confirmed: %d.") % kept)
+        result = result.with_warning(
+            _("Messages kept because your confirmation didn't include them: %d.") % kept
+        )
     if backlog and (backlog.waiting or backlog.trouble):
         warning = ngettext(
             "%d message in the outbox was not deleted and will still be sent.",

@@ -101,7 +101,9 @@ def delete(context: ActionContext, ids: Collection[str], state: str | None = Non
     text = _("Deleted from the outbox: %s.") % ", ".join(row.id for row in deleted)
     result = ActionResult("interrupted" if failure else "ok", text, {"messages": len(deleted)})
     if skipped := set(ids).difference(row.id for row in deleted):
-        warning = _("Messages skipped because they were sent or changed: %d.") % len(skipped)
+        warning = _(
+            "Messages skipped because they were already sent or their state changed: %d."
+        ) % len(skipped)
         result = result.with_warning(failure or warning)
     return context.record(result, _get_target(deleted), count=len(deleted))
 
@@ -124,7 +126,9 @@ def _delete_row(queue: Queue, row: OutboxRow) -> bool:
 
 
 def _not_found() -> ActionResult:
-    return ActionResult("none", _("No matching messages in the outbox. They may have been sent."))
+    return ActionResult(
+        "none", _("No matching messages in the outbox. They may already have been sent.")
+    )
 
 
 def _get_target(rows: Collection[OutboxRow]) -> str:

@@ -49,7 +49,7 @@ class ActionForm:
             return float(text) if text else None
         except ValueError:
             raise InvalidArgument(
-                _("The rate per second must be a number, got %r.") % text
+                _("“Maximum per second” must be a number, got %r.") % text
             ) from None
 
     def get_text(self, name: str) -> str:
@@ -90,7 +90,9 @@ class AdminAction(NamedTuple):
 
 
 def _outdated_form() -> InvalidArgument:
-    return InvalidArgument(_("The form has no selection. Reload the page and try again."))
+    return InvalidArgument(
+        _("The form doesn't specify which items to act on. Reload the page and try again.")
+    )
 
 
 def _edit(context: ActionContext, form: ActionForm) -> ActionResult:

@@ -49,13 +49,18 @@ def queue_notices(snapshot: Snapshot, context: PageContext) -> Iterator[Notice]:
         yield Notice(text=text % {"topic": printable(topic.topic), "groups": groups})
     if snapshot.clock_back_seconds:
         duration = formatting.format_duration(snapshot.clock_back_seconds)
-        yield Notice(text=_("The Redis clock went back by %(time)s.") % {"time": duration})
+        yield Notice(
+            text=_("The Redis server's clock moved backwards by %(time)s.") % {"time": duration}
+        )
 
 
 def stopped_notice(snapshot: Snapshot, queue: str) -> Iterator[Notice]:
     """Yield a notice if the queue is fully or partly stopped."""
     if snapshot.stopped_only_in:
-        text = _("Queue “%(queue)s” is stopped only in shards %(shards)s. Stop or start it again.")
+        text = _(
+            "Queue “%(queue)s” is stopped only in shards %(shards)s. Stop or start the queue again"
+            " so that all shards are in the same state."
+        )
         yield Notice(
             text=text % {"queue": queue, "shards": ", ".join(map(str, snapshot.stopped_only_in))},
             details=[*filter(None, [formatting.long_text(snapshot.stopped_reason).title])],
@@ -103,7 +108,7 @@ def outbox_notices(backlog: Backlog | None, context: PageContext) -> Iterator[No
             link=link,
         )
     if backlog.refused:
-        text = _("Outbox messages rejected because of their dedup keys: %(count)s")
+        text = _("Outbox messages rejected because of dedup key conflicts: %(count)s")
         yield Notice(text=text % {"count": formatting.format_number(backlog.refused)}, link=link)
 
 

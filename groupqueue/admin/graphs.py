@@ -57,7 +57,7 @@ def trend_graph(trend: Trend, context: PageContext, page: str, *, index: int = 0
         ],
         plots=[
             _plot(unit, minutes, throughput),
-            _plot(_("Messages left, including scheduled (estimate)"), minutes, backlog),
+            _plot(_("Estimated backlog, including scheduled messages"), minutes, backlog),
         ],
         intervals=[
             (_time_tick(minute, tick_minutes), _tooltip(row, table.columns))

@@ -107,7 +107,7 @@ def state_cell(group: GroupView) -> Cell:
     """Return a badge with the group's state and rate limit."""
     if group.state == "leased" and group.held_since is not None:
         return Cell(
-            _("leased, then paused"),
+            _("leased, pause pending"),
             _("The group will be paused when the current delivery finishes."),
             badge="badge paused",
         )
@@ -152,7 +152,7 @@ WAITING = Listing(
     id="waiting",
     caption=lambda: _("Longest waiting"),
     empty=lambda: _("No groups are waiting."),
-    columns=lambda: (numeric(_("Waiting for")),),
+    columns=lambda: (numeric(_("Wait time")),),
     cells=lambda group, _now: (formatting.duration(group.wait_seconds),),
 )
 LARGEST = Listing(
@@ -182,7 +182,7 @@ HELD = Listing(
 )
 PARKED = Listing(
     id="parked",
-    caption=lambda: _("Parked, next due first"),
+    caption=lambda: _("Parked, earliest due time first"),
     empty=lambda: _("No groups are parked."),
     columns=lambda: (numeric(_("Due in")),),
     cells=_parked_cells,
@@ -226,8 +226,8 @@ def group_buttons(group: GroupView) -> Sequence[Button]:
         return (resume,)
     skip = Button(
         action="skip",
-        label=_("Skip head"),
-        description=_("Skip head of group %(group)s") % {"group": name},
+        label=_("Skip first message"),
+        description=_("Skip the first message of group %(group)s") % {"group": name},
         group=encoded,
         # The id of a corrupt message may contain bytes that are not UTF-8.
         message_id=quote(group.head_id, safe="", errors="surrogateescape"),

@@ -90,7 +90,10 @@ def _partial_notices(context: PageContext) -> Iterator[Notice]:
         details = [_("Totals and lists cover only the available shards.")]
         if 0 in skipped:
             details.append(
-                _("Topic statistics, jobs and the log are missing. Worker data may be outdated.")
+                _(
+                    "Topic statistics, jobs and the audit log are unavailable. Worker data may be"
+                    " outdated."
+                )
             )
         yield Notice(
             text=text % {"queue": name, "shards": ", ".join(map(str, skipped))},

@@ -295,7 +295,7 @@ def _parse_setting() -> tuple[dict[str, QueueConfig], list[SettingProblem]]:
         text = f"GROUPQUEUE must be a dict of queues, got {type(setting).__name__}"
         if setting == {}:
             text = "GROUPQUEUE must have at least one queue"
-        return {}, [SettingProblem(text, f"For example {_EXAMPLE}")]
+        return {}, [SettingProblem(text, f"For example: {_EXAMPLE}")]
     if setting.keys() <= KEYS.keys():
         text = "GROUPQUEUE must be a dict of queues, each with its own dict of options"
         return {}, [SettingProblem(text, f"Nest the options under a queue name, as in {_EXAMPLE}")]
@@ -317,7 +317,7 @@ def _parse_queue(name: object, options: object) -> tuple[QueueConfig | None, lis
     if not isinstance(options, Mapping):
         # Only show the type: the value may be a URL with a password.
         text = f"{path} must be a dict of options such as CONNECTION, got {type(options).__name__}"
-        return None, [SettingProblem(text, f"For example {_EXAMPLE}")]
+        return None, [SettingProblem(text, f"For example: {_EXAMPLE}")]
     errors: list[SettingProblem] = []
     try:
         shard_prefix(name)
@@ -353,7 +353,8 @@ def _find_conflicts(
         if options["RETRY_FOR"] and key in explicit_keys and options[key]:
             yield SettingProblem(
                 f"{path}['RETRY_FOR'] cannot be combined with {key!r}: {options[key]!r}",
-                "Remove one of them. To limit time and attempts, use MAX_BLOCK and MAX_ATTEMPTS.",
+                "Remove one of them. To limit both the time and the number of attempts, use"
+                " MAX_BLOCK and MAX_ATTEMPTS.",
             )
     if options["OUTBOX"] and not has_outbox():
         yield SettingProblem(

@@ -296,7 +296,10 @@ KEYS: Mapping[str, Key] = {
         LOWEST_TIER, _tier, "tier for groups published without a priority; 4 is the most urgent"
     ),
     "PRIORITY_SHARE": Key(
-        0.8, _share, "fraction of claims ordered by priority; the rest are ordered by waiting time"
+        0.8,
+        _share,
+        "fraction of claims that go to the most urgent tier with a due group; the rest go to"
+        " the group that has waited longest",
     ),
     "HIGH_RATIO": Key(
         None,
@@ -316,8 +319,9 @@ KEYS: Mapping[str, Key] = {
     "ON_EXHAUSTED": Key(
         "halt",
         validators.one_of(EXHAUSTED_POLICIES),
-        "action to take when a message exhausts its attempts; 'halt' stops its group, 'dead_letter'"
-        " dead-letters the message, and 'dead_letter_group' dead-letters the whole group",
+        "action to take when a message exhausts its attempts; 'halt' halts its group,"
+        " 'dead_letter' dead-letters the message, and 'dead_letter_group' dead-letters the whole"
+        " group",
     ),
     "MAX_BLOCK": Key(
         None,
@@ -334,8 +338,8 @@ KEYS: Mapping[str, Key] = {
     "OUTAGE_PATIENCE": Key(
         None,
         validators.optional(validators.seconds),
-        "number of seconds to retry after transient errors, such as an unreachable database or API;"
-        " None means one hour, unless MAX_ATTEMPTS, MAX_BLOCK or RETRY_FOR is set",
+        "number of seconds to keep retrying after transient errors, such as an unreachable"
+        " database or API; None means one hour, unless MAX_ATTEMPTS, MAX_BLOCK or RETRY_FOR is set",
     ),
     "OUTAGE_ERRORS": Key(
         (),
@@ -371,7 +375,10 @@ KEYS: Mapping[str, Key] = {
         "maximum number of messages waiting in a group; None for no limit",
     ),
     "DEDUP_WINDOW": Key(
-        300, validators.seconds, "number of seconds to keep a dedup_key, as in SQS FIFO"
+        300,
+        validators.seconds,
+        "number of seconds to remember a dedup_key, like the deduplication interval of SQS"
+        " FIFO queues",
     ),
     "DEDUP_BY": Key(
         "content",
@@ -438,7 +445,8 @@ KEYS: Mapping[str, Key] = {
     "TEST": Key(
         {},
         _clean_test,
-        "overrides for tests; {'PREFIX': …} replaces the prefix generated for each run",
+        "overrides for tests; {'PREFIX': …} replaces the key prefix that is generated for each"
+        " test run",
     ),
 }
 

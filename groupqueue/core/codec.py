@@ -46,7 +46,7 @@ _SERIALIZATION_HINTS = {
     ("django.db.models.base", "Model"): "pass its pk",
     ("django.db.models.query", "QuerySet"): "pass a list of its pks or values",
     ("msgspec", "Struct"): "convert it with msgspec.to_builtins()",
-    ("pydantic.main", "BaseModel"): "pass its model_dump()",
+    ("pydantic.main", "BaseModel"): "convert it with model_dump()",
 }
 _DATE_TYPES = (datetime.date, datetime.time)  # datetime is a subclass of date.
 _LAZY_STRING = ("django.utils.functional", "Promise")
@@ -139,7 +139,9 @@ class JSONCodec:
                 return Content(content[0], content[1], {})
             if len(content) == 3 and type(content[2]) is dict:
                 return Content(*content)
-        raise CorruptMessage(f"message body ({len(body)} bytes) is not [topic, payload, headers]")
+        raise CorruptMessage(
+            f"message body ({len(body)} bytes) is not a list of the form [topic, payload, headers]"
+        )
 
     def _stdlib_encode(self, content: list[Any]) -> bytes:
         try:

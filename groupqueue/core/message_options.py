@@ -97,7 +97,7 @@ def _encode_due(delay: Duration | None, eta: datetime.datetime | None, *, aware_
 
 
 def _duration_ms(name: str, value: object, *, minimum: float) -> int:
-    expected = f"a number or timedelta from {minimum} seconds to 100 years"
+    expected = f"a number of seconds or a timedelta, from {minimum} seconds to 100 years"
     seconds = validate_duration(
         name, value, minimum, MAX_DELAY_MS / 1000, expected=expected, error=InvalidMessage
     )

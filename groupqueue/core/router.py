@@ -220,8 +220,8 @@ class Shards:
         if self.setting not in (layout.shards, layout.former):
             raise WrongShards(
                 f"GROUPQUEUE[{self.queue!r}]['SHARDS'] is {self.setting} in this process, but the"
-                f" queue has {layout.shards}: set it to {layout.shards} and restart the process,"
-                f" or reshard the queue with `{self.command_for(self.setting)}`"
+                f" queue's shard count is {layout.shards}: set it to {layout.shards} and restart"
+                f" the process, or reshard the queue with `{self.command_for(self.setting)}`"
             )
         self.layout = layout
         return self.layout

@@ -39,18 +39,20 @@ COUNTERS = {
     "halted": "Messages that halted their groups",
     "dead": "Messages that became dead letters",
     "expired": "Messages that expired before they were handled",
-    "superseded": "Acknowledged messages that were skipped in favour of a newer one",
+    "superseded": (
+        "Messages acknowledged without being handled because a newer message superseded them"
+    ),
 }
 TIERS = {
-    "messages": "Messages in the groups of a tier",
+    "messages": "Messages in the tier's groups",
     "groups": "Groups with messages",
     "due": "Groups waiting for a worker",
     "leased": "Groups leased by a worker",
     "longest_wait_seconds": "Longest time a due group has been waiting",
 }
 SHARDS = {
-    "messages": "Messages in the groups of a shard",
-    "groups": "Groups with messages in a shard",
+    "messages": "Messages in the shard's groups",
+    "groups": "Non-empty groups in the shard",
     "longest_wait_seconds": "Longest time a due group in the shard has been waiting",
 }
 
@@ -125,7 +127,7 @@ def _add_queue(metrics: _Metrics, queue: str, reading: Reading) -> None:
     for name, text, value in (
         ("halted_groups", "Halted groups waiting for an operator", snapshot.halted),
         ("dead_letters", "Dead letters currently stored", snapshot.dead_letters),
-        ("scheduled_messages", "Messages that are not due yet", reading.scheduled),
+        ("scheduled_messages", "Scheduled messages that are not due yet", reading.scheduled),
         (
             "unhandled_groups",
             "Groups whose next message has no handler in any worker",
@@ -134,7 +136,7 @@ def _add_queue(metrics: _Metrics, queue: str, reading: Reading) -> None:
         ("stopped", "1 if an operator has stopped the queue", bool(snapshot.stopped_since)),
         (
             "drained_in_seconds",
-            "Estimated time to drain, based on the last two minutes",
+            "Estimated time to drain the queue, based on the last two minutes",
             math.inf if drain_seconds is None else drain_seconds,
         ),
     ):

@@ -206,21 +206,25 @@ def add_dead_letter_selection(parser: CommandParser) -> None:
     parser.add_argument(
         "--upto",
         metavar="ENTRIES",
-        help="Select dead letters up to these entry ids (one per shard, as printed by redrive).",
+        help="Select dead letters up to and including these entry ids (one per shard, as printed"
+        " by redrive).",
     )
     add_dead_letter_filters(parser)
 
 
 def add_halted_selection(parser: CommandParser) -> None:
     """Add the arguments that select the groups to resume, by name or by filter."""
-    parser.add_argument("group", metavar="GROUP", nargs="?", help="A paused or halted group.")
+    parser.add_argument(
+        "group", metavar="GROUP", nargs="?", help="Name of the paused or halted group to resume."
+    )
     parser.add_argument("--all", action="store_true", help="Select all halted groups in the queue.")
     parser.add_argument(
         "--error", metavar="TEXT", help="Select halted groups whose error contains TEXT."
     )
     parser.add_argument(
         "--origin",
-        help="Select halted groups by exception and location (see the errors subcommand).",
+        help="Select halted groups by exception class and the source location that raised it (see"
+        " the errors subcommand).",
     )
     parser.add_argument("--reason", help="Select halted groups by reason, such as max_attempts.")
     parser.add_argument(

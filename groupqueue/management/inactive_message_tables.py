@@ -43,7 +43,7 @@ def format_related(related: RelatedMessages) -> str:
     parts = (
         output.table((*_COLUMNS, "state", "detail"), rows),
         format_history(related.history) if related.history else "",
-        sources and f"the scan was incomplete; there may be more in: {sources}",
+        sources and f"the scan was incomplete; these sources may contain more messages: {sources}",
     )
     return "\n\n".join(filter(None, parts))
 
@@ -64,7 +64,7 @@ def format_history(history: History) -> str:
         for entry in history.entries
     ]
     columns = ("finished", *_COLUMNS, "outcome", "attempts", "duration", "worker")
-    reach = f"reaches back to {format_time(history.since)}" if history.since else "is empty"
+    reach = f"goes back to {format_time(history.since)}" if history.since else "is empty"
     table = output.table(columns, rows, empty="no record of finished messages")
     return f"{table}\nthe history {reach}"
 

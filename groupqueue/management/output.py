@@ -78,8 +78,9 @@ def relative_time(then: datetime.datetime | None, now: datetime.datetime) -> str
 def describe_snoozed(snoozed: SnoozeSummary) -> str:
     """Describe how many groups are snoozed, and for how long."""
     return (
-        f"snoozing groups: {'' if snoozed.is_complete else 'at least '}{snoozed.groups:,}, longest"
-        f" {identifier(snoozed.longest_group)} for {format_duration(snoozed.longest_seconds)}"
+        f"snoozing groups: {'' if snoozed.is_complete else 'at least '}{snoozed.groups:,}; group"
+        f" {identifier(snoozed.longest_group)} has snoozed the longest"
+        f" ({format_duration(snoozed.longest_seconds)})"
     )
 
 

@@ -57,7 +57,7 @@ def _prevent_close(connection: BaseDatabaseWrapper) -> Iterator[None]:
             raise
         # The driver's error would be mistaken for a database outage.
         raise TransactionManagementError(
-            f"a 'once' handler must not close its connection to database {connection.alias!r};"
+            f"a once=True handler must not close its connection to database {connection.alias!r};"
             " its transaction was rolled back"
         ) from None
     finally:

@@ -212,7 +212,7 @@ class GroupQueueBackend(_BaseGroupBackend):
         except GroupQueueError as error:
             # The task is already queued. Raising could make the caller enqueue it twice.
             log.warning(
-                "The result of task %s is unavailable until it runs: %s",
+                "The result of task %s will be unavailable until the task runs: %s",
                 result.id,
                 error,
                 extra={"action": "result_not_recorded", "message_id": result.id},
@@ -234,7 +234,9 @@ class GroupQueueBackend(_BaseGroupBackend):
             ServerUnavailable: If Redis cannot be reached.
         """
         if not self.supports_get_result:
-            raise TaskResultDoesNotExist(f"{result_id}: RESULT_RETENTION is 0")
+            raise TaskResultDoesNotExist(
+                f"{result_id}: results are not stored because RESULT_RETENTION is 0"
+            )
         for queue in sorted(self.queues) or conf.configured_queues():
             record = _read_record(queue, result_id)
             if record is not None and record.state == "FAILED" and record.is_missing:

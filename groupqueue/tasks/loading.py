@@ -35,7 +35,10 @@ def load_task(path: str) -> Task[..., Any]:
 def validate_importable(task: Task[..., Any]) -> None:
     """Raise InvalidTask if a worker could not import this task by its dotted path."""
     path, module = task.module_path, task.func.__module__
-    hint = "apply @task to a module-level function in an installed app, and keep its name"
+    hint = (
+        "apply @task to a module-level function in an installed app, and don't assign the task to"
+        " a different name"
+    )
     if module in ("__main__", "__mp_main__"):
         raise InvalidTask(f"workers cannot import {path!r} from a script: {hint}")
     try:
@@ -43,7 +46,10 @@ def validate_importable(task: Task[..., Any]) -> None:
     except UnknownTask as error:
         raise InvalidTask(f"{error}: {hint}") from error
     if found is not task and _get_definition(found) != _get_definition(task):
-        raise InvalidTask(f"{path!r} refers to a different task, which workers would run: {hint}")
+        raise InvalidTask(
+            f"{path!r} refers to a different task, which workers would run instead of this one:"
+            f" {hint}"
+        )
     if apps.apps_ready:
         _warn_if_outside_project(module)
 

@@ -34,7 +34,9 @@ log = logging.getLogger("groupqueue.worker")
 TOPIC, ASYNC_TOPIC = "django.tasks", "django.tasks.async"
 # Longer tracebacks are truncated at the start, because the end shows where the error was raised.
 MAX_TRACEBACK_LENGTH = 10_000
-_MESSAGE_REMOVED = "the message expired, or was dead-lettered or deleted before the task finished"
+_MESSAGE_REMOVED = (
+    "the task's message expired, was dead-lettered or was deleted before the task finished"
+)
 _UNSTORED_FIELDS = {"func", "takes_context", *OPTIONS} - {"group"}
 
 

@@ -256,8 +256,9 @@ class _InlineWorker:
         for failure in failures:
             if self._raise_errors and not isinstance(failure.error, Retry | Reject | Snooze):
                 failure.error.add_note(
-                    f"run_until_empty() handled {failure.topic!r} of group {failure.group!r},"
-                    f" attempt {failure.attempt}; the outcome is {failure.outcome}"
+                    f"run_until_empty() was handling topic {failure.topic!r} in group"
+                    f" {failure.group!r}, attempt {failure.attempt}; the outcome is"
+                    f" {failure.outcome}"
                 )
                 raise failure.error
 

@@ -72,8 +72,8 @@ def translate_error(error: Exception) -> GroupQueueError:
         return NotReached(text)
     if "WRONGKEY " in text or "WRONGTYPE " in text:
         return WrongKeyType(
-            f"a key holds a value of the wrong type; nothing was written: {text}. "
-            "Check what else writes under the queue's prefix, then delete or rename the key"
+            f"a key holds a value of the wrong type; nothing was written: {text}. Check whether"
+            " another program writes keys with the queue's prefix, then delete or rename the key"
         )
     if isinstance(error, driver.OutOfMemoryError) or "OOM " in text or " OOM" in text:
         return ServerOutOfMemory(f"Redis has reached maxmemory: {text}")

@@ -254,7 +254,7 @@ def _log_release_errors(queue: str, shard: int, *, has_leases: bool) -> Iterator
     except GroupQueueError as error:
         log.log(
             logging.WARNING if has_leases else logging.INFO,
-            "Could not release the leases in %s; they will expire: %s",
+            "Could not release the leases in %s; leaving them to expire: %s",
             describe_shard(queue, shard),
             error,
             extra={"action": "hand_back_failed", "queue": queue, "shard": shard},

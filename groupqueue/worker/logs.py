@@ -287,7 +287,7 @@ def _log_interruptions(running: Sequence[tuple[Delivery, float]]) -> None:
             delivery.queue,
             "its lease was already lost"
             if delivery.lease_lost
-            else "releasing it without counting an attempt",
+            else "releasing it without counting the delivery as an attempt",
             extra=get_log_fields("message_interrupted", delivery, duration_seconds=seconds),
         )
     if (omitted := len(running) - MAX_LOGGED_INTERRUPTIONS) > 0:

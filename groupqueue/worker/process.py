@@ -358,7 +358,8 @@ class WorkerProcess:
         self._renewer.untrack(in_flight)
         seconds = 0.0 if in_flight.started_at is None else time.monotonic() - in_flight.started_at
         log.error(
-            "Handler timed out; draining and restarting the process",
+            "Handler timed out; restarting the process after giving the other handlers time to"
+            " finish",
             extra={
                 "action": "handler_overdue",
                 "group": in_flight.lease.group,
@@ -394,8 +395,9 @@ class WorkerProcess:
     def _on_unknown_schema(self, schema: int | str) -> None:
         """Stop the worker because the queue's schema version is not supported."""
         log.error(
-            "The queue has schema %r, but this version supports schema %s; upgrade groupqueue, or"
-            " correct the 'schema' field of the queue's 'meta' key if it was edited manually",
+            "The queue's data has schema version %r, but this worker supports schema version %s;"
+            " upgrade groupqueue, or correct the 'schema' field of the queue's 'meta' key if it"
+            " was edited manually",
             schema,
             calls.SCHEMA_VERSION,
             extra={"action": "newer_schema"},

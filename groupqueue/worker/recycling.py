@@ -44,7 +44,9 @@ class RecyclingLimits:
         elif self._max_bytes and (now := time.monotonic()) >= self._next_check_at:
             self._next_check_at = now + MEMORY_CHECK_SECONDS
             if (used_bytes := get_resident_bytes()) > self._max_bytes:
-                self._ask(f"uses {used_bytes / 2**20:.0f}M, more than --max-memory-per-child")
+                self._ask(
+                    f"uses {used_bytes / 2**20:.0f}M of memory, more than --max-memory-per-child"
+                )
 
     def limit_capacity(self, capacity: int) -> int:
         """Limit the lease capacity, so that prefetching doesn't exceed the message limit."""

@@ -120,7 +120,7 @@ def test_repeated_skip_skips_one_message(
     assert default_client.llen(f"{shard.prefix}:q:order-17") == 2
     (level, text), *_ = get_messages(response)[-1:]
     assert level == "warning"
-    assert "not the head" in text
+    assert "not the first message" in text
     assert LogEntry.objects.count() == 1
 
 

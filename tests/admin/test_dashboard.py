@@ -72,7 +72,7 @@ def test_longest_wait_tooltip_shows_exact_value(
     assert lowest.title.endswith(" s")
     assert page.totals["tiers"]["Longest wait"].text == "1 h 0 min"
     assert page.groups("waiting") == ["due-2", "due-1"]
-    assert page.tables["waiting"][0]["Waiting for"].text == "1 h 0 min"
+    assert page.tables["waiting"][0]["Wait time"].text == "1 h 0 min"
     assert page.tables["waiting"][0]["Messages"].text == "4"
 
 
@@ -120,7 +120,7 @@ def test_group_paused_while_leased(manager: Client, shard: RedisTransport, page_
 
     page = get_page(manager, page_url)
 
-    assert page.tables["leased"][0]["State"].text == "leased, then paused"
+    assert page.tables["leased"][0]["State"].text == "leased, pause pending"
     # A message can't be skipped while it is leased.
     assert {form.name() for form in page.actions()} == {"resume"}
 

@@ -46,7 +46,7 @@ def test_messages_stored_outside_their_group_are_found(
         for table in (group_page.tables[source], search_page.tables[f"{source}-default"]):
             assert [row["Group"].text for row in table] == [GROUP]
     for page in (group_page, search_page):
-        assert "reaches back" in page.html
+        assert "goes back" in page.html
         assert "incomplete" not in page.html
         assert GROUP not in page.html
     for arguments in (("find", "order"), ("explain", GROUP)):

@@ -111,7 +111,7 @@ def test_search_finds_groups_and_messages(admin_client: Client, halted: str) -> 
     row = page.tables["messages-default"][0]
     assert (row["Message"].text, row["Status"].text) == (head.id, "first in its group")
     assert "No matching groups" in get_page(admin_client, admin_url("find"), text="x").html
-    assert "Enter part" in get_page(admin_client, admin_url("find"), text=" ").html
+    assert "Enter a message id" in get_page(admin_client, admin_url("find"), text=" ").html
 
 
 def test_incomplete_search_is_flagged(

@@ -222,7 +222,7 @@ def test_job_limit_and_validation(helper: QueueHelper) -> None:
 
     assert [job.id for job in helper.queue.jobs()] == ids
     assert first.id not in ids
-    with pytest.raises(InvalidArgument, match="100 open jobs"):
+    with pytest.raises(InvalidArgument, match="100 unfinished jobs"):
         helper.queue.submit(DROP)
     for invalid, pattern in (
         ({"kind": "purge", "wanted": ALL_HALTED}, "kind"),

@@ -177,7 +177,7 @@ def test_stats_reports_backward_clock_jump(helper: QueueHelper) -> None:
 
     helper.transport.client.incrby(f"{helper.queue.prefix}:fence", 7_200_000_000)
 
-    assert "clock went back" in run_cli("stats").stdout
+    assert "clock moved backwards" in run_cli("stats").stdout
     assert 7100 < run_cli("stats", "--json").document["clock_back_seconds"] <= 7200
 
 

@@ -32,7 +32,9 @@ def test_old_shard_count_is_accepted_with_allow_former(configure: Configure) -> 
     result = run_cli("reshard", "--to", 2, "--yes")
 
     assert (result.code, result.stderr) == (0, "")
-    with pytest.raises(WrongShards, match="is 1 in this process, but the queue has 2: set it"):
+    with pytest.raises(
+        WrongShards, match="is 1 in this process, but the queue's shard count is 2: set it"
+    ):
         publish("t", 3, group=STAYING)
     with pytest.raises(WrongShards, match=r"set SHARDS to 2"):
         get_transport().publish(STAYING, b"")

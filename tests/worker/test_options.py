@@ -110,7 +110,7 @@ def test_options_override_settings(
     assert {tier.tier: tier.messages for tier in harness.snapshot().tiers if tier.messages} == {
         0: 2
     }
-    assert "visibility 2.5 s" in worker.printed
+    assert "visibility timeout 2.5 s" in worker.printed
 
 
 def test_first_claim_takes_highest_priority(
@@ -153,7 +153,8 @@ def test_worker_prints_banner_and_summary(harness: WorkerHarness, default_server
 
     assert "2 processes, each handling 3 messages at once" in worker.printed
     address = f"redis://127.0.0.1:{default_server.port}/0"
-    assert worker.printed.count(f"queue    {harness.queue} at {address}, visibility 6 s") == 1
+    line = f"queue    {harness.queue} at {address}, visibility timeout 6 s"
+    assert worker.printed.count(line) == 1
     assert "handler  note: tests.worker.project.handlers.note" in worker.printed
     assert "stop with Ctrl-C or SIGTERM" in worker.printed
     assert "groupqueue: 4 processed, 1 failed, 0 restarts in" in worker.printed

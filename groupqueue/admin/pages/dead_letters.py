@@ -95,7 +95,10 @@ def _buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
             action="drop",
             label=_("Delete %(count)s") % {"count": count},
             description=_("Delete all matching dead letters"),
-            confirmation=_("These dead letters will be permanently deleted. Newer ones are kept."),
+            confirmation=_(
+                "These dead letters will be permanently deleted. Any that were added after this"
+                " page was loaded will be kept."
+            ),
             fields=[rate_field(), reason_field()],
             hidden=hidden,
         ),

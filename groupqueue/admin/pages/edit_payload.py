@@ -29,7 +29,9 @@ def get_blocks(context: PageContext) -> list[Block]:
         description=_("Save and retry this message"),
         group=quote(group, safe=""),
         message_id=quote(message.lease.id, safe="", errors="surrogateescape"),
-        confirmation=_("The message keeps its id and position. The old payload is not kept."),
+        confirmation=_(
+            "The message keeps its id and its position in the group. The old payload is discarded."
+        ),
         fields=[
             Field(
                 name="payload",

@@ -213,8 +213,8 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
         yield _("Shard"), Cell(str(explanation.shard))
     if explanation.state != "empty":
         yield _("Tier"), Cell(str(view.tier))
-        yield _("Head deliveries"), formatting.count(view.deliveries)
-        yield _("Head failures"), formatting.count(view.failures)
+        yield _("Deliveries of first message"), formatting.count(view.deliveries)
+        yield _("Failures of first message"), formatting.count(view.failures)
     if explanation.failed_at:
         yield _("Last failure"), formatting.timestamp(explanation.failed_at)
     if view.due_at and not explanation.leased_since:  # While leased, due_at is the lease expiry.
@@ -330,7 +330,8 @@ def _buttons(
                     label=_("Rate"),
                     value=view.rate,
                     help_text=_(
-                        "For example, 10/m. Use “none” for no limit, or blank for the default."
+                        "For example, 10/m. Use “none” for no limit, or leave blank for the"
+                        " default."
                     ),
                 )
             ],
@@ -341,7 +342,7 @@ def _buttons(
                 "set-tier",
                 _("Set tier"),
                 _("Move group %(group)s to another tier") % params,
-                _("Tier 4 is the most urgent. The group keeps its tier until it is empty."),
+                _("Tier 4 is the most urgent. The new tier applies until the group is empty."),
                 [Field(name="tier", label=_("Tier"), value=str(view.tier), choices=tiers)],
             )
         if view.token:
@@ -359,6 +360,9 @@ def _buttons(
             "purge",
             _("Delete messages"),
             _("Delete all messages in group %(group)s") % params,
-            _("Messages to delete permanently: %(count)s. Newer messages will be kept.")
+            _(
+                "Messages to delete permanently: %(count)s. Messages published after this page was"
+                " loaded will be kept."
+            )
             % {"count": formatting.format_number(count)},
         )

@@ -32,7 +32,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     choices = [("waiting", _("longest waiting")), ("messages", _("most messages"))]
     field = Field(
         name="order",
-        label=_("Order"),
+        label=_("Sort by"),
         value=order,
         choices=[*choices, ("held", _("longest paused or halted"))],
     )
@@ -49,7 +49,10 @@ def get_blocks(context: PageContext) -> list[Block]:
         ),
     ]
     if not page.is_complete:
-        text = _("There are too many groups (%(count)s) to rank them all. Some may be missing.")
+        text = _(
+            "There are too many groups (%(count)s) to rank them all. Some may be missing from this"
+            " list."
+        )
         blocks.append(
             Notice(text=text % {"count": formatting.format_number(page.total)}, style="quiet")
         )

@@ -38,7 +38,10 @@ def incomplete_notice(related: RelatedMessages, context: PageContext) -> Iterato
         "history": _("history"),
     }
     if sources := ", ".join(labels[source] for source in related.incomplete):
-        text = _("The scan of queue %(queue)s was incomplete. There may be more in: %(sources)s.")
+        text = _(
+            "The scan of queue %(queue)s was incomplete. These sources may contain more messages:"
+            " %(sources)s."
+        )
         yield Notice(text=text % {"queue": context.queue_name, "sources": sources}, style="quiet")
 
 
@@ -68,8 +71,12 @@ def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
 def _history_table(history: History, context: PageContext) -> Table:
     reach = _("The history is empty.")
     if history.since:
-        reach = _("The history reaches back to %s.") % formatting.timestamp(history.since).text
-    missing = _("No record.") if history.is_complete else _("No record in the scanned entries.")
+        reach = _("The history goes back to %s.") % formatting.timestamp(history.since).text
+    missing = (
+        _("No record of finished messages.")
+        if history.is_complete
+        else _("No record of finished messages in the part of the history that was scanned.")
+    )
     return Table(
         id="history",
         caption=_("Finished messages"),

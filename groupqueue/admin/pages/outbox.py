@@ -79,7 +79,7 @@ def _buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[Button
     hidden = {"ids": " ".join(row.id for row in rows), "state": rows[0].state, "back": "outbox"}
     params = {"count": count, "id": rows[0].id}
     if context.permissions.act:
-        label = _("Retry these %(count)d") % params
+        label = _("Retry %(count)d messages") % params
         yield Button(
             action="outbox-retry",
             label=label if count > 1 else _("Retry"),
@@ -87,7 +87,7 @@ def _buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[Button
             hidden=hidden,
         )
     if context.permissions.act_in_bulk:
-        label = _("Delete these %(count)d") % params
+        label = _("Delete %(count)d messages") % params
         yield Button(
             action="outbox-delete",
             label=label if count > 1 else _("Delete"),

@@ -30,7 +30,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     """Return the search results for each queue, starting with the current one."""
     text = context.params["text"].strip()
     if not text:
-        return [Notice(text=_("Enter part of a group name or a message id."))]
+        return [Notice(text=_("Enter a message id or part of a group name."))]
     names = sorted(conf.configured_queues(), key=lambda name: name != context.queue_name)
     blocks: list[Block] = []
     is_complete = True
@@ -59,11 +59,14 @@ def get_blocks(context: PageContext) -> list[Block]:
     if not any(isinstance(block, Table) and block.rows for block in blocks):
         notice = _("No matching groups or messages were found.")
         if not all(conf.get_config(name).history for name in names):
-            notice += " " + _("Finished messages are only kept in queues with the HISTORY setting.")
+            notice += " " + _(
+                "Finished messages are only recorded for queues that have the HISTORY setting"
+                " enabled."
+            )
         if not is_complete:
             notice = _(
-                "No matches were found, but the search was incomplete. The selected queue is"
-                " searched most thoroughly."
+                "No matches were found, but the search was incomplete. To search another queue"
+                " more thoroughly, select it first."
             )
         blocks.insert(0, Notice(text=notice))
     return blocks

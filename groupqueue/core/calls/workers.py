@@ -126,7 +126,7 @@ def turn(
         raise InvalidArgument(f"batch must be from 1 to {MAX_BATCH}, got {batch}")
     if len(settlements) > MAX_LEASES_PER_CALL or not 0 <= want <= MAX_LEASES_PER_CALL:
         raise InvalidArgument(
-            f"want and the number of settlements must be from 0 to {MAX_LEASES_PER_CALL}, got"
+            f"want and the number of settlements must each be from 0 to {MAX_LEASES_PER_CALL}, got"
             f" want={want} and {len(settlements)} settlements"
         )
     free_threads = want if free_threads is None else free_threads

@@ -29,13 +29,16 @@ def describe_state(view: GroupView) -> str:
     )
     return {
         "leased": _describe_lease(view)
-        + ("; the group will then be paused" if view.held_since else ""),
+        + ("; the group will be paused when this delivery ends" if view.held_since else ""),
         "halted": exhausted,
         "paused": "paused by an operator" + (f": {view.held_reason}" if view.held_reason else ""),
         "parked": f"waiting for the next attempt after {failures}"
         if view.failures
         else "postponed, for example by a batching window or a snooze",
-        "unhandled": f"no worker that claimed it has a handler for topic {view.unhandled_topic!r}",
+        "unhandled": (
+            "none of the workers that claimed the group has a handler for topic"
+            f" {view.unhandled_topic!r}"
+        ),
         "scheduled": "its first message blocks the group until it is due",
         "rate-limited": "delayed by its rate limit" + (f": {view.rate}" if view.rate else ""),
         "due": "waiting for a worker",
@@ -48,22 +51,22 @@ def describe_abandoned_delivery(worker: WorkerView) -> str:
     seconds = (worker.seen_at - worker.running[0].since).total_seconds()
     return (
         f"; worker {worker.id} (process {process or 'unknown'}) has been running an earlier"
-        f" delivery for {seconds:,.0f} seconds, and its result will be rejected"
+        f" delivery for {seconds:,.0f} seconds; the result of that delivery will be rejected"
     )
 
 
 def _describe_lease(view: GroupView) -> str:
     holder, heartbeat_age = view.holder or "a worker", view.holder_silent_seconds
     if heartbeat_age is not None and heartbeat_age < STALE_HEARTBEAT_SECONDS:
-        return f"{holder} is handling its first message"
+        return f"{holder} is handling the group's first message"
     status = (
         "is not registered"
         if heartbeat_age is None
         else f"has sent no heartbeat for {heartbeat_age:.0f} seconds"
     )
     return (
-        f"{holder} holds the lease but {status}; if it has died, the message will be redelivered"
-        f" in {view.lease_left_seconds:.0f} seconds"
+        f"{holder} holds the lease but {status}; if the worker has died, the message will be"
+        f" redelivered in {view.lease_left_seconds:.0f} seconds"
     )
 
 
@@ -72,7 +75,7 @@ def _describe_concurrent_group(view: GroupView) -> str:
     if parked := view.started - view.in_flight - view.halted:
         parts.append(f"{parked} waiting for a retry, a handler or a slot")
     if view.halted:
-        parts.append(f"{view.halted} halted: resume the group or skip them")
+        parts.append(f"{view.halted} halted: resume the group or skip the halted messages")
     if view.depth and view.state in _BLOCKED_REASONS:
         parts.append(_BLOCKED_REASONS[view.state])
     if view.held_since:

@@ -128,7 +128,8 @@ def submit_job(prefix: str, job: BulkJob, upto: str = "") -> calls.Flow[str]:
     job_id = new_id()
     if not (yield calls.submit(prefix, job_id, encode_job(job), upto)):
         raise InvalidArgument(
-            "the limit of 100 open jobs has been reached; stop a job or wait for one to finish"
+            "the limit of 100 unfinished jobs has been reached; stop a job or wait for one to"
+            " finish"
         )
     return job_id
 

@@ -30,10 +30,10 @@ class FaultKind(NamedTuple):
 # Keyed by the code that the scripts report. Documented in docs/reference/integrity-faults.md.
 FAULT_KINDS = {
     "not-ready": FaultKind(
-        "error", "has messages but is not in any ready set, so they are never delivered"
+        "error", "has messages but is not in any ready set, so they will never be delivered"
     ),
     "several-tiers": FaultKind("error", "is in several tiers: {detail}"),
-    "no-tier": FaultKind("error", "has no recorded tier: {detail}"),
+    "no-tier": FaultKind("error", "has no valid recorded tier: {detail}"),
     "wrong-tier": FaultKind("error", "recorded tier does not match its ready set: {detail}"),
     "bad-token": FaultKind("error", "lease has an invalid fencing token: {detail}"),
     "lock-without-expiry": FaultKind("error", "lease never expires"),
@@ -51,16 +51,18 @@ FAULT_KINDS = {
     "bad-rate": FaultKind("error", "has an invalid rate limit: {detail}"),
     "bad-doom": FaultKind(
         "error",
-        "has more messages marked for dead-lettering than it contains"
-        " (number marked and id of the failed message; group size): {detail}",
+        "has more messages marked for dead-lettering than it contains (marked count, failed"
+        " message id; group size): {detail}",
     ),
     "no-place": FaultKind(
-        "error", "is an in-progress message of a concurrent group, but its slot is {detail}"
+        "error",
+        "is an in-progress message of a concurrent group, but its slot is missing or wrong:"
+        " {detail}",
     ),
     "stray-place": FaultKind("error", "has a slot with no matching in-progress message: {detail}"),
     "bad-width": FaultKind("error", "is a concurrent group with a non-numeric width: {detail}"),
-    "lock-without-messages": FaultKind("error", "is leased and has no messages"),
-    "left-over": FaultKind("error", "has no messages, but has leftover data: {detail}"),
+    "lock-without-messages": FaultKind("error", "is leased but has no messages"),
+    "left-over": FaultKind("error", "is empty but has leftover data: {detail}"),
     "bad-message": FaultKind(
         "error", "has a malformed message at index {detail}", is_mendable=False
     ),
@@ -80,11 +82,13 @@ FAULT_KINDS = {
     "bad-schedule": FaultKind("error", "is scheduled but malformed", is_mendable=False),
     "data-alone": FaultKind("error", "is malformed and has no due time"),
     "scheduled-twice": FaultKind(
-        "error", "is both scheduled and in its group with `hold`: {detail}"
+        "error", "is recorded as scheduled both with and without `hold` (group {detail})"
     ),
-    "held-without-moment": FaultKind("error", "holds group {detail} without a due time"),
+    "held-without-moment": FaultKind(
+        "error", "blocks group {detail} with `hold`, but has no due time"
+    ),
     "held-but-gone": FaultKind(
-        "warning", "is recorded as holding group {detail}, but is not in it"
+        "warning", "is recorded as blocking group {detail} with `hold`, but is not in that group"
     ),
     "moment-alone": FaultKind("warning", "has a due time but no message data"),
     "dedup-alone": FaultKind("warning", "has a dedup key, {detail}, but is not scheduled"),
@@ -105,7 +109,7 @@ FAULT_KINDS = {
         "warning", "is not a groupqueue key (type {detail})", is_mendable=False
     ),
     "bad-value": FaultKind("error", "has an invalid value: {detail}"),
-    "no-expiry": FaultKind("warning", "is missing its expiry"),
+    "no-expiry": FaultKind("warning", "is a temporary key but never expires"),
     "wrong-shard": FaultKind("warning", "belongs in shard {detail}", is_mendable=False),
 }
 UNCOUNTED = "uncounted"

@@ -263,8 +263,8 @@ class Operations:
             nonlocal shard_count
             if runner.processed and shard_count != shards.layout.in_use:
                 raise ServerUnavailable(
-                    f"the queue was resharded during the {kind}"
-                    f" ({runner.processed:,} processed); run it again to finish"
+                    f"the queue was resharded during the {kind} operation ({runner.processed:,}"
+                    " processed so far); run it again to finish"
                 )
             shard_count = shards.layout.in_use
             selection.refuse_bare_entries(shard_count)

@@ -163,8 +163,8 @@ class Resharding:
         if descriptions:
             raise InvalidArgument(
                 f"retired shards still hold data: {', '.join(descriptions)}. These are usually"
-                " stale copies from a failover while resharding. Add `--leftovers discard` to"
-                " delete them, or `--leftovers keep` to deliver them"
+                " stale copies left by a failover during an earlier resharding. Add `--leftovers"
+                " discard` to delete them, or `--leftovers keep` to deliver them"
             )
 
     def _finish_previous_change(
@@ -196,15 +196,15 @@ class Resharding:
     def _check_can_start(self, layout: Layout, *, allow_former: bool) -> Flow[None]:
         if allow_former and layout.former not in (0, layout.shards, self._target):
             raise InvalidArgument(
-                f"processes that still have SHARDS {layout.former} would be rejected. Revert with"
-                f" `{self._shards.command_for(layout.former)}` or, once all processes have SHARDS"
-                f" {layout.shards}, run"
+                f"processes that still have SHARDS {layout.former} would be rejected. Revert the"
+                f" previous resharding with `{self._shards.command_for(layout.former)}` or, once"
+                f" all processes have SHARDS {layout.shards}, run"
                 f" `{self._shards.command_for(layout.shards, allow_former=False)}`"
             )
         for job in (yield read_jobs(self._shards.prefix(0))).jobs:
             if job.state in ("waiting", "running"):
                 raise InvalidArgument(
-                    f"job {job.id} is still open; stop it or wait for it to finish"
+                    f"job {job.id} has not finished; stop it or wait for it to finish"
                 )
 
     def _broadcast_layout(self, layout: Layout, shards: int) -> Flow[Layout]:
@@ -227,8 +227,8 @@ class Resharding:
         lagging = partial(calls.lagging, shards=self._target)
         while workers := (yield from self._call_shard(0, lagging, confirm=False)):
             self._report(
-                f"waiting for workers to load the new layout: {len(workers):,} left, including"
-                f" {workers[0]}"
+                f"waiting for workers to load the new shard layout: {len(workers):,} left,"
+                f" including {workers[0]}"
             )
             yield 5 * POLL_INTERVAL_SECONDS
 
@@ -293,7 +293,8 @@ class Resharding:
                     senders.remove(shard)
             if senders and pause_busy:
                 self._report(
-                    f"waiting for running handlers on shard {senders[0]}; see `group_queues stats`"
+                    f"waiting for running handlers on shard {senders[0]} to finish; see"
+                    " `group_queues stats`"
                 )
                 yield POLL_INTERVAL_SECONDS
             pause_busy = True

@@ -84,7 +84,10 @@ class Command(BaseCommand):
                     "--why", default="", metavar="REASON", help="Reason to record in the audit log."
                 )
         doctor.add_arguments(
-            add_subparser(DOCTOR, "Check servers and data, and optionally repair faults.")
+            add_subparser(
+                DOCTOR,
+                "Check the Redis servers and the queues' data, and optionally repair faults.",
+            )
         )
         _add_watch_arguments(add_subparser(WATCH, "Show stats repeatedly until interrupted."))
         for subparser in subparsers.choices.values():

@@ -196,7 +196,9 @@ class Command(BaseCommand):
             raise CommandError(str(error)) from error
         self._write(options, format_summary(summary), self.stdout)
         if summary.gave_up:
-            raise CommandError("A worker process crashed and was not restarted. See the log.")
+            raise CommandError(
+                "A worker process crashed and was not restarted. See the worker log for details."
+            )
         if summary.should_reload:
             autoreload.restart(self._entry_point)
 

@@ -20,7 +20,9 @@ def log(queue: Queue, options: Options) -> Output:
     entries = queue.actions(group=options["group"] or "", limit=options["limit"])
     return Output(
         document={"actions": [serializers.to_dict(action) for action in entries]},
-        text=output.table(_COLUMNS, [_row(action) for action in entries], empty="no log entries"),
+        text=output.table(
+            _COLUMNS, [_row(action) for action in entries], empty="no audit log entries"
+        ),
     )
 
 

@@ -107,7 +107,10 @@ def _redrive(context: ActionContext, options: Options) -> ActionResult:
     result = bulk.redrive(context, selection, to_tail=to_tail, per_second=per_second)
     for option in ("upto", "until"):
         if cutoff := result.data.get(option):
-            hint = f"To delete the rest but keep any that fail again: `drop --{option} {cutoff}`"
+            hint = (
+                "To delete the remaining dead letters, except redriven messages that fail again,"
+                f" run `drop --{option} {cutoff}`"
+            )
             return replace(result, text=f"{result.text}\n{hint}")
     return result
 
@@ -151,8 +154,9 @@ def _release_prompt(queue: Queue, options: Options) -> str:
     explanation = queue.explain(options["group"])
     options["confirmed_token"] = explanation.last_token
     return (
-        f"Release group {identifier(options['group'])} ({excerpt(explanation.reason)})? "
-        "Its handler may keep running while another worker handles the same message."
+        f"Release the lease on group {identifier(options['group'])}"
+        f" ({excerpt(explanation.reason)})? The current handler may keep running while another"
+        " worker handles the same message."
     )
 
 
@@ -176,8 +180,8 @@ def _drop_prompt(queue: Queue, options: Options) -> str:
     options["confirmed_until"] = newest.until
     options["confirmed_upto"] = bulk.get_shard_cutoff(queue)
     return (
-        f"The queue has {pluralize(newest.total, 'dead letter')}. "
-        f"Permanently delete those selected ({bulk.describe_filter(selection)})?"
+        f"The queue has {pluralize(newest.total, 'dead letter')}. Permanently delete the selected"
+        f" dead letters ({bulk.describe_filter(selection)})?"
     )
 
 
@@ -248,7 +252,9 @@ def _add_reschedule_arguments(parser: CommandParser) -> None:
 
 def _add_background(parser: CommandParser) -> None:
     parser.add_argument(
-        "--background", action="store_true", help="Submit a bulk job for a worker to run, and exit."
+        "--background",
+        action="store_true",
+        help="Submit a bulk job for a worker to run, and exit without waiting for it to finish.",
     )
 
 
@@ -310,7 +316,7 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="set-tier",
-        help="Change a group's priority until the group is empty.",
+        help="Change a group's priority. The change lasts until the group is empty.",
         handle=_set_tier,
         add_arguments=_add_set_tier_arguments,
     ),
@@ -323,7 +329,7 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="release",
-        help="Release a group's lease without counting an attempt.",
+        help="Release a group's lease without counting the delivery as an attempt.",
         handle=_release,
         add_arguments=_add_release_arguments,
         get_prompt=_release_prompt,

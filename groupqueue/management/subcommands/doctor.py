@@ -131,8 +131,9 @@ def _check_shards(shards: Shards, faults: Sequence[Fault]) -> Iterator[Finding]:
     if any(fault.word == "wrong-shard" for fault in faults):
         text = "some groups are in the wrong shard, so their messages may be delivered out of order"
         hint = (
-            "They may have been published by an earlier release or another program."
-            f" Once every process has SHARDS {layout.shards}, run {command} to move them."
+            "The messages may have been published by an earlier version of groupqueue or by"
+            f" another program. Once every process has SHARDS {layout.shards}, run {command} to"
+            " move the groups."
         )
         yield Finding("wrong-shard", "warning", text, hint)
 
@@ -183,21 +184,27 @@ def _check_progress(snapshot: Snapshot) -> Iterator[Finding]:
             "halted",
             "warning",
             f"halted groups: {snapshot.halted:,}",
-            "Run `errors` to see why, then resume the groups or skip their failed messages.",
+            "Run `group_queues errors` to see why, then resume the groups or skip their failed"
+            " messages.",
         )
     if snapshot.stopped_since:
         text = f"the queue is {output.describe_stopped(snapshot)}"
-        yield Finding("stopped", "warning", text, "Run `start` to resume delivery.")
+        yield Finding("stopped", "warning", text, "Run `group_queues start` to resume delivery.")
     if len({shard.rate for shard in snapshot.shards}) > 1:
-        text = "the queue's rate was set in only some of its shards"
-        yield Finding("rates-differ", "warning", text, "Set the rate limit again with `rate`.")
+        text = "the queue's rate limit is not the same in all of its shards"
+        yield Finding(
+            "rates-differ", "warning", text, "Set the rate limit again with `group_queues rate`."
+        )
     waited = max(tier.longest_wait_seconds for tier in snapshot.tiers)
     if (
         waited > WAIT_WARNING_SECONDS
         and snapshot.has_worker_registry
         and not _has_live_worker(snapshot)
     ):
-        text = f"no workers are running, and groups have waited {format_duration(waited)}"
+        text = (
+            "no workers are running, and groups have been waiting for up to"
+            f" {format_duration(waited)}"
+        )
         yield Finding("no-worker", "warning", text, "Start a worker with run_group_workers.")
 
 
@@ -233,11 +240,14 @@ def _check_outbox(queue: Queue) -> list[Finding]:
     findings = []
     if backlog.longest_wait_seconds > WAIT_WARNING_SECONDS:
         since = format_duration(backlog.longest_wait_seconds)
-        hint = "Start a worker or run `group_queues relay`. Messages for full groups keep waiting."
+        hint = (
+            "Start a worker or run `group_queues relay`. Messages for a full group stay in the"
+            " outbox until the group has room."
+        )
         text = f"messages waiting in the outbox: {backlog.waiting:,} (longest wait: {since})"
         findings.append(Finding("outbox-waits", "warning", text, hint))
     if backlog.refused:
-        text = f"outbox messages rejected because of their dedup keys: {backlog.refused:,}"
+        text = f"outbox messages rejected because of dedup key conflicts: {backlog.refused:,}"
         hint = "Retry them with `relay --refused again` or delete them with `relay --refused drop`."
         findings.append(Finding("outbox-refused", "warning", text, hint))
     return findings

@@ -316,7 +316,9 @@ def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:
 
 
 def _scheduled_row(scheduled: Scheduled) -> tuple[str, ...]:
-    topic = identifier(scheduled.message.name) if scheduled.message else "(held in its group)"
+    topic = (
+        identifier(scheduled.message.name) if scheduled.message else "(published with hold=True)"
+    )
     return (
         identifier(scheduled.id),
         identifier(scheduled.group),

@@ -36,7 +36,8 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--refused",
         choices=("again", "drop"),
-        help="Retry (again) or delete (drop) messages that the queue rejected.",
+        help='What to do with messages that the queue rejected: "again" retries them and "drop"'
+        " deletes them.",
     )
 
 

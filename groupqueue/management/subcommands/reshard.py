@@ -24,7 +24,7 @@ from groupqueue.management.base import (
     audited,
     render_result,
 )
-from groupqueue.management.output import identifier
+from groupqueue.management.output import identifier, pluralize
 from groupqueue.queues import Queue
 
 PROGRESS_INTERVAL_SECONDS = 2.0
@@ -59,11 +59,16 @@ def reshard(queue: Queue, options: Options) -> Output:
     except ServerUnavailable as error:
         return _report_failure(queue, resharding, error, options)
     except KeyboardInterrupt:
-        text = "Interrupted. Groups that were being migrated are paused until you run this again."
+        text = (
+            "Interrupted. Groups that were being migrated are paused until you run this command"
+            " again."
+        )
         return render_result(ActionResult("interrupted", text, {"shards": to}))
     text = f"queue {queue.name} has {to} shard{'s' * (to > 1)}"
     if former != to and allow_former:
-        text += f"; set SHARDS to {to} everywhere, then run this again without --allow-former"
+        text += (
+            f"; set SHARDS to {to} everywhere, then run this command again without --allow-former"
+        )
     elif former != to:
         text += f"; processes with SHARDS {former} are now rejected"
     return render_result(ActionResult("ok", text, {"shards": to, "former": former}))
@@ -76,7 +81,7 @@ def _report_failure(
     lines = [printable(f"resharding stopped: {error}")]
     if paused:
         names = ", ".join(map(identifier, paused[:MAX_GROUPS_SHOWN]))
-        more = ", ... (--json lists all)" if len(paused) > MAX_GROUPS_SHOWN else ""
+        more = ", ... (use --json to list them all)" if len(paused) > MAX_GROUPS_SHOWN else ""
         lines.append(f"Groups paused until resharding is resumed ({len(paused):,}): {names}{more}")
     elif not unavailable:
         lines.append("No groups are paused.")
@@ -92,8 +97,8 @@ def _report_failure(
     lacks_replicas = isinstance(error, ReplicasUnavailable)
     if lacks_replicas:
         lines.append(
-            "To continue without replicas, add --ignore-replicas. It also overrides CONFIRM, and a"
-            " failover can then lose or duplicate messages."
+            "To continue without replicas, add --ignore-replicas. This option also overrides"
+            " CONFIRM, and a failover can then lose or duplicate messages."
         )
     document = {
         "done": False,
@@ -107,8 +112,9 @@ def _report_failure(
 
 def _get_prompt(queue: Queue, options: Options) -> str:
     return (
-        f"Reshard queue {queue.name} to {options['to']}? Processes with a different SHARDS setting"
-        " will be unable to publish or handle messages unless you use --allow-former."
+        f"Reshard queue {queue.name} to {pluralize(options['to'], 'shard')}? Processes with a"
+        " different SHARDS setting will be unable to publish or handle messages unless you use"
+        " --allow-former."
     )
 
 
@@ -120,8 +126,8 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--allow-former",
         action="store_true",
-        help="Allow processes that are still configured with the old shard count, until you run"
-        " reshard again without this option.",
+        help="Let processes that are still configured with the old shard count keep using the"
+        " queue until you run reshard again without this option.",
     )
     parser.add_argument(
         "--replica-timeout",
@@ -133,7 +139,7 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--ignore-replicas",
         action="store_true",
-        help="Do not wait for replicas, even with CONFIRM. A failover can then lose messages.",
+        help="Do not wait for replicas, even if CONFIRM is set. A failover can then lose messages.",
     )
     parser.add_argument(
         "--leftovers",

@@ -110,7 +110,9 @@ def _error_row(kind: ErrorKind) -> tuple[str | int, ...]:
 def _incomplete_scan_lines(overview: ErrorOverview) -> list[str]:
     counted = overview.groups_seen
     return (
-        [] if overview.is_complete else [f"{counted:,} of {overview.groups:,} groups were counted"]
+        []
+        if overview.is_complete
+        else [f"only {counted:,} of {overview.groups:,} groups were counted"]
     )
 
 

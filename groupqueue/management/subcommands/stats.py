@@ -183,7 +183,7 @@ def _clock_warning_lines(snapshot: Snapshot) -> list[str]:
     if not snapshot.clock_back_seconds:
         return []
     behind = format_duration(snapshot.clock_back_seconds)
-    return [f"the server's clock went back and is {behind} behind the time of the last claim"]
+    return [f"the server's clock moved backwards and is {behind} behind the time of the last claim"]
 
 
 def _format_wait(longest_seconds: float, due: int) -> str:

@@ -104,8 +104,8 @@ def _check_clock_rollback(client: redis.Redis, prefix: str) -> Finding | None:
         "warning",
         f"the server's clock moved backwards and is {seconds:.0f} seconds behind"
         " the time of the last claim",
-        "Messages that were already due are delivered on the next claim. Scheduled messages"
-        " follow the new time.",
+        "Messages that were already due are delivered on the next claim. Scheduled messages become"
+        " due according to the server's new time.",
     )
 
 
@@ -115,7 +115,10 @@ def _check_memory(client: redis.Redis, prefixes: Sequence[str]) -> Finding | Non
     if not limit or used <= limit * MAX_MEMORY_RATIO:
         return None
     text = f"{used / limit:.0%} of maxmemory is used; publishing will fail at 100%"
-    hint = "Increase maxmemory, or check which groups, dead letters or other keys use the memory."
+    hint = (
+        "Increase maxmemory, or check which groups, dead letters or other keys are using the"
+        " memory."
+    )
     count, size_bytes, is_complete = _measure_results(client, prefixes)
     # If the scan is incomplete, there may be many more task results.
     if count and (size_bytes >= used * MIN_RESULTS_RATIO or not is_complete):
@@ -156,7 +159,7 @@ def _check_schema(client: redis.Redis, prefix: str) -> Finding | None:
     return Finding(
         "schema",
         "error",
-        f"the queue's data has schema version {version!r}, but this release of groupqueue only"
-        f" supports versions up to {SCHEMA_VERSION}",
-        "Upgrade groupqueue on this machine to the release that wrote the data.",
+        f"the queue's data has schema version {version!r}, but this version of groupqueue only"
+        f" supports schema versions up to {SCHEMA_VERSION}",
+        "Upgrade groupqueue on this machine to the version that wrote the data.",
     )

@@ -28,7 +28,7 @@ MIN_REDIS_VERSION, MIN_VALKEY_VERSION = (7, 0), (7, 2)
 Info = Mapping[str, object]
 # Maps each INFO field to its label and the requirement that it is used to check.
 _INFO_FIELDS = {
-    "redis_version": ("version", "it is Redis 7.0, Valkey 7.2 or newer"),
+    "redis_version": ("version", "it runs at least Redis 7.0 or Valkey 7.2"),
     "maxmemory_policy": ("eviction policy", "maxmemory-policy is noeviction"),
     "aof_enabled": ("persistence", "its data survives a crash"),
     "role": ("role", "it is the primary"),
@@ -88,7 +88,7 @@ def check_each_server(
             failures += 1
             node_error = translate_error(error)
             if transport.cluster and isinstance(error, ASK):
-                node_error = NotReached(f"a slot is moving to another node: {error}")
+                node_error = NotReached(f"a hash slot is moving to another node: {error}")
             if failures == len(by_client):
                 raise node_error from error
             hint = "Make sure that the node is running, then run the check again."
@@ -230,7 +230,7 @@ def _check_persistence(info: Info) -> Finding | None:
         "warning",
         "the append-only file is disabled: a server crash loses all changes since the last "
         "snapshot, or all data if snapshots are disabled too",
-        "Set appendonly to yes; appendfsync everysec loses at most a second.",
+        "Set appendonly to yes; appendfsync everysec loses at most one second of writes.",
     )
 
 
@@ -258,6 +258,6 @@ def _check_role(info: Info) -> Finding | None:
     return Finding(
         "replica",
         "error",
-        f"the server is a {info.get('role')}; scripts need the primary",
+        f"the server is a {info.get('role')}, but groupqueue must connect to the primary",
         "Point CONNECTION at the primary, or use a Sentinel connection.",
     )

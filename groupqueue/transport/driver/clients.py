@@ -65,7 +65,8 @@ def clone_async_client(client: redis.asyncio.Redis, *, patient: bool = True) -> 
     """Async version of `clone_client()`."""
     if not is_async(client):
         raise InvalidArgument(
-            f"AsyncRedisTransport requires a redis.asyncio.Redis, got {get_type_name(client)}"
+            "AsyncRedisTransport requires a redis.asyncio.Redis client, got"
+            f" {get_type_name(client)}"
         )
     client = to_async_client(client)
     kwargs = _get_connection_options(client, patient=patient) | {

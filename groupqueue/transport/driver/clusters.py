@@ -38,7 +38,9 @@ Address = tuple[str, int]
 CLUSTER_SLOTS = ("CLUSTER", "SLOTS")
 # Nodes with inconsistent slot maps can redirect a call back and forth.
 MAX_REDIRECTS = 5
-TOO_MANY_REDIRECTS = "Redis is not available: the cluster nodes disagree on the shard's owner"
+TOO_MANY_REDIRECTS = (
+    "Redis is not available: the cluster nodes disagree about which node owns the shard"
+)
 # The minimum time between slot map refreshes, however many calls are waiting for a new primary.
 REFRESH_INTERVAL_SECONDS = 0.1
 # After this long, the remaining nodes are left for the next search.
@@ -150,7 +152,7 @@ class Cluster:
                 self._failed_at[primary] = -math.inf  # Force a refresh to discover its replicas.
         except ASK as error:
             # Neither node has the whole shard. This one replies MOVED once the migration ends.
-            text = f"Redis is not available: the slot of {prefix} is moving to another node"
+            text = f"Redis is not available: the hash slot of {prefix} is moving to another node"
             raise NotReached(text) from error
         except DRIVER_ERRORS as error:
             self.record_failure(address, error)
@@ -218,7 +220,9 @@ class PrimarySearch:
                 " cluster-preferred-endpoint-type"
             )
         if self._error is None:
-            return NotReached(f"Redis is not available: no node serves the slot of {self._prefix}")
+            return NotReached(
+                f"Redis is not available: no node serves the hash slot of {self._prefix}"
+            )
         if "cluster support disabled" in str(self._error):
             return ServerRefused(
                 "the server is not part of a cluster: use redis:// or rediss:// in CONNECTION"

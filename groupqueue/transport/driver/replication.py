@@ -46,7 +46,10 @@ class Unconfirmed(NotConfirmed):
         self.result = result
 
     def __str__(self) -> str:
-        return f"CONFIRM is not met: {self.reason}; the write may be lost in a failover"
+        return (
+            f"the CONFIRM requirement was not met: {self.reason}; the write may be lost in a"
+            " failover"
+        )
 
     def as_publish_error(self, envelopes: Sequence[Envelope]) -> NotConfirmed:
         """Return a NotConfirmed error with the ids that the publish would have returned."""
@@ -91,12 +94,13 @@ class Confirmation:
         if isinstance(reply, Exception):
             raise reply
         if not rest:
-            reason = f"fewer than {self._replicas} replicas acknowledged in time"
+            reason = f"fewer than {self._replicas} replicas acknowledged the write in time"
         elif error is None:
             if rest[-1] >= self._replicas:
                 return reply
             reason = (
-                f"{rest[-1]} of {self._replicas} replicas acknowledged within {self._wait_ms} ms"
+                f"{rest[-1]} of {self._replicas} replicas acknowledged the write within"
+                f" {self._wait_ms} ms"
             )
         elif isinstance(error, ASK) or isinstance(translate_error(error), ServerUnavailable):
             # Treat this as a lost reply: only a retry shows whether a new primary has the write.

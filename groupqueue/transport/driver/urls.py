@@ -102,6 +102,6 @@ def _parse_host(host: str, number: int, path: str) -> Address:
     if match and (port := int(match["port"] or _DEFAULT_PORT)) in _PORTS:
         return match["ipv6"] or match["name"], port
     raise ConfigurationError(
-        f"{path} is not a valid Redis URL: host number {number} must be name, name:port or"
-        " [IPv6 address]:port, and hosts must be separated by commas only"
+        f"{path} is not a valid Redis URL: host number {number} must have the form name, name:port"
+        " or [IPv6 address]:port, and hosts must be separated by commas only"
     )

@@ -175,8 +175,8 @@ class Server:
                 connection.sendall(b"SHUTDOWN\r\n")
             if time.monotonic() > deadline:
                 raise StartupError(
-                    f"another server still uses {self._directory}: stop it"
-                    f" (see {self._log_path} for its pid) and try again"
+                    f"another server is still using {self._directory}: stop it (see"
+                    f" {self._log_path} for its pid) and try again"
                 )
             time.sleep(POLL_SECONDS)
 

@@ -310,7 +310,7 @@ class ShardClient:
         )
         if released:
             log.info(
-                "Released leases claimed by a fetch whose reply was lost",
+                "Released the leases from a fetch because the server's reply was lost",
                 extra={
                     "action": "recovered",
                     "queue": self.config.name,
@@ -376,7 +376,7 @@ def report_settlement(in_flight: InFlight, settled: Settled) -> None:
     }
     if in_flight.is_uncertain:
         log.info(
-            "Settlement result is unknown because the first reply was lost",
+            "Settlement result is unknown because the server's first reply was lost",
             extra={"action": "settlement_unknown", **fields},
         )
         return

@@ -49,13 +49,16 @@ class ReconnectDetector:
     def _on_created(self, connection: BaseDatabaseWrapper, **_: object) -> None:
         if connection.settings_dict["CONN_MAX_AGE"] == 0:
             self._count(
-                connection, "CONN_MAX_AGE is 0, so start the worker with --conn-max-age 600"
+                connection,
+                "CONN_MAX_AGE is 0. To reuse connections, start the worker with --conn-max-age 600",
             )
 
     def _on_closed_in_transaction(self, connection: BaseDatabaseWrapper, **_: object) -> None:
         if connection.settings_dict["CONN_MAX_AGE"] != 0:
             self._count(
-                connection, "AUTOCOMMIT is False, so call transaction.commit() after reads too"
+                connection,
+                "AUTOCOMMIT is False, so even a read opens a transaction. To reuse"
+                " connections, call transaction.commit() after reads too",
             )
 
     def _count(self, connection: BaseDatabaseWrapper, fix: str) -> None:

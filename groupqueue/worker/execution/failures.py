@@ -110,7 +110,7 @@ def _record_split(batch: MixedBatch, handler: Handler[Any], error: BaseException
     batch.settlement = Settlement.retry(batch.lease, 0)  # Only shown to middleware.
     log.log(
         logging.DEBUG if isinstance(error, Retry | Snooze | Reject) else logging.WARNING,
-        "A batch of %d groups failed; splitting it: %s",
+        "A batch of %d groups failed; retrying it in smaller batches: %s",
         len(batch.members),
         format_error(error),
         extra={"action": "batch_split", "topic": handler.topic, "queue": batch.queue.name},
@@ -191,7 +191,7 @@ def record_unknown_topic(topic: str, group: str, queue: str) -> float:
     if now >= state.next_log_at:
         log.error(
             "This worker has no handler for topic %r; group %r of queue %r is waiting for a worker"
-            " that has one (%d deliveries since last logged)",
+            " that has one (%d deliveries since this error was last logged)",
             topic,
             group,
             queue,

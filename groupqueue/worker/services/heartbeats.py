@@ -288,7 +288,7 @@ class HeartbeatSender:
             log.warning("Could not trim dead letters: %s", error, extra=fields)
         if trimmed:
             log.warning(
-                "Deleted %s dead letters from %s according to DEAD_RETENTION",
+                "Deleted %s dead letters from %s to stay within the DEAD_RETENTION limits",
                 trimmed,
                 describe_shard(name, shard),
                 extra=fields | {"letters": trimmed},

@@ -76,7 +76,7 @@ def _reap_shard(queue: str, shard: int, worker_id: str) -> None:
 
 def _log_failure(queue: str, shard: int, worker_id: str, error: Exception) -> None:
     log.warning(
-        "Could not recover the leases of dead worker %s in %s; they will expire: %s",
+        "Could not recover the leases of dead worker %s in %s; leaving them to expire: %s",
         worker_id,
         describe_shard(queue, shard),
         error,

@@ -63,8 +63,8 @@ class Recycler:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
-                "A new worker process already uses %.0fM, so it ignores --max-memory-per-child;"
-                " raise the limit",
+                "A new worker process already uses %.0fM of memory, which is over the limit, so it"
+                " ignores --max-memory-per-child; raise the limit",
                 used_bytes / 2**20,
                 extra={"action": "memory_limit_too_low"},
             )

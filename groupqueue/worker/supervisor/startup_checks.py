@@ -69,7 +69,9 @@ def format_banner(options: WorkerOptions) -> str:
         keys = "" if config.prefix == shard_prefix(queue) else f" under {config.prefix}"
         if (shards := config.shards.layout.in_use) > 1:
             keys += f", {shards} shards"
-        lines.append(f"  queue    {queue} at {location(queue)}{keys}, visibility {seconds:g} s")
+        lines.append(
+            f"  queue    {queue} at {location(queue)}{keys}, visibility timeout {seconds:g} s"
+        )
     if options.http:
         lines.append(f"  http     /healthz, /readyz and /metrics at {options.http}")
     lines += [
@@ -77,7 +79,9 @@ def format_banner(options: WorkerOptions) -> str:
     ]
     if not registered():
         lines.append("  no handlers: none of the installed apps has a handlers.py with @handler")
-    return "\n".join([*lines, "  stop with Ctrl-C or SIGTERM; repeat to exit immediately"])
+    return "\n".join(
+        [*lines, "  stop with Ctrl-C or SIGTERM; a second signal forces an immediate exit"]
+    )
 
 
 def format_summary(summary: Summary) -> str:

@@ -137,7 +137,7 @@ def test_worker_follows_resharding_and_exits_on_stale_setting(
     rejected = harness.start_worker()
     assert rejected.wait() == 1
     for log in (worker.log, rejected.log):
-        assert log.count("is 1 in this process, but the queue has 4") == 1
+        assert log.count("is 1 in this process, but the queue's shard count is 4") == 1
     assert len(harness.traces.all("worker_started")) == 1
 
 

@@ -59,7 +59,7 @@ def test_missing_acl_permission_is_reported(
     assert harness.traces.all("worker_started") == []
 
 
-@pytest.mark.parametrize(("schema", "expected"), [(1000, "schema 1000"), ("abc", "schema 'abc'")])
+@pytest.mark.parametrize(("schema", "expected"), [(1000, "version 1000"), ("abc", "version 'abc'")])
 @pytest.mark.failure_mode(row=36)
 def test_unknown_schema_stops_worker(harness: WorkerHarness, schema: object, expected: str) -> None:
     harness.client.hset(harness.keys.named("meta"), "schema", schema)

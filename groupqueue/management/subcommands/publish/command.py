@@ -117,7 +117,7 @@ def _publish_file(queue: Queue, options: Options, file: BinaryIO) -> Output:
     if summary.rejected and not options["skip_refused"]:
         return _rejected_output(summary, input_format)
     if not summary.messages:
-        text = f"nothing to publish (read as {input_format})"
+        text = f"nothing to publish (the file was read as {input_format})"
         return Output(
             document=_document("empty", summary, 0), text="", error=text, exit_code=EXIT_NOT_DONE
         )
@@ -210,7 +210,7 @@ def _send(run: Run, options: Options, summary: FileSummary, input_format: InputF
         return _interrupted_output(done, duplicates, line, input_format, str(error))
     text = f"published {_format_counts(done - duplicates, summary)}"
     if duplicates:
-        text += f"; skipped {duplicates:,} already published (use --run NAME to publish again)"
+        text += f"; skipped {duplicates:,} already published (use --run NAME to publish them again)"
     if summary.rejected:
         text += f"; rejected {input_format.unit}s: {len(summary.rejected):,}"
     if (
@@ -244,7 +244,8 @@ class _GroupFormatter(string.Formatter):
         """Reject values such as None, which would put unrelated payloads in the same group."""
         if type(value) not in (str, int) or value == "":
             raise InvalidMessage(
-                f"a group field must be a non-empty string or an integer, got {value!r}"
+                "a field used in the group name must be a non-empty string or an integer, got"
+                f" {value!r}"
             )
         return str(super().format_field(value, format_spec))
 
@@ -257,7 +258,8 @@ def _format_group(template: str, payload: Any) -> str:
     except (LookupError, AttributeError, TypeError, ValueError) as error:
         available = ", ".join(map(str, fields)) or "none"
         raise InvalidMessage(
-            f"cannot format group {template!r} ({error}); payload fields: {available}"
+            f"cannot build a group name from the template {template!r} ({error}); payload fields:"
+            f" {available}"
         ) from error
 
 
@@ -387,7 +389,7 @@ def _interrupted_output(
 ) -> Output:
     text = (
         f"Stopped at {input_format.unit} {line}: {reason}\nRun the same command again to continue."
-        " Messages that were already published are skipped."
+        " Messages that were already published will be skipped."
     )
     return Output(
         document={"outcome": "interrupted", "published": done - duplicates, "line": line},
@@ -452,7 +454,8 @@ def _add_arguments(parser: CommandParser) -> None:
         "--as-json",
         action="append",
         metavar="COLUMN",
-        help="Parse this CSV column as JSON, for example to get numbers. Can be repeated.",
+        help="Parse this CSV column as JSON, for example to get numbers instead of strings. Can be"
+        " repeated.",
     )
     parser.add_argument(
         "--dry-run", action="store_true", help="Validate the payloads without publishing them."

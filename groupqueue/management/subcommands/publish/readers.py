@@ -334,7 +334,7 @@ def _detect_delimiter(sample: Sequence[str]) -> str:
     best = [delimiter for delimiter, score in scores.items() if score == max(scores.values())]
     if len(best) > 1:
         raise InvalidArgument(
-            f"the delimiter could be {' or '.join(map(repr, best))}; use --delimiter"
+            f"the delimiter could be {' or '.join(map(repr, best))}; use --delimiter to specify it"
         )
     return best[0] if best else ","
 
@@ -361,7 +361,7 @@ def _detect_header_line(
         is_wider = bool(matching) and _width(rows[line]) > _width(rows[first])
         if rows[line] != rows[first] and (is_wider or _looks_like_header(line, rows, first)):
             raise InvalidArgument(
-                f"the header could be line {first} or line {line}; use --header-line"
+                f"the header could be line {first} or line {line}; use --header-line to specify it"
             )
     is_below_values = any(NUMERIC.fullmatch(row[0]) for line, row in rows.items() if line < first)
     has_values = any(NUMERIC.fullmatch(cell) and not _YEAR.match(cell) for cell in rows[first])
@@ -413,7 +413,7 @@ def _read_row(
     for number, (name, cell) in enumerate(itertools.zip_longest(columns, row, fillvalue=""), 1):
         is_row_number = number == 1 and cell.isdecimal()  # pandas and R export an index column.
         if not name and cell and not is_row_number:
-            return InputRecord(line, None, f"cell {number} has no column in the header")
+            return InputRecord(line, None, f"cell {number} has no column name in the header")
         if name in as_json:
             try:
                 payload[name] = json.loads(cell) if cell else None

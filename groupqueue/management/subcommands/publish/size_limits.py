@@ -19,7 +19,7 @@ def get_max_record_length(max_payload_bytes: int) -> int:
 
 def describe_limit(max_length: int) -> str:
     """Return the error text for a record that is too long to be parsed."""
-    return f"longer than {max_length:,} characters, which is too large for MAX_PAYLOAD_BYTES"
+    return f"longer than {max_length:,} characters, so it would exceed MAX_PAYLOAD_BYTES"
 
 
 def read_lines(text: TextIO, max_length: int) -> Iterator[str]:
@@ -44,15 +44,15 @@ class ArrayReader:
 
     def __iter__(self) -> Iterator[Any]:
         if not self._accept("["):
-            raise _invalid_array("it must start with [")
+            raise _invalid_array("it must start with '['")
         count = 0
         while not self._accept("]"):
             if count and not self._accept(","):
-                raise _invalid_array(f"expected , or ] after item {count}")
+                raise _invalid_array(f"expected ',' or ']' after item {count}")
             count += 1
             yield self._read_item(count)
         if self._peek():
-            raise _invalid_array("unexpected text after ]")
+            raise _invalid_array("unexpected text after the closing ']'")
 
     def _read_item(self, number: int) -> Any:
         self._peek()
