@@ -62,7 +62,7 @@ def test_missing_setting_error_includes_an_example(settings: Settings) -> None:
     assert 'add GROUPQUEUE = {"default": {"CONNECTION": "default"}}' in messages[0].msg
 
 
-def test_short_visibility_timeout_warns(settings: Settings) -> None:
+def test_short_visibility_timeout_causes_a_warning(settings: Settings) -> None:
     configure(settings, URL, VISIBILITY_TIMEOUT=4.5)
 
     messages = get_messages()
@@ -158,7 +158,7 @@ def test_missing_embedded_binary_is_an_error(
     assert "pip install 'groupqueue[embedded]'" in str(messages[0].hint)
 
 
-def test_relative_embedded_path_warns(settings: Settings) -> None:
+def test_relative_embedded_path_causes_a_warning(settings: Settings) -> None:
     configure(settings, "embedded://var/queue")
 
     messages = get_messages()
@@ -230,7 +230,7 @@ def test_urls_are_validated_without_connecting(settings: Settings) -> None:
 # Handlers --------------------------------------------------------------------------------
 
 
-def test_handler_with_unknown_queue_warns(
+def test_handler_with_unknown_queue_causes_a_warning(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handlers, "_handlers", {})
@@ -320,7 +320,9 @@ def no_findings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_findings")
-def test_embedded_server_in_production_warns(settings: Settings, tmp_path: object) -> None:
+def test_embedded_server_in_production_causes_a_warning(
+    settings: Settings, tmp_path: object
+) -> None:
     configure(settings, f"embedded://{tmp_path}")
 
     settings.DEBUG = True
@@ -367,7 +369,7 @@ def test_default_server_passes_deploy_checks(default_server: Server) -> None:
     assert get_messages(deploy=True) == []
 
 
-def test_unreachable_server_warns(settings: Settings) -> None:
+def test_unreachable_server_causes_a_warning(settings: Settings) -> None:
     configure(settings, f"redis://127.0.0.1:{free_port()}/0")
 
     messages = get_messages(deploy=True)
@@ -383,7 +385,7 @@ def redis_cache_setting(location: object, **options: object) -> dict[str, object
 
 
 @pytest.mark.usefixtures("no_findings")
-def test_sharing_the_default_cache_database_warns(
+def test_sharing_the_default_cache_database_causes_a_warning(
     settings: Settings,
 ) -> None:
     other_database = {**DJANGO_REDIS, "LOCATION": "redis://localhost:1/1"}

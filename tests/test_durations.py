@@ -82,7 +82,7 @@ def test_retry_for_cannot_be_combined_with_other_limits(configure):
         assert name.upper() in conf.get_errors()[0].text
 
 
-def test_unreachable_max_block_causes_a_warning(configure):
+def test_max_block_that_retries_can_never_reach_causes_a_warning(configure):
     configure(MAX_BLOCK="1h")
     handler("alone", max_block="3d")(lambda _: None)
     handler("explicit", max_block="3d", max_attempts=5)(lambda _: None)

@@ -145,7 +145,9 @@ def declare(function):
 
 
 @pytest.mark.parametrize("decorators", ['@handler("unwrapped")\n@logged', "@declare"])
-def test_duplicates_are_detected_without_functools_wraps(decorators: str) -> None:
+def test_duplicate_handlers_are_detected_if_decorator_omits_functools_wraps(
+    decorators: str,
+) -> None:
     namespace = {"__name__": "shop"}
     exec(UNWRAPPED_DECORATORS, namespace)
 
@@ -268,7 +270,7 @@ def inject_ledger(function: Callable[[Delivery, str], str]) -> Callable[[Deliver
     return wrapper
 
 
-def test_decorator_can_inject_arguments() -> None:
+def test_inner_decorator_can_inject_arguments_into_handler() -> None:
     @handler("orders.paid")
     @inject_ledger
     def order_paid(delivery: Delivery, ledger: str) -> str:
@@ -411,7 +413,7 @@ def test_on_error_accepts_base_exceptions() -> None:
     assert instance.policy_after(SystemExit(), RetryPolicy()).max_attempts == 1
 
 
-def test_on_error_ignores_retry_and_reject() -> None:
+def test_on_error_does_not_apply_to_retry_and_reject_exceptions() -> None:
     for exception in [Retry(delay=1), Reject("no such order")]:
         instance = handler("orders.paid", on_error={Exception: "dead_letter"})(noop)
 
@@ -482,7 +484,7 @@ def get_parameters(function: Callable[..., Any], *ignored: str) -> list[inspect.
     return [p for p in inspect.signature(function).parameters.values() if p.name not in ignored]
 
 
-def test_publish_signatures_match() -> None:
+def test_all_publish_functions_and_methods_accept_the_same_options() -> None:
     publish = publishing.publish
 
     assert get_parameters(publish, "queue", "on_commit", "using") == get_parameters(Outgoing)
@@ -491,7 +493,7 @@ def test_publish_signatures_match() -> None:
         assert get_parameters(method, "self", "queue") == get_parameters(publish, "topic", "queue")
 
 
-def test_handler_overloads_match() -> None:
+def test_handler_overloads_have_the_same_parameters_as_the_implementation() -> None:
     narrowed = ("batch", "across_groups", "coalesce")
     overloads = [get_parameters(overload, *narrowed) for overload in get_overloads(handler)]
 
@@ -552,7 +554,7 @@ def test_redis_is_imported_lazily() -> None:
     assert result.stdout == "False\n"
 
 
-def test_lazy_exports() -> None:
+def test_all_lazily_exported_names_can_be_accessed() -> None:
     for name in groupqueue.__all__:
         assert getattr(groupqueue, name) is not None
         assert name in dir(groupqueue)

@@ -215,7 +215,7 @@ def test_middleware_errors_are_logged_and_ignored(
     assert all("required = True" in message for message in caplog.messages)
 
 
-def test_documented_request_id_example(
+def test_documented_middleware_passes_request_id_to_the_worker(
     settings: Settings, caplog: pytest.LogCaptureFixture
 ) -> None:
     example, *_ = blocks((DOCS / "how-to/middleware.md").read_text(), "python")
@@ -283,7 +283,7 @@ def test_baggage_reaches_the_handler(spans: InMemorySpanExporter) -> None:
     assert spans.get_finished_spans()[-1].status.is_unset
 
 
-def test_batch_starts_a_new_trace_with_links(
+def test_batch_starts_a_new_trace_linked_to_publisher_spans(
     spans: InMemorySpanExporter,
 ) -> None:
     publish_many([Outgoing("middleware.batch", n, group="g") for n in range(3)])

@@ -160,7 +160,9 @@ def test_apublish_runs_database_middleware_in_the_database_thread(settings, uses
     assert {probe.threads[n] == threading.get_ident() for n in (1, 2)} == {uses_database}
 
 
-def test_batches_do_not_mix_partitions(settings, handled) -> None:
+def test_messages_with_different_partition_headers_are_not_batched_together(
+    settings, handled
+) -> None:
     install(settings, Probe(partition_headers=["a"]), Probe(partition_headers=["b"]))
     headers: list[Any] = [{"a": 1}, {"a": 1, "c": 1}, {"a": True}, {"a": None}, {}, {}, {"b": []}]
     publish_many([Outgoing("t", n, group="g", headers=values) for n, values in enumerate(headers)])

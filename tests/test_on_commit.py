@@ -289,7 +289,9 @@ def test_messages_are_batched_per_savepoint(recorder: Recorder) -> None:
     assert recorder.payloads == [[1, 2], [3, 4], [5], [6]]
 
 
-def test_block_without_savepoint_joins_the_parent_batch(recorder: Recorder) -> None:
+def test_messages_in_atomic_block_without_savepoint_join_the_outer_batch(
+    recorder: Recorder,
+) -> None:
     with transaction.atomic():
         send(1)
         with transaction.atomic(savepoint=False):
@@ -299,7 +301,9 @@ def test_block_without_savepoint_joins_the_parent_batch(recorder: Recorder) -> N
     assert recorder.payloads == [[1, 2, 3]]
 
 
-def test_failed_block_without_savepoint_discards_parent_messages(recorder: Recorder) -> None:
+def test_failed_atomic_block_without_savepoint_discards_outer_block_messages(
+    recorder: Recorder,
+) -> None:
     with transaction.atomic():
         send(1)
         with transaction.atomic():
@@ -336,7 +340,7 @@ def test_messages_match_committed_rows(recorder: Recorder, default_client: redis
 # Other commit hooks ------------------------------------------------------------
 
 
-def test_messages_are_sent_in_hook_order(recorder: Recorder) -> None:
+def test_messages_and_commit_hooks_keep_their_registration_order(recorder: Recorder) -> None:
     def hook(name: str) -> Callable[[], None]:
         return lambda: recorder.calls.append((name, []))
 
@@ -371,7 +375,7 @@ def test_failing_robust_hook_does_not_affect_messages(
     assert [record.name for record in caplog.records] == ["django.db.backends.base"]
 
 
-def test_failing_hook_skips_later_messages(
+def test_messages_published_after_a_failing_commit_hook_are_not_sent(
     recorder: Recorder,
 ) -> None:
     def fail() -> None:
@@ -591,7 +595,7 @@ def test_publish_fails_with_autocommit_off(recorder: Recorder) -> None:
 
 
 @pytest.mark.usefixtures("without_autocommit")
-def test_atomic_with_autocommit_off_waits_for_manual_commit(
+def test_publish_in_atomic_block_waits_for_manual_commit_if_autocommit_is_off(
     recorder: Recorder,
 ) -> None:
     with transaction.atomic():
@@ -704,7 +708,9 @@ async def test_apublish_sends_immediately(recorder: Recorder) -> None:
     assert recorder.awaited == 1
 
 
-async def test_transaction_inside_sync_to_async(recorder: Recorder) -> None:
+async def test_transaction_inside_sync_to_async_sends_messages_in_one_call(
+    recorder: Recorder,
+) -> None:
     def work() -> None:
         with transaction.atomic():
             send(1)
@@ -715,7 +721,7 @@ async def test_transaction_inside_sync_to_async(recorder: Recorder) -> None:
     assert recorder.payloads == [[1, 2]]
 
 
-async def test_apublish_waits_for_an_async_unsafe_transaction(
+async def test_apublish_waits_for_commit_when_async_unsafe_is_allowed(
     recorder: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "true")
@@ -750,7 +756,7 @@ class CaptureOnCommitTest(TestCase):
         assert self.recorder.payloads == [[1, 2]]
         assert len(callbacks) == 2
 
-    def test_each_block_sends_its_own_messages_once(self) -> None:
+    def test_each_capture_on_commit_callbacks_block_sends_its_own_messages_once(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
             send(1)
         send("between")
@@ -786,7 +792,7 @@ class CaptureOnCommitTest(TestCase):
 
         assert self.recorder.payloads == [[1]]
 
-    async def test_capture_in_async_test(self) -> None:
+    async def test_capture_on_commit_callbacks_works_in_async_test(self) -> None:
         @sync_to_async
         def capture() -> list[Callable[[], Any]]:
             with self.captureOnCommitCallbacks(execute=True) as callbacks:
@@ -871,7 +877,7 @@ def private_server(own_server: Server, settings: Settings) -> Server:
 
 
 @pytest.mark.failure_mode(row=33)
-def test_outage_at_commit_raises_and_skips_later_hooks(
+def test_outage_at_commit_raises_error_and_skips_later_commit_hooks(
     private_server: Server,
 ) -> None:
     send("before")

@@ -75,7 +75,7 @@ def test_publish_outside_transaction_sends_immediately(recorder: Recorder) -> No
     assert JSONCodec().decode(envelope.body) == Content("orders.paid", {"id": 17}, {})
 
 
-def test_unhandled_topic_warns_once(
+def test_publishing_to_topic_without_handler_logs_one_warning(
     recorder: Recorder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(handlers, "_warned_topics", set())
@@ -106,7 +106,9 @@ def test_group_is_required(recorder: Recorder) -> None:
     assert recorder.calls == []
 
 
-def test_default_priority(settings: Settings, recorder: Recorder) -> None:
+def test_default_priority_setting_applies_when_priority_is_omitted(
+    settings: Settings, recorder: Recorder
+) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": URL, "DEFAULT_PRIORITY": 2}}
 
     publish("a", None, group="g")
@@ -134,7 +136,7 @@ def test_mutating_payload_after_publish_has_no_effect(recorder: Recorder) -> Non
     assert (content.payload, content.headers) == ({"id": 17}, {"trace": "t1"})
 
 
-def test_custom_codec(settings: Settings, recorder: Recorder) -> None:
+def test_configured_codec_encodes_the_message(settings: Settings, recorder: Recorder) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": URL, "CODEC": UppercaseCodec()}}
 
     publish("a", "quiet", group="g")
@@ -220,7 +222,7 @@ def test_unknown_queue_is_rejected(recorder: Recorder) -> None:
     assert recorder.calls == []
 
 
-def test_unreachable_server_raises(settings: Settings) -> None:
+def test_publish_raises_server_unavailable_if_server_is_unreachable(settings: Settings) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": f"redis://127.0.0.1:{free_port()}/0"}}
 
     with pytest.raises(ServerUnavailable):
@@ -241,7 +243,7 @@ def test_publish_many_sends_messages_in_order_in_one_call(recorder: Recorder) ->
     assert [envelope.id for envelope in recorder.calls[0][1]] == message_ids
 
 
-def test_publish_many_chunks_by_count(recorder: Recorder) -> None:
+def test_publish_many_splits_messages_into_chunks_by_count(recorder: Recorder) -> None:
     message_ids = publish_many(make_messages(1_001))
 
     assert [len(call) for call in recorder.payloads] == [500, 500, 1]
@@ -249,7 +251,7 @@ def test_publish_many_chunks_by_count(recorder: Recorder) -> None:
     assert len(set(message_ids)) == 1_001
 
 
-def test_publish_many_chunks_by_size(recorder: Recorder) -> None:
+def test_publish_many_splits_messages_into_chunks_by_size(recorder: Recorder) -> None:
     large = "x" * (1024 * 1024 - 100)
 
     publish_many(Outgoing("a", [number, large], group="g") for number in range(9))
@@ -342,7 +344,7 @@ def test_error_in_later_chunk_reports_stored_ids(recorder: Recorder) -> None:
 # Coroutines ------------------------------------------------------------------------------
 
 
-async def test_apublish_many_chunks_and_reports_partial_failure(recorder: Recorder) -> None:
+async def test_apublish_many_sends_chunks_and_reports_partial_failure(recorder: Recorder) -> None:
     message_ids = await apublish_many(make_messages(501))
 
     assert [len(call) for call in recorder.payloads] == [500, 1]

@@ -265,7 +265,9 @@ def test_ungrouped_message_is_deduplicated(default_client: redis.Redis) -> None:
     assert stored(first) == [first]
 
 
-def test_publish_many_with_mixed_options(default_client: redis.Redis, published: list[str]) -> None:
+def test_publish_many_accepts_messages_with_different_options(
+    default_client: redis.Redis, published: list[str]
+) -> None:
     first = publish("a", 0, group="g", dedup_key="k")
 
     ids = publish_many(
@@ -305,7 +307,7 @@ def test_partial_failure_reports_original_ids_for_duplicates(
     assert default_client.llen(KEYS.fifo("g")) == 500
 
 
-def test_duplicate_in_a_later_chunk_keeps_its_index(
+def test_original_id_of_duplicate_in_later_chunk_is_returned_at_its_index(
     default_client: redis.Redis,
 ) -> None:
     first = publish("a", 0, group="g", dedup_key="k")
@@ -402,7 +404,7 @@ def test_conflict_at_commit_rejects_the_whole_batch(
 
 
 @transactional
-def test_full_group_at_commit_does_not_affect_other_queues(
+def test_group_full_error_at_commit_does_not_affect_other_queues(
     settings: Settings, default_client: redis.Redis
 ) -> None:
     default = settings.GROUPQUEUE["default"]
@@ -446,7 +448,7 @@ async def test_ascheduled_lists_messages(default_client: redis.Redis) -> None:
 
 
 @pytest.mark.usefixtures("async_connections")
-async def test_areschedule_and_acancel(
+async def test_scheduled_message_can_be_rescheduled_and_cancelled_through_async_api(
     default_client: redis.Redis,
 ) -> None:
     message_id = publish("a", 1, group="g", delay=60)

@@ -31,7 +31,7 @@ def fail(**kwargs: object) -> None:
     raise ZeroDivisionError("in a receiver")
 
 
-def test_public_signals() -> None:
+def test_module_defines_exactly_the_public_signals() -> None:
     assert {name for name, value in vars(signals).items() if isinstance(value, Signal)} == {
         "message_published",
         "message_started",
@@ -75,7 +75,7 @@ async def test_asend_calls_sync_and_async_receivers(signal: Signal) -> None:
     assert sorted(received) == ["async", "sync"]
 
 
-async def test_send_without_receivers(signal: Signal) -> None:
+async def test_sending_a_signal_without_receivers_succeeds(signal: Signal) -> None:
     signals.send(signal, None)
     await signals.asend(signal, None)
 

@@ -140,7 +140,9 @@ def test_leased_head_is_not_skipped(
     assert default_client.llen(f"{shard.prefix}:q:order-17") == 1
 
 
-def test_no_op_group_action_warns_without_logging(manager: Client, shard: RedisTransport) -> None:
+def test_no_op_group_action_shows_warning_and_creates_no_log_entry(
+    manager: Client, shard: RedisTransport
+) -> None:
     shard.publish("order-17", b"")
     fields = {"queue": "default", "group": "order-17"}
 
@@ -166,7 +168,9 @@ def test_action_creates_log_entry(manager: Client, shard: RedisTransport, page_u
     assert head in entry.get_change_message()
 
 
-def test_group_page_actions(manager: Client, shard: RedisTransport) -> None:
+def test_group_page_buttons_perform_and_log_their_actions(
+    manager: Client, shard: RedisTransport
+) -> None:
     head = halt(shard, UNUSUAL_NAME, messages=3)
     queue, escaped, followed = get_queue(), printable(UNUSUAL_NAME), list[bool]()
 
@@ -227,7 +231,9 @@ def test_stop_and_start_are_logged(manager: Client, shard: RedisTransport, page_
     assert manager.get(url)["Location"] == f"{page_url}?queue=default"
 
 
-def test_no_op_queue_action_warns_without_logging(manager: Client, shard: RedisTransport) -> None:
+def test_no_op_queue_action_shows_warning_and_creates_no_log_entry(
+    manager: Client, shard: RedisTransport
+) -> None:
     response = manager.post(control_url("start"), {"queue": "default"}, follow=True)
     assert get_levels(response) == ["warning"]
     get_queue().stop()

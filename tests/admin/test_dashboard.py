@@ -76,7 +76,7 @@ def test_longest_wait_tooltip_shows_exact_value(
     assert page.tables["waiting"][0]["Messages"].text == "4"
 
 
-def test_leased_group_row(
+def test_leased_group_row_shows_worker_token_and_lease_expiry(
     viewer: Client, busy_shard: RedisTransport, default_client: redis.Redis, page_url: str
 ) -> None:
     token = default_client.get(f"{busy_shard.prefix}:lock:leased-1")
@@ -90,7 +90,9 @@ def test_leased_group_row(
     assert row["Lease expires in"].text.startswith(("4 min", "5 min 0 s"))
 
 
-def test_halted_group_row(viewer: Client, busy_shard: RedisTransport, page_url: str) -> None:
+def test_halted_and_paused_group_rows_show_state_and_reason(
+    viewer: Client, busy_shard: RedisTransport, page_url: str
+) -> None:
     page = get_page(viewer, page_url)
 
     rows = {row["Group"].text: row for row in page.tables["held"]}
@@ -105,7 +107,9 @@ def test_halted_group_row(viewer: Client, busy_shard: RedisTransport, page_url: 
     assert rows["paused-1"]["Reason"].text == "by alice"
 
 
-def test_parked_group_row(viewer: Client, busy_shard: RedisTransport, page_url: str) -> None:
+def test_parked_group_row_shows_due_time_and_last_error(
+    viewer: Client, busy_shard: RedisTransport, page_url: str
+) -> None:
     (row,) = get_page(viewer, page_url).tables["parked"]
 
     assert row["Group"].text == "parked-1"
@@ -114,7 +118,9 @@ def test_parked_group_row(viewer: Client, busy_shard: RedisTransport, page_url: 
     assert row["Last error"].text == "TimeoutError: the bank did not answer"
 
 
-def test_group_paused_while_leased(manager: Client, shard: RedisTransport, page_url: str) -> None:
+def test_group_paused_while_leased_shows_both_states_and_resume_button(
+    manager: Client, shard: RedisTransport, page_url: str
+) -> None:
     publish_and_claim(shard, "order-17", 1, messages=2)
     get_queue().pause("order-17")
 
@@ -125,7 +131,7 @@ def test_group_paused_while_leased(manager: Client, shard: RedisTransport, page_
     assert {form.name() for form in page.actions()} == {"resume"}
 
 
-def test_rate_limited_and_scheduled_group_rows(
+def test_rate_limited_and_scheduled_groups_are_labelled_in_parked_table(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
     get_queue().set_rate("1/h", "limited")
@@ -341,7 +347,7 @@ def test_approximate_lease_count_is_flagged(shard: RedisTransport) -> None:
 
 
 @pytest.mark.failure_mode(row=30)
-def test_call_count_is_independent_of_group_count(
+def test_number_of_redis_calls_is_independent_of_group_count(
     viewer: Client, shard: RedisTransport, page_url: str, calls_made: list[str]
 ) -> None:
     for thousand in range(100):

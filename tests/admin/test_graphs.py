@@ -13,7 +13,7 @@ pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.parametrize("name", ["now", "overview"])
-def test_range_selects_the_data(
+def test_graph_shows_data_for_the_selected_time_range(
     viewer: Client,
     shard: RedisTransport,
     default_client: redis.Redis,

@@ -12,7 +12,9 @@ from tests.admin.conftest import admin_url, get_page
 
 
 @pytest.mark.parametrize("name", ["overview", "now"])
-def test_problems_precede_bars(viewer: Client, busy_shard: RedisTransport, name: str) -> None:
+def test_problem_notices_are_shown_above_backlog_bars(
+    viewer: Client, busy_shard: RedisTransport, name: str
+) -> None:
     page = get_page(viewer, admin_url(name), part="live")
 
     assert (

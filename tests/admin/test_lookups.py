@@ -26,7 +26,7 @@ def helper(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> Queu
     return QueueHelper(default_client)
 
 
-def test_messages_stored_outside_their_group_are_found(
+def test_outbox_scheduled_dead_lettered_and_finished_messages_are_found(
     helper: QueueHelper, viewer: Client, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options = {"HISTORY": {"count": 100}, "OUTBOX": True}

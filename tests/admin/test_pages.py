@@ -134,7 +134,7 @@ def test_invalid_parameters_are_not_reported_as_outage(
         assert "cannot be read" not in get_page(viewer, admin_url(page), **params).html
 
 
-def test_payload_visibility(
+def test_payload_visibility_depends_on_permission_and_show_payloads_setting(
     sign_in: SignIn, configure: Configure, default_server: Server, halted: str
 ) -> None:
     def get_payload_text(*permissions: str) -> str:
@@ -151,7 +151,9 @@ def test_payload_visibility(
         assert expected in get_payload_text("view_groupqueue", "see_payloads")
 
 
-def test_dead_letter_filters_and_actions(admin_client: Client, shard: RedisTransport) -> None:
+def test_dead_letter_page_filters_entries_and_submits_bulk_jobs(
+    admin_client: Client, shard: RedisTransport
+) -> None:
     for number, topic in enumerate(("mail", "mail", "stock")):
         publish(topic, {"n": number}, group=f"g-{number}", on_commit=False)
         lease = shard.claim("worker-1", visibility=300)

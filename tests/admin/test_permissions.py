@@ -131,7 +131,7 @@ def test_no_add_change_or_delete_views(admin_client: Client, page_url: str) -> N
     assert f"{page_url}add/" not in index
 
 
-def test_page_does_not_query_queue_table(
+def test_page_does_not_query_groupqueue_database_tables(
     viewer: Client, shard: RedisTransport, page_url: str
 ) -> None:
     with CaptureQueriesContext(connection) as queries:

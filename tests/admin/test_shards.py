@@ -52,7 +52,9 @@ def test_round_trips_and_connections_are_bounded(
         assert len(opened) <= 4, name
 
 
-def test_shard_counts_and_group_shard_are_shown(sharded: ShardedQueue, viewer: Client) -> None:
+def test_pages_show_message_count_per_shard_and_shard_of_group(
+    sharded: ShardedQueue, viewer: Client
+) -> None:
     publish_many([Outgoing("note", 1, group=GROUPS[2])] * 7, on_commit=False)
 
     rows = get_page(viewer, admin_url("now")).tables["shards"]
@@ -72,7 +74,9 @@ def test_partly_stopped_queue_shows_start_and_stop_buttons(
     assert [form.name() for form in page.controls()] == ["start", "stop"]
 
 
-def test_job_excludes_newer_dead_letters(sharded: ShardedQueue, manager: Client) -> None:
+def test_drop_job_excludes_dead_letters_added_after_page_load(
+    sharded: ShardedQueue, manager: Client
+) -> None:
     sharded.dead_letter(0, "900-0")
     sharded.dead_letter(1, "5-0")
     form = get_page(manager, admin_url("dead")).controls()[-1]

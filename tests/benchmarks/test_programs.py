@@ -33,7 +33,7 @@ def run_benchmark(program: str, output: Path, *options: str) -> dict[str, Any]:
     return report
 
 
-def test_fairness_reports_every_scenario(
+def test_fairness_benchmark_reports_every_scenario(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     fairness.main(["--json", "--turns=40", "--workers=2", "--service-ms=0.1"])

@@ -70,7 +70,7 @@ def get_error(settings: Settings, **options: Any) -> str:
     return str(excinfo.value)
 
 
-def test_defaults(settings: Settings) -> None:
+def test_omitted_settings_have_default_values(settings: Settings) -> None:
     config = configure(settings)
 
     assert config.name == "default"
@@ -486,7 +486,7 @@ def test_setting_change_runs_callbacks_once(
     assert calls == ["reset"] * 2
 
 
-def test_connection_kind() -> None:
+def test_connection_kind_is_detected_from_the_setting_value() -> None:
     for connection, kind in [
         (lambda: None, "callable"),
         ("embedded:///srv/queue", "embedded"),

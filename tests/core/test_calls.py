@@ -63,7 +63,7 @@ def test_only_idempotent_calls_are_repeatable():
 # Validation ---------------------------------------------------------------------------------
 
 
-def test_batch_size_limits():
+def test_calls_reject_counts_outside_their_limits():
     for count in [0, MAX_MESSAGES_PER_CALL + 1]:
         with row(count), pytest.raises(InvalidArgument, match=str(count)):
             calls.publish("p", envelopes(count), publisher="me", sequence=1)
@@ -128,7 +128,7 @@ def test_invalid_preference_is_rejected():
             calls.turn("p", "w", [], 1, visibility_ms=1, preference=preference)
 
 
-def test_to_milliseconds():
+def test_to_milliseconds_converts_seconds_and_rejects_invalid_values():
     for seconds, expected in [(0, 0), (1, 1000), (0.0015, 2), (1.2345, 1234), (10**9, 10**12)]:
         assert to_milliseconds(seconds, "delay") == expected
 
@@ -141,7 +141,7 @@ def test_to_milliseconds():
             to_milliseconds(seconds, "visibility", positive=True)
 
 
-def test_validate_min_priority():
+def test_min_priority_must_be_an_integer_from_0_to_4():
     for tier in range(5):
         assert validate_min_priority(tier) == tier
 
@@ -153,7 +153,7 @@ def test_validate_min_priority():
 # Arguments ----------------------------------------------------------------------------------
 
 
-def test_settlement_constructors():
+def test_settlement_constructors_set_the_expected_fields():
     missing = "this worker has no handler for topic 'gone'"
     for settlement, expected in [
         (Settlement.ack(LEASE), ("ack", LEASE, "", "", 1, "")),
@@ -171,7 +171,7 @@ def test_settlement_constructors():
     assert detailed.details == "topic\n" + "a" * 3999 + "?"
 
 
-def test_settlement_span():
+def test_settlement_span_encodes_done_count_and_batch_size():
     batch_lease = LEASE._replace(rest=(Leased(b"1" * 58), Leased(b"2" * 58)))
 
     assert Settlement.ack(batch_lease, 2).span == "2 3"
@@ -212,7 +212,7 @@ def test_line_breaks_are_removed_from_reasons():
         assert calls.pause("p", "g", reason).arguments[1] == "no such order: 17"
 
 
-def test_chunked():
+def test_chunked_splits_items_into_chunks_of_given_size():
     assert [list(part) for part in chunked(range(7), 3)] == [[0, 1, 2], [3, 4, 5], [6]]
     assert list(chunked([], 3)) == []
 
@@ -263,7 +263,7 @@ def test_decode_fetch_reply():
     assert result.wait_ms == 250
 
 
-def test_lease_crash_count():
+def test_lease_crash_count_is_derived_from_deliveries_and_failures():
     assert LEASE.crashes == 0
     assert LEASE._replace(deliveries=6, failures=2).crashes == 3
 

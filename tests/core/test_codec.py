@@ -29,7 +29,7 @@ def test_decode_uses_msgspec(monkeypatch: pytest.MonkeyPatch):
     assert bodies == [b'["t",1]']
 
 
-def test_decode_without_msgspec(monkeypatch: pytest.MonkeyPatch):
+def test_decode_works_without_msgspec(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(codec_module, "fast_decode", None)
     assert JSONCodec().decode(b' ["t", {"n": 1.5}, {"h": "\\u00fc"}] ') == Content(
         "t", {"n": 1.5}, {"h": "ü"}
@@ -81,7 +81,7 @@ def test_encode_falls_back_if_msgspec_fails(
     assert JSONCodec().encode("t", {"a": 1}, None) == b'["t",{"a":1}]'
 
 
-def test_round_trip():
+def test_payload_and_headers_survive_encoding_and_decoding():
     for headers in [None, {}, {"trace": "a-b", "n": 1}]:
         for payload in [
             None,

@@ -112,7 +112,7 @@ def test_lazy_string_uses_active_language():
         assert codec.decode(codec.encode("t", [gettext_lazy("Yes")], None)).payload == ["Ja"]
 
 
-def test_supported_types_as_dict_keys():
+def test_supported_types_are_converted_to_strings_when_used_as_dict_keys():
     payload = {ORDER_ID: 1, TIMESTAMP.date(): 2, Colour.RED: 3, Urgency.HIGH: 4, 5: 6, None: 7}
 
     stored = codec.decode(codec.encode("t", payload, None)).payload

@@ -14,7 +14,7 @@ CONTENT = Content("orders.paid", {"id": 17}, {"trace": "x"})
 MESSAGE = build_message(LEASE, CONTENT)
 
 
-def test_build_message():
+def test_build_message_copies_fields_from_lease_and_content():
     assert (MESSAGE.id, MESSAGE.group, MESSAGE.topic) == ("0" * 32, "group-1", "orders.paid")
     assert (MESSAGE.payload, MESSAGE.headers, MESSAGE.priority) == ({"id": 17}, {"trace": "x"}, 3)
     assert MESSAGE.published_at == from_epoch_ms(1796007991297)
@@ -22,7 +22,7 @@ def test_build_message():
     assert build_message(LEASE._replace(expires_ms=0), Content("t", 1, {})).expires_at is None
 
 
-def test_delivery_properties():
+def test_delivery_exposes_message_fields_and_lease_counters():
     delivery = Delivery(LEASE, CONTENT, "default")
 
     assert (delivery.deliveries, delivery.attempt, delivery.crashes) == (6, 3, 3)
@@ -33,7 +33,7 @@ def test_delivery_properties():
     assert delivery.message is delivery.message
 
 
-def test_mark_lost():
+def test_mark_lost_sets_lease_lost():
     delivery = Delivery(LEASE, CONTENT, "default")
     assert delivery.lease_lost is False
 
@@ -42,7 +42,7 @@ def test_mark_lost():
     assert delivery.lease_lost is True
 
 
-def test_acknowledge():
+def test_acknowledge_sets_is_acknowledged():
     delivery = Delivery(LEASE, CONTENT, "default")
     assert not delivery.is_acknowledged
 

@@ -33,7 +33,7 @@ def build_dedup_options(**kwargs: Any) -> EnvelopeOptions:
     return build_options(**{"dedup_key": "key"} | kwargs)
 
 
-def test_options_property():
+def test_options_property_is_true_only_if_a_publishing_option_is_set():
     for hold in (False, None):
         message = Outgoing("t", None, group="g", priority=3, headers={"a": 1}, hold=hold)
         assert not message.options
@@ -82,7 +82,7 @@ def test_hold_is_accepted_with_delay_or_eta():
     assert build_options(hold=True, eta=NOON) == EnvelopeOptions(due=NOON_MS, hold=True)
 
 
-def test_width_validation():
+def test_width_must_be_from_1_to_1000_and_requires_a_group():
     for width in [1, 2, 1000]:
         assert build_options(width=width) == EnvelopeOptions(width=width)
 
@@ -102,7 +102,7 @@ def test_expires_in_is_relative():
         assert build_options(expires_in=expires_in) == EnvelopeOptions(expires_ms=expires_ms)
 
 
-def test_dedup_key_and_window():
+def test_dedup_key_is_kept_and_dedup_window_overrides_default():
     default = build_dedup_options()
     custom = build_dedup_options(dedup_window=MINUTE)
 

@@ -14,7 +14,7 @@ from tests.table_rows import row
 ID = "01a22a6b17f97d1a8366acf11c966662"
 
 
-def test_split_element():
+def test_split_element_returns_id_timestamps_and_body():
     element = f"{ID}17960079912971796007999999body".encode()
 
     assert HEADER_LENGTH == 58
@@ -44,7 +44,7 @@ def test_malformed_element_is_returned_as_body():
         assert (published_ms, expires_ms, body) == (0, 0, element)
 
 
-def test_validate_group():
+def test_group_must_be_a_utf8_string_of_1_to_512_bytes():
     for group in ["a", " ", "\0", "x" * 512, "ü" * 256, "🚀" * 128]:
         assert validate_group(group) is group
 
@@ -75,7 +75,7 @@ def test_priorities_are_integers_and_clamped_to_tiers():
             priority_to_tier(priority)
 
 
-def test_validate_topic():
+def test_topic_must_be_a_string_of_1_to_200_characters():
     for topic, pattern in [("", "''"), ("x" * 201, "201"), (None, "None")]:
         with row(topic, pattern):
             assert validate_topic("x" * 200) == "x" * 200

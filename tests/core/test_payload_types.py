@@ -165,7 +165,7 @@ def test_annotations_without_payload_type_disable_conversion():
     assert get_payload_type(InfiniteProxy()) == (None, "", "")
 
 
-def test_delivery_imported_under_type_checking():
+def test_payload_type_is_detected_if_delivery_is_imported_only_for_type_checking():
     for annotation in ("'Delivery[Order]'", "Delivery['Order']"):
         with row(annotation):
             namespace: dict[str, Any] = {"Order": Order}
@@ -230,7 +230,7 @@ NOON = datetime.datetime(2027, 3, 1, 12, 0, 0, 123456, tzinfo=datetime.UTC)
 HOURS = datetime.timedelta(days=-1, hours=5, microseconds=7)
 
 
-def test_round_trip():
+def test_encoded_payload_is_converted_back_to_its_annotated_type():
     order = Order(1, NOON, [Line("a", Decimal("1.10"))])
     for payload_type, published, expected in [
         (Order, order, order),

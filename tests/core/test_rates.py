@@ -58,7 +58,7 @@ def test_rate_is_formatted_in_shortest_form():
         assert parse_rate(text).text == expected
 
 
-def test_format_round_trip():
+def test_formatted_rate_is_parsed_back_to_the_same_rate():
     for count in [1, 2, 3, 7, 10, 11, 97, 1000]:
         for unit in ["s", "m", "h", "d", "7s", "90m"]:
             rate = parse_rate(f"{count}/{unit}:3")

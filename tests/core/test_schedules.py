@@ -114,7 +114,9 @@ def test_invalid_option_is_rejected(options: dict[str, Any], expected: str) -> N
         ("5 15 2 * * *", "Australia/Lord_Howe", "2027-10-03", ["03 02:30:00", "04 02:15:05"]),
     ],
 )
-def test_six_field_cron_across_dst(cron: str, zone: str, start: str, expected: list[str]) -> None:
+def test_six_field_cron_fires_at_expected_times_across_dst_changes(
+    cron: str, zone: str, start: str, expected: list[str]
+) -> None:
     times = make_schedule(cron=cron, timezone=zone).times
     tick = datetime.datetime.fromisoformat(start).replace(tzinfo=times.zone)
 

@@ -86,6 +86,6 @@ def test_error_with_transient_cause_is_transient() -> None:
     assert not is_outage(permanent)
 
 
-def test_extra_transient_classes() -> None:
+def test_extra_exception_classes_are_treated_as_transient() -> None:
     assert is_outage(PartnerUnavailable(), (PartnerUnavailable,))
     assert not is_outage(ValueError(), (PartnerUnavailable,))

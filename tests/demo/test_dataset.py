@@ -24,7 +24,7 @@ def test_rows_with_tail_number_become_messages() -> None:
     }
 
 
-def test_detects_reordered_skipped_and_duplicate_flights() -> None:
+def test_order_check_detects_reordered_skipped_and_duplicate_flights() -> None:
     def flights(text: str) -> list[Row]:
         return [{"tail_number": name, "flight": int(number)} for name, number in text.split()]
 

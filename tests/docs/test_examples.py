@@ -61,7 +61,7 @@ for _ in range(10):
 
 
 @pytest.mark.long
-def test_tutorial(project: Project):
+def test_tutorial_steps_produce_the_documented_output(project: Project):
     requests: list[str] = []
     workers: list[str] = []
     for block in blocks(TUTORIAL.read_text()):
@@ -156,7 +156,9 @@ def test_documented_transport_signatures_match_code():
         assert f"{name if is_class else f'transport.{name}'}(" in example.text
 
 
-def test_publishing_examples(transactional_db: None, default_client: redis.Redis):
+def test_publishing_examples_store_the_expected_messages(
+    transactional_db: None, default_client: redis.Redis
+):
     for page in ("publishing", "transactions", "delays", "deduplication", "backlog-limits"):
         run_examples(DOCS / f"how-to/{page}.md")
     run_examples(DOCS / "concepts/concurrent-groups.md")
@@ -169,7 +171,7 @@ def test_publishing_examples(transactional_db: None, default_client: redis.Redis
     assert topics("order-18") == ["orders.paid"]
 
 
-def test_handler_examples(monkeypatch: pytest.MonkeyPatch):
+def test_handler_examples_register_the_expected_topics(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(handlers, "_handlers", {})
 
     for page in ("handlers", "typed-payloads", "retries", "batches", "coalescing", "long-handlers"):
@@ -188,13 +190,13 @@ def test_handler_examples(monkeypatch: pytest.MonkeyPatch):
     }
 
 
-def test_signal_example():
+def test_signal_example_connects_its_receiver():
     [namespace] = run_examples(DOCS / "reference/signals.md")
 
     assert signals.group_halted.disconnect(namespace["page_operator"])
 
 
-def test_readme_example(
+def test_readme_example_handles_messages_in_order(
     groupqueue_server: redis.Redis,
     transactional_db: None,
     monkeypatch: pytest.MonkeyPatch,
@@ -208,7 +210,9 @@ def test_readme_example(
     assert capsys.readouterr().out.splitlines() == ["order-17 paid", "order-17 shipped"]
 
 
-def test_operations_examples(default_client: redis.Redis, capsys: pytest.CaptureFixture[str]):
+def test_operations_examples_produce_the_expected_output(
+    default_client: redis.Redis, capsys: pytest.CaptureFixture[str]
+):
     transport = RedisTransport(default_client, "gq:{default:0}")
     transport.publish("order-18", b"payload")
     lease = transport.claim("worker", 30)

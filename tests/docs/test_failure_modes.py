@@ -31,6 +31,6 @@ def test_every_failure_mode_is_tested():
     assert tested == set(listed)
 
 
-def test_names_are_unique_per_module():
+def test_names_of_tests_are_unique_within_each_module():
     # A duplicate name would silently shadow the earlier test.
     assert [test for test, count in Counter(find_tests()).items() if count > 1] == []

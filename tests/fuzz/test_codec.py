@@ -71,7 +71,9 @@ anything = st.recursive(
 
 @given(texts, payloads, headers)
 @fuzzed(300)
-def test_round_trip(topic: str, payload: Any, message_headers: Any) -> None:
+def test_generated_payloads_survive_encoding_and_decoding(
+    topic: str, payload: Any, message_headers: Any
+) -> None:
     body = codec.encode(topic, payload, message_headers)
 
     assert stdlib_codec.encode(topic, payload, message_headers) == body
@@ -118,20 +120,20 @@ def assert_decoded_or_rejected(body: bytes) -> None:
 
 @given(st.binary(max_size=200))
 @fuzzed(500)
-def test_decode_random_bytes(body: bytes) -> None:
+def test_random_bytes_are_decoded_or_rejected(body: bytes) -> None:
     assert_decoded_or_rejected(body)
 
 
 @given(st.text(alphabet='[]{}",:0123456789eE+-.\\u tfnrasl dD8N', max_size=60))
 @fuzzed(500)
-def test_decode_json_like_text(body: str) -> None:
+def test_json_like_text_is_decoded_or_rejected(body: str) -> None:
     assert_decoded_or_rejected(body.encode())
     assert_decoded_or_rejected(f'["t",{body}]'.encode())
 
 
 @given(st.data(), texts, payloads)
 @fuzzed(300)
-def test_decode_mutated_body(data: st.DataObject, topic: str, payload: Any) -> None:
+def test_mutated_body_is_decoded_or_rejected(data: st.DataObject, topic: str, payload: Any) -> None:
     body = bytearray(codec.encode(topic, payload, None))
     for _ in range(data.draw(st.integers(1, 4))):
         offset = data.draw(st.integers(0, len(body)))

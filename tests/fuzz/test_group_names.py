@@ -66,7 +66,7 @@ def with_edge_cases(test: Any) -> Any:
     return test
 
 
-def test_group_lifecycle_with_any_name(
+def test_group_lifecycle_works_with_any_valid_name(
     queue_url: str, redis_client: redis.Redis, superuser_client: Client
 ) -> None:
     page_url = reverse("admin:groupqueue_groupqueue_changelist")

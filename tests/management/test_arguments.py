@@ -84,7 +84,7 @@ def test_tier_must_be_in_range() -> None:
             arguments.tier(text)
 
 
-def test_describe_selection() -> None:
+def test_dead_letter_filter_description_includes_every_criterion() -> None:
     timestamp = datetime.datetime(2026, 1, 31, tzinfo=UTC)
     selection = LetterFilter(
         entries=("1-0", "2-0", "1-0", "3-0", "4-0"),
@@ -122,7 +122,7 @@ def test_double_dash_is_rejected_for_typed_options(helper: QueueHelper) -> None:
     assert helper.queue.dead_letters().total == 1
 
 
-def test_double_dash_as_text_value_is_harmless(helper: QueueHelper) -> None:
+def test_double_dash_as_text_value_does_not_affect_unrelated_data(helper: QueueHelper) -> None:
     """Depending on the Python version, `--` is either taken literally or rejected."""
     helper.dead_letter("other")
     helper.publish("group")
@@ -144,7 +144,7 @@ def test_double_dash_as_text_value_is_harmless(helper: QueueHelper) -> None:
     assert helper.queue.snapshot().rate == "", "the group's rate was applied to the queue"
 
 
-def test_message_id_with_invalid_utf8(helper: QueueHelper) -> None:
+def test_message_id_with_invalid_utf8_causes_error_without_traceback(helper: QueueHelper) -> None:
     for subcommand in [("cancel", "--yes"), ("reschedule", "--delay", "5")]:
         result = run_cli(*subcommand, "--", "\udcff")
 

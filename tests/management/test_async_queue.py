@@ -72,7 +72,9 @@ async def test_set_rate_returns_previous_rate(helper: QueueHelper, queue: Queue)
     assert (await queue.aexplain("group")).group.rate == ""
 
 
-async def test_peek_with_offset(helper: QueueHelper, queue: Queue) -> None:
+async def test_apeek_returns_messages_from_the_given_offset(
+    helper: QueueHelper, queue: Queue
+) -> None:
     helper.publish("group", *range(5))
 
     depth, messages = await queue.apeek("group", start=1, limit=2)

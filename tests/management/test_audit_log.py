@@ -89,7 +89,7 @@ async def test_async_api_writes_and_reads_audit_log(helper: QueueHelper) -> None
     assert await helper.queue.aactions(group="b") == ()
 
 
-def test_publish_repair_and_reshard_are_recorded(helper: QueueHelper) -> None:
+def test_publish_repair_and_reshard_commands_are_recorded_in_audit_log(helper: QueueHelper) -> None:
     create_orphaned_groups(helper, "orphan")
 
     run_cli("publish", "orders", "1", "--group", "a", "--dry-run")

@@ -216,7 +216,7 @@ def test_stopped_job_keeps_its_progress(helper: QueueHelper) -> None:
     assert helper.queue.stop_job("unknown") is False
 
 
-def test_job_limit_and_validation(helper: QueueHelper) -> None:
+def test_invalid_jobs_and_jobs_beyond_the_open_job_limit_are_rejected(helper: QueueHelper) -> None:
     first = execute_job(helper, helper.queue.submit(DROP))
     ids = [helper.queue.submit(DROP) for _ in range(100)]
 
@@ -235,7 +235,9 @@ def test_job_limit_and_validation(helper: QueueHelper) -> None:
             BulkJob(**arguments)
 
 
-async def test_async_submit_list_and_stop(helper: QueueHelper) -> None:
+async def test_jobs_can_be_submitted_listed_and_stopped_through_async_api(
+    helper: QueueHelper,
+) -> None:
     job_id = await helper.queue.asubmit(DROP)
 
     assert [job.id for job in await helper.queue.ajobs()] == [job_id]

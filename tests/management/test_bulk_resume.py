@@ -75,7 +75,7 @@ def test_groups_changed_since_listing_are_skipped(helper: QueueHelper) -> None:
     assert states(helper, "a", "b", "c") == ["halted", "due", "due"]
 
 
-def test_concurrent_group_resumes_only_matching_messages(helper: QueueHelper) -> None:
+def test_resume_affects_only_matching_messages_of_concurrent_group(helper: QueueHelper) -> None:
     for number, error in enumerate(("this", "that")):
         publish("note", number, group="wide", width=2, on_commit=False)
         helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", error))
@@ -86,7 +86,7 @@ def test_concurrent_group_resumes_only_matching_messages(helper: QueueHelper) ->
     assert helper.claim().group == "wide"
 
 
-def test_selection_is_validated_and_confirmed(
+def test_bulk_resume_validates_filters_and_asks_for_confirmation(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     halt(helper, "a", "b")

@@ -72,7 +72,7 @@ def test_rate_limit_can_be_set_for_group_and_queue(helper: QueueHelper) -> None:
     assert helper.queue.snapshot().rate == ""
 
 
-def test_set_tier(helper: QueueHelper) -> None:
+def test_set_tier_changes_the_tier_of_a_non_empty_group(helper: QueueHelper) -> None:
     helper.publish("group")
 
     result = run_cli("set-tier", "group", 4, "--json")
@@ -83,7 +83,7 @@ def test_set_tier(helper: QueueHelper) -> None:
     assert (empty.code, empty.document["outcome"]) == (1, "empty")
 
 
-def test_skip_subcommand(helper: QueueHelper) -> None:
+def test_skip_removes_only_the_first_message_of_an_unleased_group(helper: QueueHelper) -> None:
     first, second = helper.publish("group", 1, 2)
 
     moved = run_cli("skip", "group", second, "--yes", "--json")
@@ -96,7 +96,7 @@ def test_skip_subcommand(helper: QueueHelper) -> None:
     assert (leased.code, leased.document["outcome"]) == (1, "leased")
 
 
-def test_release_subcommand(helper: QueueHelper) -> None:
+def test_release_ends_the_lease_unless_the_given_token_differs(helper: QueueHelper) -> None:
     helper.publish("group")
     token = helper.claim().token
 
@@ -132,7 +132,9 @@ def test_release_only_affects_the_confirmed_lease(
 
 
 @pytest.mark.parametrize("fail", [QueueHelper.park, QueueHelper.halt])
-def test_retry_subcommand(helper: QueueHelper, fail: Callable[[QueueHelper, str], None]) -> None:
+def test_retry_makes_parked_or_halted_group_claimable(
+    helper: QueueHelper, fail: Callable[[QueueHelper, str], None]
+) -> None:
     fail(helper, "group")
 
     result = run_cli("retry", "group", "--why", "fixed", "--json")
@@ -144,7 +146,7 @@ def test_retry_subcommand(helper: QueueHelper, fail: Callable[[QueueHelper, str]
     assert (entry.verb, entry.target, entry.why) == ("retry", "group", "fixed")
 
 
-def test_purge_subcommand(helper: QueueHelper) -> None:
+def test_purge_deletes_all_messages_of_the_group(helper: QueueHelper) -> None:
     helper.publish("group", *range(5))
 
     result = run_cli("purge", "group", "--yes", "--json")
@@ -155,7 +157,7 @@ def test_purge_subcommand(helper: QueueHelper) -> None:
     assert (again.code, again.document["outcome"], again.document["messages"]) == (1, "empty", 0)
 
 
-def test_redrive_by_entry_id(helper: QueueHelper) -> None:
+def test_redrive_moves_only_dead_letters_with_the_given_entry_ids(helper: QueueHelper) -> None:
     helper.dead_letter("group", 1, 2, 3)
     dead_letters = helper.queue.dead_letters().letters
 
@@ -166,7 +168,7 @@ def test_redrive_by_entry_id(helper: QueueHelper) -> None:
     assert helper.queue.dead_letters().total == 1
 
 
-def test_redrive_filters(helper: QueueHelper) -> None:
+def test_redrive_moves_only_dead_letters_that_match_the_filters(helper: QueueHelper) -> None:
     for selection, redriven in [
         (["--group", "a"], {"a"}),
         (["--topic", "other"], {"b"}),
@@ -183,7 +185,7 @@ def test_redrive_filters(helper: QueueHelper) -> None:
         assert {group for group in ("a", "b") if helper.waiting(group)} == redriven, selection
 
 
-def test_redrive_to_front_or_tail(helper: QueueHelper) -> None:
+def test_redrive_inserts_at_front_unless_to_tail_is_given(helper: QueueHelper) -> None:
     helper.dead_letter("front", 1)
     helper.dead_letter("tail", 1)
     helper.publish("front", 2)
@@ -205,7 +207,7 @@ def test_drop_deletes_dead_letters(helper: QueueHelper) -> None:
     assert [dead_letter.group for dead_letter in helper.queue.dead_letters().letters] == ["b"]
 
 
-def test_drop_keeps_newer_dead_letters(
+def test_drop_keeps_dead_letters_added_after_the_cutoff(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for group in ("again", "rest", "other"):
@@ -232,7 +234,9 @@ def test_drop_keeps_newer_dead_letters(
     assert [dead_letter.group for dead_letter in helper.queue.dead_letters().letters] == ["late"]
 
 
-def test_redrive_and_drop_require_matching_selection(helper: QueueHelper) -> None:
+def test_redrive_and_drop_fail_if_selection_is_invalid_or_matches_nothing(
+    helper: QueueHelper,
+) -> None:
     helper.dead_letter("a")
 
     for subcommand in (["redrive"], ["drop", "--yes"]):

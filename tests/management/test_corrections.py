@@ -44,7 +44,7 @@ def test_retry_moves_group_to_front_of_its_tier(
     assert not helper.queue.retry("ahead")
 
 
-def test_retry_respects_pauses_and_holds(helper: QueueHelper) -> None:
+def test_retry_does_not_affect_paused_groups_or_held_messages(helper: QueueHelper) -> None:
     helper.park("paused")
     helper.queue.pause("paused")
     publish("note", 1, group="held", delay=600, hold=True, on_commit=False)
@@ -52,7 +52,7 @@ def test_retry_respects_pauses_and_holds(helper: QueueHelper) -> None:
     assert not any(map(helper.queue.retry, ("paused", "held", "empty")))
 
 
-def test_retry_includes_in_progress_messages(helper: QueueHelper) -> None:
+def test_retry_applies_to_in_progress_messages_of_concurrent_group(helper: QueueHelper) -> None:
     ids = [publish("note", n, group="wide", width=2, on_commit=False) for n in range(3)]
     helper.transport.settle(Settlement.halt(helper.claim(), "why", "boom"))
     helper.transport.nack(helper.claim(), 600, error="boom")

@@ -115,7 +115,9 @@ def test_server_findings_affect_exit_code(helper: QueueHelper) -> None:
     assert (finding["id"], finding["level"]) == ("schema", "error")
 
 
-def test_blocked_queue_has_warnings(helper: QueueHelper) -> None:
+def test_halted_groups_stopped_queue_and_missing_workers_cause_warnings(
+    helper: QueueHelper,
+) -> None:
     for group in ("first", "second"):
         helper.halt(group)
     helper.publish("due")

@@ -156,7 +156,7 @@ def test_rejected_settlements_are_not_recorded(helper: QueueHelper) -> None:
 
 
 @pytest.mark.parametrize("key", ["history", "history:state", "watched"])
-def test_wrong_key_type_does_not_stop_delivery(helper: QueueHelper, key: str) -> None:
+def test_history_key_of_wrong_type_does_not_stop_delivery(helper: QueueHelper, key: str) -> None:
     handler("note")(handle)
     helper.client.rpush(f"{helper.queue.prefix}:{key}", "foreign")
     helper.publish("a")

@@ -288,7 +288,7 @@ def test_group_list_shows_in_progress_messages_of_concurrent_group(helper: Queue
     assert f"wide {second}" in run_cli("groups", "--state", "held", "--all").stdout
 
 
-def test_explain_concurrent_group(helper: QueueHelper) -> None:
+def test_explain_shows_width_and_message_counts_of_concurrent_group(helper: QueueHelper) -> None:
     create_concurrent_group(helper)
 
     document = run_cli("explain", "wide", "--json").document
@@ -339,7 +339,7 @@ def test_halted_groups_are_listed_before_other_held_groups(
     assert [view["group"] for view in views] == ["halted", *paused]
 
 
-def test_listing_all_groups_requires_held_state_filter(helper: QueueHelper) -> None:
+def test_groups_all_option_is_rejected_without_held_state_filter(helper: QueueHelper) -> None:
     assert run_cli("groups", "--all").code == 2
     assert run_cli("groups", "--state", "due", "--all").code == 2
 
@@ -397,7 +397,7 @@ def test_explain_shows_number_of_groups_ahead(helper: QueueHelper) -> None:
     assert "1 waiting longer, 1 in higher" in run_cli("explain", "second").stdout
 
 
-def test_unknown_group_suggests_similar_names(helper: QueueHelper) -> None:
+def test_similar_names_are_suggested_for_unknown_group(helper: QueueHelper) -> None:
     for group in ("order-17", "order-18", "customer-17"):
         helper.publish(group)
 
@@ -436,7 +436,7 @@ def test_stale_lease_holder_is_flagged(helper: QueueHelper) -> None:
     assert re.search(r"worker-7 \(last seen ([45]\d s|\d min)", run_cli("groups").stdout)
 
 
-def test_stuck_handler_is_shown_after_release(helper: QueueHelper) -> None:
+def test_stuck_handler_is_still_shown_after_its_lease_is_released(helper: QueueHelper) -> None:
     helper.publish("group", 1, 2)
     helper.claim("stuck")
     send_heartbeat(helper, "stuck", ("note", "group", 7200))
@@ -467,7 +467,7 @@ def test_stats_reports_when_rate_limit_is_reached(helper: QueueHelper) -> None:
     assert run_cli("stats", "--json").document["is_rate_limited"] is True
 
 
-def test_explain_empty_paused_group(helper: QueueHelper) -> None:
+def test_explain_shows_empty_paused_group_as_paused(helper: QueueHelper) -> None:
     helper.queue.pause("group")
 
     document = run_cli("explain", "group", "--json").document
@@ -488,7 +488,7 @@ def test_peek_hides_payloads_by_default(helper: QueueHelper) -> None:
     assert "secret" not in result.stdout + run_cli("peek", "group").stdout
 
 
-def test_peek_with_payloads(helper: QueueHelper) -> None:
+def test_peek_shows_payloads_with_payloads_option(helper: QueueHelper) -> None:
     helper.publish("group", {"n": 1})
 
     [message] = run_cli("peek", "group", "--payloads", "--json").document["messages"]
@@ -497,7 +497,7 @@ def test_peek_with_payloads(helper: QueueHelper) -> None:
     assert '{"n": 1}' in run_cli("peek", "group", "--payloads").stdout
 
 
-def test_peek_pagination(helper: QueueHelper) -> None:
+def test_peek_respects_start_and_limit_options(helper: QueueHelper) -> None:
     ids = helper.publish("group", *range(10))
 
     document = run_cli("peek", "group", "--start", 4, "--limit", 2, "--json").document
@@ -507,7 +507,7 @@ def test_peek_pagination(helper: QueueHelper) -> None:
     assert "no messages" in run_cli("peek", "group", "--start", 10).stdout
 
 
-def test_peek_undecodable_message(helper: QueueHelper) -> None:
+def test_peek_shows_undecodable_message_without_topic_or_payload(helper: QueueHelper) -> None:
     helper.transport.publish("group", b"\xff not JSON")
 
     [message] = run_cli("peek", "group", "--payloads", "--json").document["messages"]
@@ -532,7 +532,9 @@ def test_dead_letters_are_listed_newest_first(helper: QueueHelper) -> None:
     assert "secret" not in result.stdout + text
 
 
-def test_dead_letter_filters(helper: QueueHelper) -> None:
+def test_dead_subcommand_lists_only_dead_letters_that_match_the_filters(
+    helper: QueueHelper,
+) -> None:
     helper.dead_letter("a", reason="max_attempts")
     helper.dead_letter("b", topic="other", reason="rejected")
 

@@ -49,7 +49,9 @@ def test_status_reflects_message_lifecycle(helper: QueueHelper) -> None:
     ]
 
 
-def test_follow_many_supports_all_group_types(helper: QueueHelper) -> None:
+def test_follow_many_finds_messages_in_large_concurrent_and_scheduled_groups(
+    helper: QueueHelper,
+) -> None:
     deep = helper.publish("deep", *range(1200))
     concurrent = [publish("note", n, group="wide", width=2, on_commit=False) for n in range(3)]
     later = publish("note", 1, group="later", delay=60, on_commit=False)
@@ -72,7 +74,9 @@ async def test_status_is_available_through_async_api(helper: QueueHelper) -> Non
 
 
 @pytest.mark.parametrize("action", ["retry", "resume"])
-def test_success_requires_an_acknowledgement(helper: QueueHelper, action: str) -> None:
+def test_message_is_reported_as_handled_only_if_it_was_acknowledged(
+    helper: QueueHelper, action: str
+) -> None:
     groups = ("handled", "purged")
     for group in groups:
         helper.halt(group)

@@ -80,7 +80,7 @@ def test_new_schedule_skips_earlier_ticks(helper: QueueHelper) -> None:
     assert get_last_outcome(helper) == "new"
 
 
-def test_missed_tick_policy(
+def test_missed_tick_is_published_unless_missed_option_is_skip(
     helper: QueueHelper,
 ) -> None:
     declare(AN_HOUR_AGO)
@@ -100,7 +100,7 @@ def test_missed_tick_policy(
     assert len(helper.waiting(TOPIC)) == 2
 
 
-def test_overlap_skip_waits_for_previous_run(
+def test_overlap_skip_omits_ticks_until_previous_run_finishes(
     helper: QueueHelper,
 ) -> None:
     def next_tick() -> str:
@@ -157,7 +157,7 @@ def test_workers_with_different_schedules_do_not_duplicate_ticks(
     assert len(helper.waiting(TOPIC)) == 2
 
 
-def test_fast_worker_clock_does_not_publish_early(helper: QueueHelper) -> None:
+def test_worker_whose_clock_is_ahead_does_not_publish_ticks_early(helper: QueueHelper) -> None:
     declare(AN_HOUR_AGO)
     make_tick_due(helper)
     worker = make_scheduler(helper)
@@ -217,7 +217,7 @@ def test_ticks_missed_during_long_interruption_are_not_replayed(helper: QueueHel
 
 
 @pytest.mark.parametrize(("skew_seconds", "restarts"), [(55, False), (3600, True)])
-def test_schedule_restarts_only_after_large_clock_skew(
+def test_schedule_is_reset_only_if_last_tick_is_far_in_the_future(
     helper: QueueHelper, skew_seconds: int, *, restarts: bool
 ) -> None:
     declare(JUST_NOW)
@@ -285,7 +285,7 @@ def test_halted_schedule_is_reported_until_resumed(
 
 
 @pytest.mark.parametrize(("overlap", "state"), [("queue", "active"), ("skip", "halted")])
-def test_concurrent_group_halts_schedule_only_with_overlap_skip(
+def test_halt_in_concurrent_group_halts_schedule_only_with_overlap_skip(
     helper: QueueHelper, overlap: str, state: str
 ) -> None:
     declare(JUST_NOW, overlap=overlap)

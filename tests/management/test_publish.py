@@ -33,7 +33,9 @@ def stored(helper: QueueHelper) -> list[tuple[str, Any]]:
     return [(f"order-{n}", payload) for n in (17, 18) for payload in helper.waiting(f"order-{n}")]
 
 
-def test_csv_dialects(helper: QueueHelper, tmp_path: Path) -> None:
+def test_csv_files_with_different_delimiters_and_encodings_are_published(
+    helper: QueueHelper, tmp_path: Path
+) -> None:
     variants: dict[str, bytes | tuple[bytes, str, str]] = {
         "plain": PLAIN.encode(),
         "Excel, UTF-8": PLAIN.replace("\n", "\r\n").encode("utf-8-sig"),
@@ -219,7 +221,7 @@ def test_ambiguous_header_requires_header_line_option(helper: QueueHelper, tmp_p
     assert "line 9" in run_cli(*command, "--header-line", "9").error
 
 
-def test_header_detection(helper: QueueHelper, tmp_path: Path) -> None:
+def test_csv_header_line_is_detected_automatically(helper: QueueHelper, tmp_path: Path) -> None:
     path = tmp_path / "people.csv"
     for content in ("name,city\nAnn,Paris", "People\nname,city\nAnn,Rome", "name,2025\nAnn,7"):
         path.write_text(content)
@@ -298,7 +300,9 @@ def test_dry_run_publishes_nothing(helper: QueueHelper, tmp_path: Path) -> None:
     assert helper.client.keys("*") == []
 
 
-def test_single_payload_and_stdin(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_payloads_can_be_published_from_an_argument_or_stdin(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
     result = run_cli("publish", "orders", '{"number": 17}', "--group", "order-17")
 
     [message] = helper.queue.peek("order-17").messages

@@ -93,7 +93,7 @@ def test_columns_match_regardless_of_case(helper, tmp_path, monkeypatch):
     ]
 
 
-def test_format_names(helper, tmp_path):
+def test_format_option_accepts_json_and_jsonl(helper, tmp_path):
     path = tmp_path / "orders.txt"
     for name, content in [("jsonl", "%s\n"), ("json", "[%s]"), ("json", "%s")]:
         path.write_text(content % '{"number": 17}')

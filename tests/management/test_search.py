@@ -83,7 +83,7 @@ def test_errors_without_topic_are_grouped_separately(helper: QueueHelper) -> Non
     assert len(helper.queue.halted(HaltFilter(topic="pay"))) == 2
 
 
-def test_aggregated_error_matches_all_affected_groups(helper: QueueHelper) -> None:
+def test_error_from_summary_can_be_used_to_find_all_affected_groups(helper: QueueHelper) -> None:
     for group in ("ann", "bob"):
         helper.publish(group, topic="pay")
         halt = Settlement.halt(helper.claim(), "max_attempts", f"KeyError: {group}")

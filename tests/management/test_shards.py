@@ -90,7 +90,9 @@ def test_totals_are_summed_and_workers_deduplicated(sharded: ShardedQueue) -> No
     assert queue.resume_halted(queue.halted()) == 3
 
 
-def test_worker_details_are_read_from_other_shards(sharded: ShardedQueue) -> None:
+def test_lease_holder_details_are_found_if_heartbeat_is_on_another_shard(
+    sharded: ShardedQueue,
+) -> None:
     group, client = GROUPS[2], sharded.client
     publish("note", 1, group=group)
     a_minute_ago_us = (client.time()[0] - 60) * 10**6
@@ -271,7 +273,7 @@ def test_process_with_old_shard_count_reads_all_shards(sharded: ShardedQueue) ->
         queue.pause("group")
 
 
-def test_stop_applies_to_available_shards(
+def test_stop_applies_to_available_shards_when_one_is_unavailable(
     sharded: ShardedQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, perform = sharded.queue, RedisTransport.perform
@@ -316,7 +318,7 @@ def test_commands_and_metrics_report_each_shard(sharded: ShardedQueue) -> None:
     assert (rejected.code, "set it to 3" in rejected.error) == (2, True)
 
 
-def test_drop_cutoff_tolerates_clock_skew(
+def test_drop_cutoff_tolerates_clock_skew_between_shards(
     sharded: ShardedQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class SlowTerminal(Terminal):

@@ -103,7 +103,9 @@ def exit_code(*argv: str) -> int:
     return 0
 
 
-def test_exit_codes(helper: QueueHelper, capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_command_outcome_has_the_expected_exit_code(
+    helper: QueueHelper, capsys: pytest.CaptureFixture[str]
+) -> None:
     helper.publish("group")
     helper.publish("--queue")
     helper.dead_letter("other")
@@ -271,7 +273,9 @@ def test_json_preserves_control_characters(helper: QueueHelper) -> None:
     assert view["group"] == HOSTILE
 
 
-def test_output_on_ascii_terminal(helper: QueueHelper, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_ascii_output_is_escaped_on_ascii_terminal(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
     helper.publish("grüppe 日本語", HOSTILE, "ünïcode 日本語 🚌", {"a": [1, None]})
     output = io.BytesIO()
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(output, "ascii", errors="strict"))
@@ -294,7 +298,7 @@ def test_table_aligns_wide_characters() -> None:
     ]
 
 
-def test_empty_table() -> None:
+def test_empty_table_shows_placeholder_text() -> None:
     assert table(("a",), [], empty="nothing") == "nothing"
 
 

@@ -24,7 +24,9 @@ def report(helper: QueueHelper, topic: str, *seconds: float, **counts: int) -> N
     helper.transport.perform(calls.report(helper.queue.prefix, [(topic, stats)]))
 
 
-def test_per_minute_counts(helper: QueueHelper) -> None:
+def test_trend_counts_published_finished_and_failed_messages_per_minute(
+    helper: QueueHelper,
+) -> None:
     helper.publish("done", 1, 2, 3)
     for _ in range(2):
         helper.transport.ack(helper.claim())
@@ -59,7 +61,7 @@ async def test_trend_is_limited_to_retention_period(helper: QueueHelper) -> None
             helper.queue.trend(minutes=invalid)  # type: ignore[arg-type]
 
 
-def test_topic_counts_and_percentiles(helper: QueueHelper) -> None:
+def test_trend_reports_counts_and_duration_percentiles_per_topic(helper: QueueHelper) -> None:
     report(helper, "slow", *[2.0] * 18, 60.0, 60.0, handled=20)
     report(helper, "slow", 2.0, handled=1, failed=4)
     report(helper, "quick", *[0.0004] * 99, handled=99)

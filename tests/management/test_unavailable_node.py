@@ -163,7 +163,9 @@ def test_doctor_flags_primaries_without_shards(outage: Outage, settings: Any) ->
     assert "at least 3 shards" in finding["hint"]
 
 
-def test_metrics_never_export_a_partial_counter(outage: Outage, admin_client: Client) -> None:
+def test_metrics_omit_queue_wide_counters_while_a_shard_is_unavailable(
+    outage: Outage, admin_client: Client
+) -> None:
     text = admin_client.get("/queues/metrics").content.decode()
 
     assert 'groupqueue_up{queue="default"} 0.0' in text

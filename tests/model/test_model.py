@@ -75,7 +75,9 @@ def test_scripts_match_model(machine_class: Callable[[], QueueMachine], part: in
         run_state_machine_as_test(machine_class, settings=settings(SETTINGS, max_examples=count))
 
 
-def test_steps_cover_every_script(machine_class: Callable[[], QueueMachine]):
+def test_model_steps_call_every_script_except_sharding_scripts(
+    machine_class: Callable[[], QueueMachine],
+):
     # The sequence is explicit because the examples for a seed change with the Hypothesis version
     # and with the constants that it finds in the source code.
     machine = machine_class()
@@ -141,7 +143,7 @@ def test_steps_cover_every_script(machine_class: Callable[[], QueueMachine]):
     assert not missing, f"add steps that call these scripts: {sorted(missing)}"
 
 
-def test_limit_patches_match_script_sources():
+def test_patches_that_lower_limits_still_apply_to_script_sources():
     all_scripts = [scripts.load(name) for name in scripts.names()]
     for patches in LIMIT_PATCHES:
         matching = [

@@ -129,7 +129,7 @@ def test_concurrent_change_of_fencing_token_causes_conflict() -> None:
     assert InboxRecord.objects.count() == 6
 
 
-def test_prefetched_state_avoids_queries_and_is_safe_when_stale(monkeypatch) -> None:
+def test_prefetched_inbox_state_avoids_queries_and_is_safe_when_stale(monkeypatch) -> None:
     calls = declare()
     publish_round(0)
     first, second, overtaken = members = claim_all()

@@ -78,7 +78,9 @@ def test_purge_warns_about_outbox_rows(configure: Configure) -> None:
 
 
 @pytest.mark.usefixtures("configure")
-def test_publish_file_does_not_fall_back_to_outbox(default_server: Server, tmp_path: Path) -> None:
+def test_publishing_a_file_does_not_fall_back_to_outbox(
+    default_server: Server, tmp_path: Path
+) -> None:
     (tmp_path / "a.jsonl").write_text("1")
     default_server.stop()
     try:

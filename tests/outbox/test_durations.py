@@ -135,7 +135,9 @@ def test_relay_waits_for_commit_time_then_falls_back_to_publish_time(
     assert (get_transport().claim("worker", 60) is not None) == is_alive
 
 
-def test_short_transaction_needs_no_extra_statement(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_transaction_needs_no_extra_query_to_record_commit_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(commit_times, "TOLERANCE_MS", HOUR_MS)
     queries.get_database_name("default")
     with CaptureQueriesContext(connection) as captured, transaction.atomic():
@@ -212,7 +214,7 @@ def test_rows_with_equal_delays_are_coalesced_despite_clock_skew(coalesced: list
 
 
 @pytest.mark.usefixtures("_page_sizes")
-def test_first_use_of_dedup_key_wins_even_if_due_later() -> None:
+def test_first_row_with_a_dedup_key_is_kept_even_if_duplicate_is_due_earlier() -> None:
     dedup: dict[str, Any] = {"dedup_key": "key", "dedup_by": "key", "dedup_window": 9 * HOUR}
     with unsent():
         publish("t", "first", group="group", delay=HOUR, **dedup)
@@ -225,7 +227,7 @@ def test_first_use_of_dedup_key_wins_even_if_due_later() -> None:
 
 
 @pytest.mark.usefixtures("_page_sizes")
-def test_rows_outside_dedup_window_are_both_delivered() -> None:
+def test_duplicate_rows_published_further_apart_than_dedup_window_are_delivered() -> None:
     with unsent():
         for payload in (1, 1, 2):
             age_rows(2)
@@ -237,7 +239,7 @@ def test_rows_outside_dedup_window_are_both_delivered() -> None:
     assert not OutgoingMessage.objects.exists()
 
 
-def test_old_row_does_not_conflict_with_a_later_use_of_its_key() -> None:
+def test_old_row_does_not_conflict_with_a_later_use_of_its_dedup_key() -> None:
     with unsent():
         publish("t", 1, group="group", dedup_key="key", dedup_window=HOUR)
     age_rows(2)
@@ -248,7 +250,7 @@ def test_old_row_does_not_conflict_with_a_later_use_of_its_key() -> None:
     assert publish("t", 2, group="other", dedup_key="key") == later
 
 
-def test_full_group_accepts_overdue_rows_in_due_order(configure: Configure) -> None:
+def test_earliest_due_rows_are_sent_first_when_group_depth_is_limited(configure: Configure) -> None:
     configure(MAX_GROUP_DEPTH=2)
     with unsent():
         publish_many(Outgoing("t", n, group="group", delay=n * HOUR) for n in (3, 2, 1))
@@ -268,7 +270,7 @@ def test_unsent_row_cannot_be_cancelled() -> None:
 
 
 @pytest.mark.parametrize("skew_hours", [-2, 0, 2])
-def test_clock_offset_ignores_latency_but_not_skew(skew_hours: int) -> None:
+def test_clock_offset_reflects_clock_skew_but_not_latency(skew_hours: int) -> None:
     now = time.monotonic()
     offset_ms = ClockReading(
         queries.now_ms() + skew_hours * HOUR_MS, now - 60, now + 60

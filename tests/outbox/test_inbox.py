@@ -151,7 +151,7 @@ def test_unacked_message_is_handled_once_if_group_becomes_concurrent(*, legacy: 
     assert effects() == [1, 2]
 
 
-def test_batch_error_is_not_counted_against_handled_message() -> None:
+def test_batch_error_is_not_counted_against_already_handled_message() -> None:
     declare(lambda: None, lambda: 1 / 0, batch=2)
     _, second = (publish("add", number, group="group") for number in (1, 2))
     commit_without_ack()
@@ -186,7 +186,7 @@ def test_messages_are_handled_once_after_token_reset(width: int | None) -> None:
     assert effects() == [1, 2]
 
 
-def test_stale_worker_cannot_commit_after_a_later_message() -> None:
+def test_stale_worker_cannot_commit_after_a_later_message_was_handled() -> None:
     declare()
     first, _ = (publish("add", number, group="group") for number in (1, 2))
     stale = claim()
@@ -273,7 +273,7 @@ def test_inbox_sends_no_model_signals() -> None:
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_close_old_connections_keeps_the_transaction(*, is_async: bool) -> None:
+def test_close_old_connections_in_handler_does_not_end_the_transaction(*, is_async: bool) -> None:
     declare(close_old_connections, is_async=is_async)
     publish("add", 1, group="group")
 

@@ -76,7 +76,9 @@ def break_connection(failure: str) -> None:
 
 
 @on_sqlite
-def test_concurrent_senders_reject_a_row_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_row_stays_rejected_when_two_senders_reject_it_concurrently(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     publish("t", 1, group="group", dedup_key="key")
     reject = queries.reject
 
@@ -178,7 +180,7 @@ def test_unreachable_shard_blocks_only_its_own_rows(
 @on_servers
 @pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("failure", ["lost", "read-only"])
-def test_apublish_and_the_relay_reconnect(failure: str) -> None:
+def test_apublish_and_relay_reconnect_after_database_connection_breaks(failure: str) -> None:
     async def long_lived() -> None:
         async with ThreadSensitiveContext():  # The shared thread has another test's connection.
             await apublish("t", 1, group="group")
@@ -236,7 +238,9 @@ def test_queue_names_are_case_sensitive(settings: Any) -> None:
 
 @on_servers
 @pytest.mark.usefixtures("database")
-def test_commit_times_are_recorded_and_sorted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overdue_rows_of_long_transaction_are_sent_in_due_order_across_pages(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 2)
     with unsent(), transaction.atomic():
         for hours in (5, 3, 2, 1):
@@ -247,7 +251,7 @@ def test_commit_times_are_recorded_and_sorted(monkeypatch: pytest.MonkeyPatch) -
     assert payloads() == [1, 2, 3]
 
 
-def test_outbox_in_tenant_apps_is_reported(settings: Any) -> None:
+def test_system_check_reports_outbox_app_listed_in_tenant_apps(settings: Any) -> None:
     settings.SHARED_APPS, settings.TENANT_APPS = ["groupqueue.outbox"], ["shop"]
     assert "groupqueue.E009" not in [message.id for message in run_checks(tags=["groupqueue"])]
 

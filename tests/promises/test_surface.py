@@ -215,7 +215,9 @@ def test_every_setting_is_accepted(settings: Settings) -> None:
     assert [message for message in run_checks() if str(message.id).startswith("groupqueue.")] == []
 
 
-def test_permissions_checks_extras_urls_and_fixtures_exist(request: pytest.FixtureRequest) -> None:
+def test_promised_permissions_check_ids_extras_urls_and_fixtures_still_exist(
+    request: pytest.FixtureRequest,
+) -> None:
     assert SURFACE["environment"] == [child.WORKER_ENV_VAR]
     models = [model._meta for model in apps.get_app_config("groupqueue").get_models()]
     permissions = {

@@ -14,7 +14,7 @@ from proof.soak.processes import REPOSITORY
 from tests.servers import available_kinds
 
 
-def test_failover_may_lose_only_unconfirmed_publishes():
+def test_checker_tolerates_publishes_lost_in_failover_only_without_confirm():
     before, during = (LogEvent(at_ns, 0, 1, "publish", "ok", {"id": "a"}) for at_ns in (5, 15))
 
     for is_confirmed, phases in ((False, ["ok", "unknown"]), (True, ["ok", "ok"])):

@@ -46,7 +46,7 @@ def mutated_lines(path: str, text: str) -> set[str]:
     }
 
 
-def test_mutates_statements_comparisons_and_integers():
+def test_statements_comparisons_and_integers_are_mutated():
     assert mutated_lines("a.py", PYTHON) == {
         "SIZES = [2]",
         "def add(total: int, more: int = 3) -> int:",
@@ -66,7 +66,7 @@ def test_sample_is_deterministic(tmp_path: Path):
     assert [mutant.path for mutant in first] == ["a.lua", "a.py"] * 2
 
 
-def test_reports_killed_and_surviving_mutants(
+def test_killed_and_surviving_mutants_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     (tmp_path / "tiny.py").write_text("TESTED = 1\nUNTESTED = 1\n")

@@ -35,7 +35,9 @@ def unrelated_ca(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     return Certificates(tmp_path_factory.mktemp("certificates") / "strangers")
 
 
-def test_publish_handle_and_inspect_over_tls(harness: WorkerHarness, tls: Endpoint) -> None:
+def test_publishing_handling_and_inspection_work_over_tls(
+    harness: WorkerHarness, tls: Endpoint
+) -> None:
     harness.add_queue(QUEUE, CONNECTION=tls.url())
     harness.publish("note", "sync", queue=QUEUE)
     assert run_cli("stats", "--queue", QUEUE, "--json").document["totals"]["messages"] == 1
@@ -48,7 +50,7 @@ def test_publish_handle_and_inspect_over_tls(harness: WorkerHarness, tls: Endpoi
     assert PASSWORD not in worker.printed + worker.log
 
 
-async def test_async_api_over_tls(harness: WorkerHarness, tls: Endpoint) -> None:
+async def test_async_api_works_over_tls(harness: WorkerHarness, tls: Endpoint) -> None:
     harness.add_queue(QUEUE, CONNECTION=tls.url())
 
     await apublish("note", {}, group="async", queue=QUEUE, on_commit=False)

@@ -160,7 +160,7 @@ def test_unresponsive_sentinel_causes_only_one_timeout(
 
 
 @pytest.mark.long
-def test_acks_during_sentinel_failover_are_ignored(
+def test_replica_acknowledgements_during_sentinel_failover_are_ignored(
     configure: Configure, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     primary = start()

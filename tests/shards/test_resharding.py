@@ -83,7 +83,7 @@ def test_leased_group_migrates_after_ack() -> None:
     assert payloads(MIGRATING) == [1]
 
 
-def test_partially_migrated_group_accepts_messages_but_not_claims(
+def test_partially_migrated_group_accepts_messages_but_cannot_be_claimed(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(router, "MAX_REJECTIONS", 2)
@@ -101,7 +101,7 @@ def test_partially_migrated_group_accepts_messages_but_not_claims(
     assert [element[:32].decode() for element in elements] == ids
 
 
-def test_publish_succeeds_after_crash_in_final_batch() -> None:
+def test_publish_succeeds_after_resharding_crashes_in_final_batch_of_group() -> None:
     publish("t", 1, group=MIGRATING)
     reshard(2, until="pack")
 
@@ -141,7 +141,7 @@ def test_fencing_tokens_increase_despite_clock_skew(
     assert claim(SECOND).token > before.token
 
 
-def test_reused_shard_has_no_stale_state() -> None:
+def test_shard_that_is_removed_and_added_again_has_no_stale_state() -> None:
     queue = get_queue()
     reshard(2)
     scheduled = publish("t", 1, group=MIGRATING, delay=60, dedup_key="key")
@@ -186,7 +186,7 @@ def test_lost_migration_list_is_rebuilt(
     assert payloads(MIGRATING) == [1, 2]
 
 
-def test_group_listing_resumes_only_on_same_server(
+def test_interrupted_group_listing_continues_only_on_the_same_server(
     default_client: redis.Redis,
 ) -> None:
     publish("t", 1, group=MIGRATING)
@@ -231,7 +231,7 @@ def test_messages_due_during_migration_keep_order(
     assert [element[:32].decode() for element in elements] == ids[::-1]
 
 
-def test_external_publisher_uses_new_count_after_migration(
+def test_external_publisher_can_use_new_shard_count_only_after_resharding(
     default_client: redis.Redis,
 ) -> None:
     def send(prefix: str) -> None:
@@ -250,7 +250,7 @@ def test_external_publisher_uses_new_count_after_migration(
 
 
 @pytest.mark.parametrize(("choice", "expected"), [("discard", [3]), ("keep", [1, 3])])
-def test_leftover_messages_require_leftovers_option(
+def test_messages_left_on_retired_shard_require_leftovers_option(
     default_client: redis.Redis, choice: str, expected: list[int]
 ) -> None:
     reshard(2)
@@ -276,7 +276,7 @@ def test_leftover_messages_require_leftovers_option(
     assert get_queue().audit().faults == ()
 
 
-def test_delayed_discard_does_not_affect_reused_shard() -> None:
+def test_late_cleanup_of_retired_shard_has_no_effect_once_shard_is_reused() -> None:
     reshard(2)
     reshard(1)
     retired = get_transport().perform(calls.layout(SECOND)).stored

@@ -130,7 +130,7 @@ def test_outbox_keeps_rows_for_unavailable_shard(
     assert (payloads(GROUPS[1]), OutgoingMessage.objects.count()) == ([1, 5], 0)
 
 
-def test_schedule_migrates_with_group() -> None:
+def test_periodic_schedule_moves_with_its_group_during_resharding() -> None:
     @handler("report", every="300d", group=GROUPS[3])
     def report(delivery: Delivery) -> None: ...
 

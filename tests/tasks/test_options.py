@@ -122,7 +122,7 @@ def test_crashed_first_attempt_is_counted(define: Define, client: redis.Redis) -
     assert result.worker_ids == ["unknown", "run_until_empty"]
 
 
-def test_framework_logs_task_start_and_success(caplog: pytest.LogCaptureFixture) -> None:
+def test_tasks_framework_logs_task_start_and_success(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", compat.Task.__module__.removesuffix(".base"))
     shop.note.enqueue("x")
 
@@ -132,7 +132,9 @@ def test_framework_logs_task_start_and_success(caplog: pytest.LogCaptureFixture)
     assert "state=SUCCESSFUL" in caplog.text
 
 
-def test_option_precedence(define: Define, settings: Settings) -> None:
+def test_task_options_from_settings_decorator_and_using_follow_precedence(
+    define: Define, settings: Settings
+) -> None:
     jobs = define("@task(max_attempts=2, group='declared')\ndef job(n): 1 / 0")
     entries = {
         "tests.*": {"on_exhausted": "dead_letter"},
@@ -220,7 +222,7 @@ def test_invalid_max_block_does_not_crash_the_checks(settings: Settings) -> None
     assert error.id == "groupqueue.E008"
 
 
-def test_rebuilt_task_keeps_its_options(define: Define) -> None:
+def test_task_recreated_around_wrapped_function_keeps_its_options(define: Define) -> None:
     jobs = define("@task(group='g{n}', on_error={ArithmeticError: 'halt'})\ndef job(n): 1 / 0")
     original = jobs.job
     wrapper = functools.wraps(original.func)(lambda n: original.func(n=n))

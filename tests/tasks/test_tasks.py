@@ -85,7 +85,7 @@ def test_result_status_follows_the_task_lifecycle(client: redis.Redis) -> None:
     assert 0 < client.pttl(KEYS.named(f"result:{enqueued.id}")) <= 86_400_000
 
 
-def test_retried_task_is_ready_and_counts_attempts(client: redis.Redis) -> None:
+def test_task_waiting_for_retry_has_ready_status_and_attempt_count(client: redis.Redis) -> None:
     result_id = shop.come_back.enqueue(2).id
 
     run_until_empty(raise_errors=False)
@@ -153,7 +153,7 @@ def test_skipped_task_has_failed_status_until_redriven() -> None:
     assert "deleted" in shop.charge.get_result(first.id).errors[0].traceback
 
 
-def test_group_resolution() -> None:
+def test_group_is_resolved_from_template_function_or_using_method() -> None:
     bare = compat.Task(func=shop.note.func, **_get_options(shop.note))
     cases = {
         "template": (shop.charge, {"order_id": 17}, "order:17"),
@@ -376,7 +376,9 @@ def test_dummy_and_immediate_backends_accept_groups(settings: Settings) -> None:
     assert shop.calls == [(18, 100)]
 
 
-def test_package_imports_without_the_framework(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_package_can_be_imported_without_django_tasks_framework(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
     for name in [name for name in sys.modules if name.startswith("groupqueue.tasks")]:
         monkeypatch.delitem(sys.modules, name)

@@ -226,7 +226,7 @@ def test_capture_validates_messages(no_redis: None) -> None:
     published.assert_nothing_published()
 
 
-def test_capture_sends_message_published(no_redis: None) -> None:
+def test_captured_publish_sends_message_published_signal(no_redis: None) -> None:
     with capture_signal(message_published) as sent, capture_published():
         message_id = publish("a", 1, group="g")
 
@@ -289,7 +289,7 @@ def captured(no_redis: None) -> Iterator[Any]:
         yield published
 
 
-def test_matching_filters_by_any_field(captured: Any) -> None:
+def test_matching_method_filters_captured_messages_by_any_field(captured: Any) -> None:
     assert captured.matching() == list(captured)
     assert captured.matching("orders.paid") == list(captured[:2])
     assert captured.matching(group="order-17") == [captured[0], captured[2]]
@@ -684,7 +684,7 @@ def test_max_block_limits_retries(handled: list[Any]) -> None:
     assert dead_letter.reason == "max_block"
 
 
-def test_retry_reject_and_snooze_are_not_raised() -> None:
+def test_retry_reject_and_snooze_are_reported_instead_of_reraised() -> None:
     for exception, outcome, parked_seconds in CONTROL_EXCEPTIONS:
         reset_fake_redis()
         attempts = register_failing_handler(exception)
@@ -725,7 +725,7 @@ def test_concurrent_group_continues_past_a_waiting_message(handled: list[Any]) -
     assert get_queue().explain("wide").group.started == 2
 
 
-def test_unhandled_topic_raises() -> None:
+def test_run_until_empty_raises_handler_error_for_topic_without_handler() -> None:
     publish("unknown.topic", 1, group="g")
 
     with pytest.raises(HandlerError, match=r"no handler for topic 'unknown\.topic'"):
@@ -745,7 +745,7 @@ def test_advance_parked_ignores_unhandled_topics(handled: list[Any]) -> None:
     assert [failure.outcome for failure in result.failures] == ["release"]
 
 
-def test_corrupt_message_raises() -> None:
+def test_run_until_empty_raises_error_for_corrupt_message() -> None:
     get_transport().publish("g", b"corrupt")
 
     with pytest.raises(CorruptMessage):
@@ -879,7 +879,7 @@ def test_batch_error_preserves_earlier_acknowledgements() -> None:
     assert "attempt 1; the outcome is retry" in excinfo.value.__notes__[0]
 
 
-def test_retry_reject_and_snooze_in_a_batch() -> None:
+def test_retry_reject_and_snooze_in_a_batch_apply_to_the_failing_message() -> None:
     for exception, outcome, parked_seconds in CONTROL_EXCEPTIONS:
         reset_fake_redis()
         register_batch_handler(5, fails_at=1, error=exception)
@@ -906,7 +906,7 @@ def test_limit_counts_each_message_in_a_batch() -> None:
     assert run_until_empty(limit=4).processed == 4
 
 
-def test_lost_batch_lease_reports_first_message() -> None:
+def test_lost_lease_of_batch_is_reported_for_its_first_message() -> None:
     @handler("batch", batch=5)
     def handle_batch(deliveries: list[Delivery]) -> None:
         reset_fake_redis()
@@ -940,7 +940,7 @@ def test_interrupted_message_is_released() -> None:
 # Time and limits ---------------------------------------------------------------------------
 
 
-def test_parked_groups_require_advance_parked() -> None:
+def test_parked_groups_are_handled_early_only_with_advance_parked() -> None:
     attempts = register_failing_handler(Retry(delay=3600), max_attempts=3)
     publish("fail", 1, group="g")
 
@@ -1034,7 +1034,7 @@ def test_expired_message_sends_signal(
     assert expired == [{"message_id": message_id, "group": "g", "queue": "default"}]
 
 
-def test_advance_parked_on_a_real_server(
+def test_advance_parked_works_on_a_real_server(
     handled: list[Any], settings: Settings, default_server: Server, default_client: redis.Redis
 ) -> None:
     settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url}}
@@ -1090,7 +1090,7 @@ def test_limit_stops_a_retry_loop() -> None:
     assert excinfo.value.ran.failed == 4
 
 
-def test_limit_is_inclusive() -> None:
+def test_run_until_empty_succeeds_if_message_count_equals_limit() -> None:
     publish_many([Outgoing("note", number, group="g") for number in range(10)])
 
     assert run_until_empty(limit=10).processed == 10
@@ -1099,7 +1099,7 @@ def test_limit_is_inclusive() -> None:
 # Coroutines --------------------------------------------------------------------------------
 
 
-async def test_arun_until_empty(handled: list[Any]) -> None:
+async def test_arun_until_empty_runs_sync_and_async_handlers(handled: list[Any]) -> None:
     @handler("async")
     async def handle(delivery: Delivery) -> None:
         handled.append(delivery.payload)
@@ -1192,7 +1192,7 @@ class RunInTestCaseTests(TestCase):
         assert run_until_empty().processed == 2
         assert self.names() == ["from the class", "sync"]
 
-    def test_captured_hook_does_not_send_twice(self) -> None:
+    def test_captured_commit_hook_does_not_resend_an_already_sent_message(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):
             publish("save", "sync", group="g")
             assert run_until_empty().processed == 2

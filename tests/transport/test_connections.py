@@ -58,7 +58,7 @@ CACHES = {
 }
 
 
-def test_location_resolves_connection_and_hides_password():
+def test_location_returns_url_of_connection_without_password():
     for connection, expected in (
         ("redis://here.invalid:7001/3", "redis://here.invalid:7001/3"),
         ("redis://user:secret@here.invalid/1", "redis://here.invalid:6379/1"),

@@ -41,7 +41,7 @@ def claimable(transport: RedisTransport) -> list[str]:
     return [lease.group for lease in result.leases]
 
 
-def test_call_runs_before_reply_is_read(transport: RedisTransport):
+def test_deferred_call_runs_on_server_before_its_reply_is_read(transport: RedisTransport):
     for group in ("a", "b", "c"):
         transport.publish(group, b"1")
 
@@ -148,7 +148,7 @@ def test_lost_reply_is_not_retried(proxy: Proxy, queue_prefix: str):
     transport.close()
 
 
-def test_begin_works_without_direct_connections():
+def test_deferred_call_works_without_direct_connections():
     client: Any = fakeredis.FakeRedis()
     transport = RedisTransport(client, "gq:{default:0}")
     transport.publish("a", b"1")

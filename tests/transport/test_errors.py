@@ -58,7 +58,7 @@ WRONG_TYPE = [
 ]
 
 
-def test_translation_maps_type_and_keeps_message():
+def test_driver_errors_are_translated_to_matching_type_with_original_message():
     for errors, expected in (
         (UNAVAILABLE, ServerUnavailable),
         (NOT_READY, NotReached),

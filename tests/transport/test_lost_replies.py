@@ -46,7 +46,9 @@ async def test_publish_without_reply_reports_unknown_outcome(proxied_shard: Shar
     assert proxied_shard.depth("group") == 1
 
 
-async def test_delayed_original_request_is_ignored(proxied_shard: Shard, proxy: Proxy):
+async def test_original_publish_request_is_ignored_if_it_arrives_after_the_retry(
+    proxied_shard: Shard, proxy: Proxy
+):
     proxy.hold_request()
     await proxied_shard.publish("group", b"1", b"2")
     while lease := await proxied_shard.claim():
@@ -119,7 +121,9 @@ async def test_retried_settlement_is_applied_once(proxied_shard: Shard, proxy: P
 
 
 @pytest.mark.failure_mode(row=10)
-async def test_lost_fetch_is_recovered_instead_of_retried(proxied_shard: Shard, proxy: Proxy):
+async def test_leases_of_fetch_with_lost_reply_are_recovered_without_retrying_it(
+    proxied_shard: Shard, proxy: Proxy
+):
     await proxied_shard.publish_many(
         [("a", b"1", 0), ("a", b"2", 0), ("b", b"1", 0), ("c", b"1", 0)]
     )

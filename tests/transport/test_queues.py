@@ -83,7 +83,7 @@ def test_fail_fast_snapshot_does_not_leak_connections(default_client: redis.Redi
     wait_until(lambda: len(default_client.client_list()) <= before, "no other connections")
 
 
-def test_unknown_queue_raises():
+def test_get_queue_raises_error_for_unknown_queue():
     with pytest.raises(UnknownQueue, match="nowhere"):
         get_queue("nowhere")
 

@@ -28,7 +28,7 @@ async def test_every_operation_is_one_command(proxied_shard: Shard, proxy: Proxy
                 assert "cmdstat_eval" not in statistics
 
 
-async def test_unknown_script_is_sent_once(proxied_shard: Shard, proxy: Proxy):
+async def test_source_of_uncached_script_is_sent_only_once(proxied_shard: Shard, proxy: Proxy):
     proxied_shard.redis.script_flush()
 
     await proxied_shard.publish("group")
@@ -65,7 +65,9 @@ async def test_order_holds_while_scripts_are_flushed_between_calls(shard: Shard)
     assert handled == list(range(5))
 
 
-async def test_renew_and_recover_span_several_calls(proxied_shard: Shard, proxy: Proxy):
+async def test_renew_and_recover_split_many_leases_across_several_calls(
+    proxied_shard: Shard, proxy: Proxy
+):
     shard, leases = proxied_shard, []
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(1200)])
     while claimed := (await shard.turn(want=400)).leases:

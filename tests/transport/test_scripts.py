@@ -558,7 +558,7 @@ def test_scripts_use_only_declared_keys_and_arguments():
                 assert numbers <= set(range(1, len(header.fixed) + 1))
 
 
-def test_only_scripts_that_add_messages_are_denied_on_oom():
+def test_only_scripts_that_add_messages_are_denied_when_out_of_memory():
     flags = {name: lua_files.header(name).flags for name in SCRIPTS}
     denied = {"publish", "publish_with", "redrive", "tick", "unpack"}
     read_only = {
@@ -601,7 +601,7 @@ def test_scripts_avoid_tostring_and_use_only_the_server_clock():
                 assert code.count('"TIME"') == (part == "@init_shard")
 
 
-def test_only_bounded_commands_are_sent():
+def test_scripts_use_only_commands_with_bounded_cost():
     sent = {part: lua_files.get_commands(part) for part in PARTS}
     senders = {
         command: {part for part in PARTS if command in sent[part]}

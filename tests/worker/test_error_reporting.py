@@ -134,7 +134,7 @@ def test_undeliverable_message_sends_one_sentry_event(
     assert "Expected `int`" in typed.text
 
 
-def test_no_other_sentry_events_are_sent(finished: WorkerHarness) -> None:
+def test_exactly_one_sentry_event_is_sent_for_each_failing_group(finished: WorkerHarness) -> None:
     assert sorted(trace.message["group"] for trace in finished.traces.all("event")) == sorted(
         GROUPS
     )

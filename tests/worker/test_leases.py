@@ -163,7 +163,9 @@ def test_operator_release_sends_lease_lost_signal_once(
     assert [trace.details["arguments"] for trace in lost] == [["delivery"]] * 2
 
 
-def test_lease_expired_on_arrival_is_not_handled(harness: WorkerHarness) -> None:
+def test_message_is_not_handled_under_lease_that_expired_before_fetch_reply(
+    harness: WorkerHarness,
+) -> None:
     harness.configure(VISIBILITY_TIMEOUT=2)
     harness.add_app("late", LATE_REPLY)
     harness.publish("note")
@@ -253,7 +255,7 @@ def test_lost_settlement_reply_is_logged_as_unknown(
 
 
 @pytest.mark.failure_mode(row=9)
-def test_lease_expiring_before_settlement_is_redelivered(
+def test_message_is_redelivered_if_lease_expires_before_settlement(
     own_harness: WorkerHarness, own_server: Server
 ) -> None:
     own_harness.configure(VISIBILITY_TIMEOUT=2)

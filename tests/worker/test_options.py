@@ -160,7 +160,7 @@ def test_worker_prints_banner_and_summary(harness: WorkerHarness, default_server
     assert "groupqueue: 4 processed, 1 failed, 0 restarts in" in worker.printed
 
 
-def test_serves_all_queues_by_default_and_verbosity_0_is_silent(
+def test_worker_serves_all_queues_by_default_and_is_silent_at_verbosity_0(
     harness: WorkerHarness,
 ) -> None:
     second = f"{harness.queue}.second"

@@ -217,7 +217,7 @@ def endless_script(client: redis.Redis) -> Iterator[None]:
 
 @pytest.mark.long
 @pytest.mark.failure_mode(row=22)
-def test_worker_survives_failover_without_scripts(
+def test_worker_survives_failover_to_replica_without_cached_scripts(
     own_harness: WorkerHarness, own_server: Server, tmp_path: Path
 ) -> None:
     own_harness.configure(VISIBILITY_TIMEOUT=60)
@@ -259,7 +259,7 @@ def test_worker_survives_failover_without_scripts(
 
 
 @pytest.mark.failure_mode(row=25)
-def test_settlement_succeeds_when_out_of_memory(
+def test_settlement_succeeds_when_server_is_out_of_memory(
     valkey_harness: WorkerHarness,
 ) -> None:
     valkey_harness.publish("gate", n=0)
@@ -301,7 +301,7 @@ def test_hung_server_does_not_block_other_queue(harness: WorkerHarness, valkey: 
     ]
 
 
-def test_crash_suspect_is_released_while_other_server_is_unresponsive(
+def test_message_near_crash_limit_is_released_while_other_server_is_unresponsive(
     harness: WorkerHarness, valkey: Server
 ) -> None:
     harness.configure(MAX_CRASHES=2)
@@ -340,7 +340,9 @@ def start_on_two_servers(harness: WorkerHarness, valkey: Server) -> Worker:
 
 
 @pytest.mark.failure_mode(row=10)
-def test_delayed_fetch_claims_nothing(valkey_harness: WorkerHarness, valkey: Server) -> None:
+def test_fetch_that_reaches_server_after_timing_out_claims_nothing(
+    valkey_harness: WorkerHarness, valkey: Server
+) -> None:
     harness = valkey_harness
     # Without heartbeats, an idle worker only sends fetches.
     harness.config.constants["groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS"] = 3600
@@ -365,7 +367,9 @@ def test_delayed_fetch_claims_nothing(valkey_harness: WorkerHarness, valkey: Ser
 
 
 @pytest.mark.failure_mode(row=10)
-def test_claim_with_lost_reply_is_released(valkey_harness: WorkerHarness, valkey: Server) -> None:
+def test_lease_is_released_if_reply_to_its_claim_is_lost(
+    valkey_harness: WorkerHarness, valkey: Server
+) -> None:
     harness = valkey_harness
     harness.configure(VISIBILITY_TIMEOUT=3600)
     harness.config.constants |= NO_POLLING

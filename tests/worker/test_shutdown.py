@@ -55,7 +55,7 @@ def assert_drains_then_exits(
 
 @pytest.mark.parametrize("number", SIGNALS)
 @pytest.mark.failure_mode(row=35)
-def test_first_signal_drains_and_second_releases(
+def test_first_signal_starts_graceful_shutdown_and_second_releases_leases(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
     worker = harness.start_worker("--concurrency", 2)
@@ -73,7 +73,9 @@ def test_first_signal_drains_and_second_releases(
 
 @pytest.mark.parametrize("number", SIGNALS)
 @pytest.mark.failure_mode(row=35)
-def test_process_group_signal_counts_once(harness: WorkerHarness, number: signal.Signals) -> None:
+def test_signal_sent_to_whole_process_group_counts_as_one_signal(
+    harness: WorkerHarness, number: signal.Signals
+) -> None:
     worker = harness.start_worker("--processes", 2)
 
     assert_drains_then_exits(harness, worker, lambda: worker.signal_all(number), processes=2)
@@ -87,7 +89,7 @@ def test_process_group_signal_counts_once(harness: WorkerHarness, number: signal
 
 @pytest.mark.long
 @pytest.mark.failure_mode(row=35)
-def test_shutdown_under_shell(
+def test_worker_started_by_a_shell_shuts_down_gracefully(
     harness: WorkerHarness,
 ) -> None:
     # Signal the whole group, as service managers do. The first signal kills the shell.
@@ -112,7 +114,7 @@ def get_pid_1_launcher() -> tuple[str, ...] | None:
 if (pid_1_launcher := get_pid_1_launcher()) is not None:
 
     @pytest.mark.failure_mode(row=35)
-    def test_shutdown_as_pid_1(
+    def test_worker_running_as_pid_1_shuts_down_gracefully(
         harness: WorkerHarness,
     ) -> None:
         worker = harness.start_worker("--concurrency", 2, launcher=pid_1_launcher)
@@ -226,7 +228,7 @@ def test_lost_lease_is_not_logged_as_released_at_shutdown(
     assert "releasing" not in caplog.text
 
 
-def test_second_signal_releases_claims_of_pending_fetch(
+def test_second_signal_releases_leases_claimed_by_pending_fetch(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=3600)
@@ -245,7 +247,7 @@ def test_second_signal_releases_claims_of_pending_fetch(
     assert harness.traces.all("started") == []
 
 
-def test_handler_timeout_releases_claims_of_pending_fetch(
+def test_handler_timeout_releases_leases_claimed_by_pending_fetch(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=3600)
@@ -354,7 +356,7 @@ def test_worker_shuts_down_while_server_is_down(
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_signal_during_system_checks_exits_cleanly(
+def test_worker_exits_cleanly_on_signal_during_system_checks(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
     harness.add_app("checked", SLOW_CHECK)
@@ -383,7 +385,7 @@ def check(**_):
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_signal_during_process_startup_exits_cleanly(
+def test_worker_exits_cleanly_on_signal_during_process_startup(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
     worker = harness.start_worker("--processes", 2)
@@ -443,7 +445,9 @@ def test_handler_subprocesses_respond_to_signals(harness: WorkerHarness) -> None
 
 
 @pytest.mark.parametrize("by", ["loop", "signal", "mask"])
-def test_signal_handlers_are_restored_after_handler(harness: WorkerHarness, by: str) -> None:
+def test_os_signal_handlers_are_restored_after_message_handler_changes_them(
+    harness: WorkerHarness, by: str
+) -> None:
     harness.publish("catch", by=by)
     harness.publish("gate")
     worker = harness.start_worker()
@@ -461,7 +465,9 @@ def test_signal_handlers_are_restored_after_handler(harness: WorkerHarness, by: 
     assert worker.wait() == 0
 
 
-def test_ctrl_c_with_reload_drains_worker_then_releases_leases(harness: WorkerHarness) -> None:
+def test_with_reload_first_ctrl_c_drains_worker_and_second_releases_leases(
+    harness: WorkerHarness,
+) -> None:
     worker = harness.start_worker("--reload", "--concurrency", 2)
 
     assert_drains_then_exits(harness, worker, lambda: worker.signal_all(signal.SIGINT))

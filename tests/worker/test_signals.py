@@ -43,7 +43,7 @@ def test_success_sends_started_and_succeeded_signals(
 
 
 @sync_and_async
-def test_failure_sends_failed_and_dead_signals(
+def test_failing_handler_triggers_message_failed_and_message_dead_signals(
     live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
     message = live_harness.publish(f"fail{suffix}", group)
@@ -77,7 +77,7 @@ def test_failure_log_includes_queue_and_next_step(live_harness: WorkerHarness, g
         assert next_step in line
 
 
-def test_dead_signal_for_corrupt_message_has_no_delivery(
+def test_message_dead_signal_for_corrupt_message_has_no_delivery_argument(
     live_harness: WorkerHarness, group: str
 ) -> None:
     get_transport(live_harness.queue).publish(group, b"corrupt data")

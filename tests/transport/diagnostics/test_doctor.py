@@ -92,7 +92,7 @@ def test_unknown_schema_version_is_reported(raw_client: redis.Redis):
     assert run_checks(raw_client) == []
 
 
-def test_unreachable_server_raises(settings):
+def test_check_raises_server_unavailable_if_server_is_unreachable(settings):
     settings.GROUPQUEUE = {"default": {"CONNECTION": f"redis://127.0.0.1:{free_port()}/0"}}
 
     with pytest.raises(ServerUnavailable):

@@ -59,7 +59,7 @@ def test_replica_is_reported(spare_server: Server, raw_client: redis.Redis):
     assert [finding.id for finding in run_checks(spare_server.url)] == ["replica"]
 
 
-def test_unreachable_server_or_missing_password_raises(
+def test_check_raises_error_if_server_is_unreachable_or_password_is_missing(
     settings: Any, spare_server: Server, raw_client: redis.Redis
 ):
     raw_client.config_set("requirepass", "secret")
@@ -199,7 +199,9 @@ def test_ping_is_only_required_for_health_checks(spare_server: Server, raw_clien
     assert suggested_rules(finding) == "~gq:* +ping"
 
 
-def test_denied_check_suggests_full_acl_rule(spare_server: Server, raw_client: redis.Redis):
+def test_full_acl_rule_is_suggested_if_the_permission_check_itself_is_denied(
+    spare_server: Server, raw_client: redis.Redis
+):
     for rules in ("~gq:* +@all -eval", "~gq:* +@all -select", "~other:* +@all", "%R~gq:* +@all"):
         with row(rules):
             [finding] = check_with_acl(spare_server, raw_client, rules, 3)

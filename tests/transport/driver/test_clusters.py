@@ -226,7 +226,9 @@ async def test_unreachable_cluster_error_says_nothing_was_stored(
         await call_async(transport.publish, "group", b"1")
 
 
-async def test_cluster_client_provides_seeds_and_address_remap(cluster: Cluster, settings: Any):
+async def test_seed_nodes_and_address_remap_are_taken_from_cluster_client(
+    cluster: Cluster, settings: Any
+):
     for number, client_class in enumerate(
         (
             redis.RedisCluster,
@@ -305,7 +307,9 @@ def test_cluster_slots_and_wait_permissions_are_required(
         open_transport(url.replace("pass", "wrong")).publish("group", b"1")
 
 
-def test_cleanup_covers_all_primaries(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+def test_keys_of_finished_test_runs_are_deleted_from_all_primaries(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+):
     for key in (f"left:test-{run}:{{q:{shard}}}:meta" for run in "ab" for shard in range(8)):
         send_command(cluster.get_primary(key), "SET", key, "")
     monkeypatch.setattr(key_prefix_for_tests, "is_finished_run", "test-a".__eq__)

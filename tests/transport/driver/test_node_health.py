@@ -128,7 +128,7 @@ async def test_failover_wait_is_per_node_and_resets_on_recovery(cluster: Cluster
     assert not transport._health.outages
 
 
-async def test_transports_share_failover_wait_with_sentinel(
+async def test_transports_using_the_same_sentinel_share_the_failover_wait(
     spare_server: Server, connect: Connect, tmp_path: Path
 ):
     with sentinel(spare_server, tmp_path / "sentinel") as port:
@@ -146,7 +146,9 @@ async def test_transports_share_failover_wait_with_sentinel(
         await send(transport)
 
 
-def test_concurrent_waits_count_once_and_old_outages_expire(monkeypatch: pytest.MonkeyPatch):
+def test_overlapping_failover_waits_count_once_and_old_outages_are_forgotten(
+    monkeypatch: pytest.MonkeyPatch,
+):
     nodes, now = node_health.Health(), 10
     monkeypatch.setattr(node_health, "time", SimpleNamespace(monotonic=lambda: now))
     nodes.record_wait(None, since=0)
@@ -158,7 +160,7 @@ def test_concurrent_waits_count_once_and_old_outages_expire(monkeypatch: pytest.
     assert nodes.record_wait(None, since=999).waited_seconds == 1
 
 
-async def test_outbox_calls_back_off_once_for_dead_server(
+async def test_outbox_calls_are_retried_only_once_when_server_is_down(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(base, "RETRY_DELAYS_SECONDS", (0.0, 0.02, 0.02))
@@ -223,7 +225,7 @@ async def test_first_call_succeeds_despite_unresponsive_seed_node(
         assert await call_async(transport.perform, calls.relay(prefix))
 
 
-def test_discovery_falls_back_to_the_normal_timeout():
+def test_discovery_tries_short_timeout_before_normal_timeout():
     search = PrimarySearch(
         cluster_from_url("redis+cluster://a,b", "URL"), "gq:{a:0}", lambda _: False
     )
@@ -237,7 +239,7 @@ def test_discovery_falls_back_to_the_normal_timeout():
 
 
 @pytest.mark.long
-async def test_unknown_endpoint_does_not_resolve_to_queried_host(
+async def test_unannounced_hostname_is_an_error_but_null_endpoint_is_supported(
     cluster: Cluster, connect: Connect
 ):
     def prefer(endpoint_type: str) -> None:

@@ -60,7 +60,7 @@ work(embedded_client(Path(directory)))
 """
 
 
-def test_transport_works_without_undocumented_methods(
+def test_transport_works_without_undocumented_redis_py_methods(
     server: Server, queue_prefix: str, tmp_path: Path
 ) -> None:
     arguments = [server.url, queue_prefix, str(tmp_path / "embedded")]

@@ -99,7 +99,7 @@ def test_retried_publish_waits_for_replica_but_ack_does_not(
         assert transport.ack(transport.claim("worker", ONE_HOUR)) == 0
 
 
-async def test_demotion_during_wait_leaves_outcome_unknown(
+async def test_primary_demotion_while_waiting_for_replicas_reports_unknown_outcome(
     own_server: Server, settings: Any, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(WAIT_MS, 3_600_000)
@@ -120,7 +120,7 @@ async def test_demotion_during_wait_leaves_outcome_unknown(
             await task
 
 
-async def test_unconfirmed_publish_reaches_all_shards(
+async def test_messages_are_stored_on_all_shards_even_if_replicas_do_not_confirm(
     default_server: Server,
     default_client: redis.Redis,
     settings: Any,

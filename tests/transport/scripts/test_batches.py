@@ -47,7 +47,7 @@ async def publish_numbers(shard: Shard, count: int = 8) -> list[str]:
     return await shard.publish_many([("group", b"%d" % number, 0) for number in range(count)])
 
 
-async def test_lease_takes_batch_in_order(shard: Shard):
+async def test_batch_lease_contains_messages_in_publish_order(shard: Shard):
     ids = await publish_numbers(shard)
     await shard.publish("other", b"x")
 
@@ -105,7 +105,7 @@ async def test_only_failed_message_of_batch_is_dead_lettered(shard: Shard):
     assert (dead_letter[b"deliveries"], dead_letter[b"failures"]) == (b"1", b"1")
 
 
-async def test_done_count_outside_batch_is_rejected(shard: Shard):
+async def test_settlement_with_done_count_out_of_range_for_batch_is_rejected(shard: Shard):
     await publish_numbers(shard)
     [lease] = await fetch(shard, batch=3)
     before = shard.dump()
@@ -209,7 +209,7 @@ async def test_only_poison_message_of_batch_exhausts_its_attempts(shard: Shard):
     assert get_batch_record(shard) is None
 
 
-async def test_isolated_message_counts_once_in_stats_and_rate_limit(shard: Shard):
+async def test_message_redelivered_alone_counts_once_in_stats_and_rate_limit(shard: Shard):
     await publish_numbers(shard, 3)
     await fetch(shard, batch=3)
     shard.expire_lease("group")
@@ -224,7 +224,7 @@ async def test_isolated_message_counts_once_in_stats_and_rate_limit(shard: Shard
     assert (await shard.turn(Settlement.ack(second), batch=3, rates=rates)).leases == []
 
 
-async def test_dead_lettering_ends_isolation(shard: Shard):
+async def test_batching_resumes_after_isolated_message_is_dead_lettered(shard: Shard):
     await publish_numbers(shard)
     await fetch(shard, batch=4)
     shard.expire_lease("group")

@@ -21,7 +21,7 @@ async def test_claim_on_empty_queue_returns_nothing(shard: Shard):
     assert shard.names() == set()
 
 
-async def test_ready_score_matches_lock_expiry(shard: Shard):
+async def test_ready_set_score_of_claimed_group_matches_its_lock_expiry(shard: Shard):
     await shard.publish("group")
     await shard.publish("other")
 
@@ -219,7 +219,7 @@ async def test_locked_group_with_stale_score_is_deferred(shard: Shard):
 # Wait time --------------------------------------------------------------------------------
 
 
-async def test_wait_is_zero_while_groups_are_due(shard: Shard):
+async def test_fetch_returns_zero_wait_time_while_groups_are_due(shard: Shard):
     await shard.publish_many([("a", b"1", 0), ("b", b"1", 4), ("c", b"1", 2)])
 
     result = await shard.turn(want=2)
@@ -228,7 +228,7 @@ async def test_wait_is_zero_while_groups_are_due(shard: Shard):
     assert (result.leases, result.wait_ms) == ([], 0)
 
 
-async def test_wait_lasts_until_next_lease_expiry_or_retry(shard: Shard):
+async def test_fetch_returns_wait_time_until_next_lease_expiry_or_retry(shard: Shard):
     await shard.publish_many([("a", b"1", 0), ("b", b"1", 3)])
     a, b = (await shard.turn(visibility=5000)).leases
     assert 4_000_000 < (await shard.turn()).wait_ms <= 5_000_001
@@ -239,7 +239,7 @@ async def test_wait_lasts_until_next_lease_expiry_or_retry(shard: Shard):
     assert 39_000 < result.wait_ms <= 40_000
 
 
-async def test_wait_is_minus_one_without_claimable_groups(shard: Shard):
+async def test_fetch_returns_wait_time_of_minus_one_if_no_group_is_claimable(shard: Shard):
     await shard.publish("halted")
     result = await shard.turn(Settlement.halt(await shard.claim(), "max_attempts"))
     assert result.wait_ms == -1

@@ -46,7 +46,7 @@ async def claim_groups(shard: Shard) -> list[str]:
 
 
 @pytest.mark.failure_mode(row=40)
-async def test_due_groups_keep_their_order(shard: Shard):
+async def test_due_groups_keep_their_order_after_backward_clock_jump(shard: Shard):
     await shard.publish_many([("leased", b"1", 0), ("b", b"1", 0), ("c", b"1", 4), ("a", b"1", 0)])
     assert (await shard.claim()).group == "leased"
     # Make the claim appear simultaneous with the publish.
@@ -101,7 +101,7 @@ async def test_pauses_holds_and_long_backoffs_are_preserved(shard: Shard):
     assert shard.place("long backoff")[1] > shard.now_ms() + 2 * HOUR_MS
 
 
-async def test_unhandled_group_is_adopted_after_clock_jump(shard: Shard):
+async def test_group_waiting_for_a_handler_can_be_adopted_after_clock_jump(shard: Shard):
     await shard.publish("unhandled")
     lease = await shard.claim()
     await shard.transport.settle(Settlement.unhandled(lease, 3600, "gone"))

@@ -182,7 +182,7 @@ async def test_purge_cancels_dead_lettering(shard: Shard):
     assert not shard.redis.exists(shard.named("doomed"))
 
 
-async def test_skip_decrements_pending_count(shard: Shard):
+async def test_skip_reduces_number_of_messages_left_to_dead_letter(shard: Shard):
     for skipped in (1, 2):
         with shard.row(skipped):
             ids = await fail_group(shard, 3)
@@ -199,7 +199,7 @@ async def test_skip_decrements_pending_count(shard: Shard):
             )
 
 
-async def test_cancel_decrements_pending_count(shard: Shard):
+async def test_cancel_reduces_number_of_messages_left_to_dead_letter(shard: Shard):
     await shard.publish("group", b"0", b"1")
     [doomed] = await send(shard, held("group"))
     await shard.transport.settle(Settlement.dead_group(await shard.claim(), "why"))
@@ -292,7 +292,7 @@ async def test_dead_letter_marker_is_cleared_when_group_is_empty(shard: Shard):
     assert shard.places("group") == []
 
 
-async def test_wrong_type_of_flagged_key_fails_before_writing(sync_shard: Shard):
+async def test_wrong_type_of_doomed_or_rates_key_fails_before_writing(sync_shard: Shard):
     shard = sync_shard
     for name in ("doomed", "rates"):
         with shard.row(name):

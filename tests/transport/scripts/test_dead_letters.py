@@ -290,7 +290,7 @@ async def test_redrive_inserts_after_leased_head(shard: Shard):
     assert await drain(shard) == [1, 2, 4]
 
 
-async def test_redrive_keeps_failures_of_leased_head(shard: Shard):
+async def test_redrive_keeps_failure_count_of_leased_first_message(shard: Shard):
     await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     await shard.transport.nack(await shard.transport.claim("worker", 60), error="boom")
@@ -393,7 +393,7 @@ async def test_interrupted_redrive_leaves_group_paused_and_is_resumable(sync_sha
         assert await drain(shard) == list(range(250))
 
 
-async def test_redrive_resumes_group_after_lost_pause_reply(sync_shard: Shard):
+async def test_redrive_resumes_group_even_if_reply_to_its_pause_call_was_lost(sync_shard: Shard):
     shard = sync_shard
     add_dead_letters(shard, ["group"], 101)
     flow = bulk_flow(shard, "redrive", ALL_DEAD_LETTERS, to_tail=False)
@@ -413,7 +413,7 @@ async def test_redrive_resumes_group_after_lost_pause_reply(sync_shard: Shard):
     assert await drain(shard) == list(range(101))
 
 
-async def test_redrive_keeps_operator_pause(shard: Shard):
+async def test_group_paused_by_operator_stays_paused_after_redrive(shard: Shard):
     for count, to_tail in ((3, False), (150, False), (150, True)):
         add_dead_letters(shard, ["group"], count)
         await shard.transport.perform(calls.pause(shard.prefix, "group", "data fix"))
@@ -479,7 +479,7 @@ async def test_redriven_message_precedes_held_message(shard: Shard):
     check(shard)
 
 
-async def test_redrive_keeps_ready_score(shard: Shard):
+async def test_redrive_keeps_position_of_group_in_ready_set(shard: Shard):
     await publish_dead_letters(shard, "group", 1)
     await shard.publish("group", body(2))
     await shard.publish("other", body(3))
@@ -594,7 +594,7 @@ async def test_redrive_without_matches_is_noop(shard: Shard):
     assert shard.dump() == before
 
 
-async def test_redrive_history_is_recorded(shard: Shard):
+async def test_dead_letter_records_redrive_count_and_first_dead_letter_time(shard: Shard):
     await publish_dead_letters(shard, "group", 1)
     [first] = (await list_dead_letters(shard)).letters
     for _ in range(3):

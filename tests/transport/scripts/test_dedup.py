@@ -88,7 +88,7 @@ async def test_key_expires_after_window(shard: Shard):
     assert shard.depth("group") == 2
 
 
-async def test_call_accepts_500_arbitrary_keys(shard: Shard):
+async def test_one_call_accepts_500_arbitrary_dedup_keys(shard: Shard):
     keys = [*KEYS, *(f"key-{number}" for number in range(494))]
     originals = [keyed(key, f"g{len(key)}") for key in keys]
     assert await shard.transport.publish_envelopes(originals) == {}
@@ -101,7 +101,7 @@ async def test_call_accepts_500_arbitrary_keys(shard: Shard):
     audit(shard)
 
 
-async def test_window_of_scheduled_message_starts_at_publish(shard: Shard):
+async def test_dedup_window_of_scheduled_message_starts_at_publish_time(shard: Shard):
     first = keyed("key", due=f"+{SOON_MS}")
     await send(shard, first)
     assert await shard.transport.publish_envelopes([keyed("key")]) == {0: first.id}
@@ -204,7 +204,7 @@ async def test_wrong_key_type_fails_before_writing(sync_shard: Shard):
             assert shard.named(name) in str(excinfo.value)
 
 
-async def test_corrupt_dedup_records_conflict_but_do_not_block_delivery(shard: Shard):
+async def test_corrupt_dedup_records_cause_conflicts_but_do_not_block_delivery(shard: Shard):
     for stored in (b"\xff", b""):
         shard.redis.set(shard.named("dedup:key"), stored, px=60_000)
         with pytest.raises(DedupConflict):
@@ -219,7 +219,7 @@ async def test_corrupt_dedup_records_conflict_but_do_not_block_delivery(shard: S
 # Lost replies ----------------------------------------------------------------------------------
 
 
-async def test_retry_reports_same_duplicates(proxied_shard: Shard, proxy: Proxy):
+async def test_retried_publish_reports_the_same_duplicates(proxied_shard: Shard, proxy: Proxy):
     first, new = keyed("key"), keyed("new")
     await send(proxied_shard, first)
     proxy.lose_reply(times=2)
@@ -231,7 +231,9 @@ async def test_retry_reports_same_duplicates(proxied_shard: Shard, proxy: Proxy)
     assert stat(proxied_shard, "duplicates") == 2
 
 
-async def test_retry_reports_key_only_duplicates(proxied_shard: Shard, proxy: Proxy):
+async def test_retried_publish_reports_duplicates_matched_by_key_only(
+    proxied_shard: Shard, proxy: Proxy
+):
     first = keyed("key")
     await send(proxied_shard, first)
     proxy.lose_reply()
@@ -241,7 +243,7 @@ async def test_retry_reports_key_only_duplicates(proxied_shard: Shard, proxy: Pr
     assert duplicates == {0: first.id}
 
 
-async def test_retry_reports_same_conflict(proxied_shard: Shard, proxy: Proxy):
+async def test_retried_publish_reports_the_same_conflict(proxied_shard: Shard, proxy: Proxy):
     await send(proxied_shard, keyed("key"))
     before = proxied_shard.dump()
     proxy.lose_reply()
@@ -255,7 +257,7 @@ async def test_retry_reports_same_conflict(proxied_shard: Shard, proxy: Proxy):
     assert ":publisher:" in changed
 
 
-async def test_retry_does_not_conflict_with_reused_key(shard: Shard):
+async def test_retried_publish_does_not_conflict_with_reused_dedup_key(shard: Shard):
     envelopes = [keyed("key"), keyed("scheduled", due="+5000000"), keyed("other", "elsewhere")]
     call = calls.publish(shard.prefix, envelopes, publisher="me", sequence=1)
     await shard.transport.perform(call)

@@ -121,7 +121,7 @@ async def test_free_slot_goes_to_next_message(shard: Shard):
                 assert in_flight(shard) == 2
 
 
-async def test_retried_message_has_own_counters(shard: Shard):
+async def test_retried_message_has_its_own_delivery_and_failure_counts(shard: Shard):
     await publish_concurrent(shard, 2, width=2)
     first, second = await fetch(shard)
 
@@ -191,7 +191,9 @@ async def test_subgroups_share_rate_limit_and_are_not_batched(shard: Shard):
     assert [lease.rest for lease in leases] == [(), (), ()]
 
 
-async def test_concurrent_group_promotes_due_and_drops_expired_messages(shard: Shard):
+async def test_concurrent_group_delivers_due_scheduled_messages_and_drops_expired_ones(
+    shard: Shard,
+):
     later, brief = EnvelopeOptions(width=3, due=LATER), EnvelopeOptions(width=2, expires_ms=1)
     [old] = await send_expired(shard, concurrent("group")._replace(options=brief))
     ids = await send(
@@ -220,7 +222,7 @@ async def test_width_is_reset_when_group_drains(shard: Shard):
     assert bodies(await fetch(shard)) == [b"1"]
 
 
-async def test_no_keys_remain_if_last_message_never_starts(shard: Shard):
+async def test_no_keys_remain_if_last_message_is_removed_before_delivery(shard: Shard):
     with shard.row("expired"):
         brief = EnvelopeOptions(width=2, expires_ms=1)
         await send_expired(shard, concurrent("group")._replace(options=brief))
@@ -271,7 +273,7 @@ async def test_concurrency_starts_after_existing_lease_ends(shard: Shard):
     assert bodies(await fetch(shard)) == [b"last"]
 
 
-async def test_head_keeps_counters_when_group_becomes_concurrent(shard: Shard):
+async def test_first_message_keeps_its_counters_when_group_becomes_concurrent(shard: Shard):
     await shard.publish("group", b"tried")
     failed = Settlement.retry(await shard.claim(), 0, "boom").with_details("topic", "traceback")
     await settle(shard, failed)
@@ -402,7 +404,7 @@ async def test_halt_affects_only_one_message(shard: Shard):
     assert leftover_keys(shard) == {"dead"}
 
 
-async def test_skipping_subgroup_wakes_worker(shard: Shard):
+async def test_skipping_halted_in_progress_message_wakes_worker(shard: Shard):
     await publish_concurrent(shard, 2, width=2)
     first, _ = await fetch(shard)
     await publish_concurrent(shard, 1, width=1)
@@ -440,7 +442,7 @@ async def test_resume_offers_slots_to_waiting_subgroups(shard: Shard):
     audit(shard)
 
 
-async def test_expired_lease_loses_slot_while_paused(shard: Shard):
+async def test_expired_lease_frees_its_slot_while_group_is_paused(shard: Shard):
     await publish_concurrent(shard, 1, width=2)
     await fetch(shard)
     expire_all_leases(shard)
@@ -592,7 +594,7 @@ async def test_corrupt_element_in_subgroup_can_be_skipped(shard: Shard):
     assert shard.redis.zcard(shard.named("places:group")) == 1
 
 
-async def test_operations_ignore_stray_slot_members(shard: Shard):
+async def test_operations_ignore_unrelated_group_listed_in_slot_set(shard: Shard):
     for build, *arguments in (
         (calls.purge, ["group"]),
         (calls.release, "group"),
@@ -617,7 +619,7 @@ async def test_operations_ignore_stray_slot_members(shard: Shard):
                 assert not shard.redis.exists(shard.named("wide"), shard.named("places:group"))
 
 
-async def test_missing_list_does_not_cause_busy_loop(shard: Shard):
+async def test_missing_message_list_does_not_cause_busy_loop(shard: Shard):
     for has_wrong_type in (False, True):
         with shard.row(has_wrong_type):
             await publish_concurrent(shard, 2)
@@ -650,7 +652,7 @@ async def test_wrong_subgroup_key_type_loses_no_message(shard: Shard):
         await shard.perform(calls.peek, "group", 0, 20, len)
 
 
-async def test_width_increase_fails_cleanly_on_wrong_ready_set_type(shard: Shard):
+async def test_width_increase_writes_nothing_if_ready_set_key_has_wrong_type(shard: Shard):
     for is_tier_lost in (False, True):
         with shard.row(is_tier_lost):
             await publish_concurrent(shard, 3, width=2)
@@ -688,7 +690,7 @@ async def test_wrong_width_key_type_fails_before_writing(shard: Shard):
     assert shard.redis.hexists(shard.named("scheduled:data"), later)
 
 
-async def test_settlement_completes_despite_wrong_parent_list_type(shard: Shard):
+async def test_settlement_completes_even_if_group_list_key_has_wrong_type(shard: Shard):
     for method, counter in (("ack", "acked"), ("dead_group", "dead"), ("release", "released")):
         with shard.row(method):
             await publish_concurrent(shard, 3, width=2)

@@ -61,7 +61,7 @@ async def test_depth_counts_held_and_leased_messages_but_not_duplicates(shard: S
     assert bodies(await handle_all(shard)) == [b"2", b"3"]
 
 
-async def test_promotion_and_redrive_ignore_limit(shard: Shard):
+async def test_due_scheduled_messages_and_redrives_ignore_depth_limit(shard: Shard):
     set_max_depth(shard, 2)
     await shard.publish("group", b"dead")
     await shard.transport.settle(Settlement.dead(await shard.claim(), "why"))
@@ -112,7 +112,9 @@ async def test_rejected_calls_reuse_publisher_id(proxied_shard: Shard):
     assert len([name for name in proxied_shard.names() if name.startswith("publisher:")]) == 1
 
 
-async def test_delayed_attempt_is_ignored_after_rejection(proxied_shard: Shard, proxy: Proxy):
+async def test_late_arriving_publish_request_is_ignored_after_retry_was_rejected(
+    proxied_shard: Shard, proxy: Proxy
+):
     set_max_depth(proxied_shard, 1)
     await proxied_shard.publish("group", b"before")
     proxy.hold_request()
@@ -127,7 +129,7 @@ async def test_delayed_attempt_is_ignored_after_rejection(proxied_shard: Shard, 
     assert bodies(await handle_all(proxied_shard)) == [b"after"]
 
 
-async def test_publish_succeeds_if_delayed_attempt_was_stored(
+async def test_rejected_retry_succeeds_if_late_original_request_was_stored(
     proxied_shard: Shard, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):
     set_max_depth(proxied_shard, 1)
@@ -147,7 +149,7 @@ async def test_publish_succeeds_if_delayed_attempt_was_stored(
     assert proxied_shard.depth("group") == 1
 
 
-async def test_unconfirmed_rejection_reports_unknown_outcome(
+async def test_publish_reports_unknown_outcome_if_rejection_cannot_be_confirmed(
     proxied_shard: Shard, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):
     set_max_depth(proxied_shard, 1)

@@ -336,7 +336,7 @@ async def test_leased_held_head_is_unaffected_by_cancel_and_reschedule(shard: Sh
     assert await shard.transport.ack(lease) == 0
 
 
-async def test_cancel_searches_first_1000_messages(shard: Shard):
+async def test_cancel_searches_only_the_first_1000_messages_of_a_group(shard: Shard):
     for before, status in ((999, "ok"), (1000, "too deep")):
         with shard.row(before):
             await shard.publish_many([("group", b"1", 0)] * before)
@@ -405,7 +405,7 @@ async def test_purge_unschedules_held_messages(shard: Shard):
     assert await reschedule(shard, removed, "+5") is False
 
 
-async def test_records_left_by_purge_are_removed_when_due(shard: Shard):
+async def test_held_message_records_left_by_purge_are_removed_when_due(shard: Shard):
     await send(shard, *(held("group") for _ in range(1500)))
     assert (await shard.perform(calls.purge, ["group"])).messages == 1500
     cancelled, *remaining = (

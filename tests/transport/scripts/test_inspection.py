@@ -46,7 +46,7 @@ async def test_empty_shard_lists_all_tiers(shard: Shard):
     assert snapshot.leases_counted_fully
 
 
-async def test_wait_time_of_group_added_at_front_starts_at_publish(sync_shard: Shard):
+async def test_wait_time_of_group_added_at_front_is_measured_from_publish_time(sync_shard: Shard):
     shard = sync_shard
     for number in range(3):
         call = calls.publish(
@@ -72,7 +72,7 @@ async def test_wait_time_of_group_added_at_front_starts_at_publish(sync_shard: S
     assert explanation.group.wait_seconds == pytest.approx(3600, abs=60)
 
 
-async def test_tier_wait_includes_groups_behind_front_arrivals(sync_shard: Shard):
+async def test_longest_wait_of_tier_includes_groups_overtaken_by_new_groups(sync_shard: Shard):
     shard = sync_shard
     await shard.publish("waiting")
     shard.redis.zadd(shard.keys.ready(0), {"waiting": shard.now_ms() - 7_200_000})
@@ -156,7 +156,7 @@ async def test_lists_are_ordered_and_limited(shard: Shard):
     assert sum(view.leased for view in snapshot.tiers) == 10
 
 
-async def test_leases_do_not_hide_parked_groups(shard: Shard):
+async def test_snapshot_lists_parked_group_even_if_leases_exceed_the_limit(shard: Shard):
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(30)])
     result = await shard.transport.turn("worker", [], 30, visibility=60)
     await shard.transport.nack(result.leases[0], 3600)

@@ -178,7 +178,7 @@ async def test_all_group_states_pass_audit(sync_shard: Shard):
 
 
 @pytest.mark.failure_mode(row=3)
-async def test_all_operations_pass_audit(sync_shard: Shard):
+async def test_audit_finds_no_faults_after_any_operation(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for name, prepare in OPERATIONS.items():
@@ -300,7 +300,7 @@ async def test_malformed_and_future_dead_letters_are_reported(sync_shard: Shard)
     assert await shard.transport.perform(calls.redrive(shard.prefix, entries)) == 0
 
 
-async def test_orphaned_corrupt_data_is_dead_lettered(sync_shard: Shard):
+async def test_orphaned_corrupt_scheduled_message_is_dead_lettered_by_repair(sync_shard: Shard):
     """If it were left, the orphaned data would hide the held message from the size check."""
     shard = sync_shard
     await holding(shard)
@@ -481,7 +481,7 @@ def _low_count_limit() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_low_count_limit")
-async def test_approximate_backlog_mismatch_is_not_repaired(sync_shard: Shard):
+async def test_backlog_mismatch_based_on_approximate_count_is_not_repaired(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{n}", b"1", n % 2) for n in range(1100)])
     await shard.transport.turn("worker", [], 400, visibility=600)
@@ -494,7 +494,7 @@ async def test_approximate_backlog_mismatch_is_not_repaired(sync_shard: Shard):
 
 
 @pytest.mark.usefixtures("_low_count_limit")
-async def test_large_backlog_is_counted_after_groups_are_repaired(sync_shard: Shard):
+async def test_repairing_many_groups_leaves_correct_backlog_counters_unchanged(sync_shard: Shard):
     shard = sync_shard
     await shard.publish_many([(f"group-{n}", b"1", n % 2) for n in range(130)])
     stored = shard.redis.hgetall(shard.named("backlog"))
@@ -519,7 +519,7 @@ async def test_non_numeric_backlog_is_replaced_with_count(sync_shard: Shard):
         assert await get_faults(shard) == []
 
 
-def test_approximate_count_tolerates_concurrent_changes():
+def test_approximate_backlog_count_tolerates_concurrent_changes():
     close = [(5, {5}), (5, set()), (1000, {990, 1010}), (1000, {1020, 1060})]
     apart = [(5, {6}), (1000, {1200, 1210})]
 

@@ -89,7 +89,7 @@ def make_all_due(shard: Shard) -> None:
             shard.redis.zadd(shard.keys.ready(tier), dict.fromkeys(groups, 1))
 
 
-async def test_dead_lettering_leaves_only_the_stream(shard: Shard):
+async def test_dead_lettering_leaves_no_keys_except_the_dead_letter_stream(shard: Shard):
     ids = await shard.publish("group", *[b"%d" % number for number in range(6)])
     for number in range(3):
         await shard.transport.nack(await shard.claim(), error="boom")
@@ -103,7 +103,7 @@ async def test_dead_lettering_leaves_only_the_stream(shard: Shard):
     assert shard.redis.xlen(shard.named("dead")) == 6
 
 
-async def test_resuming_and_deregistering_leave_no_keys(shard: Shard):
+async def test_resuming_a_group_and_deregistering_a_worker_leave_no_keys(shard: Shard):
     await shard.perform(calls.pause, "group", "why")
     assert leftover_keys(shard) == {"paused"}
     await shard.perform(calls.resume, "group")

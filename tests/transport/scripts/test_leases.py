@@ -11,7 +11,7 @@ from tests.transport.shards import ONE_HOUR, Shard
 HOUR_MS = 3_600_000
 
 
-async def test_renew_extends_lock_and_score_together(shard: Shard):
+async def test_renew_extends_lock_expiry_and_ready_set_score_together(shard: Shard):
     await shard.publish("group", priority=2)
     lease = await shard.claim()
     before = shard.now_ms()
@@ -59,7 +59,7 @@ async def test_large_renewal_is_split_into_calls(shard: Shard):
 # Recovering ----------------------------------------------------------------------------------
 
 
-async def test_recover_releases_worker_leases_newer_than_token(shard: Shard):
+async def test_recover_releases_only_leases_that_worker_claimed_after_given_token(shard: Shard):
     await shard.publish_many([(group, b"1", 0) for group in "abcde"])
     await shard.transport.nack(await shard.claim(), error="boom")
     b, c = await shard.claim(), await shard.claim()
@@ -119,7 +119,7 @@ async def test_recover_scans_all_pages(shard: Shard):
     assert len((await shard.turn(want=400)).leases) == 400
 
 
-async def test_dead_worker_leases_count_as_crashes(shard: Shard):
+async def test_leases_recovered_from_dead_worker_count_as_crashes(shard: Shard):
     await shard.publish_many([(group, b"1", 0) for group in ("alone", "together", "together")])
     await shard.publish("other")
     leases = (await shard.turn(want=2, batch=2)).leases

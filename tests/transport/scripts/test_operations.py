@@ -204,7 +204,7 @@ async def test_release_with_token_ignores_other_leases(shard: Shard):
     assert (await explain(shard)).state == "due"
 
 
-async def test_release_keeps_earlier_failures(shard: Shard):
+async def test_release_keeps_failure_count_and_last_error(shard: Shard):
     await shard.publish("group")
     await shard.transport.nack(await shard.transport.claim("worker", 30), error="boom")
     await shard.transport.claim("worker", 30)
@@ -335,7 +335,7 @@ async def test_multiple_groups_can_be_purged_together(shard: Shard):
     check(shard)
 
 
-async def test_purge_counts_duplicate_group_once(shard: Shard):
+async def test_purge_counts_a_group_once_if_it_is_listed_twice(shard: Shard):
     await shard.publish("group", b"1", b"2")
 
     assert await purge(shard, "group", "group") == (1, 2)

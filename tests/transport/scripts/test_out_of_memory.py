@@ -56,7 +56,7 @@ async def test_publish_and_redrive_are_rejected(spare_shard: Shard):
 
 
 @pytest.mark.parametrize("mode", MODES)
-async def test_rejected_publish_retry_reports_unknown_outcome(
+async def test_publish_reports_unknown_outcome_if_its_retry_is_rejected(
     mode: str, spare_server: Server, raw_client: redis.Redis, queue_prefix: str
 ):
     with Proxy(spare_server.port) as proxy:
@@ -73,7 +73,7 @@ async def test_rejected_publish_retry_reports_unknown_outcome(
 
 
 @pytest.mark.failure_mode(row=25)
-async def test_workers_and_operators_can_continue(spare_shard: Shard):
+async def test_worker_and_operator_calls_succeed_when_server_is_out_of_memory(spare_shard: Shard):
     shard = spare_shard
     await shard.publish_many([(group, b"%d" % n, 0) for n in range(2) for group in "abcdefg"])
     ids = await shard.publish("skipped", b"1", b"2")

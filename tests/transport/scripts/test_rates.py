@@ -168,7 +168,7 @@ async def test_limit_persists_after_group_drains(shard: Shard):
     assert bodies(await handle(shard, GROUP_LIMIT)) == [b"2"]
 
 
-async def test_rate_state_expires_at_arrival_time(shard: Shard):
+async def test_rate_limit_key_expires_at_theoretical_arrival_time(shard: Shard):
     await shard.publish("group", b"1")
 
     await handle(shard, Rates(queue=ONE_PER_HOUR, group=BURST_OF_THREE))
@@ -219,7 +219,7 @@ async def test_queue_and_group_limits_both_apply(shard: Shard):
 # Overrides --------------------------------------------------------------------------------
 
 
-async def test_override_takes_precedence_until_cleared(shard: Shard):
+async def test_rate_override_takes_precedence_over_settings_until_cleared(shard: Shard):
     for group, rates in (("group", GROUP_LIMIT), ("", QUEUE_LIMIT)):
         with shard.row(group):
             await shard.publish("group", *[b"%d" % number for number in range(20)])
@@ -260,7 +260,7 @@ async def test_override_keeps_group_state(shard: Shard):
             check(shard)
 
 
-async def test_rate_change_makes_deferred_group_due(shard: Shard):
+async def test_rate_change_makes_rate_limited_group_due(shard: Shard):
     for rate in ("none", "5/s", ""):
         with shard.row(rate):
             await set_rate(shard, "1/d", "group")
@@ -274,7 +274,7 @@ async def test_rate_change_makes_deferred_group_due(shard: Shard):
             check(shard)
 
 
-async def test_rate_change_keeps_other_delays(shard: Shard):
+async def test_rate_change_does_not_end_backoffs_holds_or_pauses(shard: Shard):
     for reason in ("parked", "held", "paused"):
         with shard.row(reason):
             await set_rate(shard, "1/h", "group")
@@ -373,7 +373,7 @@ async def test_explain_mentions_queue_limit(shard: Shard):
 # Cost and pagination ----------------------------------------------------------------------
 
 
-async def test_cleared_override_adds_no_commands(real_shard: Shard):
+async def test_fetch_runs_no_extra_commands_after_rate_override_is_cleared(real_shard: Shard):
     shard = real_shard
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(9)])
     await shard.turn(want=1)
@@ -430,7 +430,7 @@ async def test_invalid_override_falls_back_to_settings(shard: Shard):
                 assert len(await handle(shard, GROUP_LIMIT)) == 1
 
 
-async def test_implausible_arrival_time_is_ignored(shard: Shard):
+async def test_implausible_timestamp_in_rate_limit_key_is_ignored(shard: Shard):
     await set_rate(shard, "1/m", "group")
     await shard.publish("group", b"1")
     for arrival in ("99999999999999999 99999999999999999", "9" * 400 + " 1"):

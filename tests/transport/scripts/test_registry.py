@@ -41,7 +41,7 @@ async def test_heartbeat_removes_expired_workers(shard: Shard):
     assert (await heartbeat(shard, "w1")).workers == 1
 
 
-async def test_heartbeat_keeps_existing_schema(shard: Shard):
+async def test_heartbeat_does_not_overwrite_stored_schema_version(shard: Shard):
     shard.redis.hset(shard.named("meta"), "schema", SCHEMA_VERSION + 1)
 
     assert (await heartbeat(shard, "w1")).schema == SCHEMA_VERSION + 1

@@ -51,7 +51,7 @@ async def test_resending_stores_only_new_messages(shard: Shard):
     audit(shard)
 
 
-async def test_record_expires_only_after_row_is_deleted(shard: Shard):
+async def test_relayed_id_expires_only_after_its_outbox_row_is_deleted(shard: Shard):
     message = envelope("group")
     await send(shard, message)
     assert shard.redis.lpop(shard.named("q:group"))  # Simulate handling the message.

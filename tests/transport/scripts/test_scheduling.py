@@ -81,7 +81,7 @@ async def test_fetch_reports_next_due_time(shard: Shard):
     assert 900_000 < (await promote(shard)).wait_ms <= 1_000_000
 
 
-async def test_scheduled_message_wakes_worker_only_if_due_first(shard: Shard):
+async def test_scheduled_message_wakes_worker_only_if_it_is_the_next_one_due(shard: Shard):
     wakeups = []
     for due in ("+5000000", "+6000000", "+4000000", "+4500000"):
         await send(shard, scheduled("group", due=due))
@@ -149,7 +149,7 @@ async def test_claim_and_fetch_promote_due_messages(shard: Shard):
             audit(shard)
 
 
-async def test_settle_only_fetch_promotes_and_wakes_worker(shard: Shard):
+async def test_fetch_without_claims_enqueues_due_messages_and_wakes_worker(shard: Shard):
     # A new group takes the tier of its first due message.
     second, first = await send(shard, scheduled("group", tier=1), scheduled("group", tier=4))
     set_due(shard, first, second)
@@ -185,7 +185,7 @@ async def test_promotion_keeps_empty_group_paused(shard: Shard):
     assert (shard.place("group"), shard.depth("group")) == ((0, INFINITY), 1)
 
 
-async def test_promotion_follows_settlements_in_same_fetch(shard: Shard):
+async def test_fetch_applies_settlements_before_enqueuing_due_messages(shard: Shard):
     await shard.publish_many([("halted", b"1", 1), ("drained", b"1", 1)])
     halted, drained = await shard.claim_all()
     ids = await send(shard, scheduled("halted", tier=3), scheduled("drained", tier=3))
@@ -198,7 +198,7 @@ async def test_promotion_follows_settlements_in_same_fetch(shard: Shard):
     audit(shard)
 
 
-async def test_urgent_message_overtakes_due_backlog(shard: Shard):
+async def test_due_high_priority_message_overtakes_backlog_of_due_messages(shard: Shard):
     flood = [scheduled(f"low{number}") for number in range(2200)]
     set_due(shard, *await send(shard, *flood, scheduled("urgent", tier=4)))
 
@@ -233,7 +233,7 @@ async def test_fetch_claims_nothing_until_promotion_completes(shard: Shard):
     assert leftover_keys(shard) == set()
 
 
-async def test_publish_does_not_overtake_due_backlog(shard: Shard):
+async def test_new_message_does_not_overtake_backlog_of_due_scheduled_messages(shard: Shard):
     due = [scheduled(f"g{number % 2}", b"%d" % number) for number in range(2100)]
     set_due(shard, *await send(shard, *due))
 
@@ -264,7 +264,9 @@ async def test_promotion_is_limited_by_payload_size(shard: Shard):
 # Cost -------------------------------------------------------------------------------------
 
 
-async def test_unused_scheduling_adds_one_command(real_shard: Shard):
+async def test_publish_and_fetch_command_counts_are_fixed_if_nothing_is_scheduled(
+    real_shard: Shard,
+):
     shard = real_shard
     await shard.publish_many([("warm", b"1", 0), ("up", b"2", 0)])
     [lease] = (await shard.turn(want=1)).leases
@@ -277,7 +279,7 @@ async def test_unused_scheduling_adds_one_command(real_shard: Shard):
     assert sum(result.values()) == 39, result
 
 
-async def test_heads_are_only_checked_if_messages_are_held(real_shard: Shard):
+async def test_settling_checks_next_message_for_hold_only_if_held_messages_exist(real_shard: Shard):
     shard = real_shard
 
     async def count_settle_commands() -> int:
@@ -364,7 +366,7 @@ async def test_reschedule_changes_due_time(shard: Shard):
 # Corrupt state ----------------------------------------------------------------------------
 
 
-async def test_wrong_list_type_does_not_block_other_groups(shard: Shard):
+async def test_group_list_key_of_wrong_type_does_not_block_other_groups(shard: Shard):
     ids = await send(shard, *(scheduled("broken", b"%d" % n) for n in range(150)))
     [live] = await send(shard, scheduled("live"))
     set_due(shard, *ids, live)
@@ -379,7 +381,7 @@ async def test_wrong_list_type_does_not_block_other_groups(shard: Shard):
     assert bodies(await handle_all(shard)) == [b"%d" % n for n in range(150)]
 
 
-async def test_entry_without_data_is_discarded(shard: Shard):
+async def test_schedule_entry_without_message_data_is_discarded(shard: Shard):
     lost, kept = await send(shard, scheduled("group", b"lost"), scheduled("group", b"kept"))
     set_due(shard, lost, kept)
     shard.redis.hdel(shard.named("scheduled:data"), lost)
@@ -446,7 +448,7 @@ async def test_wrong_schedule_key_type_fails_before_writing(sync_shard: Shard):
                 assert await shard.transport.ack(lease) == 1
 
 
-async def test_failed_settlement_prevents_promotion(sync_shard: Shard):
+async def test_fetch_enqueues_no_due_messages_if_a_settlement_fails(sync_shard: Shard):
     shard = sync_shard
     await shard.publish("leased")
     lease = await shard.claim()
@@ -460,7 +462,7 @@ async def test_failed_settlement_prevents_promotion(sync_shard: Shard):
     assert shard.dump() == before
 
 
-async def test_wrong_data_key_type_is_ignored_if_nothing_is_scheduled(shard: Shard):
+async def test_scheduled_data_key_of_wrong_type_is_ignored_if_nothing_is_scheduled(shard: Shard):
     await shard.publish("group")
     shard.redis.set(shard.named("scheduled:data"), "foreign")
     shard.redis.set(shard.named("scheduled:held"), "foreign")

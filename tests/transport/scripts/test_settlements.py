@@ -268,7 +268,7 @@ async def test_fetch_reports_and_counts_each_settlement(shard: Shard):
     assert {name.decode(): int(value) for name, value in stats.items()} == expected_stats
 
 
-async def test_urgent_group_is_reclaimed_in_same_fetch(shard: Shard):
+async def test_high_priority_group_is_claimed_again_by_the_fetch_that_settles_it(shard: Shard):
     await shard.publish("low", b"1")
     await shard.publish("high", b"1", b"2", priority=4)
     low, high = await shard.claim_all()

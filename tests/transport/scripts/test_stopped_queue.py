@@ -59,7 +59,7 @@ async def test_redundant_stop_and_start_return_false(shard: Shard):
     assert await start(shard) is False
 
 
-async def test_retries_are_idempotent(shard: Shard):
+async def test_retried_stop_and_start_calls_are_idempotent(shard: Shard):
     async def assert_idempotent(
         call: calls.ScriptCall[bool], undo: Callable[[Shard], Awaitable[bool]]
     ) -> None:
@@ -99,7 +99,7 @@ async def test_active_leases_can_be_renewed_and_settled(shard: Shard):
     assert len(await shard.claim_all()) == 4
 
 
-async def test_publishing_and_scheduling_continue(shard: Shard):
+async def test_publishing_and_scheduling_continue_while_queue_is_stopped(shard: Shard):
     await stop(shard)
     await shard.publish("group", b"1")
     [due] = await send(shard, scheduled("group", b"2"))
@@ -115,7 +115,7 @@ async def test_publishing_and_scheduling_continue(shard: Shard):
     assert [lease.payload for lease in await shard.claim_all()] == [b"1"]
 
 
-async def test_groups_keep_their_own_state(shard: Shard):
+async def test_stopping_and_starting_queue_does_not_change_group_states(shard: Shard):
     with collect_failures() as row:
         for state in STATES:
             with row(state):

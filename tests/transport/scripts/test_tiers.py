@@ -51,7 +51,7 @@ async def test_concurrent_publishes_use_one_tier(shard: Shard):
         assert shard.depth(group) == 10
 
 
-async def test_deleted_tier_is_recovered_from_ready_set(shard: Shard):
+async def test_missing_tier_record_is_recovered_from_ready_set(shard: Shard):
     await shard.publish("group", priority=4)
     shard.redis.hdel(shard.named("prio"), "group")
     await shard.publish("group", priority=0)
@@ -63,7 +63,7 @@ async def test_deleted_tier_is_recovered_from_ready_set(shard: Shard):
     assert shard.place("group")[0] == 4
 
 
-async def test_claim_takes_longest_waiting_group_from_min_priority(shard: Shard):
+async def test_claim_takes_longest_waiting_group_at_or_above_min_priority(shard: Shard):
     for min_priority in range(5):
         with shard.row(min_priority):
             await shard.publish_many([(f"tier-{tier}", b"1", tier) for tier in (1, 4, 0, 3, 2)])

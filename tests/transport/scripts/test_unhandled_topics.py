@@ -45,7 +45,7 @@ async def test_unhandled_group_is_reported_with_wait_time(sync_shard: Shard):
     assert set(waits.values()) == {0}
 
 
-async def test_adopt_restores_original_order(sync_shard: Shard):
+async def test_groups_regain_original_order_once_their_topic_has_a_handler(sync_shard: Shard):
     shard = sync_shard
     for group in ("a", "other", "paused", "b"):
         await shard.publish(group)

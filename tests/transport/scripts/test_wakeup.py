@@ -49,14 +49,14 @@ async def test_wait_consumes_pending_signal_or_times_out(shard: Shard):
 
 
 @pytest.mark.failure_mode(row=17)
-async def test_wait_is_shorter_than_socket_timeout(shard: Shard):
+async def test_wakeup_wait_is_capped_below_socket_timeout(shard: Shard):
     command, key, seconds = shard.unwrapped._wait_command(10**6)
 
     assert (command, key) == ("BLPOP", shard.named("wake"))
     assert float(seconds) == clients.MAX_WAIT_SECONDS < clients.SOCKET_TIMEOUT_SECONDS
 
 
-async def test_stale_signal_causes_empty_fetch(shard: Shard):
+async def test_stale_wakeup_signal_causes_only_an_empty_fetch(shard: Shard):
     await shard.publish("group")
     [lease] = (await shard.turn()).leases
     await shard.turn(Settlement.ack(lease))
@@ -83,7 +83,7 @@ async def test_signal_list_is_capped(shard: Shard):
     assert count_wakeups(shard) == MAX_WAKEUPS
 
 
-async def test_fetch_signals_if_due_groups_remain(shard: Shard):
+async def test_fetch_sends_wakeup_signal_if_due_groups_remain(shard: Shard):
     await shard.publish_many([("high-1", b"1", 3), ("high-2", b"1", 3), ("low", b"1", 0)])
     observed = []
     for _ in range(3):
@@ -100,7 +100,7 @@ async def test_fetch_signals_if_due_groups_remain(shard: Shard):
     assert count_wakeups(shard) == 1
 
 
-async def test_ack_and_nack_signal_if_messages_remain(shard: Shard):
+async def test_ack_and_nack_send_wakeup_signal_if_messages_remain(shard: Shard):
     for method in ("ack", "nack"):
         with shard.row(method):
             await shard.publish("group", b"1", b"2")
@@ -147,7 +147,7 @@ async def test_single_worker_claims_remaining_groups_on_next_fetch(shard: Shard)
     assert [len((await shard.turn(free_threads=0)).leases) for _ in range(2)] == [3, 3]
 
 
-async def test_wrong_signal_key_type_disables_sharing(shard: Shard):
+async def test_prefetch_claims_all_groups_if_wakeup_key_has_wrong_type(shard: Shard):
     await shard.publish_many([(f"group-{number}", b"1", 0) for number in range(6)])
     shard.redis.set(shard.named("wake"), "foreign")
 

@@ -574,7 +574,7 @@ def test_all_scripts_are_covered():
 
 
 @pytest.mark.failure_mode(row=23)
-async def test_wrong_type_names_key_and_writes_nothing(sync_shard: Shard):
+async def test_wrong_key_type_error_names_the_key_and_nothing_is_written(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for title, case in CASES.items():
@@ -592,7 +592,7 @@ async def test_wrong_type_names_key_and_writes_nothing(sync_shard: Shard):
 
 
 @pytest.mark.failure_mode(row=23)
-async def test_wrong_counter_and_signal_types_are_tolerated(sync_shard: Shard):
+async def test_counter_and_wakeup_keys_of_wrong_type_are_tolerated(sync_shard: Shard):
     shard = sync_shard
     with collect_failures() as row:
         for title, case in CASES.items():
@@ -663,7 +663,7 @@ async def test_group_with_invalid_score_can_be_inspected(shard: Shard):
         assert explained.group.wait_seconds < 1e12
 
 
-async def test_recover_skips_invalid_token(shard: Shard):
+async def test_recover_skips_lease_with_invalid_token(shard: Shard):
     first, second = await _two_leases(shard)
     shard.redis.set(shard.keys.lock(first.group), "mine", keepttl=True)
 
@@ -673,7 +673,7 @@ async def test_recover_skips_invalid_token(shard: Shard):
     assert [lease.group for lease in await shard.claim_all()] == [second.group]
 
 
-async def test_wait_raises_on_wrong_signal_key_type(shard: Shard):
+async def test_wait_raises_error_if_wakeup_key_has_wrong_type(shard: Shard):
     break_key(shard, "wake")
 
     with pytest.raises(WrongKeyType):

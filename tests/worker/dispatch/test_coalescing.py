@@ -269,7 +269,7 @@ def test_coalescing_of_long_backlog_continues_at_next_claim(harness, monkeypatch
     assert [heads(fetch(client)), heads(fetch(client))] == [[], [24]]
 
 
-def test_byte_limit_does_not_end_coalescing(harness):
+def test_coalescing_reaches_newest_message_despite_byte_limit(harness):
     for n in range(12):
         for group in "abc":
             harness.publish("edit", group, n=n, padding="x" * 200_000)
@@ -310,7 +310,7 @@ def test_window_starts_at_first_message_and_does_not_restart(harness):
     assert heads(fetch(client)) == [2]
 
 
-def test_window_ends_before_any_message_expires(harness):
+def test_batching_window_ends_before_any_message_expires(harness):
     harness.publish("edit.window", n=1, options={"expires_in": HOUR})
     fetch(make_client(harness))
     assert get_wait_ms(harness) == HOUR_MS / 2
@@ -339,7 +339,7 @@ def test_window_checks_are_throttled_and_cover_all_groups(harness):
 
 
 @pytest.mark.parametrize("last_group", ["a", "c"])
-def test_groups_of_a_mixed_batch_share_a_window(harness, last_group):
+def test_groups_of_a_cross_group_batch_share_a_batching_window(harness, last_group):
     client = make_client(harness)
     for group in "ab":
         harness.publish("mixed", group, n=0)

@@ -106,7 +106,7 @@ def record_fetches(count: int, **options: Any) -> list[str]:
     return events
 
 
-def test_next_fetch_is_sent_before_dispatching() -> None:
+def test_next_fetch_is_sent_before_leases_of_previous_fetch_are_dispatched() -> None:
     expected = ["a1 begins", "a1 ends", "a2 begins", "a1 dispatched", "a2 ends"]
     assert record_fetches(1, concurrency=2) == expected
 
@@ -138,7 +138,7 @@ def test_fetch_requests_half_the_capacity() -> None:
         assert actual == expected, (concurrency, fills_demand)
 
 
-def test_long_prefetch_queue_delays_fetch() -> None:
+def test_next_fetch_is_delayed_while_prefetch_queue_is_over_half_full() -> None:
     dispatcher, prefetched = make_dispatcher(FakeClient("a", []), concurrency=1)
     for _ in range(MAX_PREFETCH // 2 + 1):
         prefetched.add(dummy_lease())
@@ -149,7 +149,7 @@ def test_long_prefetch_queue_delays_fetch() -> None:
     assert dispatcher._next_fetch_at() == 0
 
 
-def test_reply_is_read_when_prefetch_queue_empties(monkeypatch) -> None:
+def test_fetch_reply_is_read_when_prefetch_queue_empties(monkeypatch) -> None:
     monkeypatch.setattr("groupqueue.worker.dispatch.dispatcher.PREFETCH_WINDOW_SECONDS", 3600)
     client = FakeClient("a", [])
     dispatcher, prefetched = make_dispatcher(client, concurrency=1)
@@ -167,7 +167,7 @@ def test_reply_is_read_when_prefetch_queue_empties(monkeypatch) -> None:
     assert client.finished == [in_flight]
 
 
-def test_reply_is_read_after_prefetch_window() -> None:
+def test_fetch_reply_is_read_when_prefetch_window_ends() -> None:
     dispatcher, prefetched = make_dispatcher(FakeClient("a", events := []), concurrency=1)
     prefetched.add(dummy_lease())
 

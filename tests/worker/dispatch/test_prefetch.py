@@ -81,7 +81,7 @@ def test_no_prefetch_while_all_threads_are_stalled(monkeypatch, busy, spare):
     assert queue.spare == (0 if busy else MAX_PREFETCH)  # The handlers were slow.
 
 
-def test_prefetch_is_limited_by_handler_duration(monkeypatch):
+def test_number_of_prefetched_leases_depends_on_handler_duration(monkeypatch):
     queue = PrefetchQueue(fail_on_release, slots=3)
     for _ in range(60):
         handle(queue, monkeypatch, 0.002)
@@ -89,7 +89,7 @@ def test_prefetch_is_limited_by_handler_duration(monkeypatch):
     assert queue.spare == 12  # Four leases of just over 2 ms per thread fit in 10 ms.
 
 
-def test_stalled_leases_are_released_in_order():
+def test_prefetched_leases_that_wait_too_long_are_released_in_order():
     released: list[InFlight] = []
     is_done = threading.Event()
 
@@ -138,7 +138,9 @@ def test_prefetch_reduces_round_trips(
     assert valkey_harness.client.info("commandstats")["cmdstat_evalsha"]["calls"] < 300
 
 
-def test_stalled_leases_move_to_another_worker(harness: WorkerHarness) -> None:
+def test_prefetched_leases_that_wait_too_long_move_to_another_worker(
+    harness: WorkerHarness,
+) -> None:
     harness.config.constants |= ALWAYS_FAST
     fill(harness)
     harness.start_worker("--concurrency", THREADS)
@@ -171,7 +173,7 @@ def test_newly_started_worker_gets_share_of_groups(harness: WorkerHarness) -> No
     harness.open_gate()
 
 
-def test_drain_releases_prefetched_leases(harness: WorkerHarness) -> None:
+def test_graceful_shutdown_releases_prefetched_leases(harness: WorkerHarness) -> None:
     harness.config.constants |= ALWAYS_FAST | NO_PREFETCH_TIMEOUT
     fill(harness)
     worker = harness.start_worker("--concurrency", THREADS)

@@ -103,7 +103,7 @@ def test_backlog_does_not_starve_other_shards_or_queues(harness: WorkerHarness) 
 
 
 @pytest.mark.long
-def test_crash_and_shutdown_free_leases_on_all_shards(
+def test_leases_on_all_shards_are_released_after_crash_or_shutdown(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(SHARDS=4, VISIBILITY_TIMEOUT=3600, MAX_CRASHES=5)
@@ -119,7 +119,7 @@ def test_crash_and_shutdown_free_leases_on_all_shards(
     assert f"Recovered 1 group in shard 3 of queue {harness.queue!r}" in worker.log
 
 
-def test_worker_follows_resharding_and_exits_on_stale_setting(
+def test_worker_follows_resharding_and_exits_if_shards_setting_is_outdated(
     harness: WorkerHarness,
 ) -> None:
     harness.config.constants |= FAST_HEARTBEATS | NO_POLLING
@@ -198,7 +198,9 @@ def test_dead_letter_retention_is_split_across_shards(harness: WorkerHarness) ->
 
 
 @pytest.mark.long
-def test_crash_suspect_waits_for_running_handlers_on_other_shards(harness: WorkerHarness) -> None:
+def test_message_near_crash_limit_waits_for_running_handlers_on_other_shards(
+    harness: WorkerHarness,
+) -> None:
     harness.config.constants["groupqueue.worker.dispatch.crash_isolation.MAX_WAIT_SECONDS"] = 3600
     harness.configure(SHARDS=4, MAX_CRASHES=2)
     keys, suspect = prefix(harness, 2), group_in(2)
@@ -236,7 +238,7 @@ def test_worker_watches_fewer_shards_as_more_workers_join() -> None:
         assert sum(assignment.poll_seconds(shard, 2) == 2 for shard in range(16)) == watched
 
 
-def test_peers_are_live_workers_in_same_state(harness: WorkerHarness) -> None:
+def test_heartbeat_counts_only_live_workers_in_same_state_as_peers(harness: WorkerHarness) -> None:
     harness.configure(SHARDS=4)
     for number in range(99):
         beat(harness, f"w{number}", peer="busy 0", behind="3")
@@ -251,7 +253,9 @@ def test_peers_are_live_workers_in_same_state(harness: WorkerHarness) -> None:
 
 
 @pytest.mark.long
-def test_worker_polls_shard_with_reported_backlog(valkey_harness: WorkerHarness) -> None:
+def test_worker_polls_unwatched_shard_when_another_worker_reports_a_backlog(
+    valkey_harness: WorkerHarness,
+) -> None:
     harness = valkey_harness
     harness.config.constants |= (
         FAST_HEARTBEATS
@@ -276,7 +280,9 @@ def test_worker_polls_shard_with_reported_backlog(valkey_harness: WorkerHarness)
     )
 
 
-def test_lease_holder_counts_as_alive_before_first_shard_heartbeat(harness: WorkerHarness) -> None:
+def test_lease_holder_counts_as_alive_before_its_first_heartbeat_on_the_shard(
+    harness: WorkerHarness,
+) -> None:
     harness.configure(SHARDS=4)
     harness.publish("note", group_in(3))
     beat(harness, "new", pid="1")

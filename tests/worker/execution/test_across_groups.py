@@ -162,7 +162,7 @@ def test_partitions_are_not_mixed(drain, configure):
     assert calls == ["a c", "b d"]
 
 
-def test_middleware_error_on_exit_splits_batch(drain, configure):
+def test_batch_is_split_if_middleware_raises_error_on_exit(drain, configure):
     configure(MIDDLEWARE=[f"{__name__}.Tenants"])
     calls = declare(Delivery.acknowledge)
     send("ax")
@@ -215,7 +215,7 @@ class Reading(TypedDict):
     value: int
 
 
-def test_payloads_are_validated_and_restored_after_split(drain):
+def test_invalid_payload_is_excluded_and_mutated_payloads_are_reset_after_split(drain):
     pytest.importorskip("msgspec")
     stored = []
 

@@ -115,7 +115,7 @@ def test_batch_contains_single_topic(live_harness: WorkerHarness, group: str) ->
 
 
 @sync_and_async
-def test_error_fails_first_unacknowledged_message(
+def test_error_counts_as_failure_of_first_unacknowledged_message(
     live_harness: WorkerHarness, group: str, topic: str
 ) -> None:
     with paused(live_harness.queue, group):
@@ -132,7 +132,9 @@ def test_error_fails_first_unacknowledged_message(
     assert numbers(succeeded) == [0, 1, 0, 1, 2, 3, 4]
 
 
-def test_acknowledgements_after_a_gap_are_ignored(live_harness: WorkerHarness, group: str) -> None:
+def test_acknowledgements_after_an_unacknowledged_message_are_ignored(
+    live_harness: WorkerHarness, group: str
+) -> None:
     with paused(live_harness.queue, group):
         live_harness.publish("batch", group, n=0)
         live_harness.publish("batch", group, n=1, acknowledge=True)
@@ -145,7 +147,7 @@ def test_acknowledgements_after_a_gap_are_ignored(live_harness: WorkerHarness, g
     assert numbers(live_harness.traces.all("message_failed", group=group)) == [0, 2]
 
 
-def test_retry_snooze_and_reject_apply_to_first_unacknowledged(
+def test_retry_snooze_and_reject_apply_to_first_unacknowledged_message(
     live_harness: WorkerHarness, group: str
 ) -> None:
     queue = batch_queue(live_harness)
@@ -194,7 +196,7 @@ def test_error_is_ignored_if_all_messages_were_acknowledged(
     live_harness.workers[0].wait_for_logged("after the message was handled")
 
 
-def test_open_transaction_discards_acknowledgements(
+def test_acknowledgements_are_discarded_if_handler_leaves_transaction_open(
     batching: WorkerHarness, tmp_path: Path
 ) -> None:
     database = SQLite(tmp_path)
@@ -216,7 +218,9 @@ def test_open_transaction_discards_acknowledgements(
 # Plain handlers under --batch --------------------------------------------------------------------
 
 
-def test_plain_handlers_share_one_lease(live_harness: WorkerHarness, group: str) -> None:
+def test_consecutive_messages_for_non_batch_handlers_share_one_lease(
+    live_harness: WorkerHarness, group: str
+) -> None:
     queue = batch_queue(live_harness)
     topics = ["note", "note", "fail", "note", "note.async", "fail.async", "note.async"]
     with paused(queue, group):
@@ -235,7 +239,7 @@ def test_plain_handlers_share_one_lease(live_harness: WorkerHarness, group: str)
     assert leases == [[0, 1], [2], [3], [4], [5], [6]]
 
 
-def test_lease_ends_before_corrupt_or_unhandled_message(
+def test_batch_lease_ends_before_corrupt_message_or_unhandled_topic(
     live_harness: WorkerHarness, group: str
 ) -> None:
     queue = batch_queue(live_harness)
@@ -272,7 +276,7 @@ def test_invalid_payload_ends_lease_and_is_dead_lettered(
     assert [letter["reason"] for letter in live_harness.dead_letters(group, queue)] == ["payload"]
 
 
-def test_lease_is_settled_after_max_run_time(
+def test_batch_lease_is_settled_early_after_max_run_time(
     harness: WorkerHarness,
 ) -> None:
     harness.config.constants["groupqueue.worker.execution.executor.MAX_RUN_SECONDS"] = 0
@@ -288,7 +292,7 @@ def test_lease_is_settled_after_max_run_time(
 # Limits and shutdown ----------------------------------------------------------------------
 
 
-def test_max_messages_and_batch_option_limit_batches(
+def test_batches_are_limited_by_max_messages_and_batch_options(
     batching: WorkerHarness,
 ) -> None:
     batching.publish_numbered("batch", ["g1", "g2", "g3"], 5)
@@ -302,7 +306,7 @@ def test_max_messages_and_batch_option_limit_batches(
     assert max(len(trace.numbers) for trace in batching.traces.all("called")) == 2
 
 
-def test_shutdown_acks_finished_messages_and_releases_rest(
+def test_shutdown_acks_finished_messages_and_releases_the_rest(
     batching: WorkerHarness,
 ) -> None:
     heads = {}
@@ -395,7 +399,7 @@ def test_batch_timeout_restarts_process_and_splits_batch(
 # Lost leases -----------------------------------------------------------------------------------
 
 
-def test_lost_lease_stops_batch_and_signals_each_message(
+def test_lost_lease_stops_batch_and_sends_signal_for_each_started_message(
     batching: WorkerHarness,
 ) -> None:
     for topic in ("batch", "batch.async"):
@@ -450,7 +454,9 @@ def test_timeout_of_mixed_batch_is_reported_once(batching: WorkerHarness) -> Non
     assert len(batching.traces.all("message_failed")) == 1
 
 
-def test_early_return_from_mixed_batch_acks_no_other_group(batching: WorkerHarness) -> None:
+def test_early_return_after_losing_one_lease_of_mixed_batch_acks_no_other_group(
+    batching: WorkerHarness,
+) -> None:
     batching.publish("mixed", "a", n=0)
     batching.publish("mixed", "b", n=1, gate="gate")
     batching.publish("mixed", "c", n=2)
@@ -464,7 +470,9 @@ def test_early_return_from_mixed_batch_acks_no_other_group(batching: WorkerHarne
     assert sorted(delivery_counts(batching.wait_for_ended(3))) == [(n, 1, 1, 0) for n in range(3)]
 
 
-def test_slow_mixed_batch_releases_other_topics_and_stops_cleanly(batching: WorkerHarness) -> None:
+def test_slow_mixed_batch_releases_leases_of_other_topics_and_shuts_down_cleanly(
+    batching: WorkerHarness,
+) -> None:
     batching.publish("mixed", "a", n=0)
     batching.publish("mixed", "b", n=1, acknowledge=True)
     batching.publish("note", "plain")
@@ -521,7 +529,7 @@ def test_timeout_resets_between_messages(in_flight: InFlight) -> None:
     )
 
 
-def test_next_delivery_reports_lease_lost_between_messages(in_flight: InFlight) -> None:
+def test_lease_lost_between_messages_is_visible_on_the_next_delivery(in_flight: InFlight) -> None:
     seen: list[Delivery] = []
 
     def lose_lease() -> bool:

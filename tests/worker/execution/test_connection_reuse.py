@@ -46,7 +46,7 @@ def test_invalid_conn_max_age_is_rejected(value: str) -> None:
         pytest.param(["--conn-max-age", 0], "", MESSAGES * 2, 0, marks=pytest.mark.long),
     ],
 )
-def test_worker_reuses_connections_or_warns_once(
+def test_worker_reuses_connections_with_conn_max_age_and_warns_once_without_it(
     postgresql: PostgreSQL,
     harness: WorkerHarness,
     *,
@@ -103,7 +103,7 @@ def get_fixes(database: Database, role: str = "handler", **settings: Any) -> lis
 
 
 @requires_postgresql
-def test_only_handlers_that_reconnect_to_a_server_are_reported(
+def test_reconnect_warning_applies_only_to_handlers_using_unpooled_database_server(
     postgresql: PostgreSQL, tmp_path: Path, django_db_blocker
 ) -> None:
     with django_db_blocker.unblock():

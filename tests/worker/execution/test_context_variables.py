@@ -88,7 +88,7 @@ def test_each_delivery_starts_with_startup_context(
     assert len(clients) == len({trace.thread for trace in observed})
 
 
-def test_query_log_is_cleared(live_harness: WorkerHarness, group: str) -> None:
+def test_query_log_is_cleared_between_messages(live_harness: WorkerHarness, group: str) -> None:
     live_harness.publish_numbered("query", [group], 3)
 
     ended = live_harness.wait_for_ended(3, topic="query")

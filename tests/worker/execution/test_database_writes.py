@@ -80,14 +80,14 @@ def test_read_only_errors_do_not_use_up_attempts(database, options, harness: Wor
     assert harness.dead_letters() == []
 
 
-def test_only_mysql_read_only_options_are_detected() -> None:
+def test_mysql_error_1290_counts_as_read_only_only_for_read_only_option() -> None:
     assert is_read_only(OperationalError(1290, "running with the --super-read-only option"))
     assert not is_read_only(OperationalError(1290, "running with the --secure-file-priv option"))
     assert not is_read_only(KeyError(1792))
 
 
 @pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL, POOL, MARIADB])
-def test_handler_fails_without_autocommit_only_if_it_does_not_commit(
+def test_with_autocommit_off_handler_fails_only_if_it_leaves_work_uncommitted(
     kind, database, options, harness: WorkerHarness
 ) -> None:
     options["AUTOCOMMIT"] = False

@@ -192,7 +192,7 @@ def test_any_exception_counts_as_failed_attempt(
 
 
 @sync_and_async
-def test_retry_uses_custom_delay_and_counts_attempt(
+def test_retry_exception_sets_custom_delay_and_counts_as_an_attempt(
     live_harness: WorkerHarness, group: str, suffix: str
 ) -> None:
     live_harness.publish(f"steer{suffix}", group, error="retry", delay=0.01)

@@ -35,7 +35,9 @@ def database() -> Iterator[tuple[dict[str, Any], Any]]:
     server.drop()
 
 
-def test_all_handler_types_write_to_publisher_schema(database, harness: WorkerHarness) -> None:
+def test_all_handler_types_write_to_schema_of_publishing_tenant(
+    database, harness: WorkerHarness
+) -> None:
     harness.config.databases["default"], session = database
     harness.publish("plain", "no header")
     harness.config.queues[harness.queue] = harness.config.queues[harness.queue] | {

@@ -107,7 +107,7 @@ def test_invalid_payload_does_not_fail_rest_of_batch(
     assert "`$.order`" in letter.error
 
 
-def test_lease_ends_before_invalid_payload(handled: list[Any]) -> None:
+def test_batch_lease_ends_before_message_with_invalid_payload(handled: list[Any]) -> None:
     bodies = [JSONCodec().encode("one", payload, None) for payload in (PAID, PAID, INVALID)]
     rest = tuple(Leased(b"1" * 32 + b"1".zfill(13) + b"0" * 13 + body) for body in bodies[1:])
     now = time.monotonic()

@@ -50,7 +50,7 @@ def test_groups_are_reclaimed_after_lease_expiry(
 
 
 @pytest.mark.failure_mode(row=1)
-def test_supervisor_frees_crashed_leases_immediately(
+def test_supervisor_releases_leases_of_crashed_process_immediately(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(VISIBILITY_TIMEOUT=3600)
@@ -162,7 +162,7 @@ def test_processes_drain_when_supervisor_dies(
 # Misbehaving handlers ---------------------------------------------------------------------
 
 
-def test_stopped_event_loop_restarts_process_and_counts_crash(
+def test_stopped_event_loop_restarts_process_and_counts_as_a_crash(
     harness: WorkerHarness,
 ) -> None:
     worker = harness.start_worker()
@@ -197,7 +197,7 @@ def test_forked_child_exits_after_handler(harness: WorkerHarness) -> None:
 
 
 @pytest.mark.failure_mode(row=7)
-def test_timeout_restarts_process_and_counts_crash(
+def test_handler_timeout_restarts_process_and_counts_as_a_crash(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate", "neighbour")
@@ -239,7 +239,7 @@ def suspend_and_take_over(harness: WorkerHarness, running: Iterable[Trace]) -> i
 
 
 @pytest.mark.failure_mode(row=2)
-def test_stale_result_does_not_affect_new_holder(
+def test_result_from_stale_lease_does_not_affect_new_lease_holder(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("late", "returns", fails=False)
@@ -266,7 +266,7 @@ def test_stale_result_does_not_affect_new_holder(
 
 
 @pytest.mark.failure_mode(row=2)
-def test_stale_result_does_not_ack_next_message(
+def test_result_from_stale_lease_does_not_ack_next_message(
     harness: WorkerHarness,
 ) -> None:
     harness.publish("gate", n=0)
@@ -324,7 +324,7 @@ def test_only_crashing_message_is_marked_poison(harness: WorkerHarness, on_exhau
 # Quarantine -------------------------------------------------------------------------------
 
 
-def test_crash_is_not_counted_against_waiting_message(
+def test_crash_is_not_counted_against_message_waiting_to_run_in_isolation(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(MAX_CRASHES=2)
@@ -348,7 +348,7 @@ def test_crash_is_not_counted_against_waiting_message(
     assert (started.deliveries, started.crashes) == (2, 1)
 
 
-def test_crash_suspect_runs_in_isolation_without_blocking_process(
+def test_message_near_crash_limit_runs_alone_without_blocking_process(
     harness: WorkerHarness,
 ) -> None:
     harness.configure(MAX_CRASHES=2)

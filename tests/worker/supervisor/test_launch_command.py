@@ -146,7 +146,7 @@ def test_worker_processes_rerun_entry_point(harness: WorkerHarness, project: Pro
             assert report == expected | case.expected
 
 
-def test_falls_back_when_entry_point_cannot_run_twice(
+def test_worker_uses_django_setup_when_entry_script_cannot_be_rerun(
     harness: WorkerHarness, project: Project
 ) -> None:
     project.write()

@@ -47,7 +47,7 @@ class HttpWorker:
         wait_until(matches, f"{status} {text!r} at {path}")
 
 
-def test_redis_outage_fails_readiness_but_not_liveness(
+def test_redis_outage_fails_readiness_probe_but_not_liveness_probe(
     valkey_harness: WorkerHarness, valkey: Server
 ) -> None:
     worker = HttpWorker(valkey_harness, "--processes", 2)
@@ -61,7 +61,7 @@ def test_redis_outage_fails_readiness_but_not_liveness(
     worker.wait_for("/readyz", 200)
 
 
-def test_suspended_process_fails_liveness(harness: WorkerHarness) -> None:
+def test_suspended_process_fails_liveness_probe(harness: WorkerHarness) -> None:
     harness.config.constants |= {
         "groupqueue.worker.supervisor.health.MAX_SILENCE_SECONDS": 1,
         "groupqueue.worker.services.liveness.REPORT_SECONDS": 0.05,

@@ -99,7 +99,7 @@ def test_invalid_limits_are_rejected() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("limit", ["--burst", "--max-messages=5"])
-def test_burst_and_max_messages_runs_continue_after_recycling(
+def test_worker_with_burst_or_max_messages_option_continues_after_recycling(
     harness: WorkerHarness, limit: str
 ) -> None:
     harness.publish_numbered("note", "ab" if limit != "--burst" else "a", 5)
@@ -113,7 +113,9 @@ def test_burst_and_max_messages_runs_continue_after_recycling(
 
 
 @pytest.mark.long
-def test_shutdown_timeout_applies_only_during_worker_shutdown(harness: WorkerHarness) -> None:
+def test_shutdown_timeout_applies_to_worker_shutdown_but_not_to_recycling(
+    harness: WorkerHarness,
+) -> None:
     harness.publish("gate", "finishes")
     harness.publish("gate.async", "interrupted", gate="never")
     worker = harness.start_worker(

@@ -19,7 +19,7 @@ from tests.worker.traces import wait_until
 
 
 @pytest.mark.failure_mode(row=26)
-def test_eviction_policy_requires_unsafe_server(
+def test_worker_rejects_eviction_policy_unless_unsafe_server_option_is_given(
     valkey_harness: WorkerHarness,
 ) -> None:
     valkey_harness.client.config_set("maxmemory-policy", "allkeys-lru")
@@ -61,7 +61,9 @@ def test_missing_acl_permission_is_reported(
 
 @pytest.mark.parametrize(("schema", "expected"), [(1000, "version 1000"), ("abc", "version 'abc'")])
 @pytest.mark.failure_mode(row=36)
-def test_unknown_schema_stops_worker(harness: WorkerHarness, schema: object, expected: str) -> None:
+def test_unknown_schema_version_stops_worker(
+    harness: WorkerHarness, schema: object, expected: str
+) -> None:
     harness.client.hset(harness.keys.named("meta"), "schema", schema)
     harness.publish("note")
     worker = harness.start_worker()
@@ -102,7 +104,9 @@ def test_repeated_startup_failures_stop_worker(harness: WorkerHarness) -> None:
     assert "1 restart" in worker.printed
 
 
-def test_permanent_failure_drains_other_processes(harness: WorkerHarness) -> None:
+def test_permanent_startup_failure_of_one_process_stops_the_others_gracefully(
+    harness: WorkerHarness,
+) -> None:
     harness.config.constants["groupqueue.worker.supervisor.main.MAX_FAILED_STARTS"] = 0
     harness.publish("gate")
     worker = harness.start_worker("--processes", 2)
@@ -143,7 +147,7 @@ def test_configuration_error_is_not_retried(
 # Autoreload -------------------------------------------------------------------------------
 
 
-def test_reload_drains_and_loads_new_code(
+def test_reload_waits_for_running_handlers_and_loads_new_code(
     harness: WorkerHarness,
 ) -> None:
     handlers = harness.add_app("edited", EDITED_HANDLER.format(word="before"))
