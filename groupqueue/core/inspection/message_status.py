@@ -63,8 +63,9 @@ def read_statuses(
 ) -> Flow[tuple[MessageStatus, ...]]:
     """Read the status of messages given as (group, id) pairs, however large their groups are.
 
-    A message that has left its group is looked up in its receipt (the outcome that is recorded
-    after an operator action), in the newest 500 dead letters and in the history. The others get a receipt, so that a later call finds their outcome.
+    A message that has left its group is looked up in its receipt (a temporary record of its
+    outcome), in the newest 500 dead letters and in the history. A message that is still queued gets
+    a receipt, so that a later call finds its outcome.
     """
     messages = [(group, message_id) for group, message_id in messages]  # Lists aren't hashable.
     watched = 0
