@@ -25,7 +25,7 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch.shard_client import MAX_IDLE_SECONDS, Demand, ShardClient
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.in_flight import always_false
-from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.lease_renewal import LeaseRenewer
 from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.services.heartbeats import HEARTBEAT_SECONDS, REGISTRY_TTL_MS

@@ -13,19 +13,17 @@ if TYPE_CHECKING:
     from groupqueue.core.codec import Content as Content
     from groupqueue.core.codec import JSONCodec as JSONCodec
     from groupqueue.core.delivery import Delivery as Delivery
-    from groupqueue.core.history import History as History
-    from groupqueue.core.history import HistoryEntry as HistoryEntry
-    from groupqueue.core.inspection.details import Agenda as Agenda
-    from groupqueue.core.inspection.details import DeadLetter as DeadLetter
-    from groupqueue.core.inspection.details import Explanation as Explanation
-    from groupqueue.core.inspection.details import LetterFilter as LetterFilter
-    from groupqueue.core.inspection.details import Letters as Letters
-    from groupqueue.core.inspection.details import Peeked as Peeked
-    from groupqueue.core.inspection.details import Scheduled as Scheduled
-    from groupqueue.core.inspection.details import StoredMessage as StoredMessage
     from groupqueue.core.inspection.group_and_id_search import SearchResult as SearchResult
+    from groupqueue.core.inspection.group_and_message_details import Agenda as Agenda
+    from groupqueue.core.inspection.group_and_message_details import DeadLetter as DeadLetter
+    from groupqueue.core.inspection.group_and_message_details import Explanation as Explanation
+    from groupqueue.core.inspection.group_and_message_details import LetterFilter as LetterFilter
+    from groupqueue.core.inspection.group_and_message_details import Letters as Letters
+    from groupqueue.core.inspection.group_and_message_details import Peeked as Peeked
+    from groupqueue.core.inspection.group_and_message_details import Scheduled as Scheduled
+    from groupqueue.core.inspection.group_and_message_details import StoredMessage as StoredMessage
+    from groupqueue.core.inspection.group_ranking import RankedGroups as RankedGroups
     from groupqueue.core.inspection.message_status import MessageStatus as MessageStatus
-    from groupqueue.core.inspection.ranking import RankedGroups as RankedGroups
     from groupqueue.core.inspection.snapshot import GroupView as GroupView
     from groupqueue.core.inspection.snapshot import HeldGroups as HeldGroups
     from groupqueue.core.inspection.snapshot import Snapshot as Snapshot
@@ -33,6 +31,8 @@ if TYPE_CHECKING:
     from groupqueue.core.inspection.snapshot import WorkerView as WorkerView
     from groupqueue.core.inspection.topic_backlog import TopicBacklog as TopicBacklog
     from groupqueue.core.inspection.trends import Trend as Trend
+    from groupqueue.core.message_history import History as History
+    from groupqueue.core.message_history import HistoryEntry as HistoryEntry
     from groupqueue.core.messages import Lease as Lease
     from groupqueue.core.messages import Message as Message
     from groupqueue.core.messages import Outgoing as Outgoing
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from groupqueue.core.operations.bulk_jobs import BulkJob as BulkJob
     from groupqueue.core.operations.bulk_jobs import JobView as JobView
     from groupqueue.core.operations.error_summary import ErrorOverview as ErrorOverview
-    from groupqueue.core.operations.halted_groups import HaltFilter as HaltFilter
+    from groupqueue.core.operations.halted_group_search import HaltFilter as HaltFilter
     from groupqueue.core.operations.integrity import Audit as Audit
     from groupqueue.core.operations.integrity import Fault as Fault
     from groupqueue.exceptions import Reject as Reject
@@ -66,45 +66,45 @@ __version__ = "0.1.0"
 # package doesn't load Django, which makes it safe to use in a settings module.
 _EXPORTS = {
     "Action": "groupqueue.core.operations.audit_log",
-    "Agenda": "groupqueue.core.inspection.details",
+    "Agenda": "groupqueue.core.inspection.group_and_message_details",
     "AsyncRedisTransport": "groupqueue.transport.async_redis",
     "Audit": "groupqueue.core.operations.integrity",
     "BulkJob": "groupqueue.core.operations.bulk_jobs",
     "Codec": "groupqueue.core.codec",
     "Content": "groupqueue.core.codec",
-    "DeadLetter": "groupqueue.core.inspection.details",
+    "DeadLetter": "groupqueue.core.inspection.group_and_message_details",
     "Delivery": "groupqueue.core.delivery",
     "ErrorOverview": "groupqueue.core.operations.error_summary",
-    "Explanation": "groupqueue.core.inspection.details",
+    "Explanation": "groupqueue.core.inspection.group_and_message_details",
     "Fault": "groupqueue.core.operations.integrity",
     "GroupView": "groupqueue.core.inspection.snapshot",
-    "HaltFilter": "groupqueue.core.operations.halted_groups",
+    "HaltFilter": "groupqueue.core.operations.halted_group_search",
     "Handler": "groupqueue.handlers",
     "HeldGroups": "groupqueue.core.inspection.snapshot",
     "JSONCodec": "groupqueue.core.codec",
     "JobView": "groupqueue.core.operations.bulk_jobs",
     "Lease": "groupqueue.core.messages",
-    "LetterFilter": "groupqueue.core.inspection.details",
-    "Letters": "groupqueue.core.inspection.details",
+    "LetterFilter": "groupqueue.core.inspection.group_and_message_details",
+    "Letters": "groupqueue.core.inspection.group_and_message_details",
     "Message": "groupqueue.core.messages",
-    "History": "groupqueue.core.history",
-    "HistoryEntry": "groupqueue.core.history",
+    "History": "groupqueue.core.message_history",
+    "HistoryEntry": "groupqueue.core.message_history",
     "TopicBacklog": "groupqueue.core.inspection.topic_backlog",
     "MessageStatus": "groupqueue.core.inspection.message_status",
     "Outgoing": "groupqueue.core.messages",
     "PartialQueue": "groupqueue.queues",
-    "Peeked": "groupqueue.core.inspection.details",
+    "Peeked": "groupqueue.core.inspection.group_and_message_details",
     "Queue": "groupqueue.queues",
-    "RankedGroups": "groupqueue.core.inspection.ranking",
+    "RankedGroups": "groupqueue.core.inspection.group_ranking",
     "RedisTransport": "groupqueue.transport.redis",
     "Reject": "groupqueue.exceptions",
     "Retry": "groupqueue.exceptions",
-    "Scheduled": "groupqueue.core.inspection.details",
+    "Scheduled": "groupqueue.core.inspection.group_and_message_details",
     "SearchResult": "groupqueue.core.inspection.group_and_id_search",
     "Settlement": "groupqueue.core.calls",
     "Snapshot": "groupqueue.core.inspection.snapshot",
     "Snooze": "groupqueue.exceptions",
-    "StoredMessage": "groupqueue.core.inspection.details",
+    "StoredMessage": "groupqueue.core.inspection.group_and_message_details",
     "TierView": "groupqueue.core.inspection.snapshot",
     "Trend": "groupqueue.core.inspection.trends",
     "Turned": "groupqueue.core.calls",

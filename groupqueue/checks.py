@@ -16,8 +16,8 @@ from django.utils.module_loading import import_string
 
 from groupqueue import conf, django_test_hooks, handlers
 from groupqueue.core.payload_types import PayloadMismatch
+from groupqueue.core.periodic_schedules import tick_payload
 from groupqueue.core.retries import RetryPolicy
-from groupqueue.core.schedules import tick_payload
 from groupqueue.core.validators import format_duration
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.transport import embedded

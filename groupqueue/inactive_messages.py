@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from groupqueue import conf
-from groupqueue.core import serializers
-from groupqueue.core.history import History
-from groupqueue.core.inspection.details import DeadLetter, Scheduled
+from groupqueue.core import json_output
+from groupqueue.core.inspection.group_and_message_details import DeadLetter, Scheduled
 from groupqueue.core.inspection.inactive_message_search import Query, look_up
+from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_group
 from groupqueue.outbox.listing import OutboxRow
 from groupqueue.outbox.search import search_outbox
@@ -41,10 +41,10 @@ class RelatedMessages(NamedTuple):
     def to_dict(self) -> dict[str, Any]:
         """Serialize the matches, without payloads."""
         return {
-            "outbox": list(map(serializers.to_dict, self.outbox)),
-            "scheduled": list(map(serializers.scheduled_to_dict, self.scheduled)),
-            "dead_letters": list(map(serializers.dead_letter_to_dict, self.dead_letters)),
-            "history": self.history and serializers.history_to_dict(self.history),
+            "outbox": list(map(json_output.to_dict, self.outbox)),
+            "scheduled": list(map(json_output.scheduled_to_dict, self.scheduled)),
+            "dead_letters": list(map(json_output.dead_letter_to_dict, self.dead_letters)),
+            "history": self.history and json_output.history_to_dict(self.history),
             "incomplete": list(self.incomplete),
         }
 

@@ -19,7 +19,7 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
 from groupqueue import conf
-from groupqueue.core import serializers
+from groupqueue.core import json_output
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management.subcommands.stats import stats as get_stats
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
@@ -128,7 +128,7 @@ def _query_outbox(queue: str) -> _OutboxQuery:
 
 def _serialize_queue(queue: Queue) -> dict[str, Any]:
     view = queue.partial()
-    trend = serializers.to_dict(view.trend())
+    trend = json_output.to_dict(view.trend())
     result = get_stats(view, {})
     # Monitors that only look for "error" must still notice an unavailable shard.
     return result.document | {"trend": trend} | ({"error": result.error} if view.skipped else {})

@@ -17,9 +17,9 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_group
 from groupqueue.core.messages import Envelope, Outgoing, from_epoch_ms
-from groupqueue.core.router import Shards
-from groupqueue.core.schedules import Schedule, ScheduleState, Upcoming, tick_payload
-from groupqueue.core.text import format_error
+from groupqueue.core.periodic_schedules import Schedule, ScheduleState, Upcoming, tick_payload
+from groupqueue.core.shard_router import Shards
+from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import GroupFull, GroupQueueError, InvalidArgument, ServerUnavailable
 from groupqueue.handlers import Handler, registered, send_published_signals
 from groupqueue.middleware import installed, with_headers

@@ -23,8 +23,8 @@ from groupqueue.core.message_options import build_envelope_options
 from groupqueue.core.message_validation import priority_to_tier, validate_group, validate_topic
 from groupqueue.core.messages import DedupBy, Envelope, EnvelopeOptions, Outgoing
 from groupqueue.core.replication_timeout import shared_replica_wait
-from groupqueue.core.router import Batch, Shards
-from groupqueue.core.topology import colocate_id
+from groupqueue.core.shard_layout import colocate_id
+from groupqueue.core.shard_router import Batch, Shards
 from groupqueue.durations import Duration
 from groupqueue.exceptions import (
     GroupQueueError,

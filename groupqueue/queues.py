@@ -14,8 +14,12 @@ from groupqueue import conf, transport
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.history import History
-from groupqueue.core.inspection.details import (
+from groupqueue.core.inspection.group_and_id_search import (
+    SearchResult,
+    find_in_queue,
+    find_similar_groups,
+)
+from groupqueue.core.inspection.group_and_message_details import (
     ALL_DEAD_LETTERS,
     Agenda,
     Explanation,
@@ -23,31 +27,27 @@ from groupqueue.core.inspection.details import (
     Letters,
     Peeked,
 )
-from groupqueue.core.inspection.group_and_id_search import (
-    SearchResult,
-    find_in_queue,
-    find_similar_groups,
-)
+from groupqueue.core.inspection.group_ranking import Order, RankedGroups, rank_groups
 from groupqueue.core.inspection.inactive_message_search import Matches, Query, look_up
 from groupqueue.core.inspection.message_status import MessageStatus
 from groupqueue.core.inspection.pagination import read_held, read_scheduled
 from groupqueue.core.inspection.partial_reads import SkippedShards
-from groupqueue.core.inspection.ranking import Order, RankedGroups, rank_groups
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, Snapshot
 from groupqueue.core.inspection.topic_backlog import TopicBacklog, estimate_backlog
 from groupqueue.core.inspection.trends import Trend, read_trend
+from groupqueue.core.message_history import History
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.message_validation import priority_to_tier, validate_group
 from groupqueue.core.operations.audit_log import Action, read_actions, record_action
-from groupqueue.core.operations.bulk_foreground import resume_halted
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, read_jobs
-from groupqueue.core.operations.dead_letters import newest_entries
+from groupqueue.core.operations.dead_letter_reader import newest_entries
 from groupqueue.core.operations.error_summary import ErrorOverview
+from groupqueue.core.operations.foreground_bulk_runner import resume_halted
 from groupqueue.core.operations.groups import purge_group, set_group_tier
-from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
+from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter
 from groupqueue.core.operations.integrity import Audit
 from groupqueue.core.operations.queue_operations import Operations
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 from groupqueue.durations import Duration
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from groupqueue import Retry, Snooze, checks, conf, get_queue, handler, handlers, publish
-from groupqueue.core.rates import parse_rate
+from groupqueue.core.rate_limits import parse_rate
 from groupqueue.exceptions import GroupQueueError, HandlerError
 from groupqueue.management.commands.run_group_workers import Command
 from groupqueue.tasks.checks import check_task_retry_limits

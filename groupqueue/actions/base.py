@@ -9,7 +9,7 @@ from typing import Any
 from django.utils.translation import gettext as _
 
 from groupqueue.core.operations.audit_log import Action
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
 

@@ -13,12 +13,12 @@ from django.utils.translation import ngettext
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall, T, run_flow
-from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.inspection.group_and_message_details import LetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
-from groupqueue.core.operations.halted_groups import HaltFilter
-from groupqueue.core.text import printable
+from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
 

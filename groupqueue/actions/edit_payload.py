@@ -17,8 +17,8 @@ from groupqueue.core import calls
 from groupqueue.core.codec import Content
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
-from groupqueue.core.operations.halted_groups import read_halted_head
-from groupqueue.core.text import printable
+from groupqueue.core.operations.halted_group_search import read_halted_head
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, PayloadTooLarge
 from groupqueue.handlers import Handler, get_handler
 from groupqueue.queues import Queue

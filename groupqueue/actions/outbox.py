@@ -10,7 +10,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.core import calls
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.outbox.inbox_transaction import autocommit

@@ -12,9 +12,9 @@ from django.utils.translation import gettext as _
 from groupqueue.actions import bulk, edit_payload, groups, outbox, queues, scheduling
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.admin.filters import parse_dead_letter_filter, parse_halt_filter
-from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.inspection.group_and_message_details import LetterFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 
 MAX_INTEGER_DIGITS = 18

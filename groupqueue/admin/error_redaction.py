@@ -14,10 +14,15 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.admin.context import Permissions
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.details import DeadLetter, Explanation, LetterFilter, StoredMessage
+from groupqueue.core.inspection.group_and_message_details import (
+    DeadLetter,
+    Explanation,
+    LetterFilter,
+    StoredMessage,
+)
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.operations.audit_log import Action
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.queues import PartialQueue
 
 T = TypeVar("T")

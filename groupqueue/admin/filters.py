@@ -11,8 +11,8 @@ from django.utils import timezone
 from django.utils.dateparse import parse_date
 from django.utils.translation import gettext as _
 
-from groupqueue.core.inspection.details import LetterFilter
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.inspection.group_and_message_details import LetterFilter
+from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 
 

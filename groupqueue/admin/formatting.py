@@ -14,7 +14,7 @@ from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
 from groupqueue import time_formats
-from groupqueue.core.text import printable, truncate
+from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.time_formats import format_exact_time, format_time
 
 MAX_ID_LENGTH = 48

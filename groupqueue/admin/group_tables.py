@@ -15,7 +15,7 @@ from groupqueue.admin.components import Button, Column, Field, Row, Table, numer
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.core.inspection.snapshot import GroupView
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.time_formats import format_exact_time
 
 

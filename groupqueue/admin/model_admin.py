@@ -39,7 +39,7 @@ from groupqueue.admin.context import PageContext, Permissions
 from groupqueue.admin.error_redaction import RedactingQueue, reject_error_filters, should_redact
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
 from groupqueue.admin.rendering import get_layout_context, get_page_blocks
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.models import GroupQueue
 from groupqueue.queues import PartialQueue, get_queue

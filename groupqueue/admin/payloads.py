@@ -12,9 +12,9 @@ from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Text
 from groupqueue.admin.context import PageContext
-from groupqueue.core.inspection.details import StoredMessage
-from groupqueue.core.serializers import json_or_repr
-from groupqueue.core.text import truncate
+from groupqueue.core.inspection.group_and_message_details import StoredMessage
+from groupqueue.core.json_output import json_or_repr
+from groupqueue.core.text_formatting import truncate
 
 MAX_DISPLAY_LENGTH = 20_000
 

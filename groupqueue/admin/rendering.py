@@ -12,7 +12,7 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Notice
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, InvalidMessage, WrongShards
 from groupqueue.transport import connections
 

@@ -19,12 +19,12 @@ from groupqueue import key_prefix_for_tests
 from groupqueue.conf.schema import KEYS, REQUIRED, TASK_KEYS, Connection, Retention
 from groupqueue.core import validators
 from groupqueue.core.codec import Codec, JSONCodec
-from groupqueue.core.history import HistoryLimits
 from groupqueue.core.keys import shard_prefix
+from groupqueue.core.message_history import HistoryLimits
 from groupqueue.core.messages import DedupBy
-from groupqueue.core.rates import Rates
+from groupqueue.core.rate_limits import Rates
 from groupqueue.core.retries import OUTAGE_SECONDS, UNLIMITED_ATTEMPTS, RetryPolicy
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import ConfigurationError, UnknownQueue
 
 Arrival = Literal["fair", "front"]

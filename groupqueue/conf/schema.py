@@ -18,9 +18,9 @@ from groupqueue.core.codec import Codec
 from groupqueue.core.keys import DEFAULT_PREFIX, NAME_PATTERN, NAME_RULE
 from groupqueue.core.message_options import DEDUP_BY
 from groupqueue.core.messages import HIGHEST_TIER, LOWEST_TIER
-from groupqueue.core.rates import Rate, Rates, parse_rate
+from groupqueue.core.rate_limits import Rate, Rates, parse_rate
 from groupqueue.core.retries import EXHAUSTED_POLICIES, FAILOVER_SECONDS, MAX_FAILOVER_SECONDS
-from groupqueue.core.topology import MAX_SHARDS
+from groupqueue.core.shard_layout import MAX_SHARDS
 from groupqueue.durations import to_seconds
 from groupqueue.exceptions import ConfigurationError, InvalidArgument
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from groupqueue.core.messages import HIGHEST_TIER, LOWEST_TIER, MAX_GROUP_BYTES, MAX_TOPIC_LENGTH
-from groupqueue.core.text import truncate
+from groupqueue.core.text_formatting import truncate
 from groupqueue.core.validators import invalid_value, validate_utf8
 from groupqueue.exceptions import InvalidMessage
 

@@ -1,6 +1,6 @@
 """Former import path, kept for compatibility. Import from `groupqueue` instead."""
 
-from groupqueue.core.inspection.details import (
+from groupqueue.core.inspection.group_and_message_details import (
     Agenda,
     DeadLetter,
     Explanation,

@@ -12,9 +12,9 @@ from django.utils import timezone
 from django.utils.dateparse import parse_date, parse_datetime
 
 from groupqueue.core.calls import MAX_GROUPS_LISTED_PER_CALL
-from groupqueue.core.inspection.details import LetterFilter
-from groupqueue.core.operations.halted_groups import HaltFilter
-from groupqueue.core.rates import parse_rate
+from groupqueue.core.inspection.group_and_message_details import LetterFilter
+from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.rate_limits import parse_rate
 from groupqueue.durations import parse_duration
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.management.base import EXIT_USAGE, Options

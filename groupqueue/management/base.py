@@ -13,7 +13,7 @@ from django.core.management.base import CommandParser
 
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.core.inspection.partial_reads import SkippedShards
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.queues import Queue
 
 Options = dict[str, Any]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from groupqueue.core.history import History
+from groupqueue.core.message_history import History
 from groupqueue.inactive_messages import RelatedMessages
 from groupqueue.management import output
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier

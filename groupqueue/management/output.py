@@ -13,7 +13,7 @@ from typing import Any
 
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
 from groupqueue.core.inspection.snoozes import SnoozeSummary
-from groupqueue.core.text import printable, truncate
+from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.time_formats import format_duration, format_time
 
 Cell = str | int

@@ -17,7 +17,7 @@ from django.db import IntegrityError
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.inspection.details import decode_explanation
+from groupqueue.core.inspection.group_and_message_details import decode_explanation
 from groupqueue.exceptions import StaleLease
 from groupqueue.handlers import once_database
 from groupqueue.outbox import inbox_queries

@@ -19,11 +19,11 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Duplicates, RelayResult, ScriptCall
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.core.replication_timeout import shared_replica_wait
-from groupqueue.core.router import Batch
-from groupqueue.core.topology import MessagesMigrating
+from groupqueue.core.shard_layout import MessagesMigrating
+from groupqueue.core.shard_router import Batch
 from groupqueue.exceptions import DedupConflict, GroupQueueError, WrongShards
 from groupqueue.handlers import send_published_signals
-from groupqueue.outbox import commit_times, ordering, queries
+from groupqueue.outbox import commit_times, due_time_sorting, queries
 from groupqueue.outbox.clock_offsets import ClockReading
 from groupqueue.outbox.connection_recovery import discard_if_broken
 from groupqueue.outbox.queries import Row
@@ -193,12 +193,12 @@ class Sender:
         if queries.get_page_size(entries) >= len(entries):
             return entries, set()
         headers = self._read(entries, bodies=False)
-        due = {row.key: due_ms for row in headers if (due_ms := ordering.due_ms(row))}
+        due = {row.key: due_ms for row in headers if (due_ms := due_time_sorting.due_ms(row))}
         if not due:
             return entries, set()
         by_key, now_ms = {row.key: row for row in entries}, queries.now_ms()
         overdue = {by_key[key].group_key for key, due_ms in due.items() if due_ms <= now_ms}
-        return [by_key[row.key] for row in ordering.sort_by_enqueue_time(headers)], overdue
+        return [by_key[row.key] for row in due_time_sorting.sort_by_enqueue_time(headers)], overdue
 
     def _read(self, entries: Sequence[queries.RowInfo], *, bodies: bool = True) -> list[Row]:
         rows = queries.read(self._using, entries, self._own, bodies=bodies)

@@ -16,7 +16,7 @@ from groupqueue.core.task_results import MAX_ENTRIES, TaskEvent, TaskRecord, Tas
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, StaleLease
 from groupqueue.handlers import registered
 from groupqueue.queues import get_queue
-from groupqueue.tasks.backport import is_logged, is_observed
+from groupqueue.tasks.backport_interop import is_logged, is_observed
 from groupqueue.tasks.compat import (
     Task,
     TaskContext,
@@ -25,7 +25,7 @@ from groupqueue.tasks.compat import (
     task_finished,
     task_started,
 )
-from groupqueue.tasks.results import (
+from groupqueue.tasks.serialization import (
     build_result,
     deserialize_task,
     encode_return_value,

@@ -27,7 +27,7 @@ from groupqueue.tasks import (
     compat,
     running,  # noqa: F401 - registers handlers
 )
-from groupqueue.tasks.backport import shared_exceptions
+from groupqueue.tasks.backport_interop import shared_exceptions
 from groupqueue.tasks.compat import (
     BaseTaskBackend,
     Task,
@@ -45,7 +45,7 @@ from groupqueue.tasks.options import (
     record_declaration,
     validate_options,
 )
-from groupqueue.tasks.results import (
+from groupqueue.tasks.serialization import (
     ASYNC_TOPIC,
     TOPIC,
     build_result,

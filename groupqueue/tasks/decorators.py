@@ -15,7 +15,7 @@ from groupqueue.core.retries import OnExhausted
 from groupqueue.durations import Duration
 from groupqueue.handlers import Backoff, ErrorPolicy
 from groupqueue.tasks import compat
-from groupqueue.tasks.backport import shared_exceptions
+from groupqueue.tasks.backport_interop import shared_exceptions
 from groupqueue.tasks.compat import GenericTask, InvalidTask, Task, TaskContext, TaskResult
 from groupqueue.tasks.options import get_options
 

@@ -23,14 +23,14 @@ from groupqueue.exceptions import GroupQueueError, HandlerError, UnknownTask
 from groupqueue.handlers import Handler, handler, once_database_finders
 from groupqueue.tasks import checks, options  # noqa: F401 - registers a system check
 from groupqueue.tasks.attempts import Attempt
-from groupqueue.tasks.backport import is_observed
+from groupqueue.tasks.backport_interop import is_observed
 from groupqueue.tasks.compat import (
     Task,
     task_backends,
     task_started,
 )
 from groupqueue.tasks.loading import load_task
-from groupqueue.tasks.results import ASYNC_TOPIC, TOPIC
+from groupqueue.tasks.serialization import ASYNC_TOPIC, TOPIC
 
 # During a deploy, an old worker may receive a task or an argument that only the new code defines.
 # Retry for about an hour.

@@ -40,8 +40,8 @@ from groupqueue.worker.dispatch.shard_client import report_settlement
 from groupqueue.worker.execution.context_variables import fresh_context
 from groupqueue.worker.execution.executor import call, call_async, prepare
 from groupqueue.worker.execution.middleware import get_middleware_stack
-from groupqueue.worker.history import encode_history
 from groupqueue.worker.in_flight import InFlight
+from groupqueue.worker.message_history import encode_history
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 
 WORKER_ID = "run_until_empty"

@@ -16,15 +16,15 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Preference, ScriptCall, Settlement, Turned
 from groupqueue.core.calls.base import arun_flow
 from groupqueue.core.messages import Envelope, Lease
-from groupqueue.core.rates import NO_RATES, Rates
+from groupqueue.core.rate_limits import NO_RATES, Rates
 from groupqueue.durations import Duration
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
+from groupqueue.transport.driver.client_cloning import clone_async_client, connection_limit
 from groupqueue.transport.driver.client_conversion import to_async_client
-from groupqueue.transport.driver.clients import clone_async_client, connection_limit
 from groupqueue.transport.driver.clusters import MAX_REDIRECTS, TOO_MANY_REDIRECTS, Address, Cluster
-from groupqueue.transport.driver.replication import Command, Confirmation, Unconfirmed
 from groupqueue.transport.driver.server_client import AsyncNode
+from groupqueue.transport.driver.write_confirmation import Command, Confirmation, Unconfirmed
 from groupqueue.transport.errors import (
     DRIVER_ERRORS,
     NO_SCRIPT,

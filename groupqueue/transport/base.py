@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 from groupqueue import forks
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall, Settlement, Turned
-from groupqueue.core.calls.workers import RecoveryPage
+from groupqueue.core.calls.leases_and_heartbeats import RecoveryPage
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.message_validation import priority_to_tier, validate_group
 from groupqueue.core.messages import Envelope, Lease
@@ -23,8 +23,8 @@ from groupqueue.core.validators import validate_integer, validate_string
 from groupqueue.durations import Duration
 from groupqueue.exceptions import InvalidArgument, InvalidMessage, ServerUnavailable
 from groupqueue.transport import scripts, validators
-from groupqueue.transport.driver import replication
-from groupqueue.transport.driver.clients import MAX_WAIT_SECONDS, has_sentinels, is_fake
+from groupqueue.transport.driver import write_confirmation
+from groupqueue.transport.driver.client_cloning import MAX_WAIT_SECONDS, has_sentinels, is_fake
 from groupqueue.transport.driver.clusters import (
     Address,
     Cluster,
@@ -34,8 +34,8 @@ from groupqueue.transport.driver.clusters import (
 )
 from groupqueue.transport.driver.interrupt_safety import stringify_integers
 from groupqueue.transport.driver.node_health import Health
-from groupqueue.transport.driver.replication import Confirmation
 from groupqueue.transport.driver.server_client import AsyncNode, Node
+from groupqueue.transport.driver.write_confirmation import Confirmation
 from groupqueue.transport.errors import ASK, DRIVER_ERRORS, NotReached, is_timeout
 from groupqueue.transport.retry import backoff_until, delays_within, retry_call
 
@@ -207,7 +207,7 @@ class Transport(ABC, Generic[N]):
     def _confirmation(self, call: ScriptCall[Any]) -> Confirmation | None:
         if call.replicas:
             replicas, patient = call.replicas, True
-        elif self.confirm and call.confirmed and call.script in replication.SCRIPTS:
+        elif self.confirm and call.confirmed and call.script in write_confirmation.SCRIPTS:
             replicas, patient = self.confirm, self._patient and call.patient
         else:
             return None

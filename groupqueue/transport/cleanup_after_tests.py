@@ -12,7 +12,7 @@ import redis
 
 from groupqueue import conf, key_prefix_for_tests
 from groupqueue.transport import connections
-from groupqueue.transport.driver.clients import clone_client
+from groupqueue.transport.driver.client_cloning import clone_client
 from groupqueue.transport.driver.clusters import Cluster
 from groupqueue.transport.errors import DRIVER_ERRORS
 from groupqueue.transport.redis import RedisTransport

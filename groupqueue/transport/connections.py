@@ -15,16 +15,16 @@ from django.utils.module_loading import import_string
 from groupqueue import conf, forks, key_prefix_for_tests
 from groupqueue.exceptions import ConfigurationError
 from groupqueue.transport.async_redis import AsyncRedisTransport
+from groupqueue.transport.driver.client_cloning import is_fake
 from groupqueue.transport.driver.client_conversion import (
     get_type_name,
     is_async,
     to_async_client,
     to_sync_client,
 )
-from groupqueue.transport.driver.clients import is_fake
 from groupqueue.transport.driver.clusters import Cluster, format_address, get_cluster
 from groupqueue.transport.driver.node_health import Health
-from groupqueue.transport.driver.urls import (
+from groupqueue.transport.driver.url_parsing import (
     CLUSTER_SCHEMES,
     SCHEMES,
     cluster_from_url,

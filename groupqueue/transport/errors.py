@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from redis import exceptions as driver
 
-from groupqueue.core.topology import parse_routing_error
+from groupqueue.core.shard_layout import parse_routing_error
 from groupqueue.exceptions import (
     GroupQueueError,
     ServerOutOfMemory,

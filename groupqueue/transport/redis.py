@@ -15,14 +15,14 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Preference, ScriptCall, Settlement, Turned
 from groupqueue.core.calls.base import run_flow
 from groupqueue.core.messages import Envelope, Lease
-from groupqueue.core.rates import NO_RATES, Rates
+from groupqueue.core.rate_limits import NO_RATES, Rates
 from groupqueue.durations import Duration
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.base import Transport, call_step, eval_arguments, raw_envelope
-from groupqueue.transport.driver.clients import SOCKET_TIMEOUT_SECONDS, clone_client
+from groupqueue.transport.driver.client_cloning import SOCKET_TIMEOUT_SECONDS, clone_client
 from groupqueue.transport.driver.clusters import MAX_REDIRECTS, TOO_MANY_REDIRECTS, Address, Cluster
-from groupqueue.transport.driver.replication import Command, Unconfirmed
 from groupqueue.transport.driver.server_client import Node
+from groupqueue.transport.driver.write_confirmation import Command, Unconfirmed
 from groupqueue.transport.errors import (
     DRIVER_ERRORS,
     NO_SCRIPT,
@@ -108,7 +108,7 @@ class RedisTransport(Transport[Node]):
         Args:
             envelopes: Up to 1,000 messages, or 500 if any of them has options.
             prefix: Key prefix of the shard. Defaults to the transport's.
-            route: Routing keys that the shard checks against its layout. See `core.router`.
+            route: Routing keys that the shard checks against its layout. See `core.shard_router`.
 
         Returns:
             A mapping from the index of each skipped duplicate to the id of the original message.

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
-from groupqueue.core.topology import MessagesMigrating
+from groupqueue.core.shard_layout import MessagesMigrating
 from groupqueue.exceptions import (
     DedupConflict,
     GroupFull,

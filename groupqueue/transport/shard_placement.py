@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 
 from groupqueue import conf
 from groupqueue.core.calls import ScriptCall
-from groupqueue.core.topology import MAX_SHARDS
+from groupqueue.core.shard_layout import MAX_SHARDS
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.driver.clusters import Address, format_address

@@ -8,7 +8,7 @@ from functools import partial
 from traceback import TracebackException
 from typing import Any
 
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 
 # The task frameworks log the exceptions of failed tasks themselves.
 LOGGERS = ("groupqueue", "groupqueue.worker", "django.tasks", "django_tasks")

@@ -29,7 +29,10 @@ from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.execution import context_variables
 from groupqueue.worker.execution.connection_reuse import ReconnectDetector, set_conn_max_age
-from groupqueue.worker.execution.databases import check_pooled_connections, watch_connections
+from groupqueue.worker.execution.database_connections import (
+    check_pooled_connections,
+    watch_connections,
+)
 from groupqueue.worker.exit_codes import (
     EXIT_CONFIGURATION,
     EXIT_INTERNAL_ERROR,
@@ -37,7 +40,7 @@ from groupqueue.worker.exit_codes import (
     RECYCLING,
 )
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.lease_renewal import LeaseRenewer
 from groupqueue.worker.logs import OutageLoggers, configure_logging, log_interrupted
 from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions

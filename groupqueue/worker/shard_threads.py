@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from groupqueue import conf
-from groupqueue.worker.thread_group import ThreadGroup
+from groupqueue.worker.background_threads import ThreadGroup
 
 log = logging.getLogger("groupqueue.worker")
 

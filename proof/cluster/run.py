@@ -17,7 +17,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 from groupqueue.transport.redis import RedisTransport
 from proof import history, script_tracing
 from proof.checker import Limits, check

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import redis
 from redis.sentinel import Sentinel
 
-from groupqueue.transport.driver.urls import cluster_from_url
+from groupqueue.transport.driver.url_parsing import cluster_from_url
 from proof.soak.config import get_run_config
 from tests.clusters import HOST, Cluster, is_in_sync, running_cluster, send_command
 from tests.sentinel import NAME, sentinel

@@ -28,7 +28,7 @@ from tests.clusters import HOST, Cluster, send_command
 from tests.servers import Server, wait_until
 
 try:
-    from groupqueue.core.topology import Layout
+    from groupqueue.core.shard_layout import Layout
 except ModuleNotFoundError:  # The harness also runs against earlier releases.
     from groupqueue.core.layouts import Layout
 

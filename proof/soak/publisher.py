@@ -14,7 +14,7 @@ from django.db import transaction
 
 from groupqueue import Outgoing, apublish, apublish_many, publish, publish_many, publishing
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.topology import colocate_id
+from groupqueue.core.shard_layout import colocate_id
 from groupqueue.exceptions import (
     GroupFull,
     GroupQueueError,

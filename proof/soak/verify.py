@@ -12,7 +12,7 @@ from pathlib import Path
 
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import agenda_decoder, decode_explanation
+from groupqueue.core.inspection.group_and_message_details import agenda_decoder, decode_explanation
 from groupqueue.core.inspection.snapshot import Snapshot, decode_held_groups, snapshot_decoder
 from groupqueue.transport.redis import RedisTransport
 from proof import history

@@ -13,7 +13,7 @@ from django.test import Client
 from django.urls import reverse
 
 from groupqueue.core.calls import Settlement
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
 from tests.admin.conftest import (

@@ -11,7 +11,7 @@ from django.test import Client
 
 from groupqueue import publish
 from groupqueue.admin.group_tables import state_cell
-from groupqueue.admin.pages.dashboard import ROWS_PER_LIST, counter_rows, tiers_table
+from groupqueue.admin.pages.queue_dashboard import ROWS_PER_LIST, counter_rows, tiers_table
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id

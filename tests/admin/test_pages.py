@@ -11,9 +11,9 @@ from django.test import Client
 from groupqueue import Delivery, handler, handlers, publish
 from groupqueue.admin.pages import search
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.inspection.group_and_message_details import LetterFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
 from tests.admin.conftest import Configure, SignIn, admin_url, get_page

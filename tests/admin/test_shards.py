@@ -11,7 +11,7 @@ from django.test import Client
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.admin.pages import PAGES
 from groupqueue.core import calls
-from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.inspection.group_and_message_details import LetterFilter
 from groupqueue.transport import connections
 from tests.admin.conftest import admin_url, control_url, get_page
 from tests.management.sharded_queue import GROUPS, SHARDS, ShardedQueue, group_in

@@ -20,7 +20,7 @@ from django.core.management import call_command  # noqa: E402
 from groupqueue import Outgoing, get_queue, publish, publish_many  # noqa: E402
 from groupqueue.actions import bulk  # noqa: E402
 from groupqueue.core import calls  # noqa: E402
-from groupqueue.core.operations.halted_groups import HaltFilter  # noqa: E402
+from groupqueue.core.operations.halted_group_search import HaltFilter  # noqa: E402
 from groupqueue.management.base import get_action_context  # noqa: E402
 
 

@@ -15,7 +15,7 @@ from django.core.signals import setting_changed
 from groupqueue import Outgoing, conf, key_prefix_for_tests
 from groupqueue.conf import get_config
 from groupqueue.core.codec import Content, JSONCodec
-from groupqueue.core.rates import Rate, Rates
+from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.core.retries import RetryPolicy
 from groupqueue.exceptions import ConfigurationError, UnknownQueue
 from groupqueue.middleware import Call

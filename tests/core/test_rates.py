@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from groupqueue.core.rates import Rate, format_rate, parse_rate
+from groupqueue.core.rate_limits import Rate, format_rate, parse_rate
 from groupqueue.exceptions import InvalidArgument
 from tests.table_rows import row
 

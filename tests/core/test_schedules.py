@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from groupqueue.core.schedules import Schedule, build_schedule
+from groupqueue.core.periodic_schedules import Schedule, build_schedule
 from groupqueue.exceptions import ConfigurationError
 
 pytest.importorskip("cronsim")

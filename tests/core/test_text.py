@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from groupqueue import Retry
-from groupqueue.core.text import MAX_CHAINED_ERRORS, format_error
+from groupqueue.core.text_formatting import MAX_CHAINED_ERRORS, format_error
 
 
 def with_cause(error: Exception, cause: Exception) -> Exception:

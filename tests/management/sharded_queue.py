@@ -11,7 +11,7 @@ from groupqueue import get_queue, publish
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.topology import Layout
+from groupqueue.core.shard_layout import Layout
 
 SHARDS = 3
 

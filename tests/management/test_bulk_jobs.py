@@ -14,10 +14,10 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import ALL_DEAD_LETTERS, LetterFilter
+from groupqueue.core.inspection.group_and_message_details import ALL_DEAD_LETTERS, LetterFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 from groupqueue.core.operations.bulk_runner import run_job
-from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
+from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.queues import Queue
 from tests.management.conftest import QueueHelper, run_cli

@@ -12,12 +12,12 @@ from asgiref.sync import async_to_sync
 from groupqueue import Outgoing, Reject, conf, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.history import RawEntry, encode_entry, encode_page, split_pages
+from groupqueue.core.message_history import RawEntry, encode_entry, encode_page, split_pages
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.testing import fake_redis, reset_fake_redis, run_until_empty
 from groupqueue.transport.connections import get_async_transport
-from groupqueue.worker.history import encode_history
 from groupqueue.worker.in_flight import InFlight
+from groupqueue.worker.message_history import encode_history
 from tests.management.conftest import QueueHelper, run_cli
 from tests.shards.conftest import reshard
 

@@ -13,7 +13,7 @@ import pytest
 
 from groupqueue import Delivery, handler, handlers
 from groupqueue.exceptions import InvalidArgument
-from groupqueue.management.subcommands.publish.size_limits import ArrayReader
+from groupqueue.management.subcommands.publish.incremental_readers import ArrayReader
 from tests.management.test_publish import publish
 from tests.table_rows import row
 

@@ -6,11 +6,11 @@ import pytest
 
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection import ranking
+from groupqueue.core.inspection import group_ranking
 from groupqueue.core.inspection.group_and_id_search import SearchResult
-from groupqueue.core.inspection.ranking import Order, RankedGroups
+from groupqueue.core.inspection.group_ranking import Order, RankedGroups
 from groupqueue.core.operations import error_summary
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 from tests.management.conftest import QueueHelper, run_cli
 from tests.servers import wait_for_next_ms
@@ -260,7 +260,7 @@ def test_ranking_is_paginated(helper: QueueHelper) -> None:
 def test_largest_groups_are_found_beyond_scan_limit(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ranking, "NAMES_PER_CALL", 10)
+    monkeypatch.setattr(group_ranking, "NAMES_PER_CALL", 10)
     for first in range(0, 3000, 1000):
         publish_many(
             [Outgoing("note", 1, group=f"group-{n}") for n in range(first, first + 1000)],

@@ -15,12 +15,12 @@ from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.histogram import TopicStats
 from groupqueue.core.inspection import pagination
-from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.inspection.group_and_message_details import LetterFilter
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 from groupqueue.core.operations.bulk_runner import run_job
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable, WrongShards
 from groupqueue.integrations import prometheus
 from groupqueue.transport.connections import get_async_transport

@@ -6,7 +6,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.operations.resharding import Resharding
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 from tests.management.conftest import QueueHelper, run_cli
 
 

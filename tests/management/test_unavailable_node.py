@@ -12,8 +12,8 @@ from django.test import Client, override_settings
 from redis.crc import key_slot
 
 from groupqueue import get_queue, handler, handlers, publish
-from groupqueue.core.inspection.details import LetterFilter
-from groupqueue.core.topology import Layout
+from groupqueue.core.inspection.group_and_message_details import LetterFilter
+from groupqueue.core.shard_layout import Layout
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
@@ -80,7 +80,7 @@ def _configure(outage: Outage, settings: Any, monkeypatch: pytest.MonkeyPatch) -
     settings.GROUPQUEUE = {"default": outage.setting}
     monkeypatch.setattr(handlers, "_handlers", {})
     monkeypatch.setattr("groupqueue.transport.base.RETRY_DELAYS_SECONDS", ())
-    monkeypatch.setattr("groupqueue.transport.driver.clients.FAIL_FAST_TIMEOUT_SECONDS", 30)
+    monkeypatch.setattr("groupqueue.transport.driver.client_cloning.FAIL_FAST_TIMEOUT_SECONDS", 30)
 
 
 def test_commands_report_partial_results_from_healthy_shards(outage: Outage) -> None:

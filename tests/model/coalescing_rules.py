@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from groupqueue.core import calls
 from groupqueue.core.messages import Lease
-from groupqueue.core.rates import Rate, Rates
+from groupqueue.core.rate_limits import Rate, Rates
 from tests.model.base_rules import NO_TIER, choices, step
 from tests.model.state import DAY_MS, Group
 from tests.model.worker_rules import WorkerRules

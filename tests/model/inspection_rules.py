@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.group_and_id_search import find
-from groupqueue.core.inspection.ranking import rank_groups
+from groupqueue.core.inspection.group_ranking import rank_groups
 from groupqueue.core.operations.integrity import audit_queue, repair_queue
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 from tests.model.base_rules import BaseRules, choices, step
 from tests.model.invariants import get_message_id, to_text
 from tests.model.state import Group

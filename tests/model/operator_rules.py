@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.details import decode_explanation
+from groupqueue.core.inspection.group_and_message_details import decode_explanation
 from groupqueue.core.messages import Lease
 from tests.model.base_rules import (
     CONCURRENT_GROUPS,

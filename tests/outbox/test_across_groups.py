@@ -20,7 +20,7 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch.cross_group_batching import Mixer
 from groupqueue.worker.execution.executor import handle, prepare
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.leases import _interrupted_settlement, mark_lost
+from groupqueue.worker.lease_renewal import _interrupted_settlement, mark_lost
 from tests.outbox.test_exactly_once import release
 from tests.outbox.test_inbox import commit_without_ack, database, effects  # noqa: F401 - fixture
 

@@ -11,7 +11,7 @@ from groupqueue import publish
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.transport.connections import get_transport
-from groupqueue.transport.driver import clients, replication
+from groupqueue.transport.driver import client_cloning, write_confirmation
 from tests.outbox.conftest import Configure
 from tests.outbox.test_sender import payloads, relay
 from tests.servers import Server
@@ -36,7 +36,7 @@ def commit_with_savepoints() -> None:
 def test_missing_replicas_cause_one_timeout_per_commit(
     configure: Configure, default_server: Server, monkeypatch: pytest.MonkeyPatch, *, outbox: bool
 ) -> None:
-    monkeypatch.setattr(replication, "WAIT_MS", 1)
+    monkeypatch.setattr(write_confirmation, "WAIT_MS", 1)
     configure(SHARDS=4, OUTBOX=outbox)
     commit_with_savepoints()
     configure(SHARDS=4, OUTBOX=outbox, CONFIRM=1)
@@ -67,7 +67,7 @@ def test_unresponsive_server_causes_one_timeout_per_commit(
             raise
 
     with monkeypatch.context() as patch:
-        patch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", 0.1)
+        patch.setattr(client_cloning, "SOCKET_TIMEOUT_SECONDS", 0.1)
         configure(SHARDS=4)
         attempt = get_transport()._attempt
         patch.setattr(get_transport(), "_attempt", record_errors)

@@ -23,7 +23,7 @@ from groupqueue.outbox import queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord, OutgoingMessage
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.leases import mark_lost
+from groupqueue.worker.lease_renewal import mark_lost
 from tests.outbox.test_exactly_once import claim, release, work
 from tests.outbox.test_inbox_pruning import expire, prune
 from tests.worker.databases import (

@@ -35,7 +35,7 @@ ALLOWED_DYNAMIC_IMPORTS = {
     "__init__.py": "import_module",
     "checks.py": "import_string",
     "core/payload_types.py": "import_module",
-    "core/schedules.py": "import_module",
+    "core/periodic_schedules.py": "import_module",
     "django_test_hooks.py": "import_module",
     "conf/schema.py": "import_string",
     "tasks/__init__.py": "import_module",
@@ -86,7 +86,7 @@ def test_no_unsafe_imports() -> None:
     }
 
     # Child processes use runpy to run the supervisor's entry point.
-    assert violations == {"worker/child.py": {"runpy"}}
+    assert violations == {"worker/process_entry_point.py": {"runpy"}}
 
 
 def test_no_eval_or_exec() -> None:

@@ -12,7 +12,7 @@ import redis
 from groupqueue import get_queue
 from groupqueue.core import calls
 from groupqueue.core.operations.resharding import Resharding
-from groupqueue.core.topology import shard_hash
+from groupqueue.core.shard_layout import shard_hash
 from groupqueue.transport.connections import get_transport
 from tests.servers import Server
 

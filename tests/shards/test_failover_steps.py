@@ -19,8 +19,8 @@ from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.core.operations.resharding import Resharding
-from groupqueue.core.router import Batch, Shards
-from groupqueue.transport.driver.urls import from_url
+from groupqueue.core.shard_router import Batch, Shards
+from groupqueue.transport.driver.url_parsing import from_url
 from tests.servers import Server, available_kinds, start_server
 from tests.shards.conftest import group_in_shard
 

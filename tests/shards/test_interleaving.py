@@ -21,8 +21,8 @@ from groupqueue.core.calls import Flow, Settlement
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
 from groupqueue.core.operations.resharding import Resharding
-from groupqueue.core.router import Batch, Shards
-from groupqueue.core.topology import colocate_id
+from groupqueue.core.shard_layout import colocate_id
+from groupqueue.core.shard_router import Batch, Shards
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import get_transport
 from tests.shards.conftest import Configure

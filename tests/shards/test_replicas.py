@@ -17,8 +17,8 @@ from groupqueue.core.calls import ScriptCall
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import NotConfirmed
 from groupqueue.transport.connections import get_transport
-from groupqueue.transport.driver import replication
-from groupqueue.transport.replicas import ReplicaWaiter
+from groupqueue.transport.driver import write_confirmation
+from groupqueue.transport.resharding_replicas import ReplicaWaiter
 from tests.clusters import HOST, running_cluster, send_command
 from tests.management.conftest import CommandResult, run_cli
 from tests.sentinel import NAME, sentinel
@@ -32,7 +32,7 @@ Start = Callable[..., Server]
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replication, "WAIT_MS", 50)
+    monkeypatch.setattr(write_confirmation, "WAIT_MS", 50)
 
 
 @pytest.fixture
@@ -140,7 +140,7 @@ def test_replicas_are_discovered_without_info_command(
     assert reshard().code == 0
     assert payloads(MIGRATING) == [1]
     start(primary)
-    monkeypatch.setattr(replication, "WAIT_MS", 4000)
+    monkeypatch.setattr(write_confirmation, "WAIT_MS", 4000)
     assert ReplicaWaiter(get_transport(), 0, print).has_replicas(SOURCE)
 
 

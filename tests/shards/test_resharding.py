@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from groupqueue import get_queue, publish, publish_many
-from groupqueue.core import calls, router
+from groupqueue.core import calls, shard_router
 from groupqueue.core.messages import Outgoing
 from groupqueue.exceptions import ServerUnavailable, WrongKeyType, WrongShards
 from groupqueue.transport.connections import get_transport
@@ -86,7 +86,7 @@ def test_leased_group_migrates_after_ack() -> None:
 def test_partially_migrated_group_accepts_messages_but_cannot_be_claimed(
     default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(router, "MAX_REJECTIONS", 2)
+    monkeypatch.setattr(shard_router, "MAX_REJECTIONS", 2)
     ids = publish_many([Outgoing("t", number, group=MIGRATING) for number in range(2500)])
     reshard(2, until="pack")
     reshard(2, until="unpack")
@@ -335,6 +335,6 @@ def test_new_process_discovers_layout_without_shard_zero() -> None:
             raise ServerUnavailable("down")
         return get_transport().perform(call)
 
-    flow = router.Shards("default", 2).of_group(MIGRATING, calls.move_status)
+    flow = shard_router.Shards("default", 2).of_group(MIGRATING, calls.move_status)
 
     assert calls.run_flow(flow, perform, print).layout.phase == "moved"

@@ -9,7 +9,7 @@ from django.db import transaction
 from groupqueue import Delivery, apublish_many, get_queue, handler, handlers, publish, publish_many
 from groupqueue.core import calls
 from groupqueue.core.messages import Outgoing
-from groupqueue.core.topology import shard_hash
+from groupqueue.core.shard_layout import shard_hash
 from groupqueue.exceptions import PartlyPublished, ServerUnavailable, WrongShards
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.periodic import run_now, upcoming

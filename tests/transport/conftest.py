@@ -88,7 +88,9 @@ def instant_retries(monkeypatch: pytest.MonkeyPatch) -> None:
 def long_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Remove the cap on how long `wait_for_hint()` blocks."""
     monkeypatch.setattr("groupqueue.transport.base.MAX_WAIT_SECONDS", ONE_HOUR)
-    monkeypatch.setattr("groupqueue.transport.driver.clients.SOCKET_TIMEOUT_SECONDS", 2 * ONE_HOUR)
+    monkeypatch.setattr(
+        "groupqueue.transport.driver.client_cloning.SOCKET_TIMEOUT_SECONDS", 2 * ONE_HOUR
+    )
 
 
 @pytest.fixture(params=MODES)

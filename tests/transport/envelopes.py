@@ -9,7 +9,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.details import Agenda, agenda_decoder
+from groupqueue.core.inspection.group_and_message_details import Agenda, agenda_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, split_slot
 from tests.transport.shards import Shard, until
 

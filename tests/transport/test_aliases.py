@@ -9,7 +9,7 @@ import pytest
 
 from groupqueue import Outgoing
 from groupqueue.core.calls import RemovedMessage, Turned
-from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.inspection.group_and_message_details import LetterFilter
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import InvalidArgument
 from tests.transport.shards import Shard

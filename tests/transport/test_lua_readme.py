@@ -9,7 +9,7 @@ from groupqueue import RedisTransport
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.operations.resharding import Resharding
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 from tests.shards.conftest import group_in_shard
 from tests.transport import lua_files
 from tests.transport.envelopes import scheduled, send

@@ -54,7 +54,9 @@ async def test_unreachable_server_error_says_nothing_was_stored(
 async def test_fail_fast_call_is_not_retried(
     mode: str, proxy: Proxy, queue_prefix: str, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("groupqueue.transport.driver.clients.FAIL_FAST_TIMEOUT_SECONDS", ONE_HOUR)
+    monkeypatch.setattr(
+        "groupqueue.transport.driver.client_cloning.FAIL_FAST_TIMEOUT_SECONDS", ONE_HOUR
+    )
     async with open_transport(mode, proxy.url, queue_prefix, patient=False) as transport:
         await transport.publish("group", b"1")
         proxy.commands.clear()

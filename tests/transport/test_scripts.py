@@ -15,7 +15,7 @@ from groupqueue.core.calls import Preference, ScriptCall, Settlement
 from groupqueue.core.histogram import TopicStats
 from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, Leased, from_epoch_ms
-from groupqueue.core.rates import Rate, Rates
+from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.transport import scripts
 from tests.transport import lua_files
 from tests.transport.shards import Shard, envelope

@@ -8,10 +8,10 @@ from unittest import mock
 
 import pytest
 
+from groupqueue.worker.background_threads import ThreadGroup
 from groupqueue.worker.services import bulk_jobs
 from groupqueue.worker.shard_threads import ShardThreads
 from groupqueue.worker.supervisor import lease_reaper
-from groupqueue.worker.thread_group import ThreadGroup
 from tests.worker.harness import WorkerHarness
 
 no_threads = mock.patch.object(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))

@@ -11,17 +11,17 @@ from django.utils.translation import gettext_lazy as _
 from groupqueue.admin.components import Block
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.pages import (
+    all_queues,
     audit_log,
-    dashboard,
+    bulk_jobs,
     dead_letters,
     edit_payload,
-    errors,
+    error_summary,
     group_detail,
     group_list,
-    jobs,
     outbox,
-    overview,
     periodic,
+    queue_dashboard,
     scheduled,
     search,
     workers,
@@ -44,16 +44,16 @@ class Page(NamedTuple):
 
 OVERVIEW, DASHBOARD, SEARCH = "overview", "now", "find"
 PAGES: Mapping[str, Page] = {
-    OVERVIEW: Page(_("All queues"), overview.get_blocks),
-    DASHBOARD: Page(_("Dashboard"), dashboard.get_blocks),
-    "errors": Page(_("Errors"), errors.get_blocks),
+    OVERVIEW: Page(_("All queues"), all_queues.get_blocks),
+    DASHBOARD: Page(_("Dashboard"), queue_dashboard.get_blocks),
+    "errors": Page(_("Errors"), error_summary.get_blocks),
     "groups": Page(_("Groups"), group_list.get_blocks),
     "dead": Page(_("Dead letters"), dead_letters.get_blocks),
     "scheduled": Page(_("Scheduled"), scheduled.get_blocks),
     "periodic": Page(_("Periodic"), periodic.get_blocks),
     "outbox": Page(_("Outbox"), outbox.get_blocks),
     "workers": Page(_("Workers"), workers.get_blocks),
-    "jobs": Page(_("Jobs"), jobs.get_blocks, refresh_seconds=2),
+    "jobs": Page(_("Jobs"), bulk_jobs.get_blocks, refresh_seconds=2),
     "log": Page(_("Audit log"), audit_log.get_blocks),
     SEARCH: Page(_("Search for"), search.get_blocks, "text"),
     "group": Page(_("Group"), group_detail.get_blocks, "group", group_detail.get_json),

@@ -32,8 +32,8 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, split_entry
-from groupqueue.core.inspection.details import DeadLetter, LetterFilter
-from groupqueue.core.text import printable
+from groupqueue.core.inspection.group_and_message_details import DeadLetter, LetterFilter
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 
 PAGE_SIZE = 50

@@ -31,8 +31,12 @@ from groupqueue.admin.group_tables import group_buttons, reason_field, state_cel
 from groupqueue.admin.pages.audit_log import actions_table
 from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
 from groupqueue.admin.pagination import get_start, paginate
-from groupqueue.core import calls, serializers
-from groupqueue.core.inspection.details import Explanation, Peeked, decode_explanation
+from groupqueue.core import calls, json_output
+from groupqueue.core.inspection.group_and_message_details import (
+    Explanation,
+    Peeked,
+    decode_explanation,
+)
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.message_status import (
     FINAL_OUTCOMES,
@@ -43,7 +47,7 @@ from groupqueue.core.inspection.message_status import (
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.messages import SLOT_SEPARATOR
 from groupqueue.core.operations.groups import count_purgeable
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.inactive_messages import RelatedMessages, find_related
 
@@ -182,11 +186,11 @@ def get_json(context: PageContext) -> dict[str, Any]:
     explanation, page = queue.explain(name), queue.peek(name, limit=MESSAGES_PER_PAGE)
     return {
         "queue": context.queue_name,
-        **serializers.explanation_to_dict(explanation),
+        **json_output.explanation_to_dict(explanation),
         "related": _find_related(context).to_dict(),
         "traceback": explanation.traceback,
         "messages": [
-            serializers.message_to_dict(message) | payloads.get_visible_data(message, context)
+            json_output.message_to_dict(message) | payloads.get_visible_data(message, context)
             for message in page.messages
         ],
     }

@@ -12,7 +12,7 @@ from groupqueue.admin.components import Block, Field, Filter, Notice
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import HELD, LARGEST, WAITING, groups_table
-from groupqueue.core.inspection.ranking import Order
+from groupqueue.core.inspection.group_ranking import Order
 
 GROUPS_PER_PAGE = 50
 LISTINGS = {"waiting": WAITING, "messages": LARGEST, "held": HELD}

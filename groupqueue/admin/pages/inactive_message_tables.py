@@ -12,7 +12,7 @@ from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.dead_letters import dead_letters_table
 from groupqueue.admin.pages.scheduled import scheduled_table
-from groupqueue.core.history import History, HistoryEntry
+from groupqueue.core.message_history import History, HistoryEntry
 from groupqueue.inactive_messages import RelatedMessages
 from groupqueue.outbox.listing import OutboxRow
 

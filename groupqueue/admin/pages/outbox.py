@@ -22,7 +22,7 @@ from groupqueue.admin.components import (
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.listing import STATES, OutboxRow, OutboxUnavailable, list_rows
 

@@ -8,7 +8,7 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Button, Column, Notice, Row, Table, numeric
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
-from groupqueue.core.schedules import Upcoming
+from groupqueue.core.periodic_schedules import Upcoming
 from groupqueue.periodic import upcoming
 
 

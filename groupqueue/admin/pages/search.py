@@ -16,7 +16,7 @@ from groupqueue.admin.group_tables import state_cell
 from groupqueue.admin.pages.inactive_message_tables import incomplete_notice, related_tables
 from groupqueue.core.inspection.group_and_id_search import MessageLocation, SearchResult
 from groupqueue.core.inspection.inactive_message_search import Query
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.inactive_messages import find_related
 

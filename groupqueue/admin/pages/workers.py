@@ -10,7 +10,7 @@ from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.worker_status import is_unresponsive
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.time_formats import format_exact_time
 
 

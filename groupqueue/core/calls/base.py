@@ -38,7 +38,7 @@ class ScriptCall(Generic[T]):
     repeatable: bool
     """Whether the call is idempotent, and so safe to retry after a lost reply."""
     route: Sequence[str | bytes] = ()
-    """Routing information, passed as the names of nonexistent keys. See `core.router`."""
+    """Routing information, passed as the names of nonexistent keys. See `core.shard_router`."""
     patient: bool = True
     """Whether the transport may retry the call after a timeout or during a failover."""
     confirmed: bool = True

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from groupqueue.core.calls.base import MAX_LISTED_PER_CALL, Reply, ScriptCall, validate_batch_size
 from groupqueue.core.messages import Envelope
-from groupqueue.core.rates import MAX_DIGITS
+from groupqueue.core.rate_limits import MAX_DIGITS
 
 
 class TickResult(NamedTuple):

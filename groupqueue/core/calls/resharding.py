@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from groupqueue.core.calls.base import Argument, Reply, ScriptCall, decode_status, decode_success
-from groupqueue.core.topology import Layout
+from groupqueue.core.shard_layout import Layout
 
 
 def layout(prefix: str, newer: str = "", *, if_unused: str = "") -> ScriptCall[Layout]:

@@ -14,7 +14,7 @@ from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_existing_groups, decode_text
 from groupqueue.core.messages import ID_LENGTH, split_slot
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 
 LocationKind = Literal["head", "waiting", "started", "scheduled", "dead"]
 

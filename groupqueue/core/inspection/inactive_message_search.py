@@ -12,17 +12,23 @@ from typing import Any, NamedTuple, TypeVar
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, LookupSource
 from groupqueue.core.codec import Codec
-from groupqueue.core.history import History, HistoryEntry, HistoryLimits, RawEntry, split_pages
 from groupqueue.core.inspection.dead_letter_ids import with_shard
-from groupqueue.core.inspection.details import (
+from groupqueue.core.inspection.group_and_message_details import (
     DeadLetter,
     Scheduled,
     dead_letters_decoder,
     decode_scheduled,
 )
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.message_history import (
+    History,
+    HistoryEntry,
+    HistoryLimits,
+    RawEntry,
+    split_pages,
+)
 from groupqueue.core.messages import from_epoch_ms
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 
 _Match = TypeVar("_Match", Scheduled, DeadLetter, HistoryEntry)
 

@@ -11,10 +11,10 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import with_shard
-from groupqueue.core.inspection.details import Agenda, agenda_decoder
+from groupqueue.core.inspection.group_and_message_details import Agenda, agenda_decoder
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import InvalidArgument
 
 MAX_READ_AHEAD = 100

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from groupqueue.core.calls import Flow
-from groupqueue.core.router import ShardOperation, Shards
+from groupqueue.core.shard_router import ShardOperation, Shards
 from groupqueue.exceptions import ServerUnavailable
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from groupqueue.core.calls import Flow, pairs_to_dict
 from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.snoozes import SnoozeSummary, decode_snoozes
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, from_epoch_ms, split_element, split_slot
-from groupqueue.core.rates import MAX_DIGITS, format_rate
+from groupqueue.core.rate_limits import MAX_DIGITS, format_rate
 
 GroupState = Literal[
     "due", "leased", "parked", "unhandled", "scheduled", "rate-limited", "paused", "halted"

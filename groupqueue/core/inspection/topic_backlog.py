@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.details import decode_message
+from groupqueue.core.inspection.group_and_message_details import decode_message
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 
 SAMPLE_SIZE, MIN_SHARD_SAMPLE_SIZE = 500, 20
 

@@ -11,10 +11,10 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.details import LetterFilter
+from groupqueue.core.inspection.group_and_message_details import LetterFilter
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.validators import validate_choice
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.details import Explanation, decode_explanation
+from groupqueue.core.inspection.group_and_message_details import Explanation, decode_explanation
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, decode_held_groups
 from groupqueue.core.operations.bulk_jobs import BulkJob
-from groupqueue.core.operations.dead_letters import DeadLetterRef
-from groupqueue.core.operations.halted_groups import get_stored_name
+from groupqueue.core.operations.dead_letter_reader import DeadLetterRef
+from groupqueue.core.operations.halted_group_search import get_stored_name
 
 # Stored in Redis and compared to recognize an interrupted redrive, so it must not change.
 PAUSE_REASON = "its dead letters are being put back"

@@ -32,9 +32,9 @@ from groupqueue.core.operations.bulk_planner import (
     plan_dead_letters,
     plan_resume,
 )
-from groupqueue.core.operations.dead_letters import DeadLetterReader
-from groupqueue.core.operations.halted_groups import HaltFilter, find_halted
-from groupqueue.core.router import Shards
+from groupqueue.core.operations.dead_letter_reader import DeadLetterReader
+from groupqueue.core.operations.halted_group_search import HaltFilter, find_halted
+from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
 
 TRANSIENT_ERRORS = (ServerUnavailable, ServerOutOfMemory, WrongShards)

@@ -13,12 +13,12 @@ from typing import NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.display_names import name_readers, split_label
-from groupqueue.core.inspection.details import contains_text
+from groupqueue.core.inspection.group_and_message_details import contains_text
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms, split_slot
-from groupqueue.core.operations.halted_groups import ALL_HALTED, HaltFilter
-from groupqueue.core.router import Shards
+from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter
+from groupqueue.core.shard_router import Shards
 
 # A page of this size blocks the server for 10 to 30 ms.
 GROUPS_PER_CALL = 2000

@@ -13,7 +13,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import CheckResult, FaultRow, Flow, SurveyPage
 from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.messages import TIERS
-from groupqueue.core.topology import Layout
+from groupqueue.core.shard_layout import Layout
 
 Level = Literal["error", "warning"]
 

@@ -10,9 +10,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.aggregation import merge_snapshots
 from groupqueue.core.inspection.dead_letter_ids import format_cutoff
-from groupqueue.core.inspection.details import (
+from groupqueue.core.inspection.group_and_message_details import (
     Explanation,
     LetterFilter,
     Letters,
@@ -24,19 +23,20 @@ from groupqueue.core.inspection.details import (
 from groupqueue.core.inspection.message_status import MessageStatus, read_statuses
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, take_snapshot
+from groupqueue.core.inspection.snapshot_merging import merge_snapshots
 from groupqueue.core.message_validation import validate_group
-from groupqueue.core.operations.bulk_foreground import ForegroundRunner
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind, submit_job
-from groupqueue.core.operations.dead_letters import (
+from groupqueue.core.operations.dead_letter_reader import (
     newest_entries,
     read_newest,
 )
 from groupqueue.core.operations.error_summary import ErrorOverview, read_errors
+from groupqueue.core.operations.foreground_bulk_runner import ForegroundRunner
 from groupqueue.core.operations.groups import set_group_rate
-from groupqueue.core.operations.halted_groups import HaltFilter, find_halted
+from groupqueue.core.operations.halted_group_search import HaltFilter, find_halted
 from groupqueue.core.operations.integrity import Audit, audit_queue, merge_audits, repair_queue
-from groupqueue.core.rates import parse_rate
-from groupqueue.core.router import ShardOperation, Shards
+from groupqueue.core.rate_limits import parse_rate
+from groupqueue.core.shard_router import ShardOperation, Shards
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 
 T = TypeVar("T")

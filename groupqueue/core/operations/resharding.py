@@ -25,9 +25,9 @@ from typing import Literal, TypeVar
 from groupqueue.core import calls
 from groupqueue.core.calls import Argument, Flow, ScriptCall
 from groupqueue.core.operations.bulk_jobs import read_jobs
-from groupqueue.core.operations.history_migration import migrate_history
-from groupqueue.core.router import Shards
-from groupqueue.core.topology import MAX_SHARDS, Layout
+from groupqueue.core.operations.history_resharding import migrate_history
+from groupqueue.core.shard_layout import MAX_SHARDS, Layout
+from groupqueue.core.shard_router import Shards
 from groupqueue.core.validators import validate_integer
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerUnavailable
 

@@ -1,4 +1,4 @@
--- Record finished messages for the HISTORY setting. See core/history.py for the format of a page.
+-- Record finished messages for the HISTORY setting. See core/message_history.py for the format of a page.
 
 --@define open_history
 -- Return the state of the history, or nil if it is off or a key has the wrong type. `limits` is "<count> <age in

@@ -141,14 +141,14 @@ local function locate_group(shard, group)
 end
 
 --@define hash_group
--- Return the 16-bit hash that selects a group's shard. Must match core/topology.py.
+-- Return the 16-bit hash that selects a group's shard. Must match core/shard_layout.py.
 local function hash_group(group)
   local is_id = #group == 32 and string.sub(group, 13, 13) == "7" and not string.find(group, "[^0-9a-f]")
   return tonumber(string.sub(is_id and group or redis.sha1hex(group), -4), 16)
 end
 
 --@define reject_call
--- Abort a misrouted call before its first write. core/topology.py parses the error up to the first full stop.
+-- Abort a misrouted call before its first write. core/shard_layout.py parses the error up to the first full stop.
 local function reject_call(shard, code, detail, advice)
   error(string.format("%s %d [", code, shard.number) .. detail .. "] " .. advice .. ".", 0)
 end

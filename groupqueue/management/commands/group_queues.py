@@ -13,7 +13,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from groupqueue import conf
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import (
     ConfigurationError,
     GroupQueueError,
@@ -33,8 +33,8 @@ from groupqueue.management.base import (
 from groupqueue.management.help import HelpFormatter, format_examples, format_overview
 from groupqueue.management.output import redirect_to_devnull
 from groupqueue.management.subcommands import doctor
-from groupqueue.management.subcommands.control import WRITE_SUBCOMMANDS
 from groupqueue.management.subcommands.inspection import READ_SUBCOMMANDS
+from groupqueue.management.subcommands.operator_actions import WRITE_SUBCOMMANDS
 from groupqueue.management.subcommands.stats import stats
 from groupqueue.queues import Queue, get_queue
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.core.management.base import CommandParser
 
-from groupqueue.core import serializers
+from groupqueue.core import json_output
 from groupqueue.core.operations.audit_log import Action
 from groupqueue.management import arguments, output
 from groupqueue.management.base import Options, Output, Subcommand
@@ -19,7 +19,7 @@ def log(queue: Queue, options: Options) -> Output:
     """List audit log entries, newest first."""
     entries = queue.actions(group=options["group"] or "", limit=options["limit"])
     return Output(
-        document={"actions": [serializers.to_dict(action) for action in entries]},
+        document={"actions": [json_output.to_dict(action) for action in entries]},
         text=output.table(
             _COLUMNS, [_row(action) for action in entries], empty="no audit log entries"
         ),

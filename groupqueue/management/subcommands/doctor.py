@@ -9,12 +9,12 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from groupqueue.actions.base import ActionResult
-from groupqueue.core import serializers
+from groupqueue.core import json_output
 from groupqueue.core.inspection.group_status import STALE_HEARTBEAT_SECONDS
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.operations.integrity import Audit, Fault, Level
-from groupqueue.core.router import Shards
-from groupqueue.core.text import printable
+from groupqueue.core.shard_router import Shards
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.management import output
 from groupqueue.management.base import (
@@ -331,10 +331,10 @@ def _report_to_dict(report: Report) -> dict[str, Any]:
     return {
         "queue": report.queue,
         "server": [finding._asdict() for finding in report.findings],
-        "faults": [serializers.fault_to_dict(fault) for fault in audit.faults],
+        "faults": [json_output.fault_to_dict(fault) for fault in audit.faults],
         "groups": audit.groups,
         "complete": audit.is_complete,
-        "mended": [serializers.fault_to_dict(fault) for fault in report.repaired.faults]
+        "mended": [json_output.fault_to_dict(fault) for fault in report.repaired.faults]
         if report.repaired
         else [],
         "mended_total": report.repaired.total if report.repaired else 0,

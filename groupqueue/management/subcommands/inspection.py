@@ -8,12 +8,17 @@ from typing import get_args
 
 from django.core.management.base import CommandError, CommandParser
 
-from groupqueue.core import serializers
-from groupqueue.core.inspection.details import DeadLetter, Explanation, Scheduled, StoredMessage
+from groupqueue.core import json_output
+from groupqueue.core.inspection.group_and_message_details import (
+    DeadLetter,
+    Explanation,
+    Scheduled,
+    StoredMessage,
+)
+from groupqueue.core.inspection.group_ranking import Order
 from groupqueue.core.inspection.inactive_message_search import Query
-from groupqueue.core.inspection.ranking import Order
 from groupqueue.core.inspection.snapshot import GroupView
-from groupqueue.core.text import printable, truncate
+from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.inactive_messages import find_related
 from groupqueue.management import arguments, output
 from groupqueue.management.base import (
@@ -28,8 +33,8 @@ from groupqueue.management.group_tables import group_table
 from groupqueue.management.inactive_message_tables import MAX_LOOKUP_CALLS, format_related
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.audit_log import LOG
-from groupqueue.management.subcommands.history import HISTORY
-from groupqueue.management.subcommands.jobs import JOBS
+from groupqueue.management.subcommands.bulk_jobs import JOBS
+from groupqueue.management.subcommands.message_history import HISTORY
 from groupqueue.management.subcommands.outbox import OUTBOX
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, get_effective_rates, status_lines
@@ -61,9 +66,9 @@ def groups(queue: Queue, options: Options) -> Output:
     rates = get_effective_rates(queue, snapshot)
     return Output(
         document={
-            **serializers.snapshot_header_to_dict(snapshot),
+            **json_output.snapshot_header_to_dict(snapshot),
             **rates,
-            "groups": [serializers.to_dict(view) for view in views],
+            "groups": [json_output.to_dict(view) for view in views],
         },
         text="\n".join((*status_lines(snapshot, rates), table)),
     )
@@ -75,7 +80,7 @@ def explain(queue: Queue, options: Options) -> Output:
     related = find_related(queue, Query(options["group"], MAX_RELATED, max_calls=MAX_LOOKUP_CALLS))
     explanation = queue.explain(options["group"])
     result = Output(
-        document=serializers.explanation_to_dict(explanation) | {"related": related.to_dict()},
+        document=json_output.explanation_to_dict(explanation) | {"related": related.to_dict()},
         text=f"{output.pairs(_explanation_rows(explanation))}\n\n{format_related(related)}".rstrip(),
     )
     return _group_not_found(queue, options, result) if explanation.state == "empty" else result
@@ -96,7 +101,7 @@ def peek(queue: Queue, options: Options) -> Output:
             "depth": page.depth,
             "start": start,
             "messages": [
-                serializers.message_to_dict(message, with_payload=with_payloads)
+                json_output.message_to_dict(message, with_payload=with_payloads)
                 for message in page.messages
             ],
         },
@@ -126,7 +131,7 @@ def dead(queue: Queue, options: Options) -> Output:
         document={
             "total": page.total,
             "letters": [
-                serializers.dead_letter_to_dict(dead_letter) for dead_letter in page.letters
+                json_output.dead_letter_to_dict(dead_letter) for dead_letter in page.letters
             ],
         },
         text=output.table(
@@ -146,7 +151,7 @@ def scheduled(queue: Queue, options: Options) -> Output:
         document={
             "total": page.total,
             "start": options["start"],
-            "messages": [serializers.scheduled_to_dict(message) for message in page.messages],
+            "messages": [json_output.scheduled_to_dict(message) for message in page.messages],
         },
         text=output.table(
             ("id", "group", "topic", "due at"),
@@ -299,7 +304,7 @@ def _message_cells(message: StoredMessage) -> tuple[str | int, ...]:
 
 
 def _format_payload(message: StoredMessage) -> str:
-    text = json.dumps(serializers.json_or_repr(message.payload), ensure_ascii=False)
+    text = json.dumps(json_output.json_or_repr(message.payload), ensure_ascii=False)
     return truncate(printable(text), MAX_PAYLOAD_LENGTH)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.core.management.base import CommandParser
 
 from groupqueue.actions import outbox
-from groupqueue.core import serializers
+from groupqueue.core import json_output
 from groupqueue.management import arguments, output
 from groupqueue.management.base import Options, Output, Subcommand, action_handler
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier, pluralize
@@ -34,7 +34,7 @@ def _list(queue: Queue, options: Options) -> Output:
         document={
             "total": total,
             "start": options["start"],
-            "messages": list(map(serializers.to_dict, rows)),
+            "messages": list(map(json_output.to_dict, rows)),
         },
         text=output.table(_COLUMNS, cells, empty="no messages")
         + f"\n{len(rows):,} of {total:,} messages",

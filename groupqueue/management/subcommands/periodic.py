@@ -5,8 +5,8 @@ from __future__ import annotations
 from django.core.management.base import CommandParser
 
 from groupqueue.actions import scheduling
-from groupqueue.core import serializers
-from groupqueue.core.schedules import Upcoming
+from groupqueue.core import json_output
+from groupqueue.core.periodic_schedules import Upcoming
 from groupqueue.management import output
 from groupqueue.management.base import (
     Options,
@@ -41,7 +41,7 @@ def _list_schedules(queue: Queue, _: Options) -> Output:
     if halted := [identifier(status.topic) for status in statuses if status.state == "halted"]:
         text += f"\n\nHalted: {', '.join(halted)}. {HALTED_HINT}"
     return Output(
-        document={"schedules": [serializers.to_dict(status) for status in statuses]},
+        document={"schedules": [json_output.to_dict(status) for status in statuses]},
         text=text,
     )
 

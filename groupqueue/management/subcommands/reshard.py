@@ -12,8 +12,8 @@ from groupqueue import transport
 from groupqueue.actions.base import ActionResult
 from groupqueue.core.calls import run_flow
 from groupqueue.core.operations.resharding import Leftovers, ReplicasUnavailable, Resharding
-from groupqueue.core.text import printable
-from groupqueue.core.topology import MAX_SHARDS
+from groupqueue.core.shard_layout import MAX_SHARDS
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management import arguments
 from groupqueue.management.base import (
@@ -35,7 +35,7 @@ MAX_GROUPS_SHOWN = 20
 @audited
 def reshard(queue: Queue, options: Options) -> Output:
     """Migrate the queue's groups to a new shard layout."""
-    from groupqueue.transport.replicas import ReplicaWaiter  # noqa: PLC0415 - loads the driver
+    from groupqueue.transport.resharding_replicas import ReplicaWaiter  # noqa: PLC0415 - loads the driver
 
     to, allow_former, reported_at = options["to"], options["allow_former"], time.monotonic()
 

@@ -6,12 +6,12 @@ import datetime
 
 from django.core.management.base import CommandParser
 
-from groupqueue.core import serializers
+from groupqueue.core import json_output
 from groupqueue.core.inspection.group_and_id_search import MessageLocation
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.operations.error_summary import ErrorKind, ErrorOverview, read_errors
-from groupqueue.core.operations.halted_groups import HaltFilter
-from groupqueue.core.text import printable
+from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.text_formatting import printable
 from groupqueue.inactive_messages import find_related
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
@@ -43,8 +43,8 @@ def find(queue: Queue, options: Options) -> Output:
     return Output(
         document=result._asdict()
         | {
-            "groups": list(map(serializers.to_dict, result.groups)),
-            "messages": list(map(serializers.to_dict, result.messages)),
+            "groups": list(map(json_output.to_dict, result.groups)),
+            "messages": list(map(json_output.to_dict, result.messages)),
             "related": related.to_dict(),
             "is_complete": result.is_complete and not related.incomplete,
         },
@@ -80,7 +80,7 @@ def errors(queue: Queue, options: Options) -> Output:
         lines.append(f"{len(kinds):,} of {page.total:,} errors; use --start to see others")
     return Output(
         document=overview._asdict()
-        | {"kinds": list(map(serializers.to_dict, kinds)), "total": page.total, "start": start},
+        | {"kinds": list(map(json_output.to_dict, kinds)), "total": page.total, "start": start},
         text="\n".join((*lines, *_incomplete_scan_lines(overview))),
     )
 

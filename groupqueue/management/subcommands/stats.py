@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from groupqueue.conf import get_config
-from groupqueue.core import serializers
+from groupqueue.core import json_output
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.management import arguments, output
@@ -26,7 +26,7 @@ _WORKER_FIELDS = ("name", "host", "pid", "state", "processed", "failed")
 def stats(queue: Queue, options: Options) -> Output:
     """Count groups, messages and workers. Fail if a --max-* limit is exceeded."""
     snapshot = queue.snapshot(limit=1)
-    document = serializers.snapshot_to_dict(snapshot) | get_effective_rates(queue, snapshot)
+    document = json_output.snapshot_to_dict(snapshot) | get_effective_rates(queue, snapshot)
     layout = queue.shards.layout
     if layout.phase:
         document["resharding"] = {"from": layout.former, "to": layout.shards, "phase": layout.phase}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from groupqueue.core import serializers
+from groupqueue.core import json_output
 from groupqueue.management import output
 from groupqueue.management.base import Options, Output, Subcommand, allow_partial
 from groupqueue.management.output import EMPTY_VALUE, identifier
@@ -16,7 +16,7 @@ def topics(queue: Queue, _: Options) -> Output:
     rows = [(identifier(item.name) or EMPTY_VALUE, item.messages) for item in backlog]
     note = "\nestimated from a sample; rare topics may be missing" if rows else ""
     return Output(
-        document={"is_estimate": True, "topics": list(map(serializers.to_dict, backlog))},
+        document={"is_estimate": True, "topics": list(map(json_output.to_dict, backlog))},
         text=output.table(("topic", "messages"), rows, empty="no messages") + note,
     )
 

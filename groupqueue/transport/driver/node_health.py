@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from groupqueue.transport.driver.client_cloning import clone_client, pools
 from groupqueue.transport.driver.client_conversion import to_sync_client
-from groupqueue.transport.driver.clients import clone_client, pools
 from groupqueue.transport.driver.clusters import Address
 from groupqueue.transport.errors import DRIVER_ERRORS, is_timeout
 

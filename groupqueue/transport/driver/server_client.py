@@ -18,14 +18,14 @@ from typing import Any
 import redis
 import redis.asyncio
 
-from groupqueue.transport.driver.clients import (
+from groupqueue.transport.driver.client_cloning import (
     FAIL_FAST_TIMEOUT_SECONDS,
     has_sentinels,
     is_fake,
     pools,
 )
 from groupqueue.transport.driver.clusters import CLUSTER_SLOTS
-from groupqueue.transport.driver.replication import Command, Confirmation, Unconfirmed
+from groupqueue.transport.driver.write_confirmation import Command, Confirmation, Unconfirmed
 from groupqueue.transport.errors import DRIVER_ERRORS, READ_ONLY, RESPONSE_ERROR
 
 # After these errors the server may have been demoted, and reconnecting may reach the new primary.

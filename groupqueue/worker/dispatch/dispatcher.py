@@ -24,7 +24,7 @@ from groupqueue.worker.dispatch.wakeup import ERROR_DELAY_SECONDS, WakeupListene
 from groupqueue.worker.execution.executor import prepare
 from groupqueue.worker.exit_codes import RECYCLING
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.lease_renewal import LeaseRenewer
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.recycling import RecyclingLimits
 

@@ -18,14 +18,14 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
 from groupqueue.core.payload_types import PayloadMismatch
-from groupqueue.core.text import format_error
+from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import CorruptMessage
 from groupqueue.handlers import Handler, get_handler
 from groupqueue.middleware import partition_key
 from groupqueue.worker.cross_group_batch import MixedBatch
 from groupqueue.worker.execution import failures
 from groupqueue.worker.execution.context_variables import fresh_context
-from groupqueue.worker.execution.databases import check_transactions, clean_connections
+from groupqueue.worker.execution.database_connections import check_transactions, clean_connections
 from groupqueue.worker.execution.failures import exhausted_settlement, record_failure
 from groupqueue.worker.execution.middleware import get_middleware_stack
 from groupqueue.worker.in_flight import InFlight

@@ -13,7 +13,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
-from groupqueue.core.text import format_error
+from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import Reject, Retry, Snooze, StaleLease
 from groupqueue.handlers import Handler
 from groupqueue.worker.cross_group_batch import MixedBatch

@@ -12,7 +12,7 @@ from groupqueue.core.calls import Outcome
 from groupqueue.handler_call import CallOutcome
 from groupqueue.middleware import Call, MiddlewareStack, installed
 from groupqueue.worker.cross_group_batch import MixedBatch
-from groupqueue.worker.execution.databases import with_commit_check
+from groupqueue.worker.execution.database_connections import with_commit_check
 from groupqueue.worker.execution.failures import record_failure
 from groupqueue.worker.in_flight import InFlight
 

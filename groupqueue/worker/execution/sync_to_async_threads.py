@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
-from groupqueue.worker.execution.databases import acheck_transactions, clean_connections
+from groupqueue.worker.execution.database_connections import acheck_transactions, clean_connections
 
 log = logging.getLogger("groupqueue.worker")
 

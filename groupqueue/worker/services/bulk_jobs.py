@@ -14,7 +14,7 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.operations.bulk_runner import TRANSIENT_ERRORS, run_job
 from groupqueue.transport.connections import new_transport
-from groupqueue.worker.thread_group import ThreadGroup
+from groupqueue.worker.background_threads import ThreadGroup
 
 log = logging.getLogger("groupqueue.worker")
 

@@ -10,7 +10,7 @@ from typing import Any
 from django.dispatch import Signal
 
 from groupqueue import signals
-from groupqueue.worker.execution.databases import clean_connections
+from groupqueue.worker.execution.database_connections import clean_connections
 
 log = logging.getLogger("groupqueue.worker")
 

@@ -27,7 +27,7 @@ from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import registered
 from groupqueue.time_formats import format_duration
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.lease_renewal import LeaseRenewer
 from groupqueue.worker.logs import OutageLogger, describe_shard
 from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.services.periodic_scheduler import Scheduler

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from groupqueue.core.display_names import to_label
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
-from groupqueue.worker.leases import LeaseRenewer
+from groupqueue.worker.lease_renewal import LeaseRenewer
 from groupqueue.worker.logs import describe_stop_reason
 
 REPORT_SECONDS = 1.0

@@ -23,7 +23,7 @@ from django.db import connections
 from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.core.messages import Envelope, from_epoch_ms
-from groupqueue.core.schedules import Schedule
+from groupqueue.core.periodic_schedules import Schedule
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
 from groupqueue.handlers import Handler, published_signal_arguments
 from groupqueue.periodic import (
@@ -35,7 +35,7 @@ from groupqueue.periodic import (
     tick_flow,
 )
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.execution.databases import clean_connections
+from groupqueue.worker.execution.database_connections import clean_connections
 from groupqueue.worker.logs import OutageLogger
 from groupqueue.worker.shard_threads import ShardThreads
 

@@ -13,8 +13,8 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import new_transport
+from groupqueue.worker.background_threads import ThreadGroup
 from groupqueue.worker.logs import describe_shard
-from groupqueue.worker.thread_group import ThreadGroup
 
 log = logging.getLogger("groupqueue.worker")
 

@@ -15,12 +15,12 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from groupqueue.worker import child
+from groupqueue.worker import process_entry_point
 from groupqueue.worker.exit_codes import EXIT_CONFIGURATION, EXIT_TIMEOUT, FINAL_STOP_REASONS
 from groupqueue.worker.logs import describe_stop_reason
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.os_signals import handle_signals
-from groupqueue.worker.supervisor import project_metrics
+from groupqueue.worker.supervisor import prometheus_multiprocess
 from groupqueue.worker.supervisor.health import Health
 from groupqueue.worker.supervisor.launch_command import EntryPoint, import_path
 from groupqueue.worker.supervisor.lease_reaper import Reaper
@@ -356,7 +356,7 @@ class Supervisor:
         if not exited_cleanly and "worker_id" in slot.status:
             self._reaper.reap(slot.status["worker_id"], slot.status.get("shards", {}))
         if slot.process is not None:
-            project_metrics.clean_up_process(slot.process.pid)
+            prometheus_multiprocess.clean_up_process(slot.process.pid)
         slot.process = slot.report_fd = None
         self._summary.processed += slot.status.get("processed", 0)
         self._summary.failed += slot.status.get("failed", 0)
@@ -398,7 +398,7 @@ def _start_child(
         try:
             process = cleanup.enter_context(
                 subprocess.Popen(
-                    [sys.executable, *flags, child.__file__],
+                    [sys.executable, *flags, process_entry_point.__file__],
                     stdin=subprocess.PIPE,
                     pass_fds=(write_fd,),
                     cwd=directory,

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import NamedTuple
 
-from groupqueue.worker.supervisor import project_metrics
+from groupqueue.worker.supervisor import prometheus_multiprocess
 from groupqueue.worker.supervisor.health import Health
 
 # Stops an idle client from holding a thread forever.
@@ -95,5 +95,5 @@ def _metrics_response(health: Health) -> ProbeResponse:
     except ImportError:
         text = "metrics require prometheus-client: pip install 'groupqueue[prometheus]'\n"
         return ProbeResponse(HTTPStatus.NOT_IMPLEMENTED, text)
-    text = prometheus.worker_metrics(health) + project_metrics.render()
+    text = prometheus.worker_metrics(health) + prometheus_multiprocess.render()
     return ProbeResponse(HTTPStatus.OK, text, prometheus.CONTENT_TYPE)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import (
+from groupqueue.core.inspection.group_and_message_details import (
     LetterFilter,
     dead_letters_decoder,
     decode_explanation,

@@ -13,9 +13,9 @@ import redis.sentinel
 
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.transport.async_redis import AsyncRedisTransport
-from groupqueue.transport.driver import clients
+from groupqueue.transport.driver import client_cloning
+from groupqueue.transport.driver.client_cloning import clone_client
 from groupqueue.transport.driver.client_conversion import to_async_client
-from groupqueue.transport.driver.clients import clone_client
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server
 from tests.transport.conftest import MODES
@@ -149,7 +149,7 @@ def test_socket_timeout_is_clamped():
         for patient in (True, False):
             clone = clone_client(redis.Redis(socket_timeout=configured), patient=patient)
             timeout = clone.connection_pool.connection_kwargs["socket_timeout"]
-            assert timeout > clients.MAX_WAIT_SECONDS if patient else timeout < 1
+            assert timeout > client_cloning.MAX_WAIT_SECONDS if patient else timeout < 1
 
 
 # Many callers at once ------------------------------------------------------------------------

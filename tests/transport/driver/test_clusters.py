@@ -32,7 +32,7 @@ from groupqueue.transport import cleanup_after_tests, connections
 from groupqueue.transport.base import raw_envelope
 from groupqueue.transport.diagnostics import doctor, preflight
 from groupqueue.transport.diagnostics.acl import COMMANDS
-from groupqueue.transport.driver.urls import cluster_from_url
+from groupqueue.transport.driver.url_parsing import cluster_from_url
 from tests import tls
 from tests.clusters import HOST, Cluster, running_cluster, send_command
 from tests.servers import Server, available_kinds, free_port, wait_until
@@ -70,7 +70,9 @@ async def open_transport(queue_prefix: str) -> AsyncIterator[TransportFactory]:
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the fail-fast timeout, so that calls don't time out on a slow machine."""
-    monkeypatch.setattr("groupqueue.transport.driver.clients.FAIL_FAST_TIMEOUT_SECONDS", ONE_HOUR)
+    monkeypatch.setattr(
+        "groupqueue.transport.driver.client_cloning.FAIL_FAST_TIMEOUT_SECONDS", ONE_HOUR
+    )
 
 
 async def call_async(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -334,7 +336,9 @@ async def test_calls_fail_over_from_unresponsive_primary(
             return False
 
     with running_cluster(available_kinds()[0], tmp_path, primaries=1, replicas=1) as cluster:
-        monkeypatch.setattr("groupqueue.transport.driver.clients.SOCKET_TIMEOUT_SECONDS", 0.5)
+        monkeypatch.setattr(
+            "groupqueue.transport.driver.client_cloning.SOCKET_TIMEOUT_SECONDS", 0.5
+        )
         publishers, worker = (
             [open_transport(cluster.url, item) for item in TRANSPORTS],
             open_transport(cluster.url),

@@ -14,7 +14,7 @@ import redis.asyncio
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.driver import credential_rotation
-from groupqueue.transport.driver.clients import clone_async_client, clone_client
+from groupqueue.transport.driver.client_cloning import clone_async_client, clone_client
 from groupqueue.transport.driver.credential_rotation import SharedCredentials, ThreadedProvider
 from groupqueue.transport.redis import RedisTransport
 from tests.servers import Server

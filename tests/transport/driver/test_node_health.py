@@ -20,9 +20,9 @@ from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.transport import base, connections
 from groupqueue.transport.base import raw_envelope
 from groupqueue.transport.diagnostics import preflight
-from groupqueue.transport.driver import clients, node_health, replication
+from groupqueue.transport.driver import client_cloning, node_health, write_confirmation
 from groupqueue.transport.driver.clusters import PrimarySearch
-from groupqueue.transport.driver.urls import cluster_from_url
+from groupqueue.transport.driver.url_parsing import cluster_from_url
 from tests.clusters import HOST, Cluster, running_cluster, send_command
 from tests.sentinel import NAME, sentinel
 from tests.servers import (
@@ -179,7 +179,7 @@ async def test_outbox_calls_are_retried_only_once_when_server_is_down(
 async def test_unresponsive_server_causes_one_timeout_for_all_shards(
     spare_server: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(client_cloning, "SOCKET_TIMEOUT_SECONDS", 0.2)
     transport = connect(spare_server.url)
 
     with frozen(spare_server):
@@ -211,7 +211,7 @@ async def test_unresponsive_node_is_skipped_until_it_recovers(cluster: Cluster, 
 async def test_first_call_succeeds_despite_unresponsive_seed_node(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(clients, "SOCKET_TIMEOUT_SECONDS", DEADLINE_SECONDS)
+    monkeypatch.setattr(client_cloning, "SOCKET_TIMEOUT_SECONDS", DEADLINE_SECONDS)
     monkeypatch.setattr(
         "groupqueue.transport.driver.clusters.SEARCH_TIMEOUT_SECONDS", DEADLINE_SECONDS / 2
     )
@@ -273,7 +273,7 @@ def count_waits(server: Server) -> int:
 async def test_missing_replicas_cause_one_timeout_per_node(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(replication, "WAIT_MS", 1)
+    monkeypatch.setattr(write_confirmation, "WAIT_MS", 1)
     transport = connect(cluster.url, CONFIRM=1)
     for node in cluster.nodes:
         send_command(node, "FLUSHALL")
@@ -316,7 +316,7 @@ def test_syncing_replica_does_not_count_as_confirmation(
 async def test_publish_many_waits_for_missing_replicas_once(
     publish: Any, default_server: Server, settings: Any, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(replication, "WAIT_MS", 1)
+    monkeypatch.setattr(write_confirmation, "WAIT_MS", 1)
     settings.GROUPQUEUE = {"default": {"CONNECTION": default_server.url, "CONFIRM": 1, "SHARDS": 4}}
     count_waits(default_server)
 

@@ -27,7 +27,7 @@ from tests.clusters import HOST, is_in_sync, send_command
 from tests.servers import Server, free_port, start_server, wait_until
 from tests.transport.shards import ONE_HOUR
 
-WAIT_MS = "groupqueue.transport.driver.replication.WAIT_MS"
+WAIT_MS = "groupqueue.transport.driver.write_confirmation.WAIT_MS"
 pytestmark = pytest.mark.usefixtures("long_waits", "instant_retries")
 
 

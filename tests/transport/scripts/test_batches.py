@@ -9,7 +9,7 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
-from groupqueue.core.rates import Rate, Rates
+from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.exceptions import InvalidArgument, StaleLease
 from tests.transport.envelopes import audit, expiring, held, send, send_expired, stat
 from tests.transport.shards import Shard

@@ -9,7 +9,7 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.rates import Rate, Rates
+from groupqueue.core.rate_limits import Rate, Rates
 from tests.transport.envelopes import audit, get_due_ms, held, send
 from tests.transport.shards import Shard
 

@@ -11,7 +11,7 @@ from groupqueue.core.calls import Settlement, Turned
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import SLOT_SEPARATOR, Envelope, EnvelopeOptions, Lease, split_slot
 from groupqueue.core.operations.integrity import audit_queue
-from groupqueue.core.rates import Rate, Rates
+from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.exceptions import StaleLease
 from tests.transport.concurrency_model import Group, Model, key
 from tests.transport.envelopes import KeyDump, audit, leftover_keys

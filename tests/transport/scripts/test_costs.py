@@ -17,7 +17,7 @@ import redis
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import decode_explanation, peek_decoder
+from groupqueue.core.inspection.group_and_message_details import decode_explanation, peek_decoder
 from groupqueue.core.inspection.snapshot import snapshot_decoder
 from tests.servers import Server
 from tests.transport.shards import Shard, open_client, open_transport

@@ -8,8 +8,8 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import RemovedMessage, Settlement
-from groupqueue.core.inspection.details import Explanation, decode_explanation
-from groupqueue.core.rates import Rate, Rates
+from groupqueue.core.inspection.group_and_message_details import Explanation, decode_explanation
+from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.exceptions import WrongKeyType
 from tests.transport.envelopes import agenda, audit, bodies, cancel, handle_all, held, send, stat
 from tests.transport.group_states import check

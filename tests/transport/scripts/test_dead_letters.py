@@ -14,19 +14,19 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.details import (
+from groupqueue.core.inspection.group_and_message_details import (
     ALL_DEAD_LETTERS,
     LetterFilter,
     Letters,
     decode_explanation,
 )
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, from_epoch_ms
-from groupqueue.core.operations.bulk_foreground import ForegroundRunner
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
-from groupqueue.core.operations.dead_letters import (
+from groupqueue.core.operations.dead_letter_reader import (
     read_dead_letters,
 )
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.operations.foreground_bulk_runner import ForegroundRunner
+from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerRefused, StaleLease
 from tests.transport.group_states import check, create_group_in_state
 from tests.transport.shards import Shard

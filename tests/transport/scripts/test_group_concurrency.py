@@ -10,11 +10,15 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import Explanation, decode_explanation, peek_decoder
+from groupqueue.core.inspection.group_and_message_details import (
+    Explanation,
+    decode_explanation,
+    peek_decoder,
+)
 from groupqueue.core.inspection.snapshot import snapshot_decoder
 from groupqueue.core.messages import EnvelopeOptions, Lease
 from groupqueue.core.operations.groups import set_group_tier
-from groupqueue.core.rates import Rate, Rates
+from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.exceptions import WrongKeyType
 from tests.transport.envelopes import (
     audit,

@@ -6,7 +6,7 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.details import decode_explanation
+from groupqueue.core.inspection.group_and_message_details import decode_explanation
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot, snapshot_decoder
 from tests.transport.shards import Shard, envelope
 

@@ -7,7 +7,12 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.details import Explanation, Peeked, decode_explanation, peek_decoder
+from groupqueue.core.inspection.group_and_message_details import (
+    Explanation,
+    Peeked,
+    decode_explanation,
+    peek_decoder,
+)
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import StaleLease
 from tests.transport.group_states import STATES, check, create_group_in_state

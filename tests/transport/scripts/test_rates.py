@@ -11,11 +11,11 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.details import Explanation, decode_explanation
+from groupqueue.core.inspection.group_and_message_details import Explanation, decode_explanation
 from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
 from groupqueue.core.messages import Lease
 from groupqueue.core.operations.groups import set_group_rate
-from groupqueue.core.rates import NO_RATES, Rate, Rates, parse_rate
+from groupqueue.core.rate_limits import NO_RATES, Rate, Rates, parse_rate
 from tests.transport.envelopes import bodies, concurrent, expiring, held, send, send_expired
 from tests.transport.group_states import STATES, check, create_group_in_state
 from tests.transport.shards import Shard

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection.details import decode_explanation
+from groupqueue.core.inspection.group_and_message_details import decode_explanation
 from groupqueue.core.inspection.snapshot import Snapshot, snapshot_decoder
 from tests.transport.shards import ONE_HOUR, Shard
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from groupqueue.core.calls import Preference, Settlement
-from groupqueue.transport.driver import clients
+from groupqueue.transport.driver import client_cloning
 from tests.transport.shards import Shard, until
 
 MAX_WAKEUPS = 16
@@ -53,7 +53,7 @@ async def test_wakeup_wait_is_capped_below_socket_timeout(shard: Shard):
     command, key, seconds = shard.unwrapped._wait_command(10**6)
 
     assert (command, key) == ("BLPOP", shard.named("wake"))
-    assert float(seconds) == clients.MAX_WAIT_SECONDS < clients.SOCKET_TIMEOUT_SECONDS
+    assert float(seconds) == client_cloning.MAX_WAIT_SECONDS < client_cloning.SOCKET_TIMEOUT_SECONDS
 
 
 async def test_stale_wakeup_signal_causes_only_an_empty_fetch(shard: Shard):

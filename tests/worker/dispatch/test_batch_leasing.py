@@ -6,7 +6,7 @@ import pytest
 
 from groupqueue import Outgoing, get_queue, handler, handlers, publish_many
 from groupqueue.core import calls
-from groupqueue.core.rates import Rate, Rates
+from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport

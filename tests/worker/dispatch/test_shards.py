@@ -13,7 +13,7 @@ import pytest
 
 from groupqueue import conf
 from groupqueue.core import calls
-from groupqueue.core.topology import Layout
+from groupqueue.core.shard_layout import Layout
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment

@@ -17,7 +17,7 @@ from groupqueue.core.messages import Lease, Leased
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution.executor import advance, call, prepare
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.leases import mark_lost
+from groupqueue.worker.lease_renewal import mark_lost
 from tests.worker.databases import SQLite
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import Trace

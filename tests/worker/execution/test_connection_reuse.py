@@ -16,7 +16,7 @@ from groupqueue.worker.execution.connection_reuse import (
     ReconnectDetector,
     set_conn_max_age,
 )
-from groupqueue.worker.execution.databases import clean_connections
+from groupqueue.worker.execution.database_connections import clean_connections
 from tests.worker.databases import Database, PostgreSQL, SQLite, as_default, requires_postgresql
 from tests.worker.harness import WorkerHarness
 

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 from django.db import DataError, connection
 
-from groupqueue.worker.execution.databases import clean_connections
+from groupqueue.worker.execution.database_connections import clean_connections
 from tests.worker.databases import (
     DATABASE_PARAMS,
     Database,
@@ -131,7 +131,7 @@ def test_fast_health_check_skips_query_and_detects_broken_connection(
 ) -> None:
     for trusted_seconds, always, queries in ((3600, False, 1), (0, False, 3), (3600, True, 3)):
         monkeypatch.setattr(
-            "groupqueue.worker.execution.databases.TRUSTED_SECONDS", trusted_seconds
+            "groupqueue.worker.execution.database_connections.TRUSTED_SECONDS", trusted_seconds
         )
         with django_db_blocker.unblock(), as_default(postgresql):
             connection.settings_dict.update(PERSISTENT, CONN_HEALTH_CHECKS=always)

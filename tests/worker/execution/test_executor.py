@@ -17,7 +17,7 @@ from groupqueue.conf import get_config
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution.executor import call, call_async, prepare
 from groupqueue.worker.in_flight import InFlight
-from groupqueue.worker.leases import mark_lost
+from groupqueue.worker.lease_renewal import mark_lost
 from tests.markdown import ROOT
 
 pytestmark = pytest.mark.usefixtures("default_client")

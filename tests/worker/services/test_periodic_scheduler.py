@@ -75,7 +75,7 @@ def test_halted_schedule_is_logged_immediately(harness: WorkerHarness) -> None:
 def test_scheduler_runs_at_startup_if_process_recycling_is_enabled(harness: WorkerHarness) -> None:
     harness.add_app("ticking", HANDLERS.format(every="1000d", queue=harness.queue))
     harness.configure(VISIBILITY_TIMEOUT=3600)
-    harness.config.constants["groupqueue.worker.leases.MAX_TICK_SECONDS"] = 3600
+    harness.config.constants["groupqueue.worker.lease_renewal.MAX_TICK_SECONDS"] = 3600
     harness.publish("note", "g")
 
     harness.start_worker("--max-messages-per-child=1")

@@ -12,7 +12,7 @@ from prometheus_client import Counter as CounterMetric
 from prometheus_client import Histogram, Summary, values
 
 from groupqueue.worker.options import WorkerOptions
-from groupqueue.worker.supervisor import project_metrics
+from groupqueue.worker.supervisor import prometheus_multiprocess
 from groupqueue.worker.supervisor.health import Health
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 from groupqueue.worker.supervisor.recycler import Recycler
@@ -81,13 +81,13 @@ def test_metric_files_of_exited_processes_are_merged(
         CounterMetric("calls", "Calls", ["parity"], registry=None).labels(pid % 2).inc(pid)
         Histogram("seconds", "Seconds", registry=None).observe(pid)
         Summary("sizes", "Sizes", registry=None).observe(pid)
-    before = sorted(project_metrics.render().splitlines())
+    before = sorted(prometheus_multiprocess.render().splitlines())
 
     for pid in pids:
-        project_metrics.clean_up_process(pid)
+        prometheus_multiprocess.clean_up_process(pid)
 
     assert 'calls_total{parity="0"} 6.0' in before
-    assert sorted(project_metrics.render().splitlines()) == before
+    assert sorted(prometheus_multiprocess.render().splitlines()) == before
     assert len(list(tmp_path.iterdir())) == 3
 
 

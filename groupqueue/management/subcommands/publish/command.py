@@ -37,6 +37,7 @@ from groupqueue.management.base import (
 )
 from groupqueue.management.output import excerpt, pluralize
 from groupqueue.management.subcommands.publish.deduplication import Run, chunked, get_run_name
+from groupqueue.management.subcommands.publish.incremental_readers import get_max_record_length
 from groupqueue.management.subcommands.publish.readers import (
     InputFormat,
     InputRecord,
@@ -45,7 +46,6 @@ from groupqueue.management.subcommands.publish.readers import (
     read_records,
 )
 from groupqueue.management.subcommands.publish.row_warnings import find_suspicious_rows
-from groupqueue.management.subcommands.publish.size_limits import get_max_record_length
 from groupqueue.publishing import publish_and_count_duplicates, publish_many, validate_message
 from groupqueue.queues import Queue
 

@@ -17,7 +17,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from groupqueue.core.messages import Outgoing
 from groupqueue.management.subcommands.publish.readers import InputRecord
-from groupqueue.transport import dedup_lookup
+from groupqueue.transport import file_publish_state
 
 T = TypeVar("T")
 
@@ -51,12 +51,12 @@ class Run(NamedTuple):
     def count_published(self) -> int:
         """Return the number of messages that would be skipped as duplicates."""
         chunks = chunked((message for _, message in self.messages()), KEYS_PER_CALL)
-        return sum(dedup_lookup.count_duplicates(self.queue, chunk) for chunk in chunks)
+        return sum(file_publish_state.count_duplicates(self.queue, chunk) for chunk in chunks)
 
     def save_checkpoint(self, *, messages: int, lines: int, seconds: float) -> None:
         """Save a checkpoint so that `find_original()` can find this run."""
         text = f"{self.name} {messages} {lines}"
-        dedup_lookup.save_checkpoint(
+        file_publish_state.save_checkpoint(
             self.queue, next(self._checkpoint_names()), text, seconds=seconds
         )
 
@@ -64,7 +64,7 @@ class Run(NamedTuple):
         """Return the run that published an earlier, uncorrected version of this file, if any."""
         tried = set()
         for names in chunked(self._checkpoint_names(), KEYS_PER_CALL):
-            for checkpoint in dedup_lookup.get_checkpoints(self.queue, names):
+            for checkpoint in file_publish_state.get_checkpoints(self.queue, names):
                 name, messages, max_lines = checkpoint.split()
                 earlier = self._replace(name=name, by_content=True)
                 is_candidate = checkpoint not in tried and int(messages) <= lines <= int(max_lines)

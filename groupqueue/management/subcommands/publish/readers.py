@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, NamedTuple
 
 from groupqueue.exceptions import InvalidArgument
-from groupqueue.management.subcommands.publish.size_limits import (
+from groupqueue.management.subcommands.publish.incremental_readers import (
     ArrayReader,
     describe_limit,
     read_lines,

@@ -15,8 +15,8 @@ import redis
 from groupqueue.core.calls import ScriptCall
 from groupqueue.core.operations.resharding import ReplicasUnavailable
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
-from groupqueue.transport.driver import replication
-from groupqueue.transport.driver.clients import has_sentinels, is_fake
+from groupqueue.transport.driver import write_confirmation
+from groupqueue.transport.driver.client_cloning import has_sentinels, is_fake
 from groupqueue.transport.driver.clusters import Address
 from groupqueue.transport.driver.sentinels import SentinelMonitor
 from groupqueue.transport.errors import DRIVER_ERRORS, RESPONSE_ERROR, translate_error
@@ -149,7 +149,7 @@ def _primary_knows_replica(client: redis.Redis, *info_fields: str) -> bool:
     try:
         info = _replication_info(client)
     except RESPONSE_ERROR:  # INFO is an optional permission.
-        return bool(client.wait(1, replication.WAIT_MS))
+        return bool(client.wait(1, write_confirmation.WAIT_MS))
     return any(info.get(field) for field in info_fields)
 
 

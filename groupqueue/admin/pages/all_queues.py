@@ -8,14 +8,14 @@ from dataclasses import replace
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.admin import attention, formatting
+from groupqueue.admin import formatting, queue_notices
 from groupqueue.admin.backlog_bars import backlog_bars
 from groupqueue.admin.components import Block, Column, Notice, Row, Table
 from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import trend_graph
-from groupqueue.admin.pages.dashboard import summary_rows
-from groupqueue.core.text import printable
+from groupqueue.admin.pages.queue_dashboard import summary_rows
+from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.transport.shard_placement import is_on_known_node
@@ -35,7 +35,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     for name in conf.configured_queues():
         queue_context, connection = context.for_queue(name), conf.get_config(name).connection
         header = Cell(name, link=queue_context.url("now"))
-        notices += _prefix(name, attention.outbox_notices(get_backlog(name), queue_context))
+        notices += _prefix(name, queue_notices.outbox_notices(get_backlog(name), queue_context))
         if connection in unreachable:  # Don't wait for the same server to time out twice.
             rows.append(Row(header, [unreachable[connection]]))
             continue
@@ -55,9 +55,9 @@ def get_blocks(context: PageContext) -> list[Block]:
         if queue_context.queue.skipped:
             is_partial = True
             header = Cell(_("%(queue)s (partial)") % {"queue": name}, link=header.link)
-        notices += attention.stopped_notice(snapshot, name)
-        notices += attention.resharding_notice(queue_context)
-        notices += _prefix(name, attention.queue_notices(snapshot, queue_context))
+        notices += queue_notices.stopped_notice(snapshot, name)
+        notices += queue_notices.resharding_notice(queue_context)
+        notices += _prefix(name, queue_notices.queue_notices(snapshot, queue_context))
         bars.append(backlog_bars(snapshot, name, index=len(bars)))
         metrics = summary_rows(snapshot, trend, queue_context)
         columns = columns or [Column(label, "number") for label, _cell in metrics]
@@ -70,7 +70,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         notices.insert(0, Notice(text=text, link=f"#{table.id}", style="error"))
     if not notices and not is_partial:
         notices.append(Notice(text=_("Nothing needs attention."), style="success"))
-    return [*attention.sort_by_severity(notices), *bars, table, *graphs]
+    return [*queue_notices.sort_by_severity(notices), *bars, table, *graphs]
 
 
 def _prefix(queue: str, notices: Iterable[Notice]) -> list[Notice]:

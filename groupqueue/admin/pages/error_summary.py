@@ -26,7 +26,7 @@ from groupqueue.admin.filters import encode_halt_filter
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.core.operations.error_summary import ErrorKind, read_errors
-from groupqueue.core.operations.halted_groups import HaltFilter
+from groupqueue.core.operations.halted_group_search import HaltFilter
 
 PAGE_SIZE = 25
 MAX_CALLS = 5

@@ -11,7 +11,7 @@ from groupqueue.admin.components import Notice
 from groupqueue.admin.context import PageContext
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.worker_status import MAX_LOST_WORKERS
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import Backlog
 
 WAIT_WARNING_SECONDS = 300

@@ -10,7 +10,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_existing_groups
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 from groupqueue.core.validators import validate_choice
 from groupqueue.exceptions import InvalidArgument
 

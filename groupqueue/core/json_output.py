@@ -8,10 +8,15 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from groupqueue.core.history import History
-from groupqueue.core.inspection.aggregation import sum_tiers
-from groupqueue.core.inspection.details import DeadLetter, Explanation, Scheduled, StoredMessage
+from groupqueue.core.inspection.group_and_message_details import (
+    DeadLetter,
+    Explanation,
+    Scheduled,
+    StoredMessage,
+)
 from groupqueue.core.inspection.snapshot import Snapshot
+from groupqueue.core.inspection.snapshot_merging import sum_tiers
+from groupqueue.core.message_history import History
 from groupqueue.core.operations.bulk_jobs import JobView, encode_job
 from groupqueue.core.operations.integrity import Fault
 

@@ -17,9 +17,9 @@ from groupqueue.core.delivery import Delivery
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import get_handler
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker.history import encode_history
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.logs import OutageLogger, describe_shard
+from groupqueue.worker.message_history import encode_history
 from groupqueue.worker.shard_threads import ShardThreads
 
 log = logging.getLogger("groupqueue.worker")

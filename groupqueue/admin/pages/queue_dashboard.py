@@ -10,7 +10,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext
 
 from groupqueue import conf
-from groupqueue.admin import attention, formatting
+from groupqueue.admin import formatting, queue_notices
 from groupqueue.admin.backlog_bars import backlog_bars
 from groupqueue.admin.components import (
     Block,
@@ -26,11 +26,11 @@ from groupqueue.admin.context import PageContext
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import trend_graph
 from groupqueue.admin.group_tables import HELD, LEASED, PARKED, WAITING, groups_table, reason_field
-from groupqueue.core.inspection.aggregation import sum_tiers
 from groupqueue.core.inspection.snapshot import RunningDelivery, Snapshot, TierView
+from groupqueue.core.inspection.snapshot_merging import sum_tiers
 from groupqueue.core.inspection.trends import TopicSummary, Trend
 from groupqueue.core.inspection.worker_status import is_unresponsive
-from groupqueue.core.text import printable
+from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import Backlog, get_backlog
 
 ROWS_PER_LIST = 20
@@ -45,12 +45,12 @@ def get_blocks(context: PageContext) -> list[Block]:
     tiers = snapshot.tiers
     backlog = get_backlog(context.queue_name)
     notices = (
-        *attention.stopped_notice(snapshot, context.queue_name),
-        *attention.resharding_notice(context),
-        *attention.queue_notices(snapshot, context),
-        *attention.outbox_notices(backlog, context),
+        *queue_notices.stopped_notice(snapshot, context.queue_name),
+        *queue_notices.resharding_notice(context),
+        *queue_notices.queue_notices(snapshot, context),
+        *queue_notices.outbox_notices(backlog, context),
     )
-    blocks: list[Block] = [*attention.sort_by_severity(notices)]
+    blocks: list[Block] = [*queue_notices.sort_by_severity(notices)]
     if context.permissions.act_in_bulk:
         blocks.append(Controls(buttons=list(_buttons(context.queue_name, snapshot))))
     blocks += [

@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.core.management.base import CommandParser
 
 from groupqueue import conf
-from groupqueue.core import serializers
+from groupqueue.core import json_output
 from groupqueue.management import arguments
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand
 from groupqueue.management.inactive_message_tables import format_history
@@ -23,7 +23,7 @@ def history(queue: Queue, options: Options) -> Output:
         text = "the history is off"
         error += f" Set GROUPQUEUE[{queue.name!r}]['HISTORY'] to record finished messages."
     return Output(
-        document={"group": group, "is_enabled": is_enabled, **serializers.history_to_dict(result)},
+        document={"group": group, "is_enabled": is_enabled, **json_output.history_to_dict(result)},
         text=text,
         error=error,
         exit_code=EXIT_NOT_DONE if error else 0,

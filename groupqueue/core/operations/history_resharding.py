@@ -13,8 +13,8 @@ from typing import Any
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.history import RawEntry, encode_page, split_pages
-from groupqueue.core.topology import shard_hash
+from groupqueue.core.message_history import RawEntry, encode_page, split_pages
+from groupqueue.core.shard_layout import shard_hash
 
 PAGE_SIZE = 128
 

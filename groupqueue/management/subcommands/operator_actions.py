@@ -16,8 +16,8 @@ from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.management import arguments
 from groupqueue.management.base import Options, Subcommand, action_handler
 from groupqueue.management.output import excerpt, identifier, pluralize
-from groupqueue.management.subcommands.edit import EDIT
-from groupqueue.management.subcommands.jobs import STOP_JOB
+from groupqueue.management.subcommands.bulk_jobs import STOP_JOB
+from groupqueue.management.subcommands.edit_payload import EDIT
 from groupqueue.management.subcommands.outbox import OUTBOX_DELETE, OUTBOX_RETRY
 from groupqueue.management.subcommands.periodic import SCHEDULE
 from groupqueue.management.subcommands.publish.command import PUBLISH

@@ -15,7 +15,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.keys import DEFAULT_PREFIX, shard_prefix
 from groupqueue.core.messages import Envelope
-from groupqueue.core.topology import GroupMigrating, Layout, MessagesMigrating
+from groupqueue.core.shard_layout import GroupMigrating, Layout, MessagesMigrating
 from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import (
     GroupQueueError,

@@ -9,7 +9,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.display_names import name_readers
-from groupqueue.core.inspection.details import (
+from groupqueue.core.inspection.group_and_message_details import (
     Peeked,
     contains_text,
     peek_decoder,

@@ -13,9 +13,9 @@ from groupqueue.core.calls.base import (
     encode_name,
     validate_batch_size,
 )
-from groupqueue.core.calls.workers import MAX_LEASES_PER_CALL
+from groupqueue.core.calls.leases_and_heartbeats import MAX_LEASES_PER_CALL
 from groupqueue.core.messages import Lease, Leased
-from groupqueue.core.rates import NO_RATES, Rates
+from groupqueue.core.rate_limits import NO_RATES, Rates
 
 
 class Survivor(NamedTuple):

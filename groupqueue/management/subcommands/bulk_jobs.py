@@ -6,7 +6,7 @@ from django.core.management.base import CommandParser
 
 from groupqueue.actions import bulk
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.core import serializers
+from groupqueue.core import json_output
 from groupqueue.core.operations.bulk_jobs import JobView
 from groupqueue.management import output
 from groupqueue.management.base import (
@@ -29,7 +29,7 @@ def jobs(queue: Queue, _: Options) -> Output:
     """List the 100 most recent bulk jobs, oldest first."""
     recent = queue.jobs()
     return Output(
-        document={"jobs": [serializers.job_to_dict(job) for job in recent]},
+        document={"jobs": [json_output.job_to_dict(job) for job in recent]},
         text=output.table(_COLUMNS, [_row(job) for job in recent], empty="no jobs"),
     )
 

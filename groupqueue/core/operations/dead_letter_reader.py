@@ -16,7 +16,7 @@ from groupqueue.core.inspection.dead_letter_ids import (
     format_cutoff,
     with_shard,
 )
-from groupqueue.core.inspection.details import (
+from groupqueue.core.inspection.group_and_message_details import (
     DeadLetter,
     LetterFilter,
     Letters,
@@ -24,7 +24,7 @@ from groupqueue.core.inspection.details import (
     validate_filter_type,
 )
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
-from groupqueue.core.router import Shards
+from groupqueue.core.shard_router import Shards
 
 DEAD_LETTERS_PER_CALL = calls.MAX_REDRIVEN_PER_CALL
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.details import ALL_DEAD_LETTERS, LetterFilter
+from groupqueue.core.inspection.group_and_message_details import ALL_DEAD_LETTERS, LetterFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.bulk_planner import (
@@ -15,8 +15,8 @@ from groupqueue.core.operations.bulk_planner import (
     plan_dead_letters,
     plan_resume,
 )
-from groupqueue.core.operations.dead_letters import DeadLetterReader, read_dead_letters
-from groupqueue.core.router import Shards
+from groupqueue.core.operations.dead_letter_reader import DeadLetterReader, read_dead_letters
+from groupqueue.core.shard_router import Shards
 
 
 def resume_halted(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from groupqueue.core.calls import Settlement
-from groupqueue.core.history import HistoryLimits, encode_entry
+from groupqueue.core.message_history import HistoryLimits, encode_entry
 from groupqueue.worker.in_flight import InFlight
 
 

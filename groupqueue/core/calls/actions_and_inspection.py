@@ -22,7 +22,7 @@ from groupqueue.core.calls.base import (
     validate_start,
 )
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.rates import format_rate
+from groupqueue.core.rate_limits import format_rate
 from groupqueue.core.validators import validate_string
 
 MAX_PURGED_PER_CALL = 100

@@ -25,7 +25,7 @@ from groupqueue.core.messages import (
     split_element,
     split_slot,
 )
-from groupqueue.core.rates import MAX_DIGITS, NO_RATES, Rates
+from groupqueue.core.rate_limits import MAX_DIGITS, NO_RATES, Rates
 from groupqueue.core.validators import validate_integer
 from groupqueue.exceptions import InvalidArgument, StaleLease
 
@@ -120,7 +120,7 @@ def turn(
     `number` is the worker's sequence number for this fetch, or 0 for none. It lets `recover()`
     invalidate a delayed fetch. The limits in `rates` apply unless an operator has overridden them.
     If `decode_leases` is false, the result contains raw rows instead of leases. `history` holds the
-    history entries to record for the settlements; see `worker.history`.
+    history entries to record for the settlements; see `worker.message_history`.
     """
     if not 1 <= batch <= MAX_BATCH:
         raise InvalidArgument(f"batch must be from 1 to {MAX_BATCH}, got {batch}")

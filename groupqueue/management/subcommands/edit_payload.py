@@ -20,7 +20,7 @@ from groupqueue.management.base import (
     render_result,
 )
 from groupqueue.management.output import identifier
-from groupqueue.management.subcommands.publish.size_limits import (
+from groupqueue.management.subcommands.publish.incremental_readers import (
     describe_limit,
     get_max_record_length,
 )
