@@ -22,7 +22,7 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.dispatch.shard_client import MAX_IDLE_SECONDS, Demand, ShardClient
+from groupqueue.worker.dispatch.shard_client import MAX_IDLE_SECONDS, FetchLimits, ShardClient
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.in_flight import always_false
 from groupqueue.worker.lease_renewal import LeaseRenewer
@@ -151,7 +151,9 @@ class SimulatedWorker:
     def _fetch(self, client: ShardClient) -> None:
         self._fleet.wakeup_fetches += client.has_wakeup
         capacity = int(not self.is_busy)
-        for claim in client.start_fetch(Demand(capacity, capacity, None, always_false)).result():
+        for claim in client.start_fetch(
+            FetchLimits(capacity, capacity, None, always_false)
+        ).result():
             self._fleet.claimed_at.append(time.monotonic())
             self.is_busy = self._fleet.handlers_block
             if not self.is_busy:

@@ -396,7 +396,9 @@ def _send_now(queue: str, envelopes: Sequence[Envelope], outbox_db: str) -> Dupl
     from groupqueue.outbox.sender import Sender  # noqa: PLC0415 - needs the outbox app
 
     # Outbox rows use the real transport, even if a capture has started since they were written.
-    return Sender(queue, outbox_db, transport.connections.get_transport(queue)).send_own(envelopes)
+    return Sender(queue, outbox_db, transport.connections.get_transport(queue)).send_committed(
+        envelopes
+    )
 
 
 async def _adispatch(

@@ -88,7 +88,7 @@ class Sender:
         """Whether there may be pending rows that have not been tried yet."""
         return bool(self._pending) or not self._is_done
 
-    def send_own(self, envelopes: Sequence[Envelope]) -> Duplicates:
+    def send_committed(self, envelopes: Sequence[Envelope]) -> Duplicates:
         """Send newly committed messages, along with any earlier rows of their groups.
 
         Rows that cannot be sent now are left to the relay.

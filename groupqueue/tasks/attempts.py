@@ -16,7 +16,7 @@ from groupqueue.core.task_results import MAX_ENTRIES, TaskEvent, TaskRecord, Tas
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, StaleLease
 from groupqueue.handlers import registered
 from groupqueue.queues import get_queue
-from groupqueue.tasks.backport_interop import is_logged, is_observed
+from groupqueue.tasks.backport_interop import has_custom_receivers, is_logged
 from groupqueue.tasks.compat import (
     Task,
     TaskContext,
@@ -65,7 +65,7 @@ class Attempt:
 
     def start(self, task: Task[..., Any], sender: type, *, needs_history: bool) -> None:
         """Mark the task as running and send `task_started`."""
-        self.has_finish_receivers = is_observed(task_finished)
+        self.has_finish_receivers = has_custom_receivers(task_finished)
         if self.must_record_start(needs_history=needs_history):
             has_crashed = self._delivery.crashes > 0 and not needs_history
             try:

@@ -21,7 +21,7 @@ from groupqueue import conf, signals
 from groupqueue.tasks import compat
 
 _PACKAGE = compat.Task.__module__.removesuffix(".base")
-_HAS_BOTH = _PACKAGE != "django_tasks" and find_spec("django_tasks") is not None
+_HAS_DJANGO_AND_BACKPORT = _PACKAGE != "django_tasks" and find_spec("django_tasks") is not None
 _framework_log = logging.getLogger(_PACKAGE)
 _SIGNAL_NAMES = {
     compat.task_enqueued: "task_enqueued",
@@ -35,10 +35,12 @@ _EXCEPTION_NAMES: dict[type[Exception], str] = {
 }
 
 
-def is_observed(signal: Signal) -> bool:
+def has_custom_receivers(signal: Signal) -> bool:
     """Return whether a signal has receivers other than either framework's logging receivers."""
     name = _SIGNAL_NAMES[signal]
-    return _has_receivers(_PACKAGE, name) or (_HAS_BOTH and _has_receivers("django_tasks", name))
+    return _has_receivers(_PACKAGE, name) or (
+        _HAS_DJANGO_AND_BACKPORT and _has_receivers("django_tasks", name)
+    )
 
 
 def is_logged() -> bool:
@@ -89,6 +91,6 @@ def _forward(signal: Signal, sender: object, **arguments: Any) -> None:
         signals.send(getattr(sys.modules["django_tasks.signals"], name), sender, **arguments)
 
 
-if _HAS_BOTH:
+if _HAS_DJANGO_AND_BACKPORT:
     for _signal in _SIGNAL_NAMES:
         _signal.connect(_forward)

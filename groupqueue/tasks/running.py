@@ -23,7 +23,7 @@ from groupqueue.exceptions import GroupQueueError, HandlerError, UnknownTask
 from groupqueue.handlers import Handler, handler, once_database_finders
 from groupqueue.tasks import checks, options  # noqa: F401 - registers a system check
 from groupqueue.tasks.attempts import Attempt
-from groupqueue.tasks.backport_interop import is_observed
+from groupqueue.tasks.backport_interop import has_custom_receivers
 from groupqueue.tasks.compat import (
     Task,
     task_backends,
@@ -97,7 +97,7 @@ def _run(
     task: Task[..., Any], sender: type, delivery: Delivery, once: Callable[..., Any] | None = None
 ) -> None:
     attempt = Attempt(delivery)
-    needs_history = bool(once) or task.takes_context or is_observed(task_started)
+    needs_history = bool(once) or task.takes_context or has_custom_receivers(task_started)
     attempt.start(task, sender, needs_history=needs_history)
 
     def call(_: Delivery) -> tuple[Any]:
@@ -117,7 +117,7 @@ def _run(
 async def _arun(
     task: Task[..., Any], sender: type, delivery: Delivery, once: Callable[..., Any] | None = None
 ) -> None:
-    attempt, has_receivers = Attempt(delivery), is_observed(task_started)
+    attempt, has_receivers = Attempt(delivery), has_custom_receivers(task_started)
     needs_history = bool(once) or task.takes_context or has_receivers
     await _call_sync(
         partial(attempt.start, task, sender, needs_history=needs_history),

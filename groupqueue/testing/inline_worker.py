@@ -31,11 +31,11 @@ from groupqueue.queues import get_queue
 from groupqueue.testing import transactions
 from groupqueue.testing.clock import ShardTimers
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.cross_group_batch import MixedBatch
+from groupqueue.worker.cross_group_batch import CrossGroupBatch
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.dispatch.batching_windows import skip_windows
 from groupqueue.worker.dispatch.coalescing import coalesce
-from groupqueue.worker.dispatch.cross_group_batching import Mixer
+from groupqueue.worker.dispatch.cross_group_batching import CrossGroupBatcher
 from groupqueue.worker.dispatch.shard_client import report_settlement
 from groupqueue.worker.execution.context_variables import fresh_context
 from groupqueue.worker.execution.executor import call, call_async, prepare
@@ -212,29 +212,31 @@ class _InlineWorker:
         try:
             if self._remaining_deliveries() <= 0:
                 raise NotEmpty(self._config.name, self.result())
-            mixer = self._gather(in_flight)
-            while mixer.waiting:
-                self._deliver(mixer.take(), mixer)
+            batcher = self._gather(in_flight)
+            while batcher.waiting:
+                self._deliver(batcher.take(), batcher)
         except BaseException:
             for unsettled in list(self._leased):
                 self._settle(unsettled, Settlement.release(unsettled.lease))
             raise
         return True
 
-    def _gather(self, first: InFlight) -> Mixer:
+    def _gather(self, first: InFlight) -> CrossGroupBatcher:
         """Prepare a lease, and claim more groups if its handler uses `across_groups`."""
-        mixer, budget = Mixer(), self._remaining_deliveries()
+        batcher, budget = CrossGroupBatcher(), self._remaining_deliveries()
         in_flight: InFlight | None = first
         while in_flight is not None:
             if prepare(in_flight):
                 self._coalesce(in_flight)
-                room = min(budget, mixer.room) if mixer.queue and in_flight.is_mixable else budget
+                room = (
+                    min(budget, batcher.room) if batcher.queue and in_flight.is_mixable else budget
+                )
                 extender = LeaseExtender(self._transport.perform, self._leased[in_flight], LEASE_MS)
                 extender.extend([in_flight], room - 1)
-            mixer.add(in_flight)
+            batcher.add(in_flight)
             budget -= max(1, len(in_flight.deliveries))
-            in_flight = self._claim() if budget > 0 and mixer.has_room else None
-        return mixer
+            in_flight = self._claim() if budget > 0 and batcher.has_room else None
+        return batcher
 
     def _coalesce(self, in_flight: InFlight) -> None:
         prefix = self._leased[in_flight]
@@ -245,13 +247,15 @@ class _InlineWorker:
             settle=lambda alternative: self._leased.update({alternative: prefix}),
         )
 
-    def _deliver(self, in_flight: InFlight, mixer: Mixer) -> None:
+    def _deliver(self, in_flight: InFlight, batcher: CrossGroupBatcher) -> None:
         """Call a handler, settle its leases and re-raise its error if requested."""
         self._error = None
         if in_flight.settlement is None:
             # As in a worker, context variables set by the handler don't leak.
             fresh_context().run(_handle, in_flight)
-        finished = mixer.finish(in_flight) if isinstance(in_flight, MixedBatch) else [in_flight]
+        finished = (
+            batcher.finish(in_flight) if isinstance(in_flight, CrossGroupBatch) else [in_flight]
+        )
         failures = [failure for item in finished if (failure := self._finish(item))]
         for failure in failures:
             if self._raise_errors and not isinstance(failure.error, Retry | Reject | Snooze):

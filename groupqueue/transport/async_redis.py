@@ -28,7 +28,7 @@ from groupqueue.transport.driver.write_confirmation import Command, Confirmation
 from groupqueue.transport.errors import (
     DRIVER_ERRORS,
     NO_SCRIPT,
-    NotReached,
+    CommandNotExecuted,
     as_publish_error,
     translate_error,
 )
@@ -286,7 +286,7 @@ class AsyncRedisTransport(Transport[AsyncNode]):
                 self._reject_frozen_node(address)
                 with self._track_command(cluster, address, prefix):
                     return await node.execute(command, confirmation)
-        raise NotReached(TOO_MANY_REDIRECTS)
+        raise CommandNotExecuted(TOO_MANY_REDIRECTS)
 
     async def _primary(self, cluster: Cluster, prefix: str, *, refresh: bool = False) -> Address:
         """Return the address of a shard's primary, refreshing the slot map if necessary."""

@@ -36,7 +36,7 @@ from groupqueue.transport.driver.interrupt_safety import stringify_integers
 from groupqueue.transport.driver.node_health import Health
 from groupqueue.transport.driver.server_client import AsyncNode, Node
 from groupqueue.transport.driver.write_confirmation import Confirmation
-from groupqueue.transport.errors import ASK, DRIVER_ERRORS, NotReached, is_timeout
+from groupqueue.transport.errors import ASK, DRIVER_ERRORS, CommandNotExecuted, is_timeout
 from groupqueue.transport.retry import backoff_until, delays_within, retry_call
 
 T = TypeVar("T")
@@ -178,12 +178,12 @@ class Transport(ABC, Generic[N]):
 
     def _reject_frozen_node(self, address: Address) -> None:
         if self._health.outages and self._health.is_frozen(address):
-            raise NotReached(
+            raise CommandNotExecuted(
                 f"Redis is not available: node {format_address(address)} is not responding"
             ) from TimeoutError()
 
     def _reject_frozen_server(self, call: ScriptCall[Any]) -> None:
-        """Raise NotReached instead of waiting again for a server that has already timed out.
+        """Raise CommandNotExecuted instead of waiting again for a server that has already timed out.
 
         This doesn't apply to Redis Cluster.
         """
@@ -197,7 +197,7 @@ class Transport(ABC, Generic[N]):
                 not call.patient or 0 < self._failover_timeout_seconds <= outage.waited_seconds
             )
         if should_reject:
-            raise NotReached(
+            raise CommandNotExecuted(
                 "Redis is not available: the server is not responding"
             ) from TimeoutError()
 

@@ -57,7 +57,7 @@ _WRONG_NODE_IN_SCRIPT = (
 SERVER_REJECTIONS = (ServerOutOfMemory, ServerRefused, ServerUnsupported, WrongKeyType)
 
 
-class NotReached(ServerUnavailable):
+class CommandNotExecuted(ServerUnavailable):
     """Redis is unreachable or not ready, and the command was definitely not executed."""
 
 
@@ -69,7 +69,7 @@ def translate_error(error: Exception) -> GroupQueueError:
     """Return the groupqueue exception for a redis-py error."""
     text = str(error)
     if isinstance(error, NoCredentials):
-        return NotReached(text)
+        return CommandNotExecuted(text)
     if "WRONGKEY " in text or "WRONGTYPE " in text:
         return WrongKeyType(
             f"a key holds a value of the wrong type; nothing was written: {text}. Check whether"
@@ -86,7 +86,7 @@ def translate_error(error: Exception) -> GroupQueueError:
     is_auth_error = isinstance(error, driver.AuthenticationError | driver.AuthorizationError)
     is_unavailable = isinstance(error, _UNAVAILABLE) or text.startswith(_UNAVAILABLE_PREFIXES)
     if is_unavailable and not is_auth_error:
-        error_class = NotReached if _was_not_executed(error) else ServerUnavailable
+        error_class = CommandNotExecuted if _was_not_executed(error) else ServerUnavailable
         return error_class(f"Redis is not available: {text}")
     return parse_routing_error(text) or ServerRefused(f"{_describe_rejection(error)}: {text}")
 
@@ -99,7 +99,7 @@ def translate_discovery_error(error: Exception) -> GroupQueueError:
     ):
         error = error.__cause__
     result = translate_error(error)
-    return NotReached(*result.args) if isinstance(result, ServerUnavailable) else result
+    return CommandNotExecuted(*result.args) if isinstance(result, ServerUnavailable) else result
 
 
 def is_timeout(error: BaseException | None) -> bool:
@@ -110,10 +110,10 @@ def is_timeout(error: BaseException | None) -> bool:
 def combine_errors(earlier: ServerUnavailable, later: ServerUnavailable) -> ServerUnavailable:
     """Combine the errors of two attempts.
 
-    The result describes the later error. It is only an instance of NotReached if neither attempt
+    The result describes the later error. It is only an instance of CommandNotExecuted if neither attempt
     was executed.
     """
-    if isinstance(later, NotReached) and not isinstance(earlier, NotReached):
+    if isinstance(later, CommandNotExecuted) and not isinstance(earlier, CommandNotExecuted):
         combined = ServerUnavailable(*later.args)
         combined.__cause__ = later.__cause__
         return combined
@@ -125,7 +125,7 @@ def rejected_retry_error(earlier: ServerUnavailable, rejection: GroupQueueError)
 
     The retry had no effect, but an earlier attempt that got no reply may have been executed.
     """
-    if isinstance(earlier, NotReached):
+    if isinstance(earlier, CommandNotExecuted):
         return rejection
     combined = ServerUnavailable(f"the call got no reply, and its retry was rejected ({rejection})")
     combined.__cause__ = rejection
@@ -134,7 +134,7 @@ def rejected_retry_error(earlier: ServerUnavailable, rejection: GroupQueueError)
 
 def as_publish_error(error: ServerUnavailable) -> ServerUnavailable:
     """Return an error that also says whether the messages may have been stored."""
-    if isinstance(error, NotReached):
+    if isinstance(error, CommandNotExecuted):
         return ServerUnavailable(f"{error}; nothing was stored")
     return ServerUnavailable(f"{error}; it is not known whether the messages were stored")
 

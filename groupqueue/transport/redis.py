@@ -26,7 +26,7 @@ from groupqueue.transport.driver.write_confirmation import Command, Unconfirmed
 from groupqueue.transport.errors import (
     DRIVER_ERRORS,
     NO_SCRIPT,
-    NotReached,
+    CommandNotExecuted,
     as_publish_error,
     translate_error,
 )
@@ -422,7 +422,7 @@ class RedisTransport(Transport[Node]):
             self._reject_frozen_node(address)
             with self._track_command(cluster, address, prefix):
                 return method(self._node(cluster, address), *args)
-        raise NotReached(TOO_MANY_REDIRECTS)
+        raise CommandNotExecuted(TOO_MANY_REDIRECTS)
 
     def _begin(self, prefix: str, command: Command) -> Callable[[], Any]:
         """Send a command to a shard's primary, and return a function that waits for the reply."""

@@ -105,7 +105,7 @@ class ReplicaWaiter:
     def _discover(self, client: redis.Redis) -> bool:
         if self._transport.cluster:
             return _cluster_knows_replica(client)
-        if self._sentinels and self._sentinels.knows_replica():
+        if self._sentinels and self._sentinels.has_replica():
             return True
         return _primary_knows_replica(client, "connected_slaves")
 

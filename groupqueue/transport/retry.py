@@ -21,7 +21,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.transport.errors import (
     SERVER_REJECTIONS,
-    NotReached,
+    CommandNotExecuted,
     combine_errors,
     rejected_retry_error,
 )
@@ -40,7 +40,7 @@ def retry_call(call: ScriptCall[T], error: ServerUnavailable, delays: Iterable[f
     The final error reflects all attempts, including any whose outcome is unknown.
     """
     for delay_seconds in delays:
-        never_executed = isinstance(error, NotReached)
+        never_executed = isinstance(error, CommandNotExecuted)
         if not (call.repeatable or never_executed):
             break
         yield delay_seconds

@@ -8,7 +8,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.worker.in_flight import InFlight
 
 
-class MixedBatch(InFlight):
+class CrossGroupBatch(InFlight):
     """Presents several leases to the executor as one batch.
 
     Only the member leases are renewed and settled. The batch's own settlement records the outcome

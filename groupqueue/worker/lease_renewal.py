@@ -45,9 +45,9 @@ class LeaseRenewer(threading.Thread):
         outages: Mapping[tuple[str, int], OutageLogger],
         on_timeout: Callable[[InFlight], None],
         send_signal: Callable[..., None],
-        beat_if_due: Callable[[], None],
+        send_heartbeat_if_due: Callable[[], None],
     ) -> None:
-        """`beat_if_due` is called between renewals, at least once a second."""
+        """`send_heartbeat_if_due` is called between renewals, at least once a second."""
         super().__init__(name="groupqueue-lease-renewer", daemon=True)
         self._worker_id = worker_id
         self._transports = transports
@@ -55,7 +55,7 @@ class LeaseRenewer(threading.Thread):
         self._outages = outages
         self._on_timeout = on_timeout
         self._send_signal = send_signal
-        self._beat_if_due = beat_if_due
+        self._send_heartbeat_if_due = send_heartbeat_if_due
         self._leases: dict[int, InFlight] = {}
         self._last_tokens: dict[tuple[str, int], int] = {}
         self._renewals = ShardThreads("renewal")
@@ -103,7 +103,7 @@ class LeaseRenewer(threading.Thread):
             try:
                 self._check_timeouts()
                 self._renew_due()
-                self._beat_if_due()
+                self._send_heartbeat_if_due()
             except Exception:
                 # Keep running, because the other leases still need to be renewed.
                 log.exception(

@@ -104,7 +104,7 @@ class WorkerProcess:
             outages=outages,
             on_timeout=self._on_timeout,
             send_signal=self._signal_thread.send_signal,
-            beat_if_due=self._beat_if_due,
+            send_heartbeat_if_due=self._send_heartbeat_if_due,
         )
         clients = [
             ShardClient(
@@ -428,8 +428,8 @@ class WorkerProcess:
             "failed": self._dispatcher.failed,
         }
 
-    def _beat_if_due(self) -> None:
-        self._heartbeats.beat_if_due()
+    def _send_heartbeat_if_due(self) -> None:
+        self._heartbeats.send_heartbeat_if_due()
 
     def _report(self, fields: dict[str, object]) -> None:
         """Send a line of JSON to the supervisor."""

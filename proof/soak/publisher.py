@@ -22,10 +22,10 @@ from groupqueue.exceptions import (
     PartlyPublished,
     ServerOutOfMemory,
 )
-from groupqueue.transport.errors import NotReached
+from groupqueue.transport.errors import CommandNotExecuted
 from proof.event_log import Recorder
 from proof.soak.config import RunConfig, StopSignal, get_run_config
-from proof.soak.workload import Message, PublishCall, generate_calls, make_steady
+from proof.soak.workload import Message, PublishCall, generate_calls, remove_disruptive_faults
 
 # These errors guarantee that nothing was stored.
 REJECTIONS = (GroupFull, InvalidMessage, ServerOutOfMemory)
@@ -65,7 +65,7 @@ class Publisher:
 
     def _publish(self, call: PublishCall) -> None:
         if self._config.is_steady:
-            call = make_steady(call, is_async=self._is_async)
+            call = remove_disruptive_faults(call, is_async=self._is_async)
         repeats = 2 if call.messages[0].options.get("dedup_key") else 1
         for _ in range(repeats):
             message_ids = [self._new_id(message) for message in call.messages]
@@ -123,7 +123,9 @@ class Publisher:
             messages, message_ids = [messages[n] for n in rest], [message_ids[n] for n in rest]
             error = error.__cause__
         description = f"{type(error).__name__}: {error}"[:200]
-        is_rejected = isinstance(error, REJECTIONS) or isinstance(error.__cause__, NotReached)
+        is_rejected = isinstance(error, REJECTIONS) or isinstance(
+            error.__cause__, CommandNotExecuted
+        )
         self._record("fail" if is_rejected else "unknown", messages, message_ids, error=description)
         self._to_retry += [message for message in messages if message.times]
         if not isinstance(error, GroupFull):

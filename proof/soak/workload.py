@@ -91,7 +91,7 @@ def generate_calls(seed: int, publisher: str) -> Iterator[PublishCall]:
         yield PublishCall(method, messages)
 
 
-def make_steady(call: PublishCall, *, is_async: bool) -> PublishCall:
+def remove_disruptive_faults(call: PublishCall, *, is_async: bool) -> PublishCall:
     """Force a call to be sync or async, and remove faults that stop a group or a process."""
     method = call.method.removeprefix("async ")
     if is_async:

@@ -46,7 +46,7 @@ def run_dispatcher(
         outages={},
         on_timeout=_unexpected_call,
         send_signal=_unexpected_call,
-        beat_if_due=_unexpected_call,
+        send_heartbeat_if_due=_unexpected_call,
     )
     client = ShardClient(
         config,

@@ -17,7 +17,7 @@ from groupqueue.outbox import inbox_queries, queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.dispatch.cross_group_batching import Mixer
+from groupqueue.worker.dispatch.cross_group_batching import CrossGroupBatcher
 from groupqueue.worker.execution.executor import handle, prepare
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.lease_renewal import _interrupted_settlement, mark_lost
@@ -57,13 +57,13 @@ def claim_all() -> list[InFlight]:
 
 def handle_together(members: list[InFlight]) -> list[str]:
     """Handle the leases as one batch, split it as a worker would, and return the outcomes."""
-    mixer = Mixer()
+    batcher = CrossGroupBatcher()
     for member in members:
-        mixer.add(member)
-    while mixer.waiting:
-        handle(call := mixer.take())
+        batcher.add(member)
+    while batcher.waiting:
+        handle(call := batcher.take())
         if call not in members:
-            mixer.finish(call)
+            batcher.finish(call)
     return [member.settlement.outcome for member in members]
 
 

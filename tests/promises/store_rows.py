@@ -75,7 +75,7 @@ def store_outbox() -> None:
     publish_numbers("rejected", 1, 2, dedup_key="conflict", dedup_window=HOUR)
     with mock.patch("groupqueue.outbox.rows.delete"):
         publish_numbers("sent", 1)
-    with mock.patch("groupqueue.outbox.sending.Sender.send_own", return_value={}):
+    with mock.patch("groupqueue.outbox.sending.Sender.send_committed", return_value={}):
         publish_numbers("sent", 2)
         publish_numbers("unsent", 1, 2, 3, priority=4, headers={"tenant": "münchen"})
         publish_numbers("delayed", 1, delay=HOUR)

@@ -12,7 +12,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.transport.errors import (
     DRIVER_ERRORS,
-    NotReached,
+    CommandNotExecuted,
     as_publish_error,
     combine_errors,
     rejected_retry_error,
@@ -61,7 +61,7 @@ WRONG_TYPE = [
 def test_driver_errors_are_translated_to_matching_type_with_original_message():
     for errors, expected in (
         (UNAVAILABLE, ServerUnavailable),
-        (NOT_READY, NotReached),
+        (NOT_READY, CommandNotExecuted),
         (REFUSED, ServerRefused),
         (OUT_OF_MEMORY, ServerOutOfMemory),
         (WRONG_TYPE, WrongKeyType),
@@ -85,7 +85,10 @@ def test_permission_error_mentions_acl_rules():
 
 
 def test_error_says_nothing_stored_only_if_server_was_never_reached():
-    lost, refused = ServerUnavailable("the reply was lost"), NotReached("connection refused")
+    lost, refused = (
+        ServerUnavailable("the reply was lost"),
+        CommandNotExecuted("connection refused"),
+    )
 
     not_stored = as_publish_error(combine_errors(refused, refused))
     unknown = [
@@ -101,7 +104,10 @@ def test_error_says_nothing_stored_only_if_server_was_never_reached():
 
 
 def test_rejected_retry_after_lost_reply_has_unknown_outcome():
-    lost, refused = ServerUnavailable("the reply was lost"), NotReached("connection refused")
+    lost, refused = (
+        ServerUnavailable("the reply was lost"),
+        CommandNotExecuted("connection refused"),
+    )
     rejection = ServerOutOfMemory("maxmemory")
 
     assert rejected_retry_error(refused, rejection) is rejection

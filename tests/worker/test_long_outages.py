@@ -11,7 +11,7 @@ import pytest
 
 from groupqueue import conf
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.worker.dispatch.shard_client import MAX_BACKOFF_SECONDS, Demand, ShardClient
+from groupqueue.worker.dispatch.shard_client import MAX_BACKOFF_SECONDS, FetchLimits, ShardClient
 from groupqueue.worker.metrics import HandlerMetrics
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.supervisor import main
@@ -46,7 +46,7 @@ def test_reconnect_backoff_is_capped() -> None:
         metrics=HandlerMetrics(),
     )
 
-    demand = Demand(groups=1, free_threads=1, messages_left=None, is_stopping=lambda: False)
+    demand = FetchLimits(groups=1, free_threads=1, messages_left=None, is_stopping=lambda: False)
 
     for _ in range(ATTEMPTS):
         assert client.start_fetch(demand).result() == []

@@ -21,7 +21,7 @@ def layout(prefix: str, newer: str = "", *, if_unused: str = "") -> ScriptCall[L
     return ScriptCall("layout", prefix, (newer, if_unused), decode, repeatable=True)
 
 
-class MoveStatus(NamedTuple):
+class MigrationStatus(NamedTuple):
     """A shard's layout and contents, and a page of the groups that resharding has paused."""
 
     layout: Layout
@@ -32,14 +32,16 @@ class MoveStatus(NamedTuple):
     paused: list[str]
 
 
-def move_status(prefix: str, cursor: str = "0") -> ScriptCall[MoveStatus]:
+def move_status(prefix: str, cursor: str = "0") -> ScriptCall[MigrationStatus]:
     """Read a shard's status without validating its layout. The last page has the cursor "0"."""
 
-    def decode(reply: Reply) -> MoveStatus:
+    def decode(reply: Reply) -> MigrationStatus:
         stored, groups, scheduled, dead_letters, next_cursor, fields = reply
         current = Layout.read(stored.decode(errors="replace"))
         paused = [name.decode(errors="surrogateescape") for name in fields[::2]]
-        return MoveStatus(current, groups, scheduled, dead_letters, next_cursor.decode(), paused)
+        return MigrationStatus(
+            current, groups, scheduled, dead_letters, next_cursor.decode(), paused
+        )
 
     return ScriptCall("move_status", prefix, (cursor,), decode, repeatable=True)
 

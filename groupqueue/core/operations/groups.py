@@ -7,13 +7,13 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.snapshot import GroupView
 
-STARTED_PER_CALL = 1000
+MAX_IN_PROGRESS_PER_CALL = 1000
 """The number of in-progress messages that one `purge` call deletes from a concurrent group."""
 
 
 def count_purgeable(group: GroupView) -> int:
     """Return the number of messages that purging a group up to its cutoff would delete."""
-    return group.depth + min(group.started, STARTED_PER_CALL)
+    return group.depth + min(group.started, MAX_IN_PROGRESS_PER_CALL)
 
 
 def purge_group(prefix: str, group: str, upto: str | None = None) -> Flow[int]:
@@ -24,7 +24,7 @@ def purge_group(prefix: str, group: str, upto: str | None = None) -> Flow[int]:
     while True:
         purged: calls.PurgeResult = yield calls.purge(prefix, [group])
         deleted += purged.messages
-        if purged.messages < STARTED_PER_CALL:
+        if purged.messages < MAX_IN_PROGRESS_PER_CALL:
             return deleted
 
 

@@ -126,12 +126,12 @@ class Resharding:
                 unavailable.append(shard)
         return sorted(groups), unavailable
 
-    def _read_shards(self) -> Flow[list[calls.MoveStatus]]:
+    def _read_shards(self) -> Flow[list[calls.MigrationStatus]]:
         """Read the status of each shard, and adopt the newest layout among them.
 
         The layout on shard 0 may be out of date after a failover.
         """
-        statuses: list[calls.MoveStatus] = []
+        statuses: list[calls.MigrationStatus] = []
         while len(statuses) < max(self._layout.shards, self._layout.former, self._target):
             statuses.append((yield calls.move_status(self._shards.prefix(len(statuses)))))
             if statuses[-1].layout.version > self._layout.version:
@@ -149,11 +149,11 @@ class Resharding:
             calls.replicated(self._shards.prefix(0), replicated)
         )
 
-    def _has_leftovers(self, shard: int, status: calls.MoveStatus) -> bool:
+    def _has_leftovers(self, shard: int, status: calls.MigrationStatus) -> bool:
         is_reused = status.layout.version > 0 and self._layout.shards <= shard < self._target
         return is_reused and any((status.groups, status.scheduled, status.dead_letters))
 
-    def _reject_leftovers(self, statuses: Sequence[calls.MoveStatus]) -> None:
+    def _reject_leftovers(self, statuses: Sequence[calls.MigrationStatus]) -> None:
         descriptions = [
             f"{self._shards.prefix(shard)} (groups: {status.groups:,}, scheduled messages:"
             f" {status.scheduled:,}, dead letters: {status.dead_letters:,})"
@@ -168,7 +168,7 @@ class Resharding:
             )
 
     def _finish_previous_change(
-        self, statuses: Sequence[calls.MoveStatus], *, discard: bool
+        self, statuses: Sequence[calls.MigrationStatus], *, discard: bool
     ) -> Flow[None]:
         """Update shards that have an outdated layout, before workers can claim from them again.
 

@@ -18,7 +18,7 @@ from groupqueue.transport.errors import (
     DRIVER_ERRORS,
     NO_PERMISSION,
     RESPONSE_ERROR,
-    NotReached,
+    CommandNotExecuted,
     translate_error,
 )
 from groupqueue.transport.redis import RedisTransport
@@ -88,7 +88,7 @@ def check_each_server(
             failures += 1
             node_error = translate_error(error)
             if transport.cluster and isinstance(error, ASK):
-                node_error = NotReached(f"a hash slot is moving to another node: {error}")
+                node_error = CommandNotExecuted(f"a hash slot is moving to another node: {error}")
             if failures == len(by_client):
                 raise node_error from error
             hint = "Make sure that the node is running, then run the check again."

@@ -27,7 +27,7 @@ from groupqueue.transport.errors import (
     ASK,
     DRIVER_ERRORS,
     MOVED,
-    NotReached,
+    CommandNotExecuted,
     is_timeout,
     translate_discovery_error,
     translate_error,
@@ -153,7 +153,7 @@ class Cluster:
         except ASK as error:
             # Neither node has the whole shard. This one replies MOVED once the migration ends.
             text = f"Redis is not available: the hash slot of {prefix} is moving to another node"
-            raise NotReached(text) from error
+            raise CommandNotExecuted(text) from error
         except DRIVER_ERRORS as error:
             self.record_failure(address, error)
             raise
@@ -207,20 +207,20 @@ class PrimarySearch:
             self._error = error
 
     def result(self) -> Address:
-        """Return the last known primary. Raise NotReached or ServerRefused if there is none."""
+        """Return the last known primary. Raise CommandNotExecuted or ServerRefused if there is none."""
         if primary := self._cluster.primary(self._prefix):
             return primary
         raise self._build_error() from self._error
 
     def _build_error(self) -> GroupQueueError:
         if self._cluster.has_unknown_endpoint(self._prefix):
-            return NotReached(
+            return CommandNotExecuted(
                 f"Redis is not available: the cluster reports no endpoint for {self._prefix}."
                 " Set cluster-announce-hostname on every node, or change"
                 " cluster-preferred-endpoint-type"
             )
         if self._error is None:
-            return NotReached(
+            return CommandNotExecuted(
                 f"Redis is not available: no node serves the hash slot of {self._prefix}"
             )
         if "cluster support disabled" in str(self._error):

@@ -16,7 +16,7 @@ from groupqueue.transport.errors import DRIVER_ERRORS, is_timeout
 
 # After this long without a failed call, the next failure is treated as a new outage.
 OUTAGE_EXPIRY_SECONDS = 300.0
-PROBE_PAUSE_SECONDS = 0.05
+PROBE_INTERVAL_SECONDS = 0.05
 
 
 @dataclass
@@ -98,7 +98,7 @@ class Health:
                 if _responds(client, prefix):
                     self.record_success(address)
                     break
-                time.sleep(PROBE_PAUSE_SECONDS)
+                time.sleep(PROBE_INTERVAL_SECONDS)
         outage.probe_pid = 0
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import redis
 
-from groupqueue.transport.errors import DRIVER_ERRORS, NotReached, is_timeout
+from groupqueue.transport.errors import DRIVER_ERRORS, CommandNotExecuted, is_timeout
 
 SKIP_AFTER_TIMEOUT_SECONDS = 60.0
 
@@ -22,14 +22,16 @@ class SentinelMonitor:
         self._pool: Any = client.connection_pool
         self._skipped_until: dict[int, float] = {}
 
-    def knows_replica(self) -> bool:
+    def has_replica(self) -> bool:
         """Return whether any Sentinel reports a replica, even a disconnected one.
 
         Raises:
-            NotReached: If no Sentinel responds.
+            CommandNotExecuted: If no Sentinel responds.
         """
         if not (states := self._read_states()):
-            raise NotReached(f"no Sentinel reported the replicas of {self._pool.service_name!r}")
+            raise CommandNotExecuted(
+                f"no Sentinel reported the replicas of {self._pool.service_name!r}"
+            )
         return any(int(state["num-slaves"]) for state in states)
 
     def stable_epoch(self) -> int | None:

@@ -11,7 +11,7 @@ import redis.asyncio
 
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.embedded import ensure_running, socket_path
-from groupqueue.transport.errors import NotReached
+from groupqueue.transport.errors import CommandNotExecuted
 
 
 def embedded_client(directory: Path) -> redis.Redis:
@@ -28,11 +28,11 @@ def embedded_client(directory: Path) -> redis.Redis:
 
 
 def _ensure_server(directory: Path) -> None:
-    """Start the server if needed. Failures raise NotReached, since nothing has been sent."""
+    """Start the server if needed. Failures raise CommandNotExecuted, since nothing has been sent."""
     try:
         ensure_running(directory)
     except ServerUnavailable as error:
-        raise NotReached(*error.args) from error
+        raise CommandNotExecuted(*error.args) from error
 
 
 class EmbeddedConnection(redis.UnixDomainSocketConnection):

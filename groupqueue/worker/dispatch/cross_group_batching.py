@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from groupqueue.core.calls import MAX_LEASED_BYTES
 from groupqueue.middleware import partition_key
-from groupqueue.worker.cross_group_batch import MixedBatch
+from groupqueue.worker.cross_group_batch import CrossGroupBatch
 from groupqueue.worker.execution.executor import prepare_again
 from groupqueue.worker.in_flight import InFlight
 
@@ -35,7 +35,7 @@ class _Call:
     size_bytes: int = 0
 
 
-class Mixer:
+class CrossGroupBatcher:
     """A queue of handler calls that haven't started. Performs no I/O, and isn't thread-safe."""
 
     def __init__(self) -> None:
@@ -113,13 +113,13 @@ class Mixer:
         return self.waiting[0].leases[0].is_mixable
 
     def take(self) -> InFlight:
-        """Remove and return the next call. Pass a MixedBatch to `finish` afterwards."""
+        """Remove and return the next call. Pass a CrossGroupBatch to `finish` afterwards."""
         leases = self.waiting.popleft().leases
         self.slotless -= 1
         if len(leases) == 1:
             return leases[0]
         self.running += 1
-        return MixedBatch(leases)
+        return CrossGroupBatch(leases)
 
     def take_overdue(self, now: float) -> list[InFlight]:
         """Remove and return the leases that have waited too long."""
@@ -136,7 +136,7 @@ class Mixer:
             self.slotless -= len(leases)
         return leases
 
-    def finish(self, batch: MixedBatch) -> list[InFlight]:
+    def finish(self, batch: CrossGroupBatch) -> list[InFlight]:
         """Return the leases that can be settled, and requeue the rest as two smaller batches."""
         batch.distribute()
         batch.error = None  # Its traceback refers to the batch.

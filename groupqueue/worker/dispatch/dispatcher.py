@@ -12,13 +12,13 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import exhausts_on_first_crash
-from groupqueue.worker.cross_group_batch import MixedBatch
+from groupqueue.worker.cross_group_batch import CrossGroupBatch
 from groupqueue.worker.dispatch.crash_isolation import Quarantine
-from groupqueue.worker.dispatch.cross_group_batching import Mixer
+from groupqueue.worker.dispatch.cross_group_batching import CrossGroupBatcher
 from groupqueue.worker.dispatch.fetcher import Fetcher
 from groupqueue.worker.dispatch.handler_pool import HandlerPool
 from groupqueue.worker.dispatch.prefetch import PREFETCH_WINDOW_SECONDS, PrefetchQueue
-from groupqueue.worker.dispatch.shard_client import Demand, ShardClient
+from groupqueue.worker.dispatch.shard_client import FetchLimits, ShardClient
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.dispatch.wakeup import ERROR_DELAY_SECONDS, WakeupListener
 from groupqueue.worker.execution.executor import prepare
@@ -90,7 +90,7 @@ class Dispatcher:
             while_waiting=self._collect_handled if is_pipelined else None,
             on_recovered=self._events.put,
         )
-        self._mixer = Mixer()
+        self._batcher = CrossGroupBatcher()
         self._deferred: list[InFlight] = []
         """The current fetch's first deferred lease and all later leases, in claim order."""
         self._listeners: dict[ShardClient, WakeupListener] = {}
@@ -141,7 +141,7 @@ class Dispatcher:
     @property
     def _slots_used(self) -> int:
         """The number of handler calls that are running or prefetched."""
-        return self._in_flight - self._mixer.slotless
+        return self._in_flight - self._batcher.slotless
 
     def close(self, seconds: float) -> None:
         """Prevent further fetches. See `Fetcher.close`."""
@@ -170,7 +170,7 @@ class Dispatcher:
                 self._has_reported_stop = True
                 self._on_stopping(self.stop_reason)
                 self._quarantine.release(0)
-            if self._mixer.waiting:
+            if self._batcher.waiting:
                 self._gather()
                 self._start_waiting()
             if self.stop_reason and not self._in_flight and not self._has_unsettled():
@@ -205,9 +205,9 @@ class Dispatcher:
 
     # Claiming -----------------------------------------------------------------------------
 
-    def _demand(self) -> Demand:
+    def _demand(self) -> FetchLimits:
         """Return the limits for the next fetch."""
-        return Demand(
+        return FetchLimits(
             groups=self._groups_wanted(),
             free_threads=max(0, self._threads - self._slots_used),
             messages_left=self._limits.messages_left,
@@ -218,7 +218,7 @@ class Dispatcher:
         return bool(self.stop_reason)
 
     def _groups_wanted(self) -> int:
-        if self.stop_reason or self._mixer.waiting or not self._quarantine.is_empty:
+        if self.stop_reason or self._batcher.waiting or not self._quarantine.is_empty:
             return 0
         capacity = self._threads + (self._prefetched.spare if self._prefetched else 0)
         if self.recycling:
@@ -284,13 +284,13 @@ class Dispatcher:
             self.wake(client)  # The due times and rate limits of the last fetch are outdated.
 
     def _extend(self, client: ShardClient, batches: list[InFlight]) -> None:
-        mixer, limits = self._mixer, self._limits
-        if mixer.queue == client.config.name and mixer.room > 0:
+        batcher, limits = self._batcher, self._limits
+        if batcher.queue == client.config.name and batcher.room > 0:
             # These leases share the remaining capacity of the cross-group batch.
             joining = [in_flight for in_flight in batches if in_flight.is_mixable]
             batches = [in_flight for in_flight in batches if not in_flight.is_mixable]
-            room = limits.clamp(mixer.room - sum(len(item.deliveries) for item in joining))
-            limits.count(client.extender.extend(joining, room, mixer.room_bytes))
+            room = limits.clamp(batcher.room - sum(len(item.deliveries) for item in joining))
+            limits.count(client.extender.extend(joining, room, batcher.room_bytes))
         limits.count(client.extender.extend(batches, limits.messages_left))
 
     def _start(self, in_flight: InFlight) -> None:
@@ -302,8 +302,8 @@ class Dispatcher:
         elif in_flight.is_suspect:
             client = self._get_client(in_flight)
             self._quarantine.add(in_flight, client, is_alone=self._in_flight == 1)
-        elif in_flight.is_mixable or self._mixer.waiting:
-            self._mixer.add(in_flight)
+        elif in_flight.is_mixable or self._batcher.waiting:
+            self._batcher.add(in_flight)
         else:
             self._pool.start(in_flight)
 
@@ -311,31 +311,33 @@ class Dispatcher:
 
     def _gather(self) -> None:
         """Claim due groups until the current cross-group batch is full."""
-        mixer = self._mixer
+        batcher = self._batcher
         self._fetcher.dispatch_claimed()
         while not self.stop_reason and self._quarantine.is_empty:
-            if not (groups := self._limits.clamp(mixer.next_claim())):
+            if not (groups := self._limits.clamp(batcher.next_claim())):
                 break
-            demand = Demand(groups, groups, self._limits.clamp(mixer.room), self._is_stopping)
-            self._fetcher.claim_more(self.rotations[mixer.queue], demand)
-        mixer.stop_gathering()
+            demand = FetchLimits(
+                groups, groups, self._limits.clamp(batcher.room), self._is_stopping
+            )
+            self._fetcher.claim_more(self.rotations[batcher.queue], demand)
+        batcher.stop_gathering()
 
     def _start_waiting(self) -> None:
         """Start the waiting handler calls, or release their leases if they have timed out."""
-        mixer = self._mixer
+        batcher = self._batcher
         if self.stop_reason:
-            self._release(mixer.take_all(keep_splits=self._finishes_splits), to_front=True)
+            self._release(batcher.take_all(keep_splits=self._finishes_splits), to_front=True)
         else:
-            self._release(mixer.take_overdue(time.monotonic()), to_front=True)
+            self._release(batcher.take_overdue(time.monotonic()), to_front=True)
         # A waiting quarantined message occupies a slot but not a thread.
         threads = self._threads + self._quarantine.is_waiting
         spare = self._prefetched.spare if self._prefetched else 0
-        while mixer.waiting:
+        while batcher.waiting:
             # A lease that is prefetched behind a slow batch would go to the back of the queue.
-            may_prefetch = not (mixer.running or mixer.is_next_mixable)
+            may_prefetch = not (batcher.running or batcher.is_next_mixable)
             if self._slots_used >= threads + (spare if may_prefetch else 0):
                 return
-            self._pool.start(mixer.take())
+            self._pool.start(batcher.take())
 
     # Called by other threads ----------------------------------------------------------------
 
@@ -343,7 +345,9 @@ class Dispatcher:
         """Release leases that are stuck behind slow handlers. Also runs in the prefetch thread."""
         by_client: dict[ShardClient, list[InFlight]] = {}
         for in_flight in waiting:
-            for item in in_flight.members if isinstance(in_flight, MixedBatch) else (in_flight,):
+            for item in (
+                in_flight.members if isinstance(in_flight, CrossGroupBatch) else (in_flight,)
+            ):
                 by_client.setdefault(self._get_client(item), []).append(item)
         for client, leases in by_client.items():
             for chunk in calls.chunked(leases, calls.MAX_LEASES_PER_CALL):
@@ -392,8 +396,8 @@ class Dispatcher:
         if isinstance(event, ShardClient):
             event.next_due = 0.0
             event.has_wakeup = True
-        elif isinstance(event, MixedBatch):
-            for member in self._mixer.finish(event):
+        elif isinstance(event, CrossGroupBatch):
+            for member in self._batcher.finish(event):
                 self._process_event(member)
         elif isinstance(event, InFlight):
             self._in_flight -= 1

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from groupqueue.worker.dispatch.shard_client import Claim, Demand, ShardClient, ShardRecovery
+from groupqueue.worker.dispatch.shard_client import Claim, FetchLimits, ShardClient, ShardRecovery
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.in_flight import InFlight
 
@@ -25,7 +25,7 @@ class Fetcher:
         self,
         rotations: Sequence[ShardRotation],
         *,
-        demand: Callable[[], Demand],
+        demand: Callable[[], FetchLimits],
         wanted: Callable[[], int],
         on_claimed: Callable[[int], None],
         dispatch: Callable[[InFlight], None],
@@ -87,7 +87,7 @@ class Fetcher:
                 has_fetched |= self._fetch_if_needed(rotation, client, now, may_claim=may_claim)
         return has_fetched
 
-    def claim_more(self, rotation: ShardRotation, demand: Demand) -> None:
+    def claim_more(self, rotation: ShardRotation, demand: FetchLimits) -> None:
         """Claim and dispatch leases from one shard of a queue, if any is known to have work."""
         for client in sorted(rotation.active, key=lambda client: client.requested_at):
             now = time.monotonic()
@@ -134,7 +134,7 @@ class Fetcher:
             ShardRecovery(affected, self._on_recovered).start()
 
     def _fetch_from(
-        self, client: ShardClient, *, may_claim: bool, demand: Demand | None = None
+        self, client: ShardClient, *, may_claim: bool, demand: FetchLimits | None = None
     ) -> None:
         if self._claimed_from is not client:
             self.dispatch_claimed()  # The next server may be slow to respond.

@@ -43,7 +43,7 @@ Claim = Callable[[], InFlight]
 """A callable that decodes a claimed lease on demand."""
 
 
-class Demand(NamedTuple):
+class FetchLimits(NamedTuple):
     """Limits on what a fetch may claim."""
 
     groups: int
@@ -146,7 +146,7 @@ class ShardClient:
             return False
         return self.next_due > now and self.shard in self.assignment.watched
 
-    def start_fetch(self, demand: Demand) -> PendingFetch:
+    def start_fetch(self, demand: FetchLimits) -> PendingFetch:
         """Send a request that settles finished leases and claims new ones."""
         preference = self._shares.preference(demand.groups)
         lease_size = self._batch or self.extender.claim_size
@@ -335,7 +335,7 @@ class PendingFetch:
     """A fetch that has been sent and is awaiting its reply."""
 
     client: ShardClient
-    demand: Demand
+    demand: FetchLimits
     preference: Preference
     lease_size: int
     finished: Sequence[InFlight]

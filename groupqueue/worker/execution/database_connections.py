@@ -25,7 +25,7 @@ from groupqueue.worker.execution.uncommitted_work import TransactionTracker
 log = logging.getLogger("groupqueue.worker")
 
 # For this long after a PostgreSQL health check, poll the socket instead of running another query.
-TRUSTED_SECONDS = 0.1
+HEALTH_CHECK_INTERVAL_SECONDS = 0.1
 _CAN_POLL = hasattr(select, "poll")  # not on Windows
 _middleware_may_commit = ContextVar("middleware_may_commit", default=False)
 
@@ -222,7 +222,7 @@ class _FastHealthCheck:
         is_usable = type(self._connection).is_usable(self._connection)
         if is_manual and not session.closed:
             session.autocommit = False
-        self._trusted_until = now + TRUSTED_SECONDS if is_usable else 0.0
+        self._trusted_until = now + HEALTH_CHECK_INTERVAL_SECONDS if is_usable else 0.0
         return is_usable
 
     def _is_idle(self) -> bool:

@@ -22,7 +22,7 @@ from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import CorruptMessage
 from groupqueue.handlers import Handler, get_handler
 from groupqueue.middleware import partition_key
-from groupqueue.worker.cross_group_batch import MixedBatch
+from groupqueue.worker.cross_group_batch import CrossGroupBatch
 from groupqueue.worker.execution import failures
 from groupqueue.worker.execution.context_variables import fresh_context
 from groupqueue.worker.execution.database_connections import check_transactions, clean_connections
@@ -108,7 +108,7 @@ def advance(in_flight: InFlight) -> bool:
     is settled, as if they had never been delivered.
     """
     if not (in_flight.handles_all and in_flight.has_succeeded):
-        if isinstance(in_flight, MixedBatch):
+        if isinstance(in_flight, CrossGroupBatch):
             in_flight.distribute()  # Stops the members' timeouts even if the dispatcher is blocked.
         return False
     now = time.monotonic()
@@ -422,7 +422,7 @@ async def _areport_failure(
 
 def _mark_acknowledged(in_flight: InFlight) -> Sequence[dict[str, Any]]:
     """Mark the messages that an unfinished batch handler acknowledged as done."""
-    if isinstance(in_flight, MixedBatch):
+    if isinstance(in_flight, CrossGroupBatch):
         in_flight.sort_acknowledged()
     count = in_flight.acknowledged - in_flight.done
     if not count or in_flight.settlement is not None:

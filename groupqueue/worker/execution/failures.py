@@ -16,7 +16,7 @@ from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import Reject, Retry, Snooze, StaleLease
 from groupqueue.handlers import Handler
-from groupqueue.worker.cross_group_batch import MixedBatch
+from groupqueue.worker.cross_group_batch import CrossGroupBatch
 from groupqueue.worker.execution import database_failover
 from groupqueue.worker.in_flight import InFlight
 
@@ -61,7 +61,7 @@ def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] 
         )
         return None
     in_flight.error = error
-    if isinstance(in_flight, MixedBatch) and not _is_shared_outage(in_flight, handler, error):
+    if isinstance(in_flight, CrossGroupBatch) and not _is_shared_outage(in_flight, handler, error):
         _record_split(in_flight, handler, error)
         return None
     if isinstance(error, Snooze):
@@ -93,7 +93,7 @@ def record_failure(in_flight: InFlight, error: BaseException) -> dict[str, Any] 
     }
 
 
-def _is_shared_outage(batch: MixedBatch, handler: Handler[Any], error: BaseException) -> bool:
+def _is_shared_outage(batch: CrossGroupBatch, handler: Handler[Any], error: BaseException) -> bool:
     """Return whether a batch's error is transient and all of its groups can be retried.
 
     Such a retry doesn't use up the groups' attempts.
@@ -105,7 +105,7 @@ def _is_shared_outage(batch: MixedBatch, handler: Handler[Any], error: BaseExcep
     return retry_seconds is not None
 
 
-def _record_split(batch: MixedBatch, handler: Handler[Any], error: BaseException) -> None:
+def _record_split(batch: CrossGroupBatch, handler: Handler[Any], error: BaseException) -> None:
     batch.should_split = True
     batch.settlement = Settlement.retry(batch.lease, 0)  # Only shown to middleware.
     log.log(

@@ -11,7 +11,7 @@ from groupqueue import signals
 from groupqueue.core.calls import Outcome
 from groupqueue.handler_call import CallOutcome
 from groupqueue.middleware import Call, MiddlewareStack, installed
-from groupqueue.worker.cross_group_batch import MixedBatch
+from groupqueue.worker.cross_group_batch import CrossGroupBatch
 from groupqueue.worker.execution.database_connections import with_commit_check
 from groupqueue.worker.execution.failures import record_failure
 from groupqueue.worker.in_flight import InFlight
@@ -82,7 +82,7 @@ class _ReportingStack(MiddlewareStack):
 
 def _record_outcome(call: Call, in_flight: InFlight, done_before: int) -> None:
     call.done = in_flight.done - done_before
-    if isinstance(in_flight, MixedBatch):
+    if isinstance(in_flight, CrossGroupBatch):
         call.deliveries = tuple(in_flight.deliveries)  # The acknowledged ones now come first.
     settlement = in_flight.settlement
     if settlement is None:  # The program is exiting, e.g. on KeyboardInterrupt in a test.

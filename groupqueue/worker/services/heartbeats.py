@@ -44,7 +44,7 @@ REGISTRY_TTL_MS = 60_000
 # Only the longest-running messages are reported.
 MAX_REPORTED_RUNNING = 10
 # Each trim deletes about 500 dead letters. The limit keeps it from delaying lease renewals.
-MAX_TRIMS_PER_BEAT = 10
+MAX_TRIMS_PER_HEARTBEAT = 10
 
 
 class HeartbeatSender:
@@ -93,7 +93,7 @@ class HeartbeatSender:
         """The highest shard count seen for each queue that has exceeded its SHARDS setting."""
         self._next_beat_at = 0.0
 
-    def beat_if_due(self) -> None:
+    def send_heartbeat_if_due(self) -> None:
         """Send heartbeats if they are due. Must be called at least once a second."""
         for metrics in self._metrics.values():
             metrics.aggregate()
@@ -280,7 +280,7 @@ class HeartbeatSender:
         )
         fields = {"action": "dead_letters_trimmed", "queue": name, "shard": shard}
         try:
-            for _ in range(MAX_TRIMS_PER_BEAT):
+            for _ in range(MAX_TRIMS_PER_HEARTBEAT):
                 if not (deleted := transport.perform(call)):
                     break
                 trimmed += deleted

@@ -11,7 +11,7 @@ from groupqueue.core.histogram import TopicStats, decode_stats
 from groupqueue.worker.supervisor.process_slot import ProcessSlot
 
 # With the default visibility timeout, a process that is silent this long has lost its leases.
-MAX_SILENCE_SECONDS = 30.0
+REPORT_TIMEOUT_SECONDS = 30.0
 
 
 class RunningCall(NamedTuple):
@@ -62,7 +62,7 @@ def _liveness_error(slot: ProcessSlot) -> str:
     if slot.restart_at is not None or "trouble" not in slot.status:
         return ""
     silent_seconds = time.monotonic() - slot.reported_at
-    if silent_seconds > MAX_SILENCE_SECONDS:
+    if silent_seconds > REPORT_TIMEOUT_SECONDS:
         return f"unresponsive for {silent_seconds:.0f} seconds"
     return str(slot.status["trouble"])
 
@@ -71,7 +71,8 @@ def _readiness_error(slot: ProcessSlot) -> str:
     if slot.restart_at is not None:
         return "restarting after a crash"
     is_new = (
-        "hindrance" not in slot.status and time.monotonic() - slot.started_at < MAX_SILENCE_SECONDS
+        "hindrance" not in slot.status
+        and time.monotonic() - slot.started_at < REPORT_TIMEOUT_SECONDS
     )
     if slot.is_retiring or (slot.is_replacement and (is_new or not slot.started_at)):
         return ""  # Routine recycling must not fail the probe.

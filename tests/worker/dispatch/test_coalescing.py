@@ -17,7 +17,7 @@ from groupqueue.exceptions import HandlerError, ServerUnavailable
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch import coalescing
-from groupqueue.worker.dispatch.shard_client import Demand, ShardClient
+from groupqueue.worker.dispatch.shard_client import FetchLimits, ShardClient
 from groupqueue.worker.execution.executor import prepare
 from groupqueue.worker.in_flight import InFlight, always_false
 from groupqueue.worker.metrics import HandlerMetrics
@@ -78,7 +78,9 @@ def make_client(harness: WorkerHarness, batch: int | None = None) -> ShardClient
 
 def fetch(client: ShardClient, *, use_windows: bool = True) -> list[InFlight]:
     """Fetch as the dispatcher does, and return the leases that are ready to be handled."""
-    items = [claim() for claim in client.start_fetch(Demand(400, 400, None, always_false)).result()]
+    items = [
+        claim() for claim in client.start_fetch(FetchLimits(400, 400, None, always_false)).result()
+    ]
     assert all(map(prepare, items))
     client.coalesce_or_park(items, use_windows=use_windows)
     client.finished += [item for item in items if item.settlement and not item.is_released]

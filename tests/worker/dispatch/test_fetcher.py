@@ -19,7 +19,7 @@ from groupqueue.core.messages import Lease
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.prefetch import MAX_PREFETCH, PREFETCH_WINDOW_SECONDS, PrefetchQueue
 from groupqueue.worker.dispatch.shard_assignment import ShardAssignment
-from groupqueue.worker.dispatch.shard_client import Claim, Demand, ShardClient
+from groupqueue.worker.dispatch.shard_client import Claim, FetchLimits, ShardClient
 from groupqueue.worker.in_flight import InFlight
 from groupqueue.worker.options import WorkerOptions
 
@@ -42,12 +42,12 @@ class FakeClient(ShardClient):
         self.finished = []
         self.next_due = self.paused_until = 0.0
         self.is_unavailable = self.has_wakeup = self.is_drained = False
-        self.demands: list[Demand] = []
+        self.demands: list[FetchLimits] = []
         self._fills_demand = fills_demand
         self._name = name
         self._events = events
 
-    def start_fetch(self, demand: Demand) -> Any:
+    def start_fetch(self, demand: FetchLimits) -> Any:
         self.demands.append(demand)
         number = len(self.demands)
         self._events.append(f"{self._name}{number} begins")

@@ -131,7 +131,8 @@ def test_fast_health_check_skips_query_and_detects_broken_connection(
 ) -> None:
     for trusted_seconds, always, queries in ((3600, False, 1), (0, False, 3), (3600, True, 3)):
         monkeypatch.setattr(
-            "groupqueue.worker.execution.database_connections.TRUSTED_SECONDS", trusted_seconds
+            "groupqueue.worker.execution.database_connections.HEALTH_CHECK_INTERVAL_SECONDS",
+            trusted_seconds,
         )
         with django_db_blocker.unblock(), as_default(postgresql):
             connection.settings_dict.update(PERSISTENT, CONN_HEALTH_CHECKS=always)

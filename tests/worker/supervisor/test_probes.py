@@ -63,7 +63,7 @@ def test_redis_outage_fails_readiness_probe_but_not_liveness_probe(
 
 def test_suspended_process_fails_liveness_probe(harness: WorkerHarness) -> None:
     harness.config.constants |= {
-        "groupqueue.worker.supervisor.health.MAX_SILENCE_SECONDS": 1,
+        "groupqueue.worker.supervisor.health.REPORT_TIMEOUT_SECONDS": 1,
         "groupqueue.worker.services.liveness.REPORT_SECONDS": 0.05,
     }
     worker = HttpWorker(harness)
