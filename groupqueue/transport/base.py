@@ -183,7 +183,7 @@ class Transport(ABC, Generic[N]):
             ) from TimeoutError()
 
     def _reject_frozen_server(self, call: ScriptCall[Any]) -> None:
-        """Raise CommandNotExecuted instead of waiting again for a server that has already timed out.
+        """Raise CommandNotExecuted instead of waiting again for a server that has timed out.
 
         This doesn't apply to Redis Cluster.
         """

@@ -110,8 +110,8 @@ def is_timeout(error: BaseException | None) -> bool:
 def combine_errors(earlier: ServerUnavailable, later: ServerUnavailable) -> ServerUnavailable:
     """Combine the errors of two attempts.
 
-    The result describes the later error. It is only an instance of CommandNotExecuted if neither attempt
-    was executed.
+    The result describes the later error. It is only an instance of CommandNotExecuted if neither
+    attempt was executed.
     """
     if isinstance(later, CommandNotExecuted) and not isinstance(earlier, CommandNotExecuted):
         combined = ServerUnavailable(*later.args)

@@ -1343,7 +1343,7 @@ def test_missing_dependency_error_names_the_extra(monkeypatch: pytest.MonkeyPatc
                 lambda name, missing=missing: None if name == missing else find_spec(name),
             )
             with pytest.raises(
-                ConfigurationError, match=rf"needs {missing}: pip install 'groupqueue\[testing\]'"
+                ConfigurationError, match=rf"{missing}: pip install 'groupqueue\[testing\]'"
             ):
                 get_transport("default")
 

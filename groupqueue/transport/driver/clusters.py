@@ -207,7 +207,10 @@ class PrimarySearch:
             self._error = error
 
     def result(self) -> Address:
-        """Return the last known primary. Raise CommandNotExecuted or ServerRefused if there is none."""
+        """Return the last known primary.
+
+        Raise CommandNotExecuted or ServerRefused if there is none.
+        """
         if primary := self._cluster.primary(self._prefix):
             return primary
         raise self._build_error() from self._error

@@ -28,7 +28,7 @@ def embedded_client(directory: Path) -> redis.Redis:
 
 
 def _ensure_server(directory: Path) -> None:
-    """Start the server if needed. Failures raise CommandNotExecuted, since nothing has been sent."""
+    """Start the server if needed. A failure raises CommandNotExecuted, as nothing was sent."""
     try:
         ensure_running(directory)
     except ServerUnavailable as error:
