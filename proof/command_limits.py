@@ -25,6 +25,8 @@ PER_DEFERRAL = 20
 CANDIDATES, TIERS = 10, 5
 MAX_STARTED = 1000
 """Maximum number of in-progress messages that one call examines in a concurrent group."""
+RECEIPTS = 1000
+"""Cost of reading the first 200 messages of a group and creating a receipt for each."""
 MAX_HOLDERS = 1200
 """Maximum lease holders per scan. The page size is 400, but Redis returns small hashes in full."""
 
@@ -84,6 +86,12 @@ def _per_started_message(cost: int) -> Bound:
     return lambda _, *, has_costly_features: cost * (1 + MAX_STARTED * has_costly_features)
 
 
+def _with_receipts(bound: Bound) -> Bound:
+    return lambda operation, *, has_costly_features: (
+        RECEIPTS + bound(operation, has_costly_features=has_costly_features)
+    )
+
+
 def _per_argument(cost: int, argument: int) -> Bound:
     """Return a bound proportional to the script argument at the given index."""
     return lambda operation, *, has_costly_features: cost * int(operation.args[argument])  # noqa: ARG005
@@ -118,10 +126,10 @@ _BOUNDS: dict[str, Bound] = {
     "drop": _at_most(0),
     "trim": _at_most(0),
     "pause": _at_most(0),
-    "resume": _per_started_message(12),
-    "skip": _at_most(PER_SETTLEMENT),
+    "resume": _with_receipts(_per_started_message(12)),
+    "skip": _with_receipts(_per_started_message(PER_SETTLEMENT)),
     "set_tier": _per_started_message(12),
-    "release": _per_started_message(PER_SETTLEMENT),
+    "release": _with_receipts(_per_started_message(PER_SETTLEMENT)),
     "purge": _purge,
     "rate": _per_started_message(10),
     "stop": _at_most(0),
