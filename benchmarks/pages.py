@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import statistics
 import sys
 import tempfile
@@ -142,13 +141,19 @@ def _fill_history(transport: RedisTransport, groups: Sequence[str]) -> None:
         transport.perform(calls.move_history(transport.prefix, b"%d 3600000 1" % GROUPS, pages))
 
 
-def _get_urls(landing: str) -> Iterator[str]:
-    """Yield the URLs of the landing page's tabs and of some detail and search pages."""
-    yield from dict.fromkeys(re.findall(r'href="([^"]+\?queue=default)"', landing))
+def _get_urls() -> Iterator[str]:
+    """Yield the URL of every tab, and those of some detail and search pages."""
+    from groupqueue.admin.pages import PAGES  # noqa: PLC0415 - requires the models
+
     queue = get_queue()
     [dead_letter] = queue.dead_letters(limit=1).letters
     [*_, last] = queue.groups(order="messages").groups
     base = reverse("admin:groupqueue_groupqueue_changelist")
+    [halted] = queue.groups(order="held", limit=1).groups
+    yield from (f"{base}{name}/" for name, page in PAGES.items() if not page.required_param)
+    yield f"{base}now/?hours=24"
+    yield f"{base}group/?group={halted.group}"
+    yield f"{base}edit/?group={halted.group}"
     yield f"{base}groups/?order=messages"
     yield f"{base}groups/?order=held"
     yield f"{base}dead/?error=nothing"
@@ -170,8 +175,7 @@ def _measure_pages() -> Iterator[tuple[str, float, int]]:
         return evaluate(transport, call)
 
     RedisTransport._evaluate = record_call  # type: ignore[method-assign,assignment]
-    landing = client.get(reverse("admin:groupqueue_groupqueue_changelist"))
-    for url in _get_urls(landing.content.decode()):
+    for url in _get_urls():
         times = []
         for _ in range(REPEATS):
             sent_calls.clear()
