@@ -9,7 +9,6 @@ from __future__ import annotations
 import datetime
 from dataclasses import dataclass, replace
 
-from django.utils import timezone
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
@@ -77,7 +76,7 @@ def optional_timestamp(then: datetime.datetime | None) -> Cell:
 
 def ago(then: datetime.datetime | None) -> Cell:
     """Return a cell such as "5 s ago", measured by the local clock, or a dash for None."""
-    cell = since(then, timezone.now())
+    cell = since(then, datetime.datetime.now(datetime.UTC))
     return replace(cell, text=_("%(time)s ago") % {"time": cell.text}) if then else cell
 
 

@@ -58,6 +58,16 @@ def test_no_page_reveals_hidden_text(show_errors, admin_client):
     assert find_revealing_pages() == set()
 
 
+def test_every_page_renders_without_time_zone_support(show_errors, admin_client, settings):
+    settings.USE_TZ = False
+    values = {"entry": get_queue().dead_letters().letters[0].entry}
+
+    for name, page in PAGES.items():
+        key = page.required_param or "unused"
+        response = admin_client.get(admin_url(name), {key: values.get(key, "order")})
+        assert response.status_code == 200 or name == "edit"
+
+
 def test_error_text_depends_on_permission_and_redaction_function(show_errors, viewer, admin_client):
     show_errors(lambda text: text.replace(SECRET, "***"))
     assert "KeyError: ***" in get_group_page(viewer)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import datetime
 from typing import cast
 
-from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
@@ -42,7 +42,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             listing,
             page.groups,
             context,
-            now=timezone.now(),
+            now=datetime.datetime.now(datetime.UTC),
             total=page.total,
             next_link=next_link,
             hidden={"back": "groups", "order": order},
