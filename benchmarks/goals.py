@@ -10,7 +10,7 @@ from benchmarks.report import Report
 
 
 class Goal(NamedTuple):
-    """A limit for the median of a measurement or comparison."""
+    """A limit on the median of a measurement or of a ratio between measurements."""
 
     name: str
     limit: float

@@ -83,7 +83,7 @@ def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[li
 
 
 def count_all() -> Costs:
-    """Count the costs of each operation and workload on temporary servers."""
+    """Start temporary servers and count the resources that each operation and workload uses."""
     with (
         tempfile.TemporaryDirectory(prefix="groupqueue-guard-") as folder,
         Server("valkey", "tcp", Path(folder)) as server,
@@ -93,7 +93,7 @@ def count_all() -> Costs:
 
 
 def _count_workloads(server: Server) -> Costs:
-    """Count each workload's costs, omitting the database workloads if PostgreSQL is missing."""
+    """Count each workload's costs. Database workloads are skipped if PostgreSQL isn't installed."""
     with contextlib.ExitStack() as stack:
         database = None
         if any(counted.workload.uses_database for counted in COUNTED_WORKLOADS.values()):

@@ -125,7 +125,7 @@ def _fill_shard(
 def _fill_history(transport: RedisTransport, groups: Sequence[str]) -> None:
     """Record one history entry per group.
 
-    Each entry appears to come from a separate fetch, which uses the most storage.
+    Each entry is stored as if it came from a separate fetch, which is the worst case for storage.
     """
     for chunk in calls.chunked(groups, 64):
         now_us, call = time.time_ns() // 1000, ("orders.paid", 0.01)

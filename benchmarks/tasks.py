@@ -1,4 +1,4 @@
-"""The task for groupqueue's django.tasks row in the peer comparison."""
+"""The task used to benchmark groupqueue's django.tasks backend against other queues."""
 
 from __future__ import annotations
 

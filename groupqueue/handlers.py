@@ -536,7 +536,7 @@ def get_time_limited_policies(
 ) -> list[RetryPolicy]:
     """Return the retry policies for which a handler or its `on_error` sets a time limit.
 
-    `attributes` are a handler's own, or the result of `parse_variant_options`.
+    `attributes` is either a handler's attributes or the result of `parse_variant_options`.
     """
     general = attributes["_policy_changes"]
     return [

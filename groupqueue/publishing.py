@@ -491,7 +491,7 @@ class _SendOperation:
         self._unconfirmed: NotConfirmed | None = None
 
     def defer_unconfirmed(self, batch: Sequence[Envelope], error: NotConfirmed) -> Duplicates:
-        """Save a NotConfirmed error to raise once all messages are stored.
+        """Save a NotConfirmed error so that it can be raised once all messages are stored.
 
         Return the duplicates in the batch.
         """

@@ -651,8 +651,8 @@ class Queue:
             The message's status. "handled" is only reported if the outcome was recorded. Without
             HISTORY, outcomes are recorded temporarily for messages that this method has found in
             the queue, for redriven messages, and for the first 200 messages of a group that an
-            operator has unblocked. Any other removed message is "dead" if it is among the 500
-            newest dead letters, and "gone" otherwise.
+            operator has unblocked. Any other message that has left its group is reported as "dead"
+            if it is among the 500 newest dead letters, and "gone" otherwise.
         """
         return self.follow_many([(group, message_id)])[0]
 

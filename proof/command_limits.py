@@ -134,7 +134,7 @@ _BOUNDS: dict[str, Bound] = {
     "rate": _per_started_message(10),
     "stop": _at_most(0),
     "start": _at_most(0),
-    "heartbeat": _at_most(300),  # Three commands for each of up to 100 newly silent workers.
+    "heartbeat": _at_most(300),  # Three commands for each of up to 100 newly lost workers.
     "depart": _at_most(0),
     "report": _at_most(0),
 }

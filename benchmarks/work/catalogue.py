@@ -30,7 +30,7 @@ CONTENDERS = (
     _contender("no queue", "baseline"),
     _contender(OURS, "groupqueue"),
     _contender("groupqueue, once", "groupqueue", once=True),
-    # Batch handlers get more accounts, because they would drain the usual backlog too quickly.
+    # Batch handlers get more accounts, because they would empty the usual backlog too quickly.
     _contender("groupqueue, batches", "groupqueue", batch=25, accounts_factor=5),
     _contender(
         "groupqueue, across groups", "groupqueue", batch=500, across_groups=True, accounts_factor=20

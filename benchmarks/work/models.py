@@ -22,7 +22,7 @@ class Account(models.Model):
         return str(self.pk)
 
     def apply(self, *numbers: int) -> bool:
-        """Apply messages without saving. Return whether they arrived out of order."""
+        """Apply messages without saving the account. Return whether they were out of order."""
         is_late = numbers[0] <= self.highest
         self.balance += sum(numbers)
         self.highest = max(self.highest, *numbers)
@@ -44,7 +44,7 @@ def deposit(account: int, *numbers: int) -> None:
 
 
 def deposit_many(messages: Iterable[tuple[int, int]]) -> None:
-    """Like `deposit`, for the messages of several accounts. Logs an entry for each account."""
+    """Like `deposit`, but apply the messages of several accounts and log one entry for each."""
     started_at, cpu_before = time.monotonic(), time.thread_time()
     numbers = defaultdict(list)
     for account, number in messages:

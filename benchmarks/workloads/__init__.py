@@ -1,1 +1,1 @@
-"""Measure common variations of a worker, each as a ratio to a baseline in the same run."""
+"""Measure a worker's throughput on common workloads, relative to a baseline from the same run."""

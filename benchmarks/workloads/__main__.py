@@ -1,6 +1,6 @@
 """Measure common workloads against their baselines, print a table and write a JSON report.
 
-The exit code is 1 if a goal is missed at full scale. The "insert" workloads require PostgreSQL.
+The exit code is 1 if a full-scale run misses a goal. The "insert" workloads require PostgreSQL.
 """
 
 from __future__ import annotations

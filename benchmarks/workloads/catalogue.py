@@ -25,7 +25,7 @@ class Workload(NamedTuple):
     baseline: str | None = "sync"
     """The name of the workload to compare with."""
     min_ratio: float | None = None
-    """The goal for the rate, relative to the baseline."""
+    """The minimum acceptable throughput, as a fraction of the baseline's throughput."""
     min_rate: float | None = None
     max_threads: int | None = None
     has_batch_handlers: bool = False
@@ -37,7 +37,7 @@ class Workload(NamedTuple):
     latency_seconds: float = 0.0
     """The delay to add to each round trip to Redis."""
     has_persistent_connections: bool = True
-    """If false, CONN_MAX_AGE is 0."""
+    """Whether database connections are reused. If false, CONN_MAX_AGE is set to 0."""
     conn_max_age: float | None = None
     """The worker's --conn-max-age option."""
     is_counted: bool = False

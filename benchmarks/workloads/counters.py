@@ -1,4 +1,4 @@
-"""Count a worker's Redis calls, SQL statements, connections and thread hops for `make guard`.
+"""Count a worker's Redis calls, SQL statements, connections and thread switches for `make guard`.
 
 A worker normally adapts to how fast its handlers run, which would make these counts depend on the
 machine. `install` therefore turns off prefetching and the timers that affect claims. Each lease
@@ -25,7 +25,7 @@ from groupqueue.worker.dispatch import batch_leasing, cross_group_batching, pref
 from groupqueue.worker.in_flight import InFlight
 
 HANDLER_THREADS = ("groupqueue-handler", "groupqueue-sync", "groupqueue-background", "asyncio")
-# The remaining threads, such as the lease renewer and the outbox relay, work on timers.
+# The remaining threads, such as the lease renewer and the outbox relay, are driven by timers.
 COUNTED_THREADS = ("MainThread", "groupqueue-dispatcher", "groupqueue-event-loop", *HANDLER_THREADS)
 
 _totals = Counter[str]()
@@ -52,7 +52,10 @@ def install() -> None:
 
 
 def record_call(messages: int) -> None:
-    """Record a handler call. After the job's last message, send the counts since the first call."""
+    """Record a handler call.
+
+    After the last message, report the counts that have accumulated since the first call.
+    """
     with _lock:
         is_finished = _totals["messages"] >= base_program.job().count
         _totals.update(messages=messages, calls=1)

@@ -19,7 +19,7 @@ CHUNK_BYTES = 1 << 20
 
 @contextlib.contextmanager
 def delayed(url: str, seconds: float) -> Iterator[str]:
-    """Yield a URL for the same local server, through which each request is delayed."""
+    """Yield the URL of a proxy that delays each request to the given local server."""
 
     class Forwarder(socketserver.BaseRequestHandler):
         def handle(self) -> None:

@@ -73,7 +73,7 @@ def run_program(environment: Environment, job: Job) -> dict[str, Any]:
 
 
 def _scale(workload: Workload, bench: Bench) -> Workload:
-    """Apply the load factor to the number of groups or their depth, whichever is greater."""
+    """Scale the number of groups or the number of messages per group, whichever is greater."""
     if workload.depth > workload.groups:
         return workload._replace(depth=bench.scaled(workload.depth))
     # The warm-up must not use up the backlog, even if it ends with a full batch.

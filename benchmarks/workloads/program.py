@@ -26,7 +26,8 @@ def publish() -> None:
     else:
         publish_many(Outgoing(workload.topic, PAYLOAD, group=group) for group in groups)
     if workload.is_batch_handler_busy:
-        # One batch for each message of another group, so that both handlers stay busy to the end.
+        # Publish as many batches as each other group has messages, so that both handlers stay busy
+        # until the end.
         messages = workload.depth * BUSY_BATCH_SIZE
         publish_many(Outgoing("batch.busy", PAYLOAD, group="batches") for _ in range(messages))
     base_program.send_result(published=True)

@@ -13,7 +13,7 @@ HANDLER_SECONDS = 0.05
 
 @handler("seats.assigned", max_attempts=1)
 def assign_seat(delivery: Delivery) -> None:
-    """Halt the booking if its seat doesn't exist. Editing the payload fixes it."""
+    """Halt the booking's group if the seat doesn't exist, until an operator edits the payload."""
     seat = delivery.payload["seat"]
     if seat[-1] not in SEATS_PER_ROW:
         raise ValueError(f"{delivery.group} has an unknown seat: {seat}")
@@ -31,5 +31,5 @@ def check_bag(delivery: Delivery) -> None:
 @handler("reports.daily", every="1d")
 @handler("mail.boarding_pass", queue="mail")
 def simulate_work(_delivery: Delivery) -> None:
-    """Take a moment, and always succeed."""
+    """Simulate a short piece of work that always succeeds."""
     time.sleep(HANDLER_SECONDS)

@@ -64,7 +64,10 @@ def _publish_bookings() -> None:
 
 
 def _fill_outbox() -> None:
-    """Overfill a paused group so that rows wait, and reuse a dedup key so that one is rejected."""
+    """Create waiting and rejected outbox rows.
+
+    Rows wait because their paused group is full. One row is rejected because it reuses a dedup key.
+    """
     publish_many(
         Outgoing("seats.assigned", {"seat": f"{row}A"}, group=PAUSED_BOOKING)
         for row in range(1, 25)
@@ -74,7 +77,7 @@ def _fill_outbox() -> None:
 
 
 def _redrive_one_bag(user: str) -> None:
-    """Submit a bulk job as soon as there is a dead letter for it."""
+    """Wait for a dead letter, then submit a bulk job that redrives it."""
     selection = LetterFilter(group=f"booking-{BOOKINGS}")
     deadline = time.monotonic() + STARTUP_TIMEOUT_SECONDS
     while not get_queue().dead_letters(selection).letters and time.monotonic() < deadline:
@@ -84,7 +87,7 @@ def _redrive_one_bag(user: str) -> None:
 
 
 def _simulate_past_traffic(queue: str, *, messages_per_flight: int) -> None:
-    """Write a day of per-minute counters, shaped like the departures of the first day."""
+    """Write a day of per-minute counters that follow the pattern of the first day's departures."""
     flights = Counter(
         int(row["scheduled_departure"][11:13]) for row in read_rows(FIRST_DAY_FLIGHTS)
     )

@@ -130,8 +130,8 @@ def submit_job(
     job_id = context.queue.submit(job)
     text = _("Submitted job %(id)s: %(job)s.") % {"id": job_id, "job": describe_job(job)}
     if count is not None:
-        text += " " + _("Items confirmed: %d.") % count
-    # The worker logs the changes. A count in this entry would include them twice.
+        text += " " + _("Number of items at confirmation: %d.") % count
+    # The worker logs the number of changes, so a count in this entry would duplicate it.
     return context.record(ActionResult("ok", text, {"job": job_id}), _get_target(selection))
 
 

@@ -140,7 +140,7 @@ def purge(context: ActionContext, group: str, upto: str | None = None) -> Action
 
 
 def _has_scheduled_messages(queue: Queue, group: str) -> bool:
-    """Return whether a bounded search finds delayed messages that haven't joined the group."""
+    """Return whether the group has scheduled messages. Only a limited number are scanned."""
     query = Query(validate_group(group), limit=1, max_calls=2, sources=["scheduled"])
     view, codec = queue.partial(), conf.get_config(queue.name).codec
     return bool(view.run(look_up(view.shards, codec, None, query, view.skipped)).scheduled)

@@ -42,7 +42,8 @@ def groups_table(
 ) -> Table:
     """Return a table of groups.
 
-    `total` includes groups that aren't shown, and `hidden` is submitted with each row's actions.
+    `total` includes groups that aren't shown. `hidden` holds hidden form fields that are submitted
+    with each row's actions.
     """
     rows = [
         Row(

@@ -76,7 +76,7 @@ class HistoryLimits(NamedTuple):
 
     @classmethod
     def create(cls, seconds: float | None, count: int | None, *, is_json: bool) -> HistoryLimits:
-        """Build the limits.
+        """Build the history's limits from a maximum age and a maximum number of entries.
 
         If `is_json` is true, the scripts can read the topics of messages that were never delivered.
         """

@@ -24,7 +24,8 @@ class ClockReading(NamedTuple):
     def offset_ms(self) -> int:
         """Return the offset of the server's clock from the local wall clock.
 
-        The reading only gives a range of possible offsets. The one closest to zero is used.
+        A reading of the server's clock only gives a range of possible offsets. The offset closest
+        to zero is used.
         """
         before, wall_ms, after = time.monotonic(), time.time() * 1000, time.monotonic()
         lowest = self.server_ms + (before - self.received_at) * 1000 - wall_ms

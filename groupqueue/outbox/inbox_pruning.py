@@ -48,7 +48,7 @@ class InboxPruner:
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the last call ran out of time before the end of its pass."""
+        """Whether the last call ran out of time before it had finished pruning."""
         return self._suspended is not None
 
     def prune(self, transport: RedisTransport, deadline: float) -> None:

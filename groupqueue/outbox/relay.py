@@ -63,9 +63,9 @@ class Relay(threading.Thread):
                     return
 
     def stop(self) -> None:
-        """Ask the thread to poll again, finish pruning the inbox and release the relay role.
+        """Ask the thread to poll once more, finish pruning the inbox and release the relay role.
 
-        Otherwise, processes that are recycled quickly might never send or prune any rows.
+        Without this final poll, processes that are recycled quickly might never send or prune rows.
         """
         self._stopping.set()
 
@@ -116,7 +116,7 @@ class TableRelay:
         self.is_failing = False
         """Whether the last poll failed."""
         self.is_pruning = False
-        """Whether the last poll pruned the inbox and ran out of time."""
+        """Whether the last poll ran out of time while it was pruning the inbox."""
 
     def poll(self, *, leader_only: bool = True) -> int:
         """Send pending rows and return how many were sent. Errors are logged once per outage."""

@@ -70,7 +70,7 @@ class Attempt:
             has_crashed = self._delivery.crashes > 0 and not needs_history
             try:
                 self._record("RUNNING", b"", "crash" if has_crashed else "")
-            except ServerUnavailable:  # Failing would use up an attempt without running the task.
+            except ServerUnavailable:  # Raising would use up an attempt without running the task.
                 self._start_locally()
         else:
             self._start_locally()
@@ -166,7 +166,10 @@ class Attempt:
             raise
 
     def _get_record_deadline(self) -> float:
-        """Return when to stop waiting for Redis. Reaching its timeout would rerun the task."""
+        """Return the time at which to stop waiting for Redis.
+
+        This is before the task's timeout, because exceeding the timeout would run the task again.
+        """
         now, seconds = time.monotonic(), self._config.visibility_timeout
         base = registered()[self._delivery.topic]
         variant = base.resolve(self._delivery) if base.resolve else base

@@ -95,7 +95,7 @@ class _BaseGroupBackend(BaseTaskBackend):
             record_declaration(task)
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """Check the settings of a subclass, which groupqueue's other checks can't recognise.
+        """Check the settings of a backend subclass, which groupqueue's other checks don't cover.
 
         Args:
             **kwargs: The arguments of a system check.
@@ -198,7 +198,8 @@ class GroupQueueBackend(_BaseGroupBackend):
         delay_seconds = (task.run_after - timezone.now()).total_seconds() if task.run_after else 0.0
         body = config.codec.encode(message.topic, message.payload, None)
         kept_ms = settings.get_retention_ms(delay_seconds, is_finished=False)
-        if message.expires_in:  # No worker shortens the retention of a task that expires.
+        # An expired task never runs, so no worker would shorten the retention of its record later.
+        if message.expires_in:
             extra_seconds = max(settings.result_retention, MIN_RETENTION_AFTER_EXPIRY_SECONDS)
             kept_ms = round((to_seconds(message.expires_in) + extra_seconds) * 1000)
 

@@ -160,8 +160,8 @@ def _check_has_run(task: Task[..., Any], value: Any) -> None:
     if inspect.iscoroutine(value):
         value.close()
         raise HandlerError(
-            f"the task {task.module_path!r} returned a coroutine that was never awaited: it and"
-            " all of its decorators must use async def and await"
+            f"the task {task.module_path!r} returned a coroutine that was never awaited: the task"
+            " and all of its decorators must use async def and await"
         )
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise HandlerError(
@@ -177,7 +177,8 @@ def _check_type_error(
     code = getattr(function, "__code__", None)
     if any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
         return  # The function has run, so its own retry limits apply.
-    # A signature can't show whether a decorator supplies a missing argument, but the message can.
+    # Check the error message first, because the signature alone doesn't show whether a decorator
+    # supplies a missing argument.
     if str(error).startswith(f"{task.func.__qualname__}() "):
         raise _describe_mismatch(task, error) from None
     _check_signature(task, args, kwargs)

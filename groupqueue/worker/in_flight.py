@@ -53,7 +53,7 @@ class InFlight:
     is_mixable: bool = False
     """Whether the lease may share a handler call with those of other groups."""
     is_split: bool = False
-    """Whether the lease is run again to find the group that made a mixed batch fail."""
+    """Whether the lease is being rerun to find the group that made a cross-group batch fail."""
     pid: int = field(default_factory=os.getpid)
     """The process that holds the lease. Used to detect a fork in a handler."""
     handler: Handler[Any] | None = None

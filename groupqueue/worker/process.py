@@ -200,12 +200,15 @@ class WorkerProcess:
             self._heartbeats.deregister()
             self._report_stopped()
         if self._dispatcher.stop_reason == RECYCLING:
-            # Python waits for any non-daemon threads that handlers have started, possibly for ever.
+            # Python waits for any non-daemon threads that handlers have started, possibly forever.
             self._force_exit_after(self._options.shutdown_timeout)
         return self._exit_code
 
     def _hand_over_background_work(self) -> None:
-        """Wait for work that the next process would have to start again, unless told to stop."""
+        """Wait for background work that the next process would otherwise have to start again.
+
+        The wait ends early if this process is told to stop.
+        """
         self._bulk_jobs.hand_over()
         if self._relay:
             self._relay.stop()

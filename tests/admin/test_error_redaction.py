@@ -87,7 +87,7 @@ def test_hidden_text_cannot_be_searched(show_errors, admin_client):
     assert admin_client.post(control_url("redrive"), form).status_code == 403
 
 
-def test_hidden_reason_cannot_be_guessed(show_errors, admin_client):
+def test_hidden_reject_reason_cannot_be_guessed_by_filtering(show_errors, admin_client):
     show_errors(False, SHOW_PAYLOADS=False)
 
     assert admin_client.get(admin_url("dead"), {"reason": f"no {SECRET}"}).status_code == 403

@@ -1,4 +1,4 @@
-"""Tests that pages showing part of a list say so, and link to the rest."""
+"""Tests that a page that shows part of a list says so and links to the rest."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ def get_links(page: Page, param: str) -> list[str]:
         ("outbox", "waiting", "waiting"),
     ],
 )
-def test_page_past_the_end_links_back(viewer: Client, name: str, table: str, param: str) -> None:
+def test_page_past_the_end_of_a_list_links_to_an_earlier_page(
+    viewer: Client, name: str, table: str, param: str
+) -> None:
     page = get_page(viewer, admin_url(name), group="order", **{param: "200"})
 
     assert "past the end" in page.texts[table]
@@ -75,7 +77,7 @@ def test_audit_log_says_when_it_is_truncated(
 
 
 @pytest.mark.usefixtures("shard")
-def test_unknown_format_shows_the_page(viewer: Client) -> None:
+def test_unknown_format_parameter_falls_back_to_html(viewer: Client) -> None:
     assert "details" in get_page(viewer, admin_url("group"), group="order", format="csv").texts
 
 

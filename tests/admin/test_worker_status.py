@@ -89,7 +89,7 @@ def test_worker_that_recovers_is_not_lost(shard: RedisTransport) -> None:
     assert get_lost_ids() == []
 
 
-def test_record_of_lost_workers_is_bounded(shard: RedisTransport) -> None:
+def test_number_of_recorded_lost_workers_is_limited(shard: RedisTransport) -> None:
     beat(shard, "old")
     silence(shard, "old", 3601)
     beat(shard, "live")
@@ -102,7 +102,7 @@ def test_record_of_lost_workers_is_bounded(shard: RedisTransport) -> None:
     assert get_lost_ids() == [f"w{number:03}" for number in range(104, 4, -1)]
 
 
-def test_silence_on_other_shards_is_not_recorded(shard: RedisTransport) -> None:
+def test_lost_workers_are_only_recorded_on_shard_zero(shard: RedisTransport) -> None:
     prefix = shard.prefix.replace(":0}", ":1}")
     beat(shard, "elsewhere", prefix)
     silence(shard, "elsewhere", 61, prefix)

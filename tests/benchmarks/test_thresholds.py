@@ -71,7 +71,7 @@ def test_missed_goal_fails_only_at_full_scale() -> None:
         assert goals.exit_code(result) == code, (scale, median)
 
 
-def test_minimum_goal_is_met_from_its_limit_upwards() -> None:
+def test_minimum_goal_is_met_at_or_above_its_limit() -> None:
     goal = Goal("ratio", 0.6, is_minimum=True)
 
     assert [goal.is_met(value) for value in (0.59, 0.6, 0.61)] == [False, True, True]

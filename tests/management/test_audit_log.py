@@ -101,7 +101,7 @@ def test_publish_repair_and_reshard_commands_are_recorded_in_audit_log(helper: Q
     assert entries == [("reshard", ""), ("doctor", ""), ("publish", "a")]
 
 
-def test_publish_and_group_actions_are_counted(helper: QueueHelper) -> None:
+def test_publish_and_group_actions_are_logged_with_a_count(helper: QueueHelper) -> None:
     helper.halt("a")
     helper.halt("b")
 
@@ -112,7 +112,7 @@ def test_publish_and_group_actions_are_counted(helper: QueueHelper) -> None:
 
 
 @pytest.mark.parametrize("failure", [None, KeyboardInterrupt, ServerUnavailable])
-def test_job_counts_each_change_once(
+def test_audit_log_counts_each_change_of_a_bulk_job_once(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, failure: type[BaseException] | None
 ) -> None:
     for group in "abcde":

@@ -125,7 +125,7 @@ def test_drop_job_keeps_messages_that_failed_again(helper: QueueHelper) -> None:
     )
 
 
-def test_job_that_is_handed_over_repeatedly_progresses_and_ends(helper: QueueHelper) -> None:
+def test_job_finishes_despite_repeated_handovers(helper: QueueHelper) -> None:
     for group in "ab":
         helper.dead_letter(group)
     job_id = helper.queue.submit(REDRIVE)

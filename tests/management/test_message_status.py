@@ -186,7 +186,9 @@ def test_polling_renews_receipts_and_ignores_unknown_messages(helper: QueueHelpe
     assert helper.client.ttl(receipt) > 600
 
 
-def test_polling_deep_in_a_group_keeps_recorded_outcomes(helper: QueueHelper) -> None:
+def test_following_a_message_in_a_long_group_keeps_its_recorded_outcome(
+    helper: QueueHelper,
+) -> None:
     ids = publish_many([Outgoing("note", 1, group="deep")] * 1100, on_commit=False)
     messages = [("deep", ids[0]), ("deep", ids[-1])]
     helper.queue.follow_many(messages)

@@ -54,7 +54,7 @@ def test_suspicious_group_fields_are_reported_in_json_files(helper, tmp_path):
     assert (len(result.document["warnings"]), result.document["warnings_omitted"]) == (20, 2)
 
 
-def test_json_error_has_one_line_number(helper, tmp_path):
+def test_invalid_json_error_mentions_only_one_line_number(helper, tmp_path):
     path = tmp_path / "orders.jsonl"
     path.write_text('{"number": 17}\n{"number" 18}\n')
 

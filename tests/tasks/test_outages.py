@@ -20,7 +20,7 @@ Interrupt = Callable[[str, Iterable[bool]], None]
 
 @pytest.fixture
 def interrupt(monkeypatch: pytest.MonkeyPatch) -> Interrupt:
-    """Return a function that chooses which calls to record a state will fail."""
+    """Return a function that makes selected attempts to record a task's state fail."""
     record = calls.record
 
     def interrupt(failing_state: str, failures: Iterable[bool]) -> None:

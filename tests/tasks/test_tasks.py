@@ -250,7 +250,7 @@ def test_cancelled_task_has_failed_status_while_its_group_has_older_tasks() -> N
     assert statuses == ["READY", "READY", "FAILED"]
 
 
-def test_empty_id_has_no_result() -> None:
+def test_get_result_finds_nothing_for_an_empty_id() -> None:
     with pytest.raises(TaskResultDoesNotExist):
         shop.charge.get_result("")
 

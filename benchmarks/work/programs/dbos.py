@@ -19,7 +19,7 @@ OPTIONS = dict(job().options)
 
 @DBOS.workflow(name="deposit")
 def deposit(account: int, number: int) -> None:
-    """Apply the update directly, because a step would add a checkpoint to each workflow."""
+    """Apply the update directly, because a DBOS step would add a checkpoint to each workflow."""
     models.deposit(account, number)
 
 

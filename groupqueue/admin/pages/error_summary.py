@@ -104,7 +104,8 @@ def _row(kind: ErrorKind, selection: HaltFilter, context: PageContext, *, is_exa
         for sample in kind.samples
         if kind.origin or sample.error != kind.error
     ]
-    samples = list({sample.text: sample for sample in samples}.values())  # Redacted ones repeat.
+    # Remove duplicates, because different errors can have the same text after redaction.
+    samples = list({sample.text: sample for sample in samples}.values())
     selection = replace(kind.halts, error=selection.error, until=selection.until)
     buttons = (
         *_retry_buttons(kind, context),

@@ -87,7 +87,8 @@ def get_blocks(context: PageContext) -> list[Block]:
             rows=list(_detail_rows(explanation, context.queue_name)),
         )
     )
-    if explanation.halted_id:  # In a concurrent group, it may not be the first message.
+    # In a concurrent group, the halted message may not be the first message.
+    if explanation.halted_id:
         shown = [message for message in page.messages if message.id == explanation.halted_id]
     else:
         shown = [] if start else list(page.messages)

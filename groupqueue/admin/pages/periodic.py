@@ -72,7 +72,7 @@ def _row(status: Upcoming, context: PageContext) -> Row:
         formatting.optional_timestamp(status.next_at),
         formatting.plain(status.times),
         formatting.identifier(status.group, link=context.url("group", group=status.group)),
-        # A new schedule records the tick that preceded it, which never ran.
+        # A new schedule records the last tick before its creation, although that tick never ran.
         formatting.optional_timestamp(None if status.became == "new" else status.last_at),
         formatting.plain(outcomes.get(status.became, status.became)),
         states[status.state],

@@ -37,7 +37,10 @@ def get_blocks(context: PageContext) -> list[Block]:
         )
     ]
     if snapshot.has_worker_registry and any(map(is_unresponsive, snapshot.workers)):
-        text = _("An unresponsive worker was killed, is frozen or can't reach Redis.")
+        text = _(
+            "An unresponsive worker may have been killed, may be frozen, or may be unable to reach"
+            " Redis."
+        )
         details = [_("Its messages are delivered again when its leases expire.")]
         blocks.insert(0, Notice(text=text, details=details))
     if snapshot.lost_workers:

@@ -208,7 +208,10 @@ def follow(
 
 
 def watch(prefix: str, messages: Sequence[tuple[str, str]]) -> ScriptCall[int]:
-    """Have the outcomes of up to 200 messages recorded. The result is the number checked."""
+    """Ask the server to record the outcomes of up to 200 messages when they finish.
+
+    The result is the number of messages that were checked.
+    """
     return ScriptCall("watch", prefix, _encode_followed(messages), decode_count, repeatable=True)
 
 

@@ -399,7 +399,7 @@ def report(prefix: str, topic_stats: Sequence[tuple[str, TopicStats]]) -> Script
 
 
 def depart(prefix: str, worker_id: str, *, is_lost: bool = False) -> ScriptCall[None]:
-    """Unregister a worker. A lost worker, which died without unregistering, is kept on record."""
+    """Unregister a worker. If it died without unregistering itself, record it as lost."""
     return ScriptCall("depart", prefix, (worker_id, int(is_lost)), lambda _: None, repeatable=True)
 
 

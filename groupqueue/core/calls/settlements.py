@@ -141,7 +141,7 @@ class Settlement(NamedTuple):
     def with_details(self, topic: str, traceback: str = "") -> Settlement:
         """Return a copy that includes the topic and the last 4,000 characters of the traceback."""
         label = to_label(*map(to_single_line, split_label(topic)))
-        # Errors are grouped by their last frame, which a long exception message must not displace.
+        # Errors are grouped by their last frame, so keep it even if the exception message is long.
         frame = traceback.rfind('  File "')
         if frame >= 0 and len(traceback) - frame > MAX_TRACEBACK_CHARACTERS:
             traceback = traceback[: frame + MAX_TRACEBACK_CHARACTERS // 2] + "…"

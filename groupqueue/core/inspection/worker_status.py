@@ -7,7 +7,7 @@ from groupqueue.core.inspection.snapshot import WorkerView
 HEARTBEAT_TIMEOUT_SECONDS = 15.0
 """The heartbeat age at which a worker is unresponsive: three intervals, as in inspect.lua."""
 MAX_LOST_WORKERS = 100
-"""The number of lost workers kept on record, as in worker/_registry.lua."""
+"""The maximum number of lost workers that are recorded. Also defined in worker/_registry.lua."""
 
 
 def is_unresponsive(worker: WorkerView) -> bool:

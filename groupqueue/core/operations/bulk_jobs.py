@@ -205,7 +205,10 @@ def _decode_page(reply: Any) -> JobPage:
 
 
 def _decode_unlogged(fields: dict[str, bytes]) -> int:
-    """Read the number after the counters of `Progress`. Earlier releases omit and ignore it."""
+    """Return the number of changes that are not in the audit log yet.
+
+    It is stored after the `Progress` counters. Older versions neither write nor read it.
+    """
     extra = fields.get("progress", b"").split()[len(Progress._fields) :]
     return decode_int(extra[0]) if extra else 0
 

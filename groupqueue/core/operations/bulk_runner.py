@@ -46,7 +46,7 @@ MAX_TRACKING_SECONDS = 3600.0
 
 
 class _JobLost(Exception):
-    """The job has ended, was claimed by another worker or is being left for one."""
+    """The job has ended, was claimed by another worker, or is being handed over to another one."""
 
 
 class _LayoutChanged(GroupQueueError):
@@ -62,7 +62,9 @@ def run_job(
     should_hand_over: Callable[[], bool] = lambda: False,
     now: datetime.datetime | None = None,
 ) -> Flow[None]:
-    """Run a job unless another live worker has claimed it. Raises only TRANSIENT_ERRORS.
+    """Run a job unless another live worker has claimed it.
+
+    Only the exceptions in TRANSIENT_ERRORS are raised.
 
     Args:
         shards: The queue's shards.
@@ -71,7 +73,8 @@ def run_job(
         worker_id: Id of the worker that runs it.
         should_hand_over: Called after each step and before each wait. If it returns True, the job
             is left for another worker.
-        now: The current time, to estimate how long other workers have tracked the job's messages.
+        now: The current time. Used to estimate how long other workers have already tracked the
+            job's messages.
     """
     runner = _JobRunner(shards, codec, job_id, worker_id, should_hand_over)
     with contextlib.suppress(_JobLost):
@@ -113,7 +116,10 @@ class _JobRunner:
         self._seconds_since_poll = 0.0
         self._definition: BulkJob | None = None
         self._unlogged = 0
-        """The number of changes to log. It is stored with the progress, to survive a takeover."""
+        """The number of changes that are not in the audit log yet.
+
+        It is stored with the job's progress, so that it isn't lost if another worker takes over.
+        """
 
     def log_changes(self) -> Flow[None]:
         """Write an audit log entry with the number of changes made since the previous entry."""

@@ -84,7 +84,7 @@ class Operations:
     def snapshot(self, limit: int) -> Flow[Snapshot]:
         """Merge the snapshots of all shards.
 
-        Once the list of workers is full, no more workers are read from the remaining shards.
+        Once the maximum number of workers has been listed, none are read from the remaining shards.
         """
         workers: set[str] = set()
 

@@ -40,8 +40,8 @@ local function watch_group(shard, group)
 end
 
 --@define find_in_group
--- Return a message's position among the first 1,000 of a group. Otherwise return nil and whether the whole
--- group was read.
+-- Return a message's position if it is among the first 1,000 messages of its group. Otherwise, return nil and
+-- whether the whole group was read.
 --@include try_read
 --@include read_window
 local function find_in_group(shard, group, id)

@@ -5,7 +5,7 @@
 -- then per message: group, id
 -- Reply {number of messages checked}; the caller sends the remaining messages again
 -- Invariants: a recorded outcome is only reset if its message is queued again. The search has the same limits
--- as in `follow`, and a message that may be beyond them gets a receipt.
+-- as in `follow`, and a message that may lie beyond those limits also gets a receipt.
 --@include open_shard
 --@include reset_read_budget
 --@include find_in_group

@@ -32,7 +32,8 @@ local shard = open_shard(KEYS[1], { "workers", "meta", "fence" })
 local prefix, worker_key = shard.prefix, shard.prefix .. ":worker:" .. worker
 read("HLEN", worker_key)
 redis.call("HSETNX", prefix .. ":meta", "schema", schema)
--- Record silent workers well before they expire, because older versions remove them without a record.
+-- Record workers that have stopped sending heartbeats as lost well before their entries expire, because older
+-- versions of groupqueue remove expired entries without recording them.
 local silent_since = format_int(shard.now_ms - math.floor(tonumber(ttl_ms) / 4))
 local silent = redis.call("ZRANGE", prefix .. ":workers", silent_since, "-inf",
   "BYSCORE", "REV", "LIMIT", "0", MAX_SILENT, "WITHSCORES")

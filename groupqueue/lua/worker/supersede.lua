@@ -47,7 +47,8 @@ local function can_supersede(element, previous)
   local previous_published_ms, previous_expires_ms = parse_timestamps(previous)
   if expires_ms < previous_expires_ms or published_ms < previous_published_ms then return false end
   if published_ms > previous_published_ms then return true end
-  -- Within a millisecond, UUIDv7 ids give the order. Other clients' ids may be random.
+  -- Order messages from the same millisecond by id, but only if both ids are UUIDv7. Other clients may use
+  -- random ids.
   local id, previous_id = string.sub(element, 1, 32), string.sub(previous, 1, 32)
   if id < previous_id and string.sub(id, 13, 13) == "7" and string.sub(previous_id, 13, 13) == "7" then
     return false

@@ -18,9 +18,11 @@ def history(queue: Queue, options: Options) -> Output:
     group, is_enabled = options["group"], conf.get_config(queue.name).history is not None
     result = queue.history(group, limit=options["limit"])
     text = format_history(result) + ("" if result.is_complete else "; there may be more entries")
-    error = "" if result.entries else f"No record of finished messages in {identifier(group)}."
+    error = (
+        "" if result.entries else f"No record of finished messages in group {identifier(group)}."
+    )
     if not is_enabled:
-        text = "the history is off"
+        text = "the history is disabled"
         error += f" Set GROUPQUEUE[{queue.name!r}]['HISTORY'] to record finished messages."
     return Output(
         document={"group": group, "is_enabled": is_enabled, **json_output.history_to_dict(result)},

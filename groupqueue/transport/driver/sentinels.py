@@ -15,7 +15,7 @@ SKIP_AFTER_TIMEOUT_SECONDS = 60.0
 class SentinelMonitor:
     """Queries the state of a primary from a client's Sentinels.
 
-    All of them are queried, because only the Sentinel that leads a failover reports it.
+    Every Sentinel is queried, because only the one that leads a failover reports that failover.
     """
 
     def __init__(self, client: redis.Redis) -> None:

@@ -120,7 +120,7 @@ class Node:
     def _execute_pipeline(self, commands: Sequence[Command]) -> list[Any]:
         """Send commands in a pipeline, and return the reply or error for each.
 
-        A connection error ends the list early and is its last item.
+        If a connection error occurs, the list is cut short and the error is its last item.
         """
         pool: Any = self.client.connection_pool
         connection, replies = pool.get_connection(), []

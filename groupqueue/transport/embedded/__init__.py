@@ -57,7 +57,7 @@ def parse_embedded_url(url: str) -> Path:
 def socket_path(directory: Path) -> Path:
     """Return the path of the server's socket.
 
-    The socket is placed in a temporary directory if the path of `directory` is too long for one.
+    The socket is placed in a temporary directory if `directory` is too long for a socket path.
     """
     if sys.platform == "win32":
         raise ServerUnavailable(

@@ -47,7 +47,7 @@ class CrossGroupBatcher:
         self.running = 0
         """The number of cross-group batches in progress."""
         self.slotless = 0
-        """The number of leases that use no handler slot of their own.
+        """The number of leases that don't occupy a handler slot of their own.
 
         These leases are either waiting or sharing a handler call with another lease.
         """

@@ -29,8 +29,8 @@ from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.recycling import RecyclingLimits
 
 FAILURE_OUTCOMES = ("retry", "dead", "dead_group", "halt")
-# These stops recur. If they interrupted the splitting of a failed batch, every new process could
-# build the same batch and fail again.
+# Processes stop for these reasons again and again. If such a stop interrupted the splitting of a
+# failed batch, every new process could build the same batch and fail again.
 ROUTINE_STOP_REASONS = (RECYCLING, "max_seconds")
 
 

@@ -33,7 +33,7 @@ def read_inbox(
         if other.handler and other.handler.once == using and other.queue is in_flight.queue
         if len(other.deliveries) == 1 and not other.is_inbox_requested
     ]
-    # Without this flag, every thread that starts during the query would repeat all of it.
+    # Without this flag, every handler that starts while the query is running would repeat it.
     for other in others:
         other.is_inbox_requested = True
     state = inbox_queries.read(using, [*deliveries, *(other.deliveries[0] for other in others)])

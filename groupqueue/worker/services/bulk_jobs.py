@@ -42,8 +42,8 @@ class BulkJobService:
     def hand_over(self) -> None:
         """Ask each job to pause once it has run for as long as it took to plan.
 
-        The next worker has to plan the job again. If processes were replaced faster than that, the
-        job would otherwise never progress.
+        The next worker has to plan the job again. Without this minimum running time, a job would
+        never progress if processes were replaced in less time than planning takes.
         """
         self._is_handing_over = True
 
@@ -96,7 +96,7 @@ class BulkJobService:
         def should_hand_over() -> bool:
             nonlocal earliest_at
             now = time.monotonic()
-            if earliest_at is None:  # The first call follows the planning.
+            if earliest_at is None:  # The first call comes right after the job is planned.
                 earliest_at = now + (now - started_at)
             return self._stopped.is_set() or (self._is_handing_over and now >= earliest_at)
 

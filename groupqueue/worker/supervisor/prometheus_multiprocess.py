@@ -49,9 +49,9 @@ def clean_up_process(pid: int) -> None:
 
         multiprocess.mark_process_dead(pid, directory)  # type: ignore[no-untyped-call]
     for kind in ADDITIVE_TYPES:
-        # The file may be missing or damaged. `render` reports the latter.
+        # The file may be missing or damaged. `render` reports damaged files.
         with contextlib.suppress(Exception), _files_lock:
-            # The supervisor's pid keeps the target private if workers share the directory.
+            # The target's name includes the supervisor's pid, in case workers share the directory.
             _merge(f"{directory}/{kind}_{pid}.db", f"{directory}/{kind}_exited{os.getpid()}.db")
 
 
@@ -62,7 +62,7 @@ def _merge(source_path: str, target_path: str) -> None:
     file_class: Any = mmap_dict.MmapedDict
     rows = list(file_class.read_all_values_from_file(source_path))
     with contextlib.closing(file_class(target_path)) as target:
-        # Reading allocates new keys, so do all of it before anything is changed.
+        # Reading a new key allocates space and can fail, so read all keys before changing anything.
         totals = {key: target.read_value(key)[0] + value for key, value, *_ in rows}
         os.remove(source_path)
         for key, total in totals.items():

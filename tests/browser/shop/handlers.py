@@ -38,4 +38,4 @@ def sync(delivery: Delivery) -> None:
 
 @handler("reports.quarterly_revenue_by_region", every="90d")
 def report(_delivery: Delivery) -> None:
-    """Give the periodic page a row."""
+    """Do nothing. This schedule exists so that the periodic page has a row to show."""

@@ -282,7 +282,7 @@ def test_message_with_max_crashes_of_one_is_not_leased_during_batch():
         (["recycling", "SIGTERM"], dict.fromkeys("abcde", ("due", 0))),
     ],
 )
-def test_only_routine_stops_wait_for_failed_batch_to_be_split(reasons, expected):
+def test_worker_finishes_splitting_failed_batch_only_on_routine_stop(reasons, expected):
     dispatchers = []
 
     def stop_and_fail(delivery):

@@ -40,7 +40,9 @@ def submit_resume_job(harness: WorkerHarness, groups: str, per_second: float | N
 
 
 @pytest.mark.long
-def test_recycled_process_finishes_planning_and_makes_progress(harness: WorkerHarness) -> None:
+def test_recycled_process_finishes_planning_bulk_job_and_makes_progress(
+    harness: WorkerHarness,
+) -> None:
     harness.add_app("slow", SLOW_PLANNING)
     submit_resume_job(harness, "a")
 

@@ -230,7 +230,7 @@ def _undecodable_line(file: BinaryIO, encoding: str) -> int:
 def _is_array(text: io.TextIOWrapper, max_length: int, *, is_document: bool) -> bool:
     """Return whether a file is a JSON array.
 
-    An array on a single line only counts if `is_document` is true.
+    A file whose only line is an array is treated as a JSON array only if `is_document` is true.
     """
     lines = filter(str.strip, read_lines(text, max_length))
     first = next(lines, "")
@@ -264,7 +264,7 @@ def _is_object(text: io.TextIOWrapper, max_length: int) -> bool:
 def _read_json(number: int, line: str) -> InputRecord:
     try:
         return InputRecord(number, json.loads(line))
-    except json.JSONDecodeError as error:  # Its own line number is relative to the record.
+    except json.JSONDecodeError as error:  # The error's line number is relative to the record.
         reason = error.msg.removesuffix(" at").removesuffix(" starting")
         return InputRecord(number, None, f"invalid JSON: {reason} at column {error.pos + 1}")
     except (ValueError, RecursionError) as error:

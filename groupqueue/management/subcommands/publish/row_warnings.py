@@ -20,7 +20,7 @@ def find_suspicious_rows(
 ) -> tuple[list[tuple[int, str]], int]:
     """Return (line number, warning) pairs, and the number of warnings that were omitted.
 
-    `limit` applies only to warnings about group fields, so that these can't hide the others.
+    `limit` applies only to warnings about group fields, so other warnings are never omitted.
     """
     sample = list(itertools.islice(records, SAMPLE_ROWS))
     units = sample[0] if is_table and sample and _is_units_row(sample[0], sample[1:]) else None
@@ -39,10 +39,10 @@ def find_suspicious_rows(
                     noun = "column" if is_table else "field"
                     warnings.append((record.line, f"{noun} {column} {text}"))
     if units:
-        text = "this looks like a row of units: it has text in numeric columns"
+        text = "this row has text in numeric columns; it may list units rather than data"
         warnings.append((units.line, text))
     if len(short_rows) == 1:  # Some programs omit the trailing empty cells of every row.
-        text = "only this row has fewer cells than the header; is it truncated?"
+        text = "this is the only row with fewer cells than the header; it may be truncated"
         warnings.append((short_rows[0].line, text))
     return sorted(warnings), max(0, count - limit)
 
