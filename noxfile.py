@@ -51,7 +51,7 @@ SMOKE = (
     "tests/admin/test_actions.py",
     "tests/admin/test_dashboard.py",
     "tests/core",
-    "tests/management/test_control.py",
+    "tests/management/test_operator_actions.py",
     "tests/management/test_inspection.py",
     "tests/security/test_tls.py",
     "tests/shards/test_resharding.py",
@@ -70,8 +70,8 @@ SMOKE = (
     "tests/transport/test_lost_replies.py",
     "tests/transport/scripts/test_publish.py",
     "tests/transport/scripts/test_settlements.py",
-    "tests/worker/execution/test_databases.py::test_dead_connection_is_replaced",
-    "tests/worker/execution/test_databases.py::test_conn_max_age_is_respected",
+    "tests/worker/execution/test_database_connections.py::test_dead_connection_is_replaced",
+    "tests/worker/execution/test_database_connections.py::test_conn_max_age_is_respected",
     "tests/worker/test_ordering.py",
 )
 
